@@ -159,3 +159,10 @@ def test_the_daemon_asks_about_other_processes_only_through_the_port() -> None:
     }
     assert "host/callers.py" in readers
     assert not readers - READERS_OF_PROC
+
+
+def test_no_callback_has_a_type_as_its_default():
+    types = "bool|bytes|dict|float|frozenset|int|list|set|str|tuple"
+    default = re.compile(rf": (?!type\b|Final\b)[^:=\n]+ = ({types})(,|\)|\n|  #)")
+    found = [file for file in (ROOT / "aspenfs").rglob("*.py") if default.search(file.read_text())]
+    assert found == [], "write what it returns, such as `lambda: False`"

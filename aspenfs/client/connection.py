@@ -568,7 +568,7 @@ def retried(
     request: Callable[[], T],
     passing: tuple[type[errors.AspenError], ...] = PASSING,
     *,
-    waits: Callable[[], bool] = bool,
+    waits: Callable[[], bool] = lambda: False,
     on_outage: Callable[[Exception], object] = lambda _: None,
     pause_s: float | None = None,
 ) -> T:

@@ -31,7 +31,7 @@ class TopicClient:
         self,
         client: ControlClient,
         topic: str,
-        waits: Callable[[], bool] = bool,
+        waits: Callable[[], bool] = lambda: False,
         *,
         note: Callable[[str], object] = lambda _: None,
     ) -> None:

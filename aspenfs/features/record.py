@@ -86,7 +86,7 @@ class Feature:
     make: Callable[[Resources], Tree] | None = None
     make_service: Callable[[Resources], object] | None = None
     chunks: Mapping[bytes, ChunksOf] = field(default_factory=dict)
-    essential: Callable[[], Sequence[bytes]] = tuple
+    essential: Callable[[], Sequence[bytes]] = lambda: ()
     commands: Mapping[str, tuple[str, str, str]] = field(default_factory=dict)
     control: Callable[[Resources, Any], Mapping[str, Command]] | None = None
     routes: Callable[[Resources, Any], Sequence[BaseRoute]] | None = None

@@ -43,7 +43,7 @@ class EntranceRequest:
 class Entrances:
     """`observer` gets each answered request, its result, whether it has failed, and its nanoseconds."""
 
-    def __init__(self, monotonic_ns: Callable[[], int] = int) -> None:
+    def __init__(self, monotonic_ns: Callable[[], int] = lambda: 0) -> None:
         """Without a clock it only counts."""
         self._now_ns = monotonic_ns
         self.timings = new_timings()

@@ -67,7 +67,7 @@ class MountView(NamedTuple):
     uid: int | None = None
     gid: int | None = None
     umask: int = 0
-    is_remounted_read_only: Callable[[], bool] = bool  # a remount does not reach the daemon
+    is_remounted_read_only: Callable[[], bool] = lambda: False  # a remount does not reach the daemon
 
     @property
     def is_read_only(self) -> bool:

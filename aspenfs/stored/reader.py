@@ -34,8 +34,8 @@ class Entry(NamedTuple):
 
     name: bytes
     attr: Attr
-    children: Callable[[], Iterable["Entry"]] = tuple
-    extents: Callable[[], Iterable[Extent]] = tuple
+    children: Callable[[], Iterable["Entry"]] = lambda: ()
+    extents: Callable[[], Iterable[Extent]] = lambda: ()
     target: bytes = b""
     xattrs: Sequence[tuple[bytes, bytes]] = ()
     advise: Callable[[str], RepositoryAdvice] | None = None

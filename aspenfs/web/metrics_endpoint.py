@@ -33,7 +33,7 @@ async def serve(
     where: str,
     text: Callable[[], str],
     ports: Ports | None = None,
-    figures: Callable[[], Mapping[str, float]] = dict,
+    figures: Callable[[], Mapping[str, float]] = lambda: {},
     *,
     task_status: Any = trio.TASK_STATUS_IGNORED,
 ) -> None:

@@ -28,7 +28,9 @@ class Rows(Protocol):
 class FollowedRows:
     """Follows the rows below `prefixes`, or only those of them whose keys `concerns` accepts."""
 
-    def __init__(self, store: Store, *prefixes: bytes, concerns: Callable[[bytes], bool] = bool) -> None:
+    def __init__(
+        self, store: Store, *prefixes: bytes, concerns: Callable[[bytes], bool] = lambda key: True
+    ) -> None:
         self._store = store
         self._prefixes = prefixes
         self._concerns = concerns

@@ -191,7 +191,9 @@ def _with_options(before: Choices | None, node: NodeOptions) -> Choices:
     return chosen._replace(inotify=given_options(node.mount_options).get("inotify", chosen.inotify))
 
 
-def _answer(question: str, default: str, asks: bool, check: Callable[[str], object] = str) -> str:
+def _answer(
+    question: str, default: str, asks: bool, check: Callable[[str], object] = lambda answer: None
+) -> str:
     """Asks until `check` accepts the answer."""
     if not asks:
         raise click.UsageError("give the cluster's name and a mountpoint: aspen setup NAME DIR")

@@ -75,7 +75,7 @@ class MemberReports:
         clock: Clock,
         own: Callable[[], Sequence[ClusterProblem]],
         release: str = "",
-        conditions: Callable[[], Sequence[Condition]] = tuple,
+        conditions: Callable[[], Sequence[Condition]] = lambda: (),
     ) -> None:
         """`own()` returns this node's problems; `release` is the version that it runs."""
         self._release = release

@@ -59,7 +59,7 @@ class ConditionList:
         name: Callable[[int], str],
         checks: Callable[[], Sequence[tuple[str, str]]],
         time_ns: Callable[[], int],
-        mark_muted: Callable[[Iterable[Condition]], list[Condition]] = list,
+        mark_muted: Callable[[Iterable[Condition]], list[Condition]] = lambda found: list(found),
     ) -> None:
         self._mark_muted = mark_muted
         self._node = node

@@ -59,7 +59,7 @@ class NodeStatus:
         losses: LostChanges,
         notifier: Notifier,
         filesystem: FileSystem,
-        listeners: Callable[[], Sequence[Mapping[str, str]]] = tuple,
+        listeners: Callable[[], Sequence[Mapping[str, str]]] = lambda: (),
     ) -> None:
         self._listeners = listeners
         self._options = options

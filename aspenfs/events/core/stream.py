@@ -63,7 +63,7 @@ class EventStream:
         decoders: Sequence[EventDecoder],
         yield_to_loop: Callable[[], Awaitable[None]],
         view: Callable[[], ObservedCluster] = lambda: ObservedCluster(0, 0, {}),
-        conditions: Callable[[], Sequence[Condition]] = tuple,
+        conditions: Callable[[], Sequence[Condition]] = lambda: (),
     ) -> None:
         self.conditions = conditions
         self.store = store

@@ -41,7 +41,7 @@ def _routes(resources: Resources, tree: ClusterTree) -> Sequence[BaseRoute]:
     from aspenfs.features.cluster_status.web import metrics
 
     core = resources.part(AccessCore)
-    collect = resources.metrics or dict
+    collect = resources.metrics or (lambda: {})
     return [metrics.route(lambda: render({"metrics": collect()}), core)]
 
 

@@ -27,7 +27,7 @@ class ClusterUnseal:
         seal: Seal,
         peers: PeerRequests,
         names: Callable[[], Mapping[int, str]],
-        removed_since_ca: Callable[[], Sequence[str]] = tuple,
+        removed_since_ca: Callable[[], Sequence[str]] = lambda: (),
     ) -> None:
         self.removed_since_ca = removed_since_ca  # these could pose as a member
         self._seal = seal

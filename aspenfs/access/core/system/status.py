@@ -38,7 +38,7 @@ class NodeDescription(NamedTuple):
     cluster_name: str = ""
     cluster_id: str = ""
     has_majority: Callable[[], Awaitable[bool]] = _always
-    hosts: Callable[[], Iterable[str]] = tuple
+    hosts: Callable[[], Iterable[str]] = lambda: ()
     has_group: Callable[[str], bool] = lambda _: False
     sleep: Callable[[float], Awaitable[None]] = no_sleep
     in_turn: Executor = run_inline

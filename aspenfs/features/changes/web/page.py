@@ -13,7 +13,12 @@ from aspenfs.seams import Clock
 
 def section(site: Site, changes: ChangeList, clock: Clock) -> SiteSection:
     return SiteSection(
-        "changes", "Recent changes", __package__, partial(_answer, site, changes, clock), shows=bool, rank=91
+        "changes",
+        "Recent changes",
+        __package__,
+        partial(_answer, site, changes, clock),
+        shows=lambda who: True,
+        rank=91,
     )
 
 

@@ -211,7 +211,7 @@ class ClusterTree(Tree):
         time_ns: Callable[[], int],
         uid: int = 0,
         gid: int = 0,
-        locks: Callable[[], Sequence[Mapping[str, Any]]] = tuple,
+        locks: Callable[[], Sequence[Mapping[str, Any]]] = lambda: (),
         stream: EventStream | None = None,
         metrics: Callable[[], Mapping[str, Any]] | None = None,
         mount: Mount | None = None,

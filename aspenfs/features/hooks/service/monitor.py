@@ -21,7 +21,7 @@ class HooksMonitor:
         self,
         described: Callable[[], Sequence[Mapping[str, Any]]],
         clock: Clock,
-        left_behind: Callable[[], list[conditions.Finding]] = list,
+        left_behind: Callable[[], list[conditions.Finding]] = lambda: [],
         last_gap_ns: Callable[[str], int] = lambda _: 0,
     ) -> None:
         """Takes in `described` a function that returns `HookScheduler.describe` of each hook."""

@@ -24,7 +24,7 @@ from aspenfs.file_locks.manager import Locks
 from aspenfs.state_machine.levels import RENAMED_LOCKS
 from aspenfs.state_machine.types import Compare
 from aspenfs.state_machine.watch import Signal
-from aspenfs.vfs.locks.check import LOCK_CHECK, LockCheck
+from aspenfs.vfs.locks.check import LOCK_CHECK, NO_CHECK, LockCheck
 from aspenfs.vfs.locks.journal_names import database_of
 from aspenfs.vfs.locks.table import Lock
 from aspenfs.vfs.mount import Mount
@@ -235,7 +235,7 @@ class SecretLocks:
     def fence(self, path: str) -> Fence:
         return partial(self.compares, self._check(path))
 
-    async def compares(self, check: LockCheck = tuple) -> Sequence[Compare]:
+    async def compares(self, check: LockCheck = NO_CHECK) -> Sequence[Compare]:
         """Returns those of `check`, and of the locks that guard the running call. Raises LockLost."""
         guards = LOCK_CHECK.get()
         if check() or guards():

@@ -47,7 +47,7 @@ class TopicMaintenance:
             elif name := self._names.get(key[: len(rows.GROUP) + 8]):
                 self._due_ms[name] = 0
 
-    async def run(self, succeeded: Callable[[], object] = tuple) -> None:
+    async def run(self, succeeded: Callable[[], object] = lambda: None) -> None:
         """Runs until cancelled, and calls `succeeded` after each round without a failure."""
         host = self._topics.host
         while True:
