@@ -14,12 +14,16 @@ class SecretsAnswer(TypedDict):
     warnings: Sequence[str]
 
 
+class LinkedPerson(TypedDict):
+    has_host_limit: bool
+
+
 class ResolvedName(TypedDict):
-    """The answer of `identity.resolve`, whose fields `service/revocation.py` explains."""
+    """The answer of `identity.resolve`: whom a name denotes."""
 
     name: str
     id: str
-    linked_person: NotRequired[str]  # releases up to 0.7.0 do not send it
+    linked_person: NotRequired[LinkedPerson | None]  # releases up to 0.7.0 do not send it
     is_deleted: bool
     uid: int | None
     account: str
