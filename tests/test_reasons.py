@@ -38,6 +38,7 @@ SEARCHES = {
 PATTERN_SEARCHES = {"search", "match", "fullmatch"}
 # These read the words of other people's programs.
 FOREIGN = {
+    "features/kv/cli/rollback.py: str(error).startswith('no daemon answers at')",
     "backup/encoding.py: 'too much memory' in str(error)",
     "chunks/bucket/s3_requests.py: 'CERTIFICATE_VERIFY_FAILED' in str(error)",
     "features/forge/service/lfs_mirror.py: \"'lfs' is not a git command\" in said",
