@@ -1,9 +1,11 @@
 """Gives root's lines of `aspen changes` the commands that undo their bursts (`bursts.py`).
 
-A burst that has no line gets one, such as a chmod(2) of a folder. A line that spans several bursts, like a
-series of edits, keeps its own command. So does a heartbeat, which would otherwise divide its writer's bursts.
+A burst that has no line gets one, such as a chmod(2) of a folder. A series of edits of one key keeps its own
+command. So does a heartbeat, which would otherwise divide its writer's bursts. If a series has changed with
+other names, as in deployments, it gets the command of its last burst: its own would mix their versions.
 """
 
+from bisect import bisect_left
 from collections import defaultdict
 from itertools import groupby
 from typing import Final
@@ -32,6 +34,7 @@ from aspenfs.stored.undo_commands import rewind_command
 # A series is a heartbeat if it is longer and faster than a person's attempts.
 _HEARTBEAT_CHANGES_MIN: Final = 10
 _HEARTBEAT_PERIOD_NS_MAX: Final = 90 * 10**9
+_DEPLOYMENTS_LISTED_MAX: Final = 20  # of one series; a timer's hourly job would otherwise fill a day's list
 
 
 async def with_bursts(tree: KVTree, found: Findings, lines: list[Change]) -> list[Change]:
@@ -71,18 +74,23 @@ class _WritersBursts:
         self.steps: list[Step] = []
         self.lines: list[Change] = []
         self._bursts: dict[int, Burst] = {}  # by the time of each of their steps; `find` fills it
+        self._deployed: set[bytes] = set()  # the rows of series that share a burst with another row
+        self._beats: list[Step] = []  # the steps that are in no burst, the oldest first
 
     def burst_of(self, line: Change) -> Burst | None:
         if line.kind != KEY or line.is_leased:
             return None
         burst = self._bursts.get(line.time_ns)
-        return burst if burst is self._bursts.get(line.began_ns or line.time_ns) else None
+        is_in_one_burst = burst is self._bursts.get(line.began_ns or line.time_ns)
+        return burst if is_in_one_burst or KEYS + line.name in self._deployed else None
 
     async def find(self, since_ns: int) -> list[Change]:
         """Finds the bursts that end at this time or later. Returns a line for each that has none."""
-        steps = self._without_heartbeats()
-        in_series = {KEYS + line.name for line in self.lines if line.times > 1}
-        own_lines: list[Change] = []
+        left_out = self._heartbeat_rows()
+        steps = [step for step in self.steps if step.row not in left_out]
+        self._beats = [step for step in self.steps if step.row in left_out]
+        series = {KEYS + line.name: line for line in self.lines if line.times > 1}
+        candidates: list[tuple[Change, set[bytes]]] = []  # a line for each burst, and its rows
         while steps and steps[-1].time_ns >= since_ns:
             taken = await take_last_burst(self._timeline, steps)
             changed = await self._changed_rows(taken)
@@ -91,13 +99,17 @@ class _WritersBursts:
             name = self._common_name(list(changed))
             burst = await self._burst(name, taken, changed)
             self._bursts.update((step.time_ns, burst) for step in taken)
-            if not in_series.issuperset(changed):
-                own_lines.append(self._line(name, taken[-1], changed)._replace(burst=burst))
+            if len(changed) > 1:
+                self._deployed.update(row for row in changed if _overlaps(series.get(row), changed[row]))
+            candidates.append((self._line(name, taken[-1], changed)._replace(burst=burst), set(changed)))
+        unfolded = {row for row in self._deployed if series[row].times <= _DEPLOYMENTS_LISTED_MAX}
+        folded = series.keys() - unfolded
+        own_lines = [line for line, rows in candidates if not rows <= folded]
         listed = {one.command for one in map(self.burst_of, self.lines) if one}
         return [line for line in own_lines if line.burst and line.burst.command not in listed]
 
-    def _without_heartbeats(self) -> list[Step]:
-        """Returns the steps without those of heartbeats and of their temporary files."""
+    def _heartbeat_rows(self) -> set[bytes]:
+        """Returns the rows of heartbeats and of their temporary files."""
         heartbeats = {KEYS + line.name for line in self.lines if _is_heartbeat(line)}
         left_out = set(heartbeats)
         for _, transaction in groupby(self.steps, lambda step: step.revision):
@@ -105,7 +117,7 @@ class _WritersBursts:
             is_beat_by_rename = first.row in heartbeats and not first.is_deletion and len(others) == 1
             if is_beat_by_rename and others[0].is_deletion:
                 left_out.add(others[0].row)
-        return [step for step in self.steps if step.row not in left_out]
+        return left_out
 
     async def _changed_rows(self, steps: list[Step]) -> dict[bytes, list[Step]]:
         """Returns the rows that a rollback of these steps would reset, each with its steps."""
@@ -134,8 +146,16 @@ class _WritersBursts:
             await self._timeline.pace()
             if not self._timeline.existed(row, own[0].revision):
                 created.append(name_of(row))
-        command = rewind_command(name, revisions[0], revisions[-1])
+        kept = await self._heartbeats_within(name, revisions[0], revisions[-1])
+        command = rewind_command(name, revisions[0], revisions[-1], kept)
         return Burst(command, len(changed), tuple(created))
+
+    async def _heartbeats_within(self, name: bytes, first: int, last: int) -> list[bytes]:
+        """Returns the heartbeats that a rollback of these revisions would take back, or be refused for."""
+        start = bisect_left(self._beats, first, key=lambda step: step.revision)
+        end = bisect_left(self._beats, last + 1, key=lambda step: step.revision)
+        beats = [step for step in self._beats[start:end] if is_in(name, step.row)]
+        return sorted(map(name_of, await self._changed_rows(beats)))
 
     def _line(self, name: bytes, last: Step, changed: dict[bytes, list[Step]]) -> Change:
         line = Change(KEY, name, CHANGED, last.time_ns, last.writer)
@@ -157,6 +177,10 @@ class _WritersBursts:
         if rights == ownership(before.attributes if before else NO_ATTRIBUTES, *defaults):
             return line._replace(detail="attributes")
         return line._replace(action=PERMISSIONS, detail=rights_text(rights))
+
+
+def _overlaps(series: Change | None, steps: list[Step]) -> bool:
+    return series is not None and any(series.began_ns <= step.time_ns <= series.time_ns for step in steps)
 
 
 def _is_heartbeat(line: Change) -> bool:

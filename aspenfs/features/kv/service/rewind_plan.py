@@ -43,11 +43,14 @@ class RewindPlan:
     With `through`, it takes back only what the first writer has changed up to that revision.
     """
 
-    def __init__(self, space: KeySpace, timeline: Timeline, through: int | None) -> None:
+    def __init__(
+        self, space: KeySpace, timeline: Timeline, through: int | None, kept: Sequence[bytes]
+    ) -> None:
         self._space = space
         self._store = space.store
         self._timeline = timeline
         self._through = through
+        self._kept = kept
         # `make` fills these three, by row.
         self.resets: dict[bytes, Reset] = {}
         self.staying: dict[bytes, str] = {}  # why a row that has changed stays as it is
@@ -79,6 +82,9 @@ class RewindPlan:
         change = timeline.difference(undone or steps)
         if is_same(now, change.before):
             return  # also after an interrupted rollback, which can therefore be repeated
+        if any(is_in(name, row) for name in self._kept):
+            self.staying[row] = "--keep names it"
+            return
         if is_transient(row, now, change.before):
             self.staying[row] = "it belongs to a lease or to an editor"
             return

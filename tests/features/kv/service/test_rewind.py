@@ -210,3 +210,28 @@ async def test_a_command_covers_no_more_than_the_listed_path(keys):
     assert await keys.commands() == {f"--before {one} --through {one} app/"}
     await keys.rewind(one, through=one)
     assert keys.values() == {b"k/apple": b"1"}
+
+
+@in_trio
+async def test_the_undo_of_a_deployment_keeps_its_writers_heartbeat_in_the_same_folder(keys):
+    deployed = []
+    for beat in range(20):
+        await keys.write(put(b"k/app/a beat", b"%d" % beat), after_s=1)
+        if 5 <= beat < 9:
+            deployed.append(await keys.write(put(b"k/app/%d" % beat, b"v")))
+    first, *_, last = deployed
+    assert await keys.commands() == {f"--before {first} --through {last} --keep 'app/a beat' app/"}
+    with pytest.raises(errors.InvalidArgument, match="--keep"):
+        await keys.rewind(first, keep=[b"app/typo"])
+    assert not await keys.rewind(first, through=last, keep=[b"app/a beat"])
+    assert keys.values() == {b"k/app/a beat": b"19"}
+
+
+@in_trio
+async def test_each_of_several_deployments_of_the_same_keys_has_its_command(keys):
+    wanted = set()
+    for version in range(7):
+        first = await keys.write(put(b"k/app/a", b"%d" % version), after_s=600)
+        last = await keys.write(put(b"k/app/b", b"%d" % version))
+        wanted.add(f"--before {first} --through {last} app/")
+    assert await keys.commands() == wanted
