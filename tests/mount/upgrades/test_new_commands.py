@@ -92,3 +92,15 @@ def test_a_token_for_the_forge_is_made(aspen):
     made = json.loads(aspen("forge token cay --read app --json"))
     assert "forge/app" in aspen(f"secrets policy show {made['policy']}")
     assert made["policy"] in aspen(f"secrets write auth/token/lookup token={made['token']}")
+
+
+def test_an_error_gets_the_reason_that_the_daemon_does_not_send(aspen):
+    for line, reason in [
+        ("forge create twice", "repository_exists"),
+        ("topic create twice", "topic_exists"),
+        ("topic group create twice g", "group_exists"),
+        ("snapshot create twice", "snapshot_exists"),
+    ]:
+        aspen(line)
+        assert json.loads(aspen(f"{line} --json", REFUSED))["reason"] == reason
+        assert aspen(f"{line} --if-missing").startswith("unchanged: ")
