@@ -15,6 +15,7 @@ from aspenfs.features.secrets.core.kv import unversioned
 from aspenfs.features.secrets.core.pki import engine as pki
 from aspenfs.features.secrets.core.ssh import engine as ssh
 from aspenfs.features.secrets.core.transit import routes as transit
+from aspenfs.features.secrets.web import key_methods
 from aspenfs.features.topics.web.api import _FIELDS as TOPIC_FIELDS
 from tools.reference_pages.markdown import names, prose, table
 
@@ -85,6 +86,10 @@ def _own_api() -> Iterator[str]:
     yield "## Metrics and events"
     rows = [
         ("`GET /api/v1/addresses`", "`cluster_id`, and the URLs of the `members`, for any valid token"),
+        (
+            "`POST /api/v1/cluster/show`",
+            "as `result`, the JSON of `aspen status --login`, for any valid token",
+        ),
         ("`GET /api/v1/events`", "the [event stream](events.md#the-event-stream)"),
         (
             "`GET /api/v1/metrics`",
@@ -94,6 +99,14 @@ def _own_api() -> Iterator[str]:
         ("`GET /livez`, `GET /readyz`, `GET /health`", "probes at `-o metrics=`, which answer 200 or 503"),
     ]
     yield table(("request", "answer"), rows)
+    yield "## Keys"
+    yield prose("""These serve [keys by a login](kv.md#keys-by-a-login). Keys and values are in base64.
+        An answer has `items` and `result`, whose `next` is the `start` of the following page.""")
+    rows = [
+        (f"`POST /api/v1/kv/{name}`", names(known.split()))
+        for name, (_, known) in key_methods.METHODS.items()
+    ]
+    yield table(("request", "fields"), rows)
     yield "## Topics"
     yield "The [reference for topics](topics.md#http-api) explains the fields."
     rows = []

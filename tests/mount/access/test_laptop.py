@@ -68,8 +68,16 @@ def test_a_login_serves_for_people_and_secrets_and_outlasts_its_member():
         cluster[3].kill()
         cluster.wait_leader()
         assert says(ann, "secrets write secret/metadata/db max_versions=5") == ""
+        ann.extra["ASPEN_ADDRESS"] = f"localhost:{servers[2].port}"
+        says(ann, "kv put app/port 80")
+        assert says(ann, "kv get app/port") == "80"
         says(bob, "login", PASSWORD)
         assert "ended: the password" in says(ann, "identity revoke bob")
         assert "aspen login" in bob.refused(*run.split())
         cluster[1].extra["ASPEN_ADDRESS"] = f"localhost:{servers[2].port}"
         assert "bob" in says(cluster[1], "identity list")  # its own node comes first
+        ann.extra["ASPEN_ADDRESS"] = f"localhost:{servers[0].port}"
+        says(ann, f"login localhost:{servers[0].port} --ca-cert {trusted} --user ann", PASSWORD)
+        cluster[2].kill()  # the status needs no quorum
+        shown = ann.run(f"{BIN}/aspen", "status", "--login", check=False)
+        assert (shown.returncode, shown.stdout[:12]) == (1, b"not healthy\n"), shown
