@@ -38,7 +38,6 @@ SEARCHES = {
 PATTERN_SEARCHES = {"search", "match", "fullmatch"}
 # These read the words of other people's programs.
 FOREIGN = {
-    "features/kv/cli/rollback.py: str(error).startswith('no daemon answers at')",
     "backup/encoding.py: 'too much memory' in str(error)",
     "chunks/bucket/s3_requests.py: 'CERTIFICATE_VERIFY_FAILED' in str(error)",
     "features/forge/service/lfs_mirror.py: \"'lfs' is not a git command\" in said",
@@ -54,7 +53,6 @@ SHORTENING = {
     "features/client_mounts/service/registry.py: str(error).removeprefix('permission denied: ')",
     "features/forge/service/lfs_mirror.py: str(error).partition(': ')",
     "features/hooks/service/forward.py: str(error).removeprefix(f'{address}: ')",
-    "features/kv/cli/rollback.py: str(error).removesuffix(': ask again')",
 }
 REASONS = {word for name, word in vars(Reason).items() if name.isupper()}
 
