@@ -8,6 +8,7 @@ import pytest
 
 from aspenfs.access.core.audit.repeats import READS
 from tests.support.control.calling import REFUSED, Aspen
+from tests.support.mount import releases
 from tests.support.mount.clients import ClientHost, open_secrets
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.smart_http import Server
@@ -26,8 +27,8 @@ class Team:
         open_secrets(cluster.start())
         self.aspen = Aspen(self.node.state)
 
-    def read(self, path, token=""):
-        self.node.call("secrets.request", operation="read", path=path, token=token)
+    def read(self, path, token="", **more):
+        self.node.call("secrets.request", operation="read", path=path, token=token, **more)
 
     def write(self, path, token="", /, **data):
         return self.node.call("secrets.request", operation="update", path=path, token=token, data=data)
@@ -104,6 +105,23 @@ def test_an_edit_of_one_part_of_a_field_hides_no_other_part(team):
     assert team.exposed("lee", "current") == [{"secret/parts": "alone db.password env:3 url"}]
 
 
+def test_a_wrapped_read_counts_like_any_other(team):
+    team.put("wrapped", password="x")
+    team.read("secret/data/wrapped", team.add("wes"), wrap_ttl_s=60)
+    assert team.exposed("wes", "current", "unknown") == [{"secret/wrapped": "password"}, {}]
+
+
+def test_a_wrapped_read_whose_version_an_older_release_has_not_recorded_is_listed_until_a_rotation():
+    with closing(releases.SEVENTH()) as release, Cluster(1, network=Loopback(1)) as cluster:
+        release.used_by(cluster[1])
+        team = Team(cluster)
+        team.put("wrapped", password="x")
+        team.read("secret/data/wrapped", team.add("wes"), wrap_ttl_s=60)
+        assert team.exposed("wes", "current", "unknown") == [{}, {"secret/wrapped": "password"}]
+        team.put("wrapped", password="new")
+        assert team.exposed("wes", "current", "unknown") == [{}, {}]
+
+
 def test_other_engines_are_listed_too(team):
     max_ = team.add("max")
     for mount in ("old", "gone"):
@@ -132,16 +150,36 @@ def test_the_printed_commands_end_the_credentials_that_an_administrator_has_made
     for user in ("bob/password", "ned/password", "extra"):
         team.write(f"auth/userpass/users/{user}", ned, password="another long one")
     team.write("auth/token/create", ned, policies=["default"])
-    team.write("auth/token/create-orphan", ned, policies=["default"])
+    orphan = team.write("auth/token/create-orphan", ned, policies=["aspen-admins"])["auth"]["client_token"]
+    team.put("by-script", orphan, password="x")
     team.aspen("identity revoke ned")
     team.write("auth/userpass/users/bob", token_ttl="1h")
     commands = re.findall("`aspen (.*?)`", team.aspen("identity exposed ned"))
-    assert len(commands) == 3
-    for command in commands:
-        team.aspen(re.sub(" password$", " password=-", command), stdin=PASSWORD)
+    assert len(commands) == 4
+    said = [team.aspen(re.sub(" password$", " password=-", one), stdin=PASSWORD) for one in commands]
+    assert "secret/by-script" in "".join(said)
     assert team.exposed("ned", "credentials") == [{}]
     for name in ("nedd", "secret/"):
         team.aspen(f"identity exposed {name}", REFUSED)
+
+
+def test_a_secret_id_that_offboarding_has_spared_is_listed_until_it_ends(team):
+    team.write("sys/auth/approle", type="approle")
+    team.write("auth/approle/role/web", token_policies="default")
+    made = team.write("auth/approle/role/web/secret-id", team.add("sam"))["data"]
+    team.aspen("identity revoke sam --spare-machines")
+    said = team.aspen("identity exposed sam")
+    assert made["secret_id_accessor"] in said
+    [command] = re.findall("`aspen (.*?)`", said)
+    team.aspen(command)
+    assert "nothing to rotate" in team.aspen("identity exposed sam")
+
+
+def test_nobody_is_told_to_give_a_password_to_a_user_who_has_none(team):
+    team.write("auth/userpass/users/gone", team.add("tom"), password=PASSWORD)
+    assert team.exposed("tom", "credentials") == [{"auth/userpass/users/gone": ""}]
+    team.aspen("identity revoke userpass:gone")
+    assert team.exposed("tom", "credentials") == [{}]
 
 
 def test_a_deleted_person_is_not_hidden_by_the_login_that_they_have_left(team):

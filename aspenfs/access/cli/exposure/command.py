@@ -40,8 +40,10 @@ def exposed(settings: GlobalOptions, who: str, copies: bool, as_json: bool) -> N
     """List what to rotate after WHO has left.
 
     It lists the fields whose present values WHO has read or written, what it cannot tell, and the orphan
-    tokens and other people's passwords that WHO has made. If the audit trail has gaps, it adds what WHO could
-    read. Run it again after rotating: only harmless fields, such as host names, should remain.
+    tokens, secret IDs, certificates and other people's passwords that WHO has made. If the audit trail has
+    gaps, it adds what WHO could read.
+
+    Run it again after rotating: only harmless fields, such as host names, should remain.
 
     It prints no value. It reads the secrets that WHO has touched with your rights, by audited requests.
     """
@@ -53,6 +55,7 @@ def exposed(settings: GlobalOptions, who: str, copies: bool, as_json: bool) -> N
     SecretComparison(evidence, findings).run(finds_copies=copies)
     credentials.find_exported_keys(evidence, findings)
     credentials.find_orphans(evidence, holder, findings)
+    credentials.find_spared(holder, findings)
     credentials.find_passwords(evidence, holder, findings)
     find_gaps(evidence, holder, findings)
     for listed in _sections(findings).values():

@@ -1,4 +1,4 @@
-"""Finds what a person may hold beside secrets: exported keys, orphan tokens and other people's passwords."""
+"""Finds what a person may hold beside secrets: exported keys, and the credentials that they have made."""
 
 import re
 import shlex
@@ -7,6 +7,7 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.access.cli.exposure.evidence import WRITES, Evidence, time_ns
 from aspenfs.access.cli.exposure.findings import Exposed, Findings
+from aspenfs.access.cli.requests import report
 from aspenfs.access.core.audit.repeats import Record
 from aspenfs.access.core.request import JSON
 from aspenfs.console.output import Failure
@@ -49,7 +50,9 @@ def find_orphans(evidence: Evidence, holder: JSON, findings: Findings) -> None:
                 orphans.add(accessor)
     for accessor in orphans:
         command = f"aspen secrets write auth/token/revoke-accessor accessor={shlex.quote(accessor)}"
-        findings.credentials.append(Exposed("auth/token", f"an orphan token: `{command}` ends it"))
+        reads = f"aspen identity exposed {shlex.quote(accessor)}"
+        why = f"an orphan token: `{command}` ends it, and `{reads}` lists what it has read"
+        findings.credentials.append(Exposed("auth/token", why))
 
 
 def _is_orphan(evidence: Evidence, accessor: str) -> bool:
@@ -59,6 +62,15 @@ def _is_orphan(evidence: Evidence, accessor: str) -> bool:
         if failure.name != errors.InvalidArgument.__name__:
             raise
         return False  # it has expired, or was revoked
+
+
+def find_spared(holder: JSON, findings: Findings) -> None:
+    """Lists the secret IDs and certificates that offboarding keeps for machines. Their maker saw them."""
+    command = f"aspen identity revoke {shlex.quote(findings.name)}"
+    for one in holder.get("inventory", ()):
+        if one["relation"] == "made" and one["kind"] in ("secret-id", "certificate"):
+            why = f"{one['credential']}: once the machines have new ones, `{command}` ends all of these"
+            findings.credentials.append(Exposed(one["kind"], why))
 
 
 def find_passwords(evidence: Evidence, holder: JSON, findings: Findings) -> None:
@@ -81,10 +93,19 @@ def find_passwords(evidence: Evidence, holder: JSON, findings: Findings) -> None
             later = (one for one in evidence.changes if one["time"] > record["time"])
             if owner == holder.get("id") or any(_sets_password(one, method, user, owner) for one in later):
                 continue
+            if not _may_have_password(evidence, method, user):  # they are only invited, or have left too
+                continue
             what = "password" if record["path"] == f"{path}/password" else "password or settings"
             command = f"aspen secrets write {shlex.quote(f'{path}/password')} password"
             why = f"{what} set at {record['time'][:19]}Z: `{command}` replaces the password"
             findings.credentials.append(Exposed(path, why))
+
+
+def _may_have_password(evidence: Evidence, method: str, user: str) -> bool:
+    login = f"{method.removesuffix('/')}:{user}"
+    held = report(evidence.settings, "access.show", name=login).result["inventory"]
+    # Tokens count too, since a long list of them is cut off before the password.
+    return any(one["kind"] in ("password", "session", "token") for one in held if one["relation"] == "own")
 
 
 def _sets_password(record: Record, method: str, user: str, owner: str) -> bool:

@@ -89,7 +89,7 @@ class SecretComparison:
                 continue
             if path.startswith(KEYS):
                 unknown[path] = "changes in kv/ are not in the trail: see `aspen kv history`"
-            elif record["version"] and (secret := self._secret_at(path)):
+            elif (secret := self._secret_at(path)) and (record["version"] or _was_wrapped(record, secret)):
                 self._touched[secret].append(record)
             elif record["version"] and not self._evidence.mount_of(path) and "/" in path:
                 unknown[path] = "its engine was moved or removed"
@@ -127,6 +127,9 @@ class SecretComparison:
         """Learns the versions in `records`. Returns why some are unknown, or ""."""
         why = ""
         for record in records:
+            if not record["version"]:
+                why = f"the trail lacks the version of {secret} that they have read"
+                continue
             version = self._version(secret, record["version"])
             # A secret that is erased and made again uses the same numbers. One record can stand for reads
             # before and after that.
@@ -218,6 +221,12 @@ class SecretComparison:
         kept = [one for number in (*sorted(map(int, numbers)), 0) if (one := self._version(secret, number))]
         earlier = [one for one in kept if one.created_ns <= until_ns] or kept[:1]
         return {text for one in earlier for text in texts_in(one.parts)}
+
+
+def _was_wrapped(record: Record, secret: _Secret) -> bool:
+    """Whether a record without a version is a wrapped read, for which releases up to 0.7.0 noted none."""
+    is_by_api = bool(record["token"]) and "client" not in record  # a mount also records opens of new files
+    return is_by_api and (record["operation"], record["path"]) == ("read", secret.path("data"))
 
 
 def _is_write(record: Record) -> bool:

@@ -54,7 +54,8 @@ class Wrapping:
             return response
         if response.errors or response.wrap_info is not None:
             return response
-        return await self._wrap(_packed(response), ttl_s, path, response.auth, entity, makers)
+        wrapped = await self._wrap(_packed(response), ttl_s, path, response.auth, entity, makers)
+        return replace(wrapped, version=response.version)  # for the audit record
 
     async def _wrap(
         self, answer: bytes, ttl_s: int, path: str, auth: JSON | None, entity: str, makers: Sequence[str]
