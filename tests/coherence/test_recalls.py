@@ -144,6 +144,25 @@ def test_writer_and_reader_wait_for_as_long_as_chunks_are_on_their_way(stops: bo
     run(test, seconds=600)
 
 
+def test_a_holder_whose_replies_wait_behind_its_chunks_is_not_forced() -> None:
+    async def test(hosts: Hosts) -> None:
+        a, b, d = await workers(hosts)
+        until = trio.current_time() + 30
+
+        async def reply_late(handler, sender, body):
+            await trio.sleep(1.2)
+            return await handler(sender, body)
+
+        handlers = a.host.peers.handlers
+        handlers.update({kind: partial(reply_late, handler) for kind, handler in handlers.items()})
+        a.store.link.prepare = lambda operations: trio.sleep_until(until)
+        await a.create(d, b"f", bytes(100_000))
+        await b.create(d, b"g")
+        assert await b.listing(d) == [b"f", b"g"]
+
+    run(test, seconds=600)
+
+
 def test_a_broken_link_to_the_holder_loses_nothing() -> None:
     async def test(hosts: Hosts) -> None:
         a, b, d = await workers(hosts)

@@ -69,6 +69,16 @@ class Recalls:
             wait_ms = limits.RECALL_SILENT_MS
         if kind == COMMIT or answer == BUSY:
             wait_ms *= 2  # a mere read, or a holder that is alive, is less reason to lose work
+
+        async def probe() -> None:
+            nonlocal was_busy
+            was_busy = await self._is_sending(grant.holder)
+
+        if not was_busy:
+            # On a saturated link the reply may just have been late. This request has more time, and runs
+            # beside the wait, so that a holder that hangs is forced no later.
+            assert self._volume.tasks is not None  # a volume in a cluster has tasks
+            self._volume.tasks.spawn(probe)
         await self._store.txn([exists(grant_key(grant.number))], [grants.set_recalled(grant.number)])
         while not await self._wait_ended(grant, wait_ms):
             if not (was_busy and await self._is_sending(grant.holder)):
