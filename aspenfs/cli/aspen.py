@@ -12,6 +12,7 @@ from typing import Any
 import click
 
 from aspenfs.client.connection import TIMEOUT_SECONDS
+from aspenfs.console.command_context import HAS_BEGUN
 from aspenfs.console.options import GlobalOptions, LazyGroup, absolute_state_dir, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, print_json
 from aspenfs.console.properties import Property, declared_by
@@ -21,6 +22,7 @@ from aspenfs.host import installed
 from aspenfs.host.paths import ROOT_STATE_DIR
 
 _TIMEOUT_SECONDS_MAX = 2_000_000  # poll(2) counts milliseconds in 31 bits
+_TYPED = "typed"  # in click's `meta`: the words of the command line, until they are translated
 
 # name -> (module, attribute, what `aspen --help` says). Commands of a feature are in its record.
 COMMANDS: dict[str, tuple[str, str, str]] = {
@@ -71,7 +73,7 @@ SECTIONS = {
     "Keys and secrets": ("kv", "lock", "election", "secrets", "run", "changes"),
     "Git": ("forge", "issue", "patch", "review", "git-credential"),
     "Messages and events": ("topic", "watch", "hook"),
-    "People and access": ("account", "login", "logout", "identity", "access", "audit"),
+    "People and access": ("account", "login", "logout", "whoami", "identity", "access", "audit"),
     "Clients": ("export", "client", "attach"),
     "Run the cluster": (
         "config",
@@ -89,6 +91,37 @@ SECTIONS = {
     "Back up and repair": ("backup", "restore", "pruning", "check", "recover"),
     "This installation": ("help", "version", "completion", "install-system"),
 }
+
+
+class _Program(LazyGroup):
+    """The top group, which gives a command line that does not parse to `console/habits.py`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        ctx.meta[_TYPED] = list(args)
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            return super().parse_args(ctx, _translated(ctx, error))
+
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except click.UsageError as error:
+            may_have_effects = ctx.meta.get(HAS_BEGUN) and ctx.invoked_subcommand != "help"
+            if may_have_effects or _TYPED not in ctx.meta:
+                raise
+            words = _translated(ctx, error)
+        with self.make_context(ctx.info_name, words) as again:
+            return super().invoke(again)
+
+
+def _translated(context: click.Context, error: click.UsageError) -> list[str]:
+    from aspenfs.console import habits  # imported late, to keep each start fast
+
+    words = habits.translate(context, context.meta.pop(_TYPED), error)
+    if words is None:
+        raise error
+    return words
 
 
 class _Seconds(click.FloatRange):
@@ -156,7 +189,7 @@ Without the Debian package, for mount -t aspen, /etc/fstab, the manual pages and
 
 
 @click.group(
-    cls=LazyGroup,
+    cls=_Program,
     table=COMMANDS,
     sections=SECTIONS,
     epilog=_EPILOG,

@@ -22,6 +22,7 @@ from aspenfs.console.output import (
     print_json,
 )
 from aspenfs.console.progress import ProgressReporter
+from aspenfs.console.properties import Property, declare
 from aspenfs.daemon.mount_options import given_options
 
 _LOOK_S: Final = 0.25
@@ -171,6 +172,7 @@ def login(settings: GlobalOptions, url: str | None) -> None:
         click.echo(f"this host can use {client.call('chunks.login', **access(url)).result}")
 
 
+@declare(Property.DESTRUCTIVE)
 @chunks.command(epilog=f"\b\nExamples:\n  aspen chunks logout\n\n{EXIT_CODES_HELP}")
 @click.pass_obj
 def logout(settings: GlobalOptions) -> None:
@@ -198,6 +200,7 @@ def relocate(settings: GlobalOptions, url: str) -> None:
     click.echo("  next: `aspen chunks login` on the other hosts, then `aspen check --cluster --quick`")
 
 
+@declare(Property.DESTRUCTIVE)
 @chunks.command(epilog=f"\b\nExamples:\n  aspen chunks release --yes\n\n{EXIT_CODES_HELP}")
 @click.confirmation_option(prompt="Backups made with --keep-objects may become incomplete. Continue?")
 @click.pass_obj
@@ -207,6 +210,7 @@ def release(settings: GlobalOptions) -> None:
         client.call("chunks.set", keep_until_ns=0)
 
 
+@declare(Property.DESTRUCTIVE)
 @chunks.command(
     epilog=f"""\b
 Examples:

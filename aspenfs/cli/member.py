@@ -12,6 +12,7 @@ from click.shell_completion import CompletionItem
 
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, failures, flush, format_duration, print_json
+from aspenfs.console.properties import Property, declare
 from aspenfs.console.table import print_table
 from aspenfs.errors import AspenError
 from aspenfs.host.display import member_for_display
@@ -163,6 +164,7 @@ def promote(settings: GlobalOptions, which: str, as_json: bool) -> None:
     _change(settings, "promote", which, as_json)
 
 
+@declare(Property.DESTRUCTIVE)
 @member.command(epilog=EXIT_CODES_HELP)
 @_WHICH
 @click.option("--force", is_flag=True, help="Demote it even if the other voters lack files.")
@@ -176,6 +178,7 @@ def demote(settings: GlobalOptions, which: str, force: bool, as_json: bool) -> N
     _change(settings, "demote", which, as_json, force)
 
 
+@declare(Property.DESTRUCTIVE)
 @member.command(
     epilog=f"""\b
 Examples:

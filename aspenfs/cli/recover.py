@@ -15,6 +15,7 @@ from aspenfs.cli.mount_advice import mount_line
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, Failure, failures, print_json
 from aspenfs.console.progress import ProgressReporter
+from aspenfs.console.properties import Property, declare
 from aspenfs.daemon.state_lock import ENDING_S, StateLock
 from aspenfs.features.setup.service import choices
 from aspenfs.host.paths import StateDirectory, state_directory
@@ -43,6 +44,7 @@ Then:  aspen recover --force-new-cluster --yes{state_dir}
 """
 
 
+@declare(Property.DESTRUCTIVE)
 @click.command(
     epilog=f"""\b
 Examples:

@@ -8,8 +8,10 @@ from aspenfs.cli.keeper_client import KeptMount
 from aspenfs.cli.mount_advice import mount_line
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures
+from aspenfs.console.properties import Property, declare
 
 
+@declare(Property.DESTRUCTIVE)
 @click.command(epilog=EXIT_CODES_HELP)
 @click.pass_obj
 def stop(settings: GlobalOptions) -> None:

@@ -21,6 +21,7 @@ from aspenfs.console.output import (
     print_json,
     utc,
 )
+from aspenfs.console.properties import Property, declare
 from aspenfs.console.table import print_table
 from aspenfs.host.loopback import is_loopback
 
@@ -218,6 +219,7 @@ def _when(time_ns: int) -> str:
     return local_time(time_ns, zone=True) + (f" (in {format_duration(left_s)})" if left_s > 0 else "")
 
 
+@declare(Property.DESTRUCTIVE)
 @ticket.command(epilog=EXIT_CODES_HELP)
 @click.argument("which", metavar="ID|TICKET")
 @json_option

@@ -1,6 +1,7 @@
 """Serves what people guess on the command line: synonyms of commands, `help`, and mistyped names.
 
-`LazyGroup` applies all of it to each group below `aspen`, so a command declares none of it.
+`LazyGroup` applies all of it to each group below `aspen`, so a command declares none of it. The words of
+other programs are in `habit_table.py`.
 """
 
 import copy
@@ -9,17 +10,10 @@ from typing import Final
 
 import click
 
-from aspenfs.console.properties import Property, declare
+from aspenfs.console.properties import Property, declare, declared_by
 
 # Where a group has two of a kind, the missing one means the first: `aspen secrets rm` can be undone.
 SYNONYMS: Final = (("ls", "list"), ("rm", "remove", "delete"))
-# Maps a group and a command that it lacks to the commands that do that job under another name.
-_ELSEWHERE: Final = {
-    ("secrets", "share"): ("secrets allow",),
-    ("secrets", "unshare"): ("secrets disallow",),
-    ("account", "list"): ("identity list",),
-    ("account", "remove"): ("identity disable", "identity revoke"),
-}
 
 
 def aliases(names: Collection[str]) -> dict[str, str]:
@@ -50,14 +44,26 @@ def commands_below(parent: click.Context) -> Iterator[click.Context]:
                 yield from commands_below(context)
 
 
-def no_such_command(ctx: click.Context, name: str, names: Collection[str]) -> click.UsageError:
-    """Returns an error that suggests the commands for that job, similar `names`, or subcommands so named."""
-    error = click.NoSuchCommand(name, possibilities=[*names, *aliases(names)], ctx=ctx)
+def is_destructive(command: click.Command | None) -> bool:
+    return Property.DESTRUCTIVE in declared_by(command)
+
+
+def no_such_command(ctx: click.Context, name: str) -> click.UsageError:
+    """Returns an error that suggests harmless commands of a similar name, or subcommands so named."""
+    group = ctx.command
+    assert isinstance(group, click.Group)
+    names = group.list_commands(ctx)
+    similar = click.NoSuchCommand(name, possibilities=[*names, *aliases(names)]).possibilities or ()
+    harmless = [one for one in similar if not is_destructive(group.get_command(ctx, one))]
+    error = click.NoSuchCommand(name, possibilities=harmless, ctx=ctx)
     meant = {name, *aliases([name])}
-    paths = [f"\n  aspen {line}" for word in meant for line in _ELSEWHERE.get((str(ctx.info_name), word), ())]
-    if not paths and not error.possibilities:
-        paths = [f"\n  {one.command_path}" for one in commands_below(ctx) if one.info_name in meant]
-    return click.UsageError(f"{error.message} Did you mean:{''.join(paths)}", ctx) if paths else error
+    paths = (
+        []
+        if harmless
+        else [f"\n  {one.command_path}" for one in commands_below(ctx) if one.info_name in meant]
+    )
+    message = f"{error.message} Did you mean:{''.join(paths)}" if paths else error.format_message()
+    return click.UsageError(message, ctx)
 
 
 @declare(Property.OWN_OUTPUT)

@@ -27,6 +27,8 @@ class Property(Enum):
     """It works on this host's member, whatever logins there are."""
     NODE_FIRST = auto()
     """A node of the user's own comes before $ASPEN_ADDRESS, as in release 0.5.0."""
+    DESTRUCTIVE = auto()
+    """It removes or overwrites data, or ends access or service. No guess names, runs or completes it."""
     OWN_OUTPUT = auto()
     """It prints a file or a protocol, or hands the terminal to another program, so it takes no --json."""
 

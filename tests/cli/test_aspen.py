@@ -8,7 +8,7 @@ import pytest
 from click.shell_completion import ShellComplete
 
 from aspenfs.cli.aspen import COMMANDS, aspen
-from aspenfs.console.guesses import commands_below
+from aspenfs.console.guesses import commands_below, is_destructive
 from aspenfs.host import installed
 from tests.support.control.calling import REFUSED, USAGE, Aspen
 
@@ -54,7 +54,8 @@ def test_synonyms_work_wherever_one_of_them_does(commands, synonyms):
 
 def test_every_mistyped_command_gets_a_suggestion(tmp_path, commands):
     for line, one in commands.items():
-        if line == "backup schedule":  # any other word there is the name of a file
+        names_a_file = line == "backup schedule"  # as any other word there does
+        if names_a_file or is_destructive(one.command):
             continue
         assert f"'{one.info_name}'" in Aspen(tmp_path)(f"{line}x", USAGE).partition("Did you mean")[2]
 
@@ -81,7 +82,8 @@ def test_every_command_that_reports_takes_json(commands):
         ("version --json", 0, f'{{"version": "{installed.release()}"}}\n'),
         ("kv help get", 0, "Usage: aspen kv get "),
         ("snapshot help", 0, "Usage: aspen snapshot "),
-        ("help secret", USAGE, "'secrets'"),
+        ("help pr", 0, "Usage: aspen patch "),
+        ("help secrts", USAGE, "'secrets'"),
         ("help secrets remove", 0, "`undelete`"),
         ("unseal", USAGE, "aspen secrets unseal"),
         ("completion bash", 0, "_ASPEN_COMPLETE"),

@@ -9,8 +9,10 @@ import click
 from aspenfs.access.cli.requests import follow
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import escape_bytes, print_json
+from aspenfs.console.properties import Property, declare
 
 
+@declare(Property.DESTRUCTIVE)
 @click.command(
     "sign-out",
     epilog='With --json: {"name", "ended", "ended_with", "stays"}; the last three are lists of texts.',

@@ -124,7 +124,7 @@ KEY_SHARE_ROUTES: Final = (
 # These need a valid token but no capability: they show only the mounts on which its policies allow something.
 PREFLIGHT: Final = (
     ApiRoute("sys/internal/ui/mounts", read=NONE),
-    ApiRoute("sys/internal/ui/mounts/{path*}", read=Fields("way")),
+    ApiRoute("sys/internal/ui/mounts/{path*}", read=Fields("way pasted")),
 )
 ROUTES: Final = RouteTable(
     *SEALED,

@@ -58,7 +58,7 @@ def watch(
     """
     prefix, start = _text(prefix), _start(from_revision, after)
     if not any(area.startswith(prefix) or prefix.startswith(area) for area in _AREAS):
-        raise click.UsageError(f"PREFIX is a path below the mount: begin it with one of {', '.join(_AREAS)}")
+        prefix = _below_mount(settings, prefix)
 
     printed = 0
     with failures(), watching_client(settings, require_leader) as client:
@@ -105,3 +105,17 @@ def _print(event: StreamEvent, as_json: bool) -> None:
         *(escape_bytes(one.encode(), limit=_FIELD_SHOWN_MAX) for one in fields),
     ]
     print_bytes([" ".join([event.id, event.type, *words]).encode(), b"\n"])
+
+
+def _below_mount(settings: GlobalOptions, prefix: str) -> str:
+    """Translates another spelling of a prefix. Raises UsageError if it is in no tree."""
+    from aspenfs.access.cli import addressed  # imported late, to keep the start fast
+    from aspenfs.vfs.spellings import place_of
+
+    place = place_of(prefix, [addressed.node_mountpoint(settings)])
+    if place is None or f"{place.tree}/" not in _AREAS:
+        raise click.UsageError(
+            f"PREFIX is a path below the mount: begin it with one of {', '.join(_AREAS)}. "
+            "For keys, there is also `aspen kv watch PREFIX`."
+        )
+    return f"{place.tree}/{place.name}"

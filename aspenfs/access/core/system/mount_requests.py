@@ -189,7 +189,8 @@ async def preflight(
     commands.
 
     A caller sees only mounts on which its policies allow something, or for which they allow this very
-    request. With the field `way`, which Vault lacks, it also gets `Folders.way` for that path.
+    request. With the field `way`, which Vault lacks, it also gets `Folders.way` for that path. With
+    `pasted`, a leading secrets/ is dropped unless a mount matches, even one that the caller does not see.
     """
     acl = await opened.policies.acl(caller)
     if not path:
@@ -204,10 +205,16 @@ async def preflight(
             }
         )
     found = await opened.mounts.find(path)
+    drops_tree = found is None and fields.boolean(data, "pasted") and path.startswith("secrets/")
+    if drops_tree:
+        path = path.removeprefix("secrets/")
+        found = await opened.mounts.find(path)
     sees_all = acl.allows(SecretsOperation.READ, f"sys/internal/ui/mounts/{path}")
     if found is not None and (sees_all or acl.reaches(found[0].path)):
         mount, below = found
         about = {"path": f"{mount.path}/", **_show(mount)}
+        if drops_tree:
+            about["pasted"] = True
         if fields.boolean(data, "way") and isinstance(engine := opened.mounts.engine(mount), FolderEngine):
             about["way"] = await engine.folders.way(Subject(caller, acl), mount.path, below)
         return SecretsResponse(data=about)

@@ -9,6 +9,7 @@ from aspenfs.cluster.peers import addresses
 from aspenfs.console.amounts import Duration
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, format_duration, print_json, utc
+from aspenfs.console.properties import Property, declare
 from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import print_table
 from aspenfs.errors import Reason
@@ -214,6 +215,7 @@ def list_(settings: GlobalOptions, as_json: bool) -> None:
     _warn_sealed(found)
 
 
+@declare(Property.DESTRUCTIVE)
 @client.command(epilog=EXIT_CODES_HELP)
 @click.argument("name")
 @json_option
@@ -228,6 +230,7 @@ def revoke(settings: GlobalOptions, name: str, as_json: bool) -> None:
         click.echo(f"{name} is revoked")
 
 
+@declare(Property.DESTRUCTIVE)
 @client.command(epilog=EXIT_CODES_HELP)
 @click.argument("which", metavar="NAME|SESSION")
 @json_option

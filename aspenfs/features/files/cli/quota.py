@@ -8,6 +8,7 @@ import click
 from aspenfs.console.amounts import SIZE
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, escape_bytes, format_size, print_json
+from aspenfs.console.properties import Property, declare
 from aspenfs.console.table import print_table
 from aspenfs.features.files.cli.client import PATHS_HELP, for_json, request, translate
 
@@ -68,6 +69,7 @@ def list_(settings: GlobalOptions, as_json: bool) -> None:
         click.echo("a directory is still being counted: its usage may be higher", err=True)
 
 
+@declare(Property.DESTRUCTIVE)
 @quota.command(
     epilog=f"\b\nExample:\n  aspen quota remove files/home/ada\n\n{PATHS_HELP}\n\n{EXIT_CODES_HELP}"
 )

@@ -16,6 +16,7 @@ from aspenfs.client.connection import ControlResponse
 from aspenfs.console.options import GlobalOptions, completion_client, json_option
 from aspenfs.console.output import EXIT_COMPARE_FAILED, Failure, escape_bytes, failures, print_json
 from aspenfs.features.forge.cli import transport
+from aspenfs.features.forge.cli.repository_name import RepositoryName
 from aspenfs.host import user_files
 from aspenfs.limits import MIB
 
@@ -81,7 +82,9 @@ def on_repository(callback: Callback) -> Callback:
         context = click.get_current_context()
         callback(TrackerClient(context.obj, repo, user, as_json, _kind(context)), **given)
 
-    return click.argument("repo", shell_complete=complete_repository)(as_user(json_option(call)))
+    return click.argument("repo", type=RepositoryName(), shell_complete=complete_repository)(
+        as_user(json_option(call))
+    )
 
 
 def on_item(callback: Callback) -> Callback:

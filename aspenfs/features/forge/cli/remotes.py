@@ -15,6 +15,8 @@ import click
 
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, escape_bytes, failures, print_json, to_json
+from aspenfs.console.path_types import Use
+from aspenfs.console.properties import Property, declare
 from aspenfs.features.forge.cli.forge import (
     Age,
     ask,
@@ -27,6 +29,7 @@ from aspenfs.features.forge.cli.forge import (
 )
 from aspenfs.features.forge.cli.git import run_git
 from aspenfs.features.forge.cli.lfs import copy_objects
+from aspenfs.features.forge.cli.repository_name import RepositoryName
 from aspenfs.features.forge.cli.transport import clone_address
 from aspenfs.features.forge.core import policy_file, remotes
 from aspenfs.features.forge.core.policy import RepositorySettings, change_settings
@@ -42,7 +45,7 @@ Examples:
   aspen forge import https://git.example.org/team/app --gitea --token-file FILE""",
 )
 @click.argument("source", metavar="PATH-OR-URL")
-@click.argument("name", required=False)
+@click.argument("name", required=False, type=RepositoryName(Use.CREATE))
 @setting_options
 @click.option(
     "--policy",
@@ -208,6 +211,7 @@ def _closing_no_issues(path: str) -> Iterator[None]:
             lock.unlink()
 
 
+@declare(Property.DESTRUCTIVE)
 @click.command(
     "mirror",
     epilog="""\b
@@ -217,7 +221,7 @@ Examples:
   aspen forge mirror app backup.example.org:app.git --push
   aspen forge mirror lib --stop""",
 )
-@click.argument("name")
+@click.argument("name", type=RepositoryName())
 @click.argument("address", metavar="[PATH-OR-URL]", required=False)
 @click.option("--every", "every_s", type=Age(), help="The interval; 0: only on request.  [new mirrors: 1h]")
 @click.option(

@@ -6,6 +6,7 @@ from typing import Final
 import click
 
 from aspenfs.console.output import Failure
+from aspenfs.console.properties import Property, declare
 from aspenfs.errors import Reason
 from aspenfs.features.forge.cli.client import TrackerClient, on_repository
 from aspenfs.stored.undo_commands import NO_COMMIT
@@ -13,6 +14,7 @@ from aspenfs.stored.undo_commands import NO_COMMIT
 _COMMIT: Final = f"(?:([0-9a-f]{{40}})|{NO_COMMIT})"
 
 
+@declare(Property.DESTRUCTIVE)
 @click.command()
 @on_repository
 @click.argument("branch")

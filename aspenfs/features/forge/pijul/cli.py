@@ -4,13 +4,15 @@ import click
 
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import print_json
+from aspenfs.console.properties import Property, declare
 from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import print_table
 from aspenfs.errors import Reason
 from aspenfs.features.forge.cli.client import complete_repository, safe
+from aspenfs.features.forge.cli.repository_name import RepositoryName
 from aspenfs.features.forge.cli.transport import request
 
-_repository = click.argument("repo", shell_complete=complete_repository)
+_repository = click.argument("repo", type=RepositoryName(), shell_complete=complete_repository)
 
 
 @click.group()
@@ -46,6 +48,7 @@ def create(settings: GlobalOptions, repo: str, name: str, source: str | None, as
         print_json(made)
 
 
+@declare(Property.DESTRUCTIVE)
 @channel.command()
 @_repository
 @click.argument("name")
@@ -58,6 +61,7 @@ def delete(settings: GlobalOptions, repo: str, name: str, yes: bool) -> None:
     request(settings, "forge.channel.delete", name=repo, channel=name)
 
 
+@declare(Property.DESTRUCTIVE)
 @channel.command()
 @_repository
 @click.argument("name")

@@ -19,6 +19,7 @@ from aspenfs.console.output import (
     print_json,
     to_json,
 )
+from aspenfs.console.properties import Property, declare
 from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import aligned, print_table
 from aspenfs.errors import Reason
@@ -240,6 +241,7 @@ def list_hooks(settings: GlobalOptions, as_json: bool) -> None:
             click.echo(f"{one['name']} failed last time: {one['error']}")
 
 
+@declare(Property.DESTRUCTIVE)
 @hook.command()
 @click.argument("name")
 @click.pass_obj
@@ -375,6 +377,7 @@ def redrive(settings: GlobalOptions, name: str, as_json: bool) -> None:
     click.echo(to_json({"count": count}) if as_json else f"dead letters due again: {count}")
 
 
+@declare(Property.DESTRUCTIVE)
 @hook.command()
 @click.argument("name")
 @json_option
@@ -434,6 +437,7 @@ def list_tickets(settings: GlobalOptions, as_json: bool) -> None:
     print_table(("NAME", "TOPIC", "EXPIRES"), table, empty="no tickets")
 
 
+@declare(Property.DESTRUCTIVE)
 @ticket.command("revoke")
 @click.argument("name")
 @click.pass_obj

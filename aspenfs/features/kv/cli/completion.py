@@ -1,4 +1,4 @@
-"""Completes keys in a shell."""
+"""The argument that names a key, and its completion in a shell."""
 
 import os
 
@@ -7,14 +7,25 @@ from click.shell_completion import CompletionItem
 
 from aspenfs.console.options import COMPLETIONS_MAX, completion_client
 from aspenfs.console.output import escape_bytes
+from aspenfs.console.path_types import PathType, Use
 from aspenfs.errors import AspenError
 from aspenfs.state_machine.types import prefix_end
 
 
-class KeyParam(click.ParamType[str]):
+class KeyParam(PathType):
     """A parameter that is a key or prefix. Completes existing keys up to the next "/"."""
 
     name = "key"
+    tree = "kv"
+
+    def is_meant(self, context: click.Context, name: str) -> bool:
+        may_be_password = self.use is Use.CREATE and name.startswith("secret/")  # so each write warns
+        if may_be_password or not context.obj.means_node:  # by a login, each look would be audited
+            return False
+        key = os.fsencode(name)
+        end = prefix_end(key) if self.use is Use.SEARCH else key + b"\0"
+        with context.obj.client() as client:
+            return bool(list(client.range(key, end, limit=1, keys_only=True)))
 
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str

@@ -32,6 +32,7 @@ from aspenfs.console.output import (
     print_json,
     utc,
 )
+from aspenfs.console.path_types import Use
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.console.properties import Property, declare
 from aspenfs.control.protocol import NUMBER_MAX
@@ -155,17 +156,14 @@ def key_bytes(argument: str, as_base64: bool) -> bytes:
 
 
 def _warn_of_leftovers(key: bytes) -> None:
-    """Warns if a key has a carriage return or byte order mark, as from a list saved on Windows, or the path
-    of a mount before it. They may be intended, so they stay.
+    """Warns if a key has a carriage return or byte order mark, as from a list saved on Windows. They may
+    be intended, so they stay.
     """
     mend = "dos2unix fixes a file of such keys"
-    mountpoint, _, below = key.partition(b"/kv/")
     if key.endswith(b"\r"):
         leftover = f"ends in a carriage return; {mend}"
     elif key.startswith(BOM_UTF8):
         leftover = f"begins with a byte-order mark; {mend}"
-    elif below and mountpoint.startswith(b"/") and os.path.ismount(mountpoint):
-        leftover = f"is taken as it is; the file at that path has the key {escape_bytes(below)}"
     else:
         return
     context = click.get_current_context(silent=True)
@@ -312,7 +310,7 @@ Examples:
   aspen kv put service/web/a 10.0.0.1:80 --lease "$(aspen kv lease grant 30s)"
 """
 )
-@click.argument("key", type=KeyParam())
+@click.argument("key", type=KeyParam(Use.CREATE))
 @click.argument("value", required=False)
 @click.option("--file", metavar="FILE", help="Read the value from FILE.")
 @click.option("--lease", type=NATURAL, default=0, help="Delete the key when this lease expires.")
@@ -345,6 +343,7 @@ def put(
             print_json(json_bytes("key", name) | {"revision": revision})
 
 
+@declare(Property.DESTRUCTIVE)
 @click.command(
     epilog=f"""\b
 Examples:
@@ -442,7 +441,7 @@ Examples:
   until new=$(($(aspen kv get n) + 1)); aspen kv cas n $((new - 1)) $new >/dev/null; do :; done
 """
 )
-@click.argument("key", type=KeyParam())
+@click.argument("key", type=KeyParam(Use.CREATE))
 @click.argument("values", nargs=-1, required=True, metavar="[OLD] NEW")
 @click.option("--absent", is_flag=True, help="Instead of OLD: only if KEY does not exist.")
 @click.option(
@@ -516,7 +515,7 @@ Examples:
   aspen kv ls --null app/ | xargs -0 -n 100 aspen kv delete
 """
 )
-@click.argument("prefix", required=False, default="", type=KeyParam())
+@click.argument("prefix", required=False, default="", type=KeyParam(Use.SEARCH))
 @click.option("--limit", type=NATURAL, default=0, help="Stop after this many keys.")
 @click.option("--revision", type=NATURAL, default=0, help="As it was at this revision.")
 @click.option("--keys-only", is_flag=True, help="With --json: without values, which is faster.")
@@ -568,6 +567,7 @@ def ls(
             click.echo("aspen: history was compacted meanwhile: later keys are newer than earlier", err=True)
 
 
+@declare(Property.DESTRUCTIVE)
 @click.command(
     epilog="""\b
 Examples:

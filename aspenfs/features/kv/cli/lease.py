@@ -8,6 +8,7 @@ from aspenfs.client import leases
 from aspenfs.console.amounts import Duration
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import failures, flush, print_bytes, print_json
+from aspenfs.console.properties import Property, declare
 from aspenfs.errors import LeaseNotFound, Unreachable
 from aspenfs.features.kv.cli.kv import POSITIVE
 from aspenfs.limits import LEASE_TTL_MS_MAX
@@ -53,6 +54,7 @@ def grant(settings: GlobalOptions, ttl: int, lease_id: int | None, as_json: bool
         flush()
 
 
+@declare(Property.DESTRUCTIVE)
 @lease.command()
 @click.argument("lease_id", metavar="ID", type=POSITIVE)
 @json_option

@@ -2,6 +2,7 @@
 the grammar.
 """
 
+import os
 import sys
 from collections.abc import Sequence
 
@@ -9,6 +10,7 @@ import click
 
 from aspenfs import errors
 from aspenfs.client.keys import TxnResult, txn_result
+from aspenfs.console.command_context import with_advice
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import (
     EXIT_COMPARE_FAILED,
@@ -19,6 +21,8 @@ from aspenfs.console.output import (
     print_bytes,
     print_json,
 )
+from aspenfs.console.path_types import Use
+from aspenfs.features.kv.cli.completion import KeyParam
 from aspenfs.features.kv.cli.kv import record_json
 from aspenfs.features.kv.cli.txn_parser import Body, parse
 from aspenfs.host import user_files
@@ -73,7 +77,9 @@ def txn(settings: GlobalOptions, file: str | None, as_json: bool) -> None:
             raise click.UsageError(f"{file or 'stdin'}: {error}") from None
         if not then and not else_:
             raise click.UsageError(f'{file or "stdin"}: nothing to do: no "then" and no "else"')
-        with settings.client() as client:
+        written = dict.fromkeys(os.fsdecode(one["key"]) for one in (*then, *else_) if one["op"] == "put")
+        paths = [(KeyParam(Use.CREATE), key) for key in written]
+        with with_advice(click.get_current_context(), paths), settings.client() as client:
             result = txn_result(client.txn(compares, then, else_))
         _show(result, then if result.succeeded else else_, as_json)
         flush()

@@ -8,6 +8,7 @@ import click
 from aspenfs.client.connection import KeyEvent
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, escape_bytes, failures, flush, print_bytes, print_json
+from aspenfs.console.path_types import Use
 from aspenfs.console.watch_client import require_leader_option, watching_client
 from aspenfs.errors import Compacted
 from aspenfs.features.kv.cli.completion import KeyParam
@@ -33,7 +34,7 @@ With --json: {"type": "put", "revision", "key", "value", ...}, {"type": "delete"
 start {"type": "watching", "after_revision"}: from there on nothing is missed.
 """
 )
-@click.argument("prefix", required=False, default="", type=KeyParam())
+@click.argument("prefix", required=False, default="", type=KeyParam(Use.SEARCH))
 @click.option("--exact", is_flag=True, help="PREFIX is one key, not the beginning of keys.")
 @click.option(
     "--from-revision",

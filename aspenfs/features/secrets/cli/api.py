@@ -14,7 +14,9 @@ import click
 from aspenfs.access.cli.requests import ask
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, failures, print_bytes, print_json
+from aspenfs.console.properties import Property, declare
 from aspenfs.errors import Reason
+from aspenfs.features.secrets.cli.completion import ApiPath
 from aspenfs.features.secrets.cli.output_file import OutputFile, output_option
 from aspenfs.host import exact_json, strict_json, user_files
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX
@@ -122,7 +124,7 @@ raw_option = click.option("--raw", is_flag=True, callback=_check_raw, help="With
 
 
 @click.command("read")
-@click.argument("path")
+@click.argument("path", type=ApiPath())
 @click.argument("fields", nargs=-1, metavar="[NAME=VALUE]...")
 @field_option
 @raw_option
@@ -141,7 +143,7 @@ def read(
 
 
 @click.command("write")
-@click.argument("path")
+@click.argument("path", type=ApiPath())
 @click.argument("fields", nargs=-1, metavar="[NAME=VALUE]...")
 @field_option
 @raw_option
@@ -183,7 +185,7 @@ def write(
 
 
 @click.command("list")
-@click.argument("path")
+@click.argument("path", type=ApiPath())
 @json_option
 @click.pass_obj
 def list_(settings: GlobalOptions, path: str, as_json: bool) -> None:
@@ -203,8 +205,9 @@ def list_(settings: GlobalOptions, path: str, as_json: bool) -> None:
             click.echo(key)
 
 
+@declare(Property.DESTRUCTIVE)
 @click.command("delete")
-@click.argument("path")
+@click.argument("path", type=ApiPath())
 @click.pass_obj
 def delete(settings: GlobalOptions, path: str) -> None:
     """Delete PATH of Vault's API. To delete a secret, use `aspen secrets rm`."""

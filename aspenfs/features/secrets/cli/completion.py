@@ -6,18 +6,39 @@ from typing import Any
 import click
 from click.shell_completion import CompletionItem
 
+from aspenfs.access.cli import requests
 from aspenfs.client.connection import ControlClient
 from aspenfs.console.options import COMPLETIONS_MAX, completion_client
 from aspenfs.console.output import escape_bytes
+from aspenfs.console.path_types import PathType
 from aspenfs.errors import AccessDenied, AspenError, NotFound
 
 
-class SecretPath(click.ParamType[str]):
+class SecretPath(PathType):
     """A parameter that is a secret's path, such as secret/app/db. Completes up to the next "/", and reads
     only names, never values.
     """
 
     name = "path"
+    tree = "secrets"
+
+    def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        may_be_pasted = value.startswith(("secrets/", "/")) and "secrets/" in value
+        if ctx is None or ctx.resilient_parsing or not may_be_pasted:
+            return value
+        from aspenfs.access.cli.addressed import secret_at  # imported late, to keep the start fast
+
+        return secret_at(ctx.obj, value)
+
+    def is_meant(self, context: click.Context, name: str) -> bool:
+        path = name.strip("/")
+        engine = requests.ask(context.obj, "read", f"sys/internal/ui/mounts/{path}")["data"]
+        below = path[len(engine["path"]) :]
+        has_versions = (engine["options"] or {}).get("version") == "2"
+        is_api_path_or_field = below.startswith(("data/", "metadata/")) or ".d/" in below
+        if not (has_versions and is_api_path_or_field):
+            return True  # the engine has a tree's name, such as kv/
+        return bool(requests.ask(context.obj, "read", f"{engine['path']}metadata/{below}"))
 
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str
@@ -29,6 +50,17 @@ class SecretPath(click.ParamType[str]):
         except (AspenError, UnicodeEncodeError):
             return []  # no daemon, sealed, not allowed: nothing to offer, and no place to say why
         return [CompletionItem(path) for path in found if escape_bytes(path.encode()) == path]
+
+
+class ApiPath(SecretPath):
+    """A path of Vault's API, in which secret/data/db is the right spelling. It is not completed."""
+
+    gets_advice = False
+
+    def shell_complete(
+        self, ctx: click.Context, param: click.Parameter, incomplete: str
+    ) -> list[CompletionItem]:
+        return []
 
 
 def _secrets(client: ControlClient, typed: str) -> Iterable[str]:

@@ -18,6 +18,7 @@ from aspenfs import errors
 from aspenfs.access.cli.requests import ask
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_COMPARE_FAILED, Failure, failures, print_json
+from aspenfs.console.path_types import Use
 from aspenfs.console.properties import Property, declare
 from aspenfs.errors import Reason
 from aspenfs.features.secrets.cli import editor
@@ -173,7 +174,7 @@ def patch(
 
 @declare(Property.OWN_OUTPUT)
 @click.command("edit")
-@click.argument("path", type=SecretPath())
+@click.argument("path", type=SecretPath(Use.CREATE))
 @click.pass_obj
 def edit(settings: GlobalOptions, path: str) -> None:
     """Edit the fields of the secret at PATH as YAML, in $VISUAL or $EDITOR; it may be a new secret.

@@ -11,6 +11,8 @@ from aspenfs.access.cli.requests import ask
 from aspenfs.client.connection import UNSETTLED
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_UNREACHABLE, Failure, escape_bytes, print_json
+from aspenfs.console.path_types import Use
+from aspenfs.console.properties import Property, declare
 from aspenfs.console.table import print_table
 from aspenfs.editor_names import VIM_PROBE
 from aspenfs.errors import Reason
@@ -108,7 +110,7 @@ def get(
 
 
 @click.command("put")
-@click.argument("path", type=SecretPath())
+@click.argument("path", type=SecretPath(Use.CREATE))
 @click.argument("fields", nargs=-1, metavar="[NAME=VALUE]...")
 @file_option
 @format_option
@@ -253,6 +255,7 @@ def _is_left_by_editor(settings: GlobalOptions, listing: str, name: str) -> bool
     return newest is not None and _state(newest).startswith(("deleted", "destroyed"))
 
 
+@declare(Property.DESTRUCTIVE)
 @click.command("rm")
 @click.argument("path", type=SecretPath())
 @_versions
@@ -290,6 +293,7 @@ def undelete(settings: GlobalOptions, path: str, versions: Sequence[int]) -> Non
     _change(settings, "undelete", path, versions)
 
 
+@declare(Property.DESTRUCTIVE)
 @click.command("destroy")
 @click.argument("path", type=SecretPath())
 @_versions

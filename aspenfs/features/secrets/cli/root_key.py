@@ -25,7 +25,7 @@ from aspenfs.host import user_files
 _FILE_BYTES_MAX: Final = 64 * 1024  # 255 shares take a quarter of it
 
 
-@declare(Property.THIS_HOST)
+@declare(Property.THIS_HOST, Property.DESTRUCTIVE)
 @click.command("replace-root")
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 @click.option("--shares", type=int, help="How many new shares there are.  [default: 5]")

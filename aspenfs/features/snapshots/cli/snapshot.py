@@ -24,6 +24,7 @@ from aspenfs.console.output import (
     print_json,
 )
 from aspenfs.console.progress import ProgressReporter
+from aspenfs.console.properties import Property, declare
 from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import print_table
 from aspenfs.errors import AspenError, Reason
@@ -160,6 +161,7 @@ def list_(settings: GlobalOptions, no_space: bool, as_json: bool) -> None:
         )
 
 
+@declare(Property.DESTRUCTIVE)
 @snapshot.command(epilog=f"\b\nExample:\n  aspen snapshot delete before-upgrade\n\n{EXIT_CODES_HELP}")
 @click.argument("names", metavar="[NAME]...", nargs=-1, shell_complete=_complete_name)
 @click.option("--all", "everything", is_flag=True, help="All snapshots. A schedule continues.")
@@ -214,6 +216,7 @@ def diff(settings: GlobalOptions, name: str, later: str | None, path: str | None
         print_json({**result, "changes": changes})
 
 
+@declare(Property.DESTRUCTIVE)
 @snapshot.command(
     epilog=f"""\b
 Examples:

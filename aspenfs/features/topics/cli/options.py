@@ -7,6 +7,7 @@ import click
 
 from aspenfs.console.amounts import RETENTION, SIZE, TIME
 from aspenfs.console.options import json_option
+from aspenfs.console.path_types import PathType
 from aspenfs.console.table import is_for_person
 from aspenfs.features.topics.core.model import NUMBER_MAX
 from aspenfs.host.accounts import getgrgid, getgrnam, getpwnam, getpwuid
@@ -30,6 +31,25 @@ class NumberType(click.ParamType[int]):
 
 
 NUMBER: Final = NumberType(NUMBER_MAX)
+
+
+class TopicName(PathType):
+    """A topic's name. None has a slash, so its path is translated."""
+
+    name = "topic"
+    tree = "topics"
+
+    def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        if ctx is None or ctx.resilient_parsing or "/" not in value:
+            return value
+        from aspenfs.access.cli import addressed  # imported late, to keep the start fast
+        from aspenfs.vfs.spellings import place_of
+
+        place = place_of(value, [addressed.node_mountpoint(ctx.obj)])
+        if place is None or place.tree != self.tree:
+            return value
+        is_whole_topic = value.rstrip("/").endswith(f"topics/{place.name}")  # and no group or file of it
+        return place.name if is_whole_topic else value
 
 
 def _users(ctx: click.Context, param: click.Parameter, given: tuple[str, ...]) -> list[str] | None:
@@ -80,9 +100,12 @@ def _all(*decorators: Decorator) -> Decorator:
     return decorate
 
 
-of_topic: Final = _all(click.argument("name", metavar="TOPIC"), json_option, click.pass_obj)
+of_topic: Final = _all(click.argument("name", metavar="TOPIC", type=TopicName()), json_option, click.pass_obj)
 of_group: Final = _all(
-    click.argument("name", metavar="TOPIC"), click.argument("group"), json_option, click.pass_obj
+    click.argument("name", metavar="TOPIC", type=TopicName()),
+    click.argument("group"),
+    json_option,
+    click.pass_obj,
 )
 topic_settings: Final = _all(
     click.option(

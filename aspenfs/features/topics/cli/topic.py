@@ -24,6 +24,7 @@ from aspenfs.console.table import aligned, print_table
 from aspenfs.errors import Reason
 from aspenfs.features.topics.cli import input, messages, options
 from aspenfs.features.topics.cli.input import InputRecord
+from aspenfs.features.topics.cli.options import TopicName
 from aspenfs.features.topics.core import model
 from aspenfs.host import user_files
 
@@ -120,6 +121,7 @@ def _users(settings: "GlobalOptions", name: str) -> dict[str, list[str]]:
     return {role: found[role] for role in ("publishers", "consumers")}
 
 
+@declare(Property.DESTRUCTIVE)
 @topic.command()
 @click.option("--yes", is_flag=True, help="Delete it although it has messages.")
 @options.of_topic
@@ -166,7 +168,7 @@ def show(settings: "GlobalOptions", name: str, as_json: bool) -> None:
 
 
 @topic.command()
-@click.argument("name", metavar="TOPIC")
+@click.argument("name", metavar="TOPIC", type=TopicName())
 @click.argument("texts", metavar="[MESSAGE]...", nargs=-1)
 @click.option("--file", type=click.File("rb"), help="One message, of up to 64 MiB; - is standard input.")
 @click.option("-0", "--null", is_flag=True, help="Records on standard input end in NUL, not in a newline.")
@@ -379,7 +381,7 @@ def groups(settings: "GlobalOptions", name: str, as_json: bool) -> None:
 
 
 @topic.command()
-@click.argument("name", metavar="TOPIC")
+@click.argument("name", metavar="TOPIC", type=TopicName())
 @click.argument("group", required=False)
 @json_option
 @click.pass_obj
@@ -450,6 +452,7 @@ def set_group(settings: "GlobalOptions", name: str, group: str, as_json: bool, *
     _change(settings, as_json, "configure_group", topic=name, group=group, **chosen)
 
 
+@declare(Property.DESTRUCTIVE)
 @group_.command("seek")
 @click.option("--to-start", is_flag=True, help="To the oldest message that the topic has.")
 @click.option("--to-end", is_flag=True, help="Past the newest message.")
@@ -478,6 +481,7 @@ def seek_group(
     _table(moves.result, "partition from to", as_json)
 
 
+@declare(Property.DESTRUCTIVE)
 @group_.command("delete")
 @options.of_group
 def delete_group(settings: "GlobalOptions", name: str, group: str, as_json: bool) -> None:

@@ -1,0 +1,229 @@
+"""Translates a command line that click has refused, by `habit_table.py`.
+
+A line that parses never gets here, so it keeps its meaning and does not pay for this import. A translation
+never runs a destructive command, but only names it.
+"""
+
+import shlex
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+
+import click
+
+from aspenfs.console.guesses import SYNONYMS, is_destructive
+from aspenfs.console.habit_table import HABITS, VAULT_KV, VAULT_KV_FLAGS, Habit, spelled_out
+from aspenfs.console.path_types import FROM_ORIGIN, PathType, Use
+
+
+@dataclass
+class _Line:
+    """The words after a command's name, in our spelling."""
+
+    options: list[str] = field(default_factory=list)
+    arguments: list[str] = field(default_factory=list)
+    named: dict[str, str] = field(default_factory=dict)  # arguments that came as flags, by their names
+    is_changed: bool = False
+
+    def words(self) -> list[str]:
+        needs_dashes = any(map(_is_flag, self.arguments))
+        return [*self.options, *(["--"] if needs_dashes else []), *self.arguments]
+
+
+def translate(root: click.Context, typed: Sequence[str], error: click.UsageError) -> list[str] | None:
+    """Returns the words to run in place of those that have caused `error`, or None if the error stands.
+
+    Raises UsageError with our commands, if they are not to be run unseen.
+    """
+    top = _read(root, typed)
+    words = top.arguments
+    if words[:1] == ["help"]:
+        words = [*words[1:], "--help"]
+    renamed = _with_our_command(root, words)
+    context, rest = _resolve(root, renamed)
+    _refuse_vault_kv(context, rest)
+    if isinstance(context.command, click.Group):  # click shows its help, or refuses the next word
+        return [*top.options, *renamed] if top.is_changed or renamed != words else None
+    line = _read(context, rest)
+    is_changed = top.is_changed or line.is_changed or renamed != words
+    if is_destructive(context.command):
+        if is_changed and not {"-h", "--help"} & set(line.options):
+            ours = shlex.join([*top.options, *_names(context), *line.words()])
+            raise _naming(context, "That is spelled differently here, and nothing was done.", [ours])
+    elif _lacks_repository(context.command, line):
+        line.arguments.insert(0, FROM_ORIGIN + "".join(line.arguments[:1]))
+        is_changed = True
+    is_login_by_fields = _names(context) == ["login"] and any("=" in one for one in line.arguments)
+    if is_changed and not is_login_by_fields:
+        return [*top.options, *_names(context), *line.words()]
+    for spelling, habit in _spellings():
+        if spelling == _plain(_names(context)):  # another program's command of this name has other arguments
+            raise _naming(context, error.format_message(), habit.ours)
+    return None
+
+
+def _naming(context: click.Context, cause: str, ours: Iterable[str]) -> click.UsageError:
+    lines = "".join(f"\n  {spelled_out(one)}" for one in ours)
+    return click.UsageError(f"{cause} Did you mean:{lines}", context)
+
+
+def _spellings() -> Iterator[tuple[list[str], Habit]]:
+    for habits in HABITS.values():
+        for habit in habits:
+            yield from ((spelling.split(), habit) for spelling in habit.typed.split(", "))
+
+
+def _plain(words: Iterable[str]) -> list[str]:
+    """Replaces each synonym with the first of its kind."""
+    return [next((kind[0] for kind in SYNONYMS if word in kind), word) for word in words]
+
+
+def _names(context: click.Context) -> list[str]:
+    return [*_names(context.parent), str(context.info_name)] if context.parent else []
+
+
+def _is_within(context: click.Context, command: str) -> bool:
+    words = _plain(command.split())
+    return _plain(_names(context))[: len(words)] == words
+
+
+def _is_flag(word: str) -> bool:
+    return word.startswith("-") and word != "-"
+
+
+def _resolve(root: click.Context, words: Sequence[str]) -> tuple[click.Context, list[str]]:
+    """Returns the last command or group that the words name, and the words after it."""
+    context = root
+    rest = list(words)
+    while rest and isinstance(context.command, click.Group):
+        command = context.command.get_command(context, rest[0])
+        if command is None:
+            break
+        context = click.Context(command, context, rest.pop(0), **command.context_settings)
+    return context, rest
+
+
+def _with_our_command(root: click.Context, words: list[str]) -> list[str]:
+    """Replaces the longest habit that reaches beyond our own names, repeatedly: `pr view` takes two steps."""
+    context, rest = _resolve(root, words)
+    known = len(words) - len(rest)
+    found = [
+        (len(spelling), habit)
+        for spelling, habit in _spellings()
+        if len(spelling) > known and spelling == _plain(words[: len(spelling)])
+    ]
+    if not found:
+        return words
+    length, habit = max(found)
+    if not habit.is_same:
+        raise _naming(context, f"No such command {' '.join(words[known:length])!r}.", habit.ours)
+    return _with_our_command(root, [*habit.ours[0].split(), *words[length:]])
+
+
+def _refuse_vault_kv(context: click.Context, words: list[str]) -> None:
+    """Names the command for secrets. Running it would teach that `aspen kv` encrypts."""
+    has_flag = any(_is_flag(one) and one.lstrip("-").partition("=")[0] in VAULT_KV_FLAGS for one in words)
+    has_path = any(one.startswith("secret/") for one in words)
+    has_fields = sum("=" in one and not _is_flag(one) for one in words) > 1
+    for of_keys, of_secrets in VAULT_KV.items():
+        if _is_within(context, of_keys) and (has_flag or has_path or has_fields):
+            line = _read(_resolve(context.find_root(), of_secrets.split())[0], words)
+            # Errors get into logs. `secrets put` asks for the value of a bare name.
+            line.arguments[1:] = [one.split("=")[0] if "=" in one else "value" for one in line.arguments[1:]]
+            cause = "`aspen kv` is for unencrypted keys, and does not take these arguments."
+            raise _naming(context, cause, [f"{of_secrets} {shlex.join(line.words())}"])
+
+
+def _options(context: click.Context) -> dict[str, bool]:
+    """Maps each flag of a command to whether it takes a value."""
+    return {
+        flag: not (param.is_flag or param.count)
+        for param in context.command.get_params(context)
+        if isinstance(param, click.Option)
+        for flag in param.opts + param.secondary_opts
+    }
+
+
+def _read(context: click.Context, words: Sequence[str]) -> _Line:
+    """Sorts words into options and arguments, and translates the flags that the command lacks."""
+    options = _options(context)
+    line = _Line()
+    pending = list(words)
+    while pending:
+        word = pending.pop(0)
+        flag, has_value, _ = word.partition("=")
+        if word == "--":
+            break
+        if not _is_flag(word):
+            line.arguments.append(word)
+            if not context.allow_interspersed_args:
+                break
+        elif flag in options:
+            line.options.append(word)
+            if options[flag] and not has_value and pending:
+                line.options.append(pending.pop(0))
+        elif _take_habit(context, word, pending, line):
+            line.is_changed = True
+        elif f"-{flag}" in options:  # Vault's long flags have one dash
+            pending.insert(0, f"-{word}")
+            line.is_changed = True
+        else:
+            line.options.append(word)
+    line.arguments += pending
+    _place_named(context, line)
+    return line
+
+
+def _take_habit(context: click.Context, word: str, pending: list[str], line: _Line) -> bool:
+    """Adds our form of a flag to `line`, if the table has one. It takes a separate value from `pending`."""
+    flag, has_value, value = word.partition("=")
+    values = [value] if has_value else pending[:1]
+    for (theirs, *wanted), habit in _spellings():
+        applies = any(_is_within(context, command) for command in habit.on.split(", "))
+        if not applies or not _is_flag(theirs) or theirs.lstrip("-") != flag.lstrip("-"):
+            continue
+        if not habit.is_same:
+            raise _naming(context, f"No such option {flag!r}.", habit.ours)
+        ours = habit.ours[0].split()
+        # A switch with a value, as in --squash=false, must not count as set.
+        fits = bool(values) and (wanted[0].isupper() or wanted == values) if wanted else not has_value
+        lacks_ours = any(_is_flag(one) and one not in _options(context) for one in ours)
+        if not fits or lacks_ours:
+            continue
+        if wanted and not has_value:
+            pending.pop(0)
+        if ours and not _is_flag(ours[0]):
+            line.named[ours[0]] = values[0]
+        else:
+            line.options += [values[0] if one.isupper() else one for one in ours]
+        return True
+    return False
+
+
+def _place_named(context: click.Context, line: _Line) -> None:
+    for name, value in line.named.items():
+        if name == "REPO":
+            line.arguments.insert(0, value)
+        elif name != "MOUNT/PATH":
+            line.arguments.append(value)
+        elif [one.name for one in _arguments(context.command)][:1] == ["path"]:
+            line.arguments[:1] = [f"{value.rstrip('/')}/{''.join(line.arguments[:1])}"]
+        else:
+            raise click.NoSuchOption("-mount", ctx=context)
+
+
+def _arguments(command: click.Command) -> list[click.Argument]:
+    return [one for one in command.params if isinstance(one, click.Argument) and one.required]
+
+
+def _lacks_repository(command: click.Command, line: _Line) -> bool:
+    """Whether the command needs an existing repository first, and the line begins with what comes next."""
+    required = _arguments(command)
+    first = required[0].type if required else None
+    needs_one = isinstance(first, PathType) and first.tree == "forge" and first.use is Use.FIND
+    if not needs_one or "REPO" in line.named:
+        return False
+    is_short = len(line.arguments) < len(required)
+    if line.arguments and [one.name for one in required[1:2]] == ["number"]:
+        # A count cannot decide for `issue label 1 bug urgent`.
+        return line.arguments[0].isdigit() and (is_short or not line.arguments[1].isdigit())
+    return is_short

@@ -1,0 +1,112 @@
+"""Names the likely meaning of a path that was taken literally: after a miss, and after a creation."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from shlex import quote
+from typing import Final
+
+import click
+
+from aspenfs.console.output import Failure, escape_bytes, failures, with_state_dir
+from aspenfs.console.path_types import PathType, Use
+from aspenfs.host.mount_table import aspen_mounts
+from aspenfs.vfs.spellings import Place, likely_meaning
+
+_MISSES: Final = ("NotFound", "AccessDenied", "InvalidArgument")  # a policy also refuses a misspelled name
+# Maps a tree to what it holds, the command that shows one, and the command that lists a folder.
+_TREES: Final = {
+    "kv": ("key", "kv get", "kv ls"),
+    "secrets": ("secret", "secrets get", "secrets ls"),
+    "forge": ("repository", "forge show", "forge list"),
+    "topics": ("topic", "topic show", "topic show"),
+}
+
+
+@contextmanager
+def advising(context: click.Context, paths: Sequence[tuple[PathType, str]]) -> Iterator[None]:
+    """Surrounds a command that got these paths. It changes neither its effect nor its standard output."""
+    hints = []
+    warnings = []
+    for kind, name in paths:
+        meant = likely_meaning(kind.tree, name, _mountpoints(name))
+        if meant is None or meant.tree not in _TREES:
+            continue
+        if kind.use is not Use.FIND and _is_meant(context, kind, name):
+            continue
+        if kind.use is Use.SEARCH:  # at once, since a watch never ends
+            _say(f"note: {name} is taken as it is; {_hint(kind, meant)}")
+            continue
+        hints.append((meant.name, _hint(kind, meant)))
+        if kind.use is Use.CREATE:
+            warnings.append(_warning(kind.tree, name, meant))
+    try:
+        yield
+    except Failure as failure:
+        # Some commands look for the other name themselves.
+        new = [_printable(hint) for name, hint in hints if not failure.advice.endswith(f" {name}")]
+        if new and failure.name in _MISSES:
+            failure.advice = "; ".join(filter(None, [new[0], failure.advice]))
+        raise
+    for lines in filter(None, warnings):
+        _say(*lines)
+
+
+def _mountpoints(name: str) -> list[str]:
+    with suppress(OSError):  # a container may lack /proc
+        if name.startswith("/"):
+            return [mount.mountpoint for mount in aspen_mounts()]
+    return []
+
+
+def _is_meant(context: click.Context, kind: PathType, name: str) -> bool:
+    try:
+        with failures():
+            return kind.is_meant(context, name)
+    except Failure:
+        return False
+
+
+def _printable(text: str) -> str:
+    return escape_bytes(with_state_dir(text).encode(errors="surrogateescape"))
+
+
+def _say(*lines: str) -> None:
+    click.echo("aspen: " + "\n       ".join(map(_printable, lines)), err=True)
+
+
+def _hint(kind: PathType, meant: Place) -> str:
+    noun, shows, lists = _TREES[meant.tree]
+    name = quote(meant.name)
+    if meant.tree == kind.tree:
+        return f"you may mean {name}"
+    is_folder = kind.use is Use.SEARCH or meant.name.endswith("/")
+    return f"for a {noun}, use `aspen {lists if is_folder else shows} {name}`"
+
+
+def _warning(tree: str, name: str, meant: Place) -> list[str]:
+    """Returns the lines about a creation, whose commands put it right in their order."""
+    wrong = quote(name)
+    right = quote(meant.name)
+    made = f"warning: the {_TREES[tree][0]} {wrong} is taken as it is. If you meant {right}:"
+    match tree, meant.tree:
+        case "kv", "secrets":
+            return [
+                f"warning: the key {wrong} is not encrypted, and others may read it. If you meant a secret:",
+                f"store it with `aspen secrets put {right} NAME=VALUE`",
+                f"remove the key with `aspen kv delete {wrong}`",
+                f"erase its values, as root on a member, with `aspen kv history {wrong} --erase`",
+            ]
+        case "kv", "kv":
+            return [
+                made,
+                f"run `aspen kv put {right} VALUE` and `aspen kv delete {wrong}`",
+                "keys are not encrypted, so store passwords as secrets",
+            ]
+        case "secrets", "secrets":
+            return [
+                made,
+                f"run `aspen secrets put {right} NAME=VALUE` and `aspen secrets rm {wrong} --all`",
+            ]
+        case "forge", "forge":
+            return [made, f"run `aspen forge rename {wrong} {right}`"]
+    return []  # nobody tries to make a topic with `kv put`, so topics/a is an ordinary key

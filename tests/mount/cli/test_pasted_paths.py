@@ -1,0 +1,120 @@
+"""A printed path can be pasted, a wrong one gets advice, and a clone supplies its repository."""
+
+import re
+
+import pytest
+
+from tests.support.mount.clients import open_secrets
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.smart_http import Server
+from tools.harness.fixtures import Loopback
+
+pytestmark = pytest.mark.mount
+SMALL_LOG = True
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    with Cluster(1, network=Loopback(1)) as cluster:
+        server = Server(cluster[1])
+        cluster[1].options = server.options
+        open_secrets(cluster.start())
+        home = tmp_path_factory.mktemp("home")
+        variables = f"M=$PWD; URL=https://localhost:{server.port}; export XDG_CONFIG_HOME={home}; cd {home}\n"
+        cluster[1].sh(
+            f"{variables}aspen secrets put secret/db pw=old; aspen kv put /z 1; aspen topic create jobs\n"
+            "aspen forge create team/app; git init -q clone\n"
+            "echo a long password | aspen account add ann --password-file -\n"
+            f"echo a long password | aspen login $URL --user ann --ca-cert {server.certificate}"
+        )
+        yield cluster, variables
+
+
+@pytest.fixture
+def sh(site):
+    cluster, variables = site
+    cluster.extend()
+
+    def run(script, code=0):
+        text = cluster[1].sh(f"{variables}({script}) 2>&1 && echo -n 0 || echo -n $?")
+        assert text[-1] == str(code), text
+        return text[:-1]
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "text"),
+    [
+        ("secrets get secrets/secret/db", 0, "old"),
+        ("secrets get -field=pw $M/secrets/secret/db", 0, "old"),
+        ("secrets read secrets/secret/data/db", 0, "old"),
+        ("secrets get secret/data/db", 1, "you may mean secret/db"),
+        ("secrets rm $M/secrets/secret/db.d/pw", 1, "you may mean secret/db"),
+        ("run --env secrets/secret/db -- printenv pw", 0, "old"),
+        ("kv get $M/kv/%empty/z", 1, "you may mean /z"),
+        ("kv rm keys//z", 1, "you may mean /z"),
+        ("kv get secret/db", 1, "`aspen secrets get secret/db`"),
+        ("kv ls secret/", 0, "`aspen secrets ls secret/`"),
+        ("changes keys//z", 0, "kv//z"),
+        ("watch keys//z --count 1 2>&1 | (read started; aspen kv put /z 2; cat)", 0, "kv//z"),
+        ("forge show $M/forge/team/app.git", 0, "0 branches"),
+        ("repo view $URL/forge/team/app.git", 0, "0 branches"),
+        ("forge delete --yes https://example.invalid/forge/team/app.git", 1, "this cluster's"),
+        ("issue list forge/team/app", 1, "you may mean team/app"),
+        ("topic show $M/topics/jobs", 0, "PARTITION"),
+        ("whoami", 0, "root (uid 0)"),
+        ("account list", 0, "ann"),
+    ],
+)
+def test_a_spelling_works_or_gets_its_likely_meaning(sh, line, code, text):
+    assert text in sh(f"aspen {line}", code)
+
+
+@pytest.mark.parametrize(
+    ("line", "wrong", "right"),
+    [
+        ("kv put secret/a pw=1", "kv get secret/a", "secrets get secret/a"),
+        ("kv put 'kv/b c' 1", "kv get 'kv/b c'", "kv get 'b c'"),
+        ("secrets put secret/data/c pw=1", "secrets get secret/data/c", "secrets get secret/c"),
+        ("forge create forge/d", "forge list | grep forge/d", "forge show d"),
+    ],
+)
+def test_a_creation_in_the_wrong_tree_holds_and_prints_what_puts_it_right(sh, line, wrong, right):
+    warning = sh(f"aspen {line}")
+    sh(f"aspen {wrong}")
+    sh(" && ".join([*re.findall("`(.*?)`", warning), f"aspen {right}"]))
+    sh(f"aspen {wrong}", 1)
+
+
+def test_a_key_that_is_in_use_gets_no_second_warning(sh):
+    assert "warning" in sh("echo then put keys/ssh 1 | aspen kv txn")
+    assert sh("aspen kv put keys/ssh 2 && aspen kv ls keys/") == "keys/ssh\n"
+
+
+def test_an_engine_keeps_its_name_even_for_a_user_who_cannot_see_it(sh):
+    get = "ASPEN_ADDRESS=$URL aspen secrets get secrets/secret/db"
+    assert "old" in sh(f"aspen secrets allow ann secrets/secret/db >/dev/null && {get}")
+    sh("aspen secrets write sys/mounts/secrets type=kv")
+    try:
+        sh(get, 1)
+        assert "warning" not in sh("aspen secrets put secrets/secret/db pw=other")
+        assert "old" in sh("aspen secrets get secret/db")
+    finally:
+        sh("aspen secrets delete sys/mounts/secrets")
+
+
+@pytest.mark.parametrize("login", ["", "ASPEN_ADDRESS=$URL"])
+def test_a_clone_supplies_its_repository_only_in_this_cluster(sh, login):
+    def at(origin, line, code=0):
+        return sh(f"cd clone && git config remote.origin.url {origin} && {login} aspen {line}", code)
+
+    assert ("ann" if login else "root") in sh(f"{login} aspen whoami")
+    at("$M/forge/team/app.git", "issue create --title Bug --body text")
+    assert "Bug" in at("$URL/forge/team/app.git", "issue list")
+    assert "Bug" in at("git@localhost:team/app.git", "issue view 1")
+    at("aspen://team/app", "pr list", 2 if login else 0)
+    at("$M/forge/team/app.git", "issue create team/app", 2)
+    at("$M/forge/team/app.git", "forge delete --yes", 2)
+    for other in ("git@example.invalid:team/app.git", "/elsewhere/forge/team/app.git"):
+        assert "not known to be in the cluster" in at(other, "issue list", 2)
