@@ -51,7 +51,7 @@ def test_the_lines_show_a_failover_and_ctrl_c_removes_everything(may_mount, tmp_
             r"(?s)hello.*has stopped.*leader.*still-here.*hunter2.*\+port = .*resize a", shown
         ), shown
         assert re.search(
-            r"(?s) on a +changed +secrets/secret/app/db.*\+still-here.*rollback --undo", shown
+            r"(?s) on a +changed +secrets/secret/app/db.*\+still-here.*rollback --before", shown
         ), shown
 
         url, password = re.search(r"(http://\S+)/ \(user demo, password (\S+)\)", text).groups()
