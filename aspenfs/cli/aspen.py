@@ -15,7 +15,7 @@ from aspenfs.client.connection import TIMEOUT_SECONDS
 from aspenfs.console.command_context import HAS_BEGUN
 from aspenfs.console.options import GlobalOptions, LazyGroup, absolute_state_dir, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, print_json
-from aspenfs.console.properties import Property, declared_by
+from aspenfs.console.properties import Property, declare, declared_by
 from aspenfs.durations import parse_duration_s
 from aspenfs.features import records
 from aspenfs.host import installed
@@ -134,6 +134,7 @@ class _Seconds(click.FloatRange):
         return super().convert(value if seconds is None else seconds, param, ctx)
 
 
+@declare(Property.ANY_HOST)
 @click.command()
 @json_option
 def version(as_json: bool) -> None:

@@ -19,6 +19,7 @@ from aspenfs.client.connection import ControlClient
 from aspenfs.console.login_options import LoginOptions, login_options
 from aspenfs.console.options import json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
+from aspenfs.console.properties import Property, declare
 from aspenfs.console.repeatable import if_missing, skip_if
 from aspenfs.daemon.mount_options import MountOptions, join_options, parse_mount
 from aspenfs.daemon.state_lock import is_serving
@@ -40,6 +41,7 @@ def _directory(ctx: click.Context, param: click.Parameter, text: str) -> str:
     return text
 
 
+@declare(Property.ANY_HOST)
 @click.command(
     epilog=f"""\b
 Examples:

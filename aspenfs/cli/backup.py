@@ -166,7 +166,10 @@ def backup(
     quiet: bool,
     as_json: bool,
 ) -> None:
-    """Write the whole cluster into FILE (- is stdout), while it serves."""
+    """Write the whole cluster into FILE (- is stdout), while it serves.
+
+    This command needs a member, except with --verify.
+    """
     is_encrypted = bool(recipients or recipient_files)
     has_writing_option = any((force, stale, skip_damaged, keep_ms, compress, is_encrypted))
     _check_usage(file, identity_files, verify=verify, has_writing_option=has_writing_option)

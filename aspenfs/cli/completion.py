@@ -6,7 +6,7 @@ from click.shell_completion import get_completion_class
 from aspenfs.console.properties import Property, declare
 
 
-@declare(Property.OWN_OUTPUT)
+@declare(Property.OWN_OUTPUT, Property.ANY_HOST)
 @click.command(
     epilog="""\b
 The Debian package and `aspen install-system` install all three. By hand:

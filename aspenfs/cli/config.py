@@ -16,8 +16,10 @@ from aspenfs.console.output import (
     print_bytes,
     print_json,
 )
+from aspenfs.console.properties import Property, declare
 
 
+@declare(Property.ANY_MOUNT)
 @click.command(
     epilog=f"""\b
 Examples:

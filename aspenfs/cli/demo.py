@@ -38,7 +38,7 @@ _DROPPED: Final = "ASPEN_", "VAULT_", "BAO_", "GIT_", "XDG_", "NOTIFY_SOCKET", "
 _PROGRAM: Final = 'from pathlib import Path\n\nport = {}\nprint("listening on", port)\n'
 
 
-@declare(Property.OWN_OUTPUT)
+@declare(Property.OWN_OUTPUT, Property.ANY_HOST)
 @click.command()
 def demo() -> None:
     """Start three members on this host, with sample keys, secrets, a repository and a queue, and print what

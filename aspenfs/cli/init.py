@@ -18,7 +18,7 @@ from aspenfs.console.properties import Property, declare
 from aspenfs.console.repeatable import if_missing, skip_if
 
 
-@declare(Property.MAKES_NODE)
+@declare(Property.MAKES_NODE, Property.ANY_HOST)
 @click.command(
     epilog=f"""\b
 Examples:

@@ -89,7 +89,7 @@ def copies() -> list[InstalledFile]:
     ]
 
 
-@declare(Property.OWN_OUTPUT)
+@declare(Property.OWN_OUTPUT, Property.ANY_HOST)
 @click.command(
     "install-system",
     epilog=f"""\b

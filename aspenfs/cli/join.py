@@ -61,7 +61,7 @@ _LOOK_S = 0.2
 _TRANSIENT = (errors.PeerUnreachable, errors.NoQuorum, errors.NotLeader, errors.Overloaded, errors.Busy)
 
 
-@declare(Property.MAKES_NODE, Property.THIS_HOST)
+@declare(Property.MAKES_NODE, Property.THIS_HOST, Property.ANY_HOST)
 @click.command(
     epilog=f"""\b
 Examples:

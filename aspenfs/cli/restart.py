@@ -11,6 +11,7 @@ from aspenfs.cli.keeper_client import KeptMount
 from aspenfs.cli.mount import plan
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
+from aspenfs.console.properties import Property, declare
 from aspenfs.daemon.keeper_messages import Message
 from aspenfs.daemon.mount_options import FORGET, MountOptions, changed_words, join_options, parse_mount
 from aspenfs.daemon.state_lock import holder_pid
@@ -18,6 +19,7 @@ from aspenfs.host import installed
 from aspenfs.host.paths import StateDirectory
 
 
+@declare(Property.ANY_MOUNT)
 @click.command(
     epilog=f"""\b
 Examples:

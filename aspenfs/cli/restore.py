@@ -52,7 +52,7 @@ _REVIVED: Final = (
 )
 
 
-@declare(Property.MAKES_NODE)
+@declare(Property.MAKES_NODE, Property.ANY_HOST)
 @click.command(
     epilog=f"""\b
 Examples:

@@ -38,7 +38,7 @@ _STOPPING: Final = frozenset({signal.SIGTERM, signal.SIGINT})
 _PASSED_ON: Final = _STOPPING | {signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2}
 
 
-@declare(Property.OWN_OUTPUT)
+@declare(Property.OWN_OUTPUT, Property.ANY_HOST)
 @click.command(
     epilog="""\b
 Examples:

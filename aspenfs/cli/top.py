@@ -20,6 +20,7 @@ from aspenfs import errors
 from aspenfs.console.amounts import Duration
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, escape_bytes, failures, flush, print_json
+from aspenfs.console.properties import Property, declare
 from aspenfs.console.table import Row, aligned
 from aspenfs.histogram import BOUNDS_NS
 from aspenfs.host import accounts
@@ -87,6 +88,7 @@ def _until_q() -> Iterator[None]:
             termios.tcsetattr(0, termios.TCSANOW, saved)
 
 
+@declare(Property.ANY_MOUNT)
 @click.command(
     epilog=f"""\b
 Examples:
@@ -193,6 +195,7 @@ def _time(seconds: float) -> str:
     return f"{seconds * scale:.3g} {unit}" if seconds < 100 else f"{seconds:.0f} s"
 
 
+@declare(Property.ANY_MOUNT)
 @click.command(
     epilog=f"""\b
 Examples:

@@ -66,7 +66,7 @@ def no_such_command(ctx: click.Context, name: str) -> click.UsageError:
     return click.UsageError(message, ctx)
 
 
-@declare(Property.OWN_OUTPUT)
+@declare(Property.OWN_OUTPUT, Property.ANY_HOST)
 @click.command("help")
 @click.argument("words", nargs=-1, metavar="[COMMAND]...")
 @click.pass_context

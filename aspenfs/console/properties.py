@@ -31,6 +31,32 @@ class Property(Enum):
     """It removes or overwrites data, or ends access or service. No guess names, runs or completes it."""
     OWN_OUTPUT = auto()
     """It prints a file or a protocol, or hands the terminal to another program, so it takes no --json."""
+    BY_LOGIN = auto()
+    """It works on a member, and by `aspen login`."""
+    LOGIN_WITHOUT_NODE = auto()
+    """It works on a member, and uses a login only on a host without any node."""
+    ANY_MOUNT = auto()
+    """It works on a member, and on a host with a client mount."""
+    ANY_HOST = auto()
+    """It needs no member, or makes one."""
+    NEEDS_MEMBER = auto()
+    """It needs a member although its group does not. That is also the default at the top level."""
+
+
+# The properties that say where a command works, each with the last sentence of its help. The first one wins.
+PLACES: Final = {
+    Property.ANY_HOST: "This command needs no existing member on this host.",
+    Property.THIS_HOST: "This command needs a member: run it on one.",
+    Property.NEEDS_MEMBER: "This command needs a member: run it on one.",
+    Property.ANY_MOUNT: "This command needs a member or a client mount on this host.",
+    Property.LOGIN_WITHOUT_NODE: "This command works on a member, or without a node after `aspen login`.",
+    Property.BY_LOGIN: "This command works on a member, and elsewhere after `aspen login`.",
+}
+
+
+def place_of(properties: frozenset[Property]) -> Property:
+    """Returns where a command works that has these properties, with those of its groups."""
+    return next((one for one in PLACES if one in properties), Property.NEEDS_MEMBER)
 
 
 def declare(*properties: Property) -> Callable[[C], C]:

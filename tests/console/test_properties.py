@@ -8,7 +8,7 @@ import pytest
 from aspenfs.access.cli.requests import prefers_login
 from aspenfs.cli.aspen import aspen
 from aspenfs.console.guesses import commands_below
-from aspenfs.console.properties import Property, declared_by
+from aspenfs.console.properties import PLACES, Property, declared_by
 
 
 @pytest.fixture(scope="module")
@@ -35,3 +35,14 @@ def test_a_command_or_its_group_decides_between_node_and_login(
     with commands[line]:
         assert prefers_login(SimpleNamespace(has_node=True)) == with_node
         assert prefers_login(SimpleNamespace(has_node=False)) == without_node
+
+
+def test_the_help_of_each_command_says_once_whether_it_needs_a_member(commands):
+    for line, context in commands.items():
+        if not isinstance(context.command, click.Group):
+            shown = " ".join(context.get_help().split())
+            assert sum(map(shown.count, {*PLACES.values()})) == 1, line
+    for line in ("kv watch", "forge gc", "secrets unseal", "member list"):
+        assert "needs a member:" in commands[line].command.help
+    for line in ("kv get", "forge reflog", "secrets policy put"):
+        assert commands[line].command.help.endswith("after `aspen login`.")

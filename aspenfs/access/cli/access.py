@@ -10,12 +10,14 @@ from aspenfs.access.cli.requests import report
 from aspenfs.access.core.policies.folders import extent
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, escape_bytes, print_json
+from aspenfs.console.properties import Property, declare
 from aspenfs.console.table import print_table
 from aspenfs.host.mount_table import aspen_mounts
 
 _ACTIONS: Final = ("read", "write", "list", "delete", "destroy", "propose", "admin")
 
 
+@declare(Property.BY_LOGIN)
 @click.group(
     epilog=f"""\b
 Try:

@@ -12,7 +12,7 @@ from aspenfs.console.output import print_json
 from aspenfs.console.properties import Property, declare
 
 
-@declare(Property.FOR_USERS)
+@declare(Property.FOR_USERS, Property.BY_LOGIN)
 @click.command()
 @json_option
 @click.pass_obj

@@ -32,7 +32,7 @@ from aspenfs.host import identity
 from aspenfs.host.paths import StateDirectory
 
 
-@declare(Property.THIS_HOST)
+@declare(Property.THIS_HOST, Property.ANY_HOST)
 @click.command(
     epilog=f"""\b
 Examples:

@@ -168,7 +168,7 @@ def test_keys_never_go_to_the_login_in_place_of_a_node(site, monkeypatch):
     site.ann(f"kv get app/where --state-dir {state}", 4)
     with monkeypatch.context() as patch:
         patch.delitem(site.host.extra, "ASPEN_ADDRESS")
-        site.ann("kv get app/where", 4)
+        assert "$ASPEN_STATE_DIR" in site.ann("kv get app/where", 4)
     assert "this host's node" not in site.ann("changes kv/app/where --undo")
     (state / "cluster.json").write_text("{}")
     assert "this host's node" in site.ann("changes kv/app/where --undo")

@@ -7,6 +7,7 @@ from typing import Any, Final
 import click
 
 from aspenfs.console.output import EXIT_CODES_HELP, local_time, print_json
+from aspenfs.console.properties import Property, declare
 from aspenfs.console.table import aligned, print_table
 from aspenfs.features.forge.cli.client import (
     GIT_S,
@@ -210,6 +211,7 @@ def _change(asking: TrackerClient, method: str, printed: str, /, **params: Any) 
 COMMON: Final = (list_, show, comment, edit, close, reopen, label, assign)
 
 
+@declare(Property.BY_LOGIN)
 @click.group(
     commands=[create, *COMMON],
     epilog=f"""\b

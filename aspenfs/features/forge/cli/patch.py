@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, local_time, print_bytes, print_json
+from aspenfs.console.properties import Property, declare
 from aspenfs.console.table import aligned, print_table
 from aspenfs.features.forge.cli import threads
 from aspenfs.features.forge.cli.client import (
@@ -128,6 +129,7 @@ def diff(asking: TrackerClient, number: int, revision: int | None, since: int | 
         print_bytes(parts)
 
 
+@declare(Property.BY_LOGIN)
 @click.group(
     commands=[create, merge, diff, retarget, draft, ready, *COMMON],
     epilog=f"""\b
@@ -206,6 +208,7 @@ def list_(asking: TrackerClient, number: int) -> None:
     print_table(["REVIEWER", "VERDICT", "COMMIT", "COUNTS", "WHEN"], rows, empty="no reviews")
 
 
+@declare(Property.BY_LOGIN)
 @click.group(
     commands=[
         _verdict("approve", "Approve the head of a patch."),

@@ -7,6 +7,7 @@ from typing import IO, Any
 import click
 
 from aspenfs.console.output import local_time, print_json
+from aspenfs.console.properties import Property, declare
 from aspenfs.console.table import print_table
 from aspenfs.features.forge.cli.client import TrackerClient, on_repository, read_text, safe
 from aspenfs.features.forge.cli.removals import print_policy_removals
@@ -45,6 +46,7 @@ def _ask_policy(asking: TrackerClient, text: str | None) -> Any:
     return request(asking.settings, "forge.policy", name=asking.name, text=text)
 
 
+@declare(Property.NEEDS_MEMBER)
 @click.command(
     epilog="""\b
 Try:

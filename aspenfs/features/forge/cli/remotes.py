@@ -36,6 +36,7 @@ from aspenfs.features.forge.core.policy import RepositorySettings, change_settin
 from aspenfs.host import user_files
 
 
+@declare(Property.NEEDS_MEMBER)
 @click.command(
     "import",
     epilog="""\b
@@ -211,7 +212,7 @@ def _closing_no_issues(path: str) -> Iterator[None]:
             lock.unlink()
 
 
-@declare(Property.DESTRUCTIVE)
+@declare(Property.DESTRUCTIVE, Property.NEEDS_MEMBER)
 @click.command(
     "mirror",
     epilog="""\b

@@ -37,7 +37,7 @@ Match User {account}
 Match all"""
 
 
-@declare(Property.OWN_OUTPUT)
+@declare(Property.OWN_OUTPUT, Property.NEEDS_MEMBER)
 @click.command(
     epilog=f"""\b
 Example, on each host:

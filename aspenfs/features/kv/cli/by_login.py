@@ -91,7 +91,8 @@ class LoginKeys(AbstractContextManager["LoginKeys"]):
             yield outcome | {"name": b64decode(outcome["name"])}
         if error := answer.result.get("error"):
             advice = "only a part is done: repeat the command, with --deleted if it had no option"
-            raise Failure(error, advice=advice)
+            cause = answer.result["message"] or error
+            raise Failure(cause, advice=advice, name=error, reason=answer.result["reason"])
         _note_hidden("deleted or renamed keys", answer.result["hidden"])
 
     def _call(self, method: str, params: Mapping[str, object], wait_s: float = 0) -> ControlResponse:

@@ -8,6 +8,7 @@ import click
 from aspenfs.client.connection import ControlClient, KeyRecord
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, escape_bytes, failures, flush, local_time, print_bytes, print_json
+from aspenfs.console.properties import Property, declare
 from aspenfs.features.kv.cli.completion import KeyParam
 from aspenfs.features.kv.cli.kv import (
     base64_option,
@@ -25,6 +26,7 @@ _LINE: Final = "{:>10}  {:19}  {:8}  {:>7}  {:20}  {}\n"
 _SHOWN_CHARS: Final = 40
 
 
+@declare(Property.LOGIN_WITHOUT_NODE)
 @click.command(
     epilog="""\b
 Examples:

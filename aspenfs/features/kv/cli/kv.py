@@ -252,6 +252,7 @@ def _record_at(client: "ControlClient | LoginKeys", key: bytes, revision: int) -
         raise
 
 
+@declare(Property.LOGIN_WITHOUT_NODE)
 @click.command(
     epilog="""\b
 Examples:
@@ -300,6 +301,7 @@ def get(
         flush()
 
 
+@declare(Property.LOGIN_WITHOUT_NODE)
 @click.command(
     epilog="""\b
 Examples:
@@ -343,7 +345,7 @@ def put(
             print_json(json_bytes("key", name) | {"revision": revision})
 
 
-@declare(Property.DESTRUCTIVE)
+@declare(Property.DESTRUCTIVE, Property.LOGIN_WITHOUT_NODE)
 @click.command(
     epilog=f"""\b
 Examples:
@@ -506,6 +508,7 @@ def cas(
         )
 
 
+@declare(Property.LOGIN_WITHOUT_NODE)
 @click.command(
     epilog="""\b
 Examples:

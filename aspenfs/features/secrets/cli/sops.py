@@ -37,6 +37,7 @@ _PART: Final = re.compile(r"""\[\s*("(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|[0-9]+)\
 Command = Callable[..., None]
 
 
+@declare(Property.ANY_HOST)
 @click.group(
     epilog=f"""\b
 Try:

@@ -17,6 +17,7 @@ from aspenfs.access.core import fields
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer
 from aspenfs.access.web.token_api import ApiExchange, check_fields, encode
+from aspenfs.errors import Reason
 from aspenfs.features.kv.api import UNREADABLE, Gate, KeyRollback, KVTree, Report, no_gate, value_at
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue
 from aspenfs.features.secrets.core.plain_keys import PlainKeys
@@ -42,7 +43,7 @@ Fields = dict[str, object]
 async def answer(core: AccessCore, tree: KVTree, exchange: ApiExchange) -> None:
     name = exchange.path.removeprefix("kv/")
     if name not in METHODS:
-        raise errors.NotFound(f"there is no method {exchange.path[:60]!r}")
+        raise errors.NotFound(f"there is no method {exchange.path[:60]!r}").because(Reason.NO_ROUTE)
     method, known = METHODS[name]
     check_fields(exchange.fields, known.split(), "the request")
     await core.store.barrier()
@@ -192,7 +193,7 @@ class _KeyRequest:
         except errors.AspenError as error:
             if not self._sent_bytes:
                 raise
-            return {"hidden": 0, "error": str(error) or type(error).__name__}
+            return {"hidden": 0, "error": type(error).__name__, "message": str(error), "reason": error.reason}
         return {"hidden": len(self._hidden)}
 
     async def _check_rollback(self) -> None:
