@@ -261,3 +261,16 @@ def test_the_reports_on_random_shares_groups_links_and_denials_agree_with_real_r
         outcomes |= office.compare()
     office.compare_trail()
     assert len(outcomes) > 1
+
+
+def test_the_end_of_a_share_names_the_client_mount_by_which_its_owner_still_reads(team, aspen):
+    fill(team, "mounted")
+    Colleague(team, "moe", 5690)
+    aspen("export create pay secrets/secret/mounted/prod/pay --client thinkpad --owner moe")
+    aspen("export create others secrets/secret/mounted/production")
+    aspen("secrets allow moe secret/mounted/")
+    said = aspen("secrets disallow moe secret/mounted/")
+    assert "can still read secret/mounted/prod/pay/ with a client mount" in said
+    assert "production" not in said
+    aspen("secrets allow moe secret/mounted/")
+    assert "(mounts the export pay)" in on_page(team, "disallow", "moe", "mounted/")
