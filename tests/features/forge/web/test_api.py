@@ -43,7 +43,7 @@ STEPS = {
     "threads": {"number": 1},
     "merge": {"number": 1},
 }
-READS = ("list", "show", "diff", "threads")
+READS = ("reflog", "list", "show", "diff", "threads")
 
 
 async def serve(team, directory):
@@ -78,8 +78,9 @@ async def test_each_method_needs_the_rights_of_the_token_and_of_the_repository(t
     await team.push("refs/heads/topic", head)
     await team.forge.change("r", ADMIN, readers=["ann"], writers=["ann"], admins=["admin", "ann"])
     reader, elsewhere = await at.personal("r", read=["*"]), await at.personal("e", write=["other"])
-    missing, answers = (404, {"errors": ["there is no repository 'r' that you may read"]}), {}
-    steps = STEPS | {"rollback": {"ref": "refs/heads/topic", "new": head}}
+    missing = 404, {"errors": ["there is no repository 'r' that you may read"], "error": "NotFound"}
+    answers = {}
+    steps = STEPS | {"rollback": {"ref": "refs/heads/topic", "new": head}, "reflog": {}}
     assert {f"tracker.{method}" for method in (*steps, "waiting")} == tracker_rpc.METHODS.keys()
     for method, fields in steps.items():
         revision, fields = team.store.revision, {"name": "r", **fields}
@@ -100,7 +101,6 @@ async def test_each_method_needs_the_rights_of_the_token_and_of_the_repository(t
         (403, "no writer", "label", {"number": 2, "add": ["x"]}),
         (403, "omit --as", "label", {"number": 2, "add": ["x"], "user": "root"}),
         (404, "no method", "policy", {"text": ""}),
-        (404, "no method", "reflog", {}),
         (400, "no field", "show", {"number": 1, "limit": 1}),
         (400, "at most 1000", "list", {"kind": "issue", "limit": 1001}),
         (413, "search", "list", {"kind": "issue", "search": "a " * 1001}),
