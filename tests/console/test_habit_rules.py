@@ -103,7 +103,7 @@ def test_each_required_repository_comes_from_the_origin_unless_the_command_is_de
 def test_each_argument_that_names_a_key_secret_repository_or_topic_has_a_path_type(commands):
     names = {
         "kv": ("key", "keys", "prefix"),
-        "secrets": ("path", "paths"),
+        "secrets": ("path", "paths", "prefix"),
         "forge": ("name",),
         "topic": ("name",),
     }

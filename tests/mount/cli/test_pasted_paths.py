@@ -56,6 +56,7 @@ def sh(site):
         ("kv rm keys//z", 1, "you may mean /z"),
         ("kv get secret/db", 1, "`aspen secrets get secret/db`"),
         ("kv ls secret/", 0, "`aspen secrets ls secret/`"),
+        ("secrets guard kv/app/ 2>&1 | cat", 0, "you may mean app/"),
         ("changes keys//z", 0, "kv//z"),
         ("watch keys//z --count 1 2>&1 | (read started; aspen kv put /z 2; cat)", 0, "kv//z"),
         ("forge show $M/forge/team/app.git", 0, "0 branches"),

@@ -52,6 +52,11 @@ class SecretPath(PathType):
         return [CompletionItem(path) for path in found if escape_bytes(path.encode()) == path]
 
 
+class KeyPrefix(PathType):
+    name = "prefix"
+    tree = "kv"
+
+
 class ApiPath(SecretPath):
     """A path of Vault's API, in which secret/data/db is the right spelling. It is not completed."""
 
