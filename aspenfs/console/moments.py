@@ -20,7 +20,8 @@ _SECOND_NS: Final = 10**9
 _MILLISECOND_NS: Final = 10**6
 _TIME_NS_MAX: Final = 2**63 - 1
 _FRACTION: Final = re.compile(r"(?:(?<=:\d\d)|(?<=\d{9}))[.,](\d+)", re.ASCII)
-_MONTHS_OR_MINUTES: Final = re.compile(r"\d ?M\b")
+_DOUBTFUL_AGE: Final = re.compile(r"\d ?M\b|^-")  # 6M may mean months, and -1d "younger than", as in find(1)
+_EXAMPLES: Final = "90m, 14:30, yesterday or '2030-01-31 14:30'"
 
 
 class Edge(Enum):
@@ -51,14 +52,14 @@ class Moment(click.ParamType[int]):
     def _time_ns(
         self, text: str, now_ns: int, param: click.Parameter | None, ctx: click.Context | None
     ) -> int:
-        # An option that deletes must not take `6M ago` for six minutes, so `ages` gets to refuse it.
-        is_age = parse_duration_s(text.lower()) is not None or _MONTHS_OR_MINUTES.search(text)
+        # An option that deletes must not guess, so `ages` gets to refuse a doubtful age.
+        is_age = parse_duration_s(text.lower()) is not None or _DOUBTFUL_AGE.search(text)
         if self._ages is not None and is_age:
             return now_ns - self._ages.convert(text, param, ctx) * _MILLISECOND_NS
         parse = parse_start_ns if self._edge is Edge.SINCE else parse_time_ns
         time_ns = parse(_FRACTION.sub("", text).removeprefix("@"), now_ns)
         if time_ns is None:
-            self.fail(f"{text!r} is not a time like 90m, 14:30, yesterday or '2030-01-31 14:30'", param, ctx)
+            self.fail(f"{text!r} is not a time like {_EXAMPLES}; an age needs a unit", param, ctx)
         second_ns = time_ns - time_ns % _SECOND_NS
         if second_ns > now_ns and not self._allows_future:
             self.fail(f"{local_time(second_ns, zone=True)} is in the future", param, ctx)

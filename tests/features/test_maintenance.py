@@ -44,7 +44,8 @@ def test_upkeep_outlives_a_failure(
         trail = Mock(AuditTrail, batches=MagicMock(receive=trio.sleep_forever), copy_problems={})
         part = MagicMock(audit=trail, seal=AsyncMock(is_outdated=False))
         assert record.run is not None
-        with patch(work, fail_once), trio.move_on_after(1000):
+        without_copying = patch("aspenfs.features.access._replication", return_value=AsyncMock())
+        with patch(work, fail_once), without_copying, trio.move_on_after(1000):
             await record.run(Mock(is_removed=bool, options={}), part)
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
