@@ -50,8 +50,14 @@ def urls(settings: GlobalOptions) -> list[str]:
     return _of_node(settings, with_urls=True)["urls"]
 
 
-def secret_at(settings: GlobalOptions, path: str, *, takes_field: bool = False) -> str:
-    """Translates secrets/PATH or a secret's file to the secret's path, unless an engine has that spelling."""
+def secret_at(
+    settings: GlobalOptions, path: str, *, takes_field: bool = False, only_reads: bool = False
+) -> str:
+    """Translates secrets/PATH or a secret's file to the secret's path, unless an engine has that spelling.
+
+    A user cannot tell a hidden engine from none. A change that may be meant for one must not reach another
+    secret, so its path stays literal.
+    """
     is_file = path.startswith("/")
     with failures():
         place = place_of(path, [mountpoint(settings)] if is_file else [])
@@ -63,4 +69,5 @@ def secret_at(settings: GlobalOptions, path: str, *, takes_field: bool = False) 
         engine = ask(settings, "read", f"sys/internal/ui/mounts/{path.strip('/')}", {"pasted": True})["data"]
     except Failure as failure:  # the command meets any other cause again, and reports it
         return place.name if is_file and failure.reason == errors.Reason.NO_ENGINE else path
-    return place.name if engine.get("pasted") else path
+    is_safe = only_reads or engine.get("unambiguous")
+    return place.name if engine.get("pasted") and is_safe else path

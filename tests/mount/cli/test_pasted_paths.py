@@ -64,6 +64,11 @@ def sh(site):
         ("forge delete --yes https://example.invalid/forge/team/app.git", 1, "this cluster's"),
         ("issue list forge/team/app", 1, "you may mean team/app"),
         ("topic show $M/topics/jobs", 0, "PARTITION"),
+        ("read secret/db", 1, "`aspen secrets get secret/db`"),
+        ("login $URL/invitation#userpass/ann/x", 1, "in a browser"),
+        ("pr create -R team/app --title Fix", 2, "git branch --show-current"),
+        ("kv allow ann app/", 2, "secrets allow USER keys/PREFIX/"),
+        ("kv undo a", 2, "kv rollback KEY"),
         ("whoami", 0, "root (uid 0)"),
         ("account list", 0, "ann"),
     ],
@@ -93,16 +98,42 @@ def test_a_key_that_is_in_use_gets_no_second_warning(sh):
     assert sh("aspen kv put keys/ssh 2 && aspen kv ls keys/") == "keys/ssh\n"
 
 
-def test_an_engine_keeps_its_name_even_for_a_user_who_cannot_see_it(sh):
-    get = "ASPEN_ADDRESS=$URL aspen secrets get secrets/secret/db"
-    assert "old" in sh(f"aspen secrets allow ann secrets/secret/db >/dev/null && {get}")
+def test_a_hidden_engine_is_not_revealed_and_no_change_of_it_goes_elsewhere(sh):
+    as_ann = "ASPEN_ADDRESS=$URL aspen secrets"
+
+    def answers():
+        return [
+            sh(f"{as_ann} get secrets/secret/db"),
+            sh(f"{as_ann} read sys/internal/ui/mounts/secrets/secret/db pasted=true"),
+            sh(f"{as_ann} read sys/internal/ui/mounts/secrets/none pasted=true", 1),
+        ]
+
+    def refusals():
+        return [sh(f"{as_ann} put secrets/secret/db pw=new", 1), sh(f"{as_ann} rm secrets/secret/db", 1)]
+
+    sh("aspen secrets allow ann secrets/secret/db --write")
+    without_engine = answers()
+    assert "old" in without_engine[0]
     sh("aspen secrets write sys/mounts/secrets type=kv")
     try:
-        sh(get, 1)
+        assert answers() == without_engine
+        refused = refusals()
+        assert all("as in secret/db" in one for one in refused), refused
         assert "warning" not in sh("aspen secrets put secrets/secret/db pw=other")
         assert "old" in sh("aspen secrets get secret/db")
     finally:
         sh("aspen secrets delete sys/mounts/secrets")
+    assert refusals() == refused
+
+
+def test_a_refusal_by_a_login_names_the_next_step(sh):
+    assert "below ann/" in sh("ASPEN_ADDRESS=$URL aspen forge create demo", 1)
+
+
+def test_a_login_warns_of_a_variable_that_overrides_its_ca_for_git(sh):
+    login = "HOME=$PWD aspen login --status --git"
+    assert "unset GIT_SSL_CAINFO" in sh(f"GIT_SSL_CAINFO=/other.pem {login}")
+    assert "warning" not in sh(f"unset GIT_SSL_CAINFO; {login}")
 
 
 @pytest.mark.parametrize("login", ["", "ASPEN_ADDRESS=$URL"])

@@ -14,6 +14,7 @@ from aspenfs.access.core.engine_types import FolderEngine, Options
 from aspenfs.access.core.logins import lockout
 from aspenfs.access.core.logins.methods import METHODS
 from aspenfs.access.core.mounts import EngineMount
+from aspenfs.access.core.policies.policy import Acl
 from aspenfs.access.core.request import (
     DONE,
     JSON,
@@ -190,7 +191,8 @@ async def preflight(
 
     A caller sees only mounts on which its policies allow something, or for which they allow this very
     request. With the field `way`, which Vault lacks, it also gets `Folders.way` for that path. With
-    `pasted`, a leading secrets/ is dropped unless a mount matches, even one that the caller does not see.
+    `pasted`, a leading secrets/ is dropped unless a mount matches that the caller sees. The answer then has
+    `pasted`, and `unambiguous` if the caller would have seen any such mount.
     """
     acl = await opened.policies.acl(caller)
     if not path:
@@ -204,17 +206,18 @@ async def preflight(
                 for part, prefix in (("secret", ""), ("auth", AUTH))
             }
         )
-    found = await opened.mounts.find(path)
+    found, sees_all = await _visible_mount(opened, acl, path)
+    is_unambiguous = sees_all
     drops_tree = found is None and fields.boolean(data, "pasted") and path.startswith("secrets/")
     if drops_tree:
         path = path.removeprefix("secrets/")
-        found = await opened.mounts.find(path)
-    sees_all = acl.allows(SecretsOperation.READ, f"sys/internal/ui/mounts/{path}")
-    if found is not None and (sees_all or acl.reaches(found[0].path)):
+        found, sees_all = await _visible_mount(opened, acl, path)
+    if found is not None:
         mount, below = found
         about = {"path": f"{mount.path}/", **_show(mount)}
         if drops_tree:
             about["pasted"] = True
+            about["unambiguous"] = is_unambiguous
         if fields.boolean(data, "way") and isinstance(engine := opened.mounts.engine(mount), FolderEngine):
             about["way"] = await engine.folders.way(Subject(caller, acl), mount.path, below)
         return SecretsResponse(data=about)
@@ -224,6 +227,18 @@ async def preflight(
     raise errors.AccessDenied(
         f"permission denied: no policy allows {path}, or nothing is mounted there"
     ).because(Reason.NO_ENGINE)
+
+
+async def _visible_mount(
+    opened: UnsealedCore, acl: Acl, path: str
+) -> tuple[tuple[EngineMount, str] | None, bool]:
+    """Returns the mount of `path` and the rest of the path, or None if it is absent or hidden; and whether
+    the caller would see any mount there.
+    """
+    found = await opened.mounts.find(path)
+    sees_all = acl.allows(SecretsOperation.READ, f"sys/internal/ui/mounts/{path}")
+    is_visible = found is not None and (sees_all or acl.reaches(found[0].path))
+    return found if is_visible else None, sees_all
 
 
 def _show(mount: EngineMount) -> dict[str, Any]:

@@ -32,9 +32,16 @@ def _require_new_daemon(patch: Mapping[str, Any], consequence: str = "nothing wa
         raise Failure(f"the daemon's release is too old for this: {consequence}", advice="upgrade the daemon")
 
 
+class _PushedBranch(click.types.StringParamType):
+    """Has advice for those who leave the branch out, as `gh pr create` allows."""
+
+    def get_missing_message(self, param: click.Parameter, ctx: click.Context | None = None) -> str:
+        return 'For the current one, push it and run `aspen patch create "$(git branch --show-current)"`.'
+
+
 @click.command()
 @on_repository
-@click.argument("branch")
+@click.argument("branch", type=_PushedBranch())
 @click.option("--into", metavar="BRANCH", help="The target.  [default: the default branch]")
 @click.option("--title", metavar="TEXT", help="The title.  [default: from the newest commit]")
 @with_text("The description.  [default: from the newest commit]")

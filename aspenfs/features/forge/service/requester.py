@@ -94,6 +94,10 @@ def advice_for(authorizer: Authorizer, operation: SecretsOperation, path: str) -
     if changes_settings and lacks_only_sudo and EVERYBODY in authorizer.identity.person.policies:
         # Releases up to 0.6.0 have written that policy without `sudo`.
         return "ask an administrator to run `aspen account update-policy`"
+    name = authorizer.identity.person.name
+    creates_repository = operation is SecretsOperation.CREATE and path.startswith("forge/")
+    if creates_repository and name and authorizer.may_sudo(operation, f"forge/{name}/*"):
+        return f"ask an administrator, or choose a name below {name}/"
     return "ask an administrator"
 
 

@@ -124,7 +124,7 @@ raw_option = click.option("--raw", is_flag=True, callback=_check_raw, help="With
 
 
 @click.command("read")
-@click.argument("path", type=ApiPath())
+@click.argument("path", type=ApiPath(only_reads=True))
 @click.argument("fields", nargs=-1, metavar="[NAME=VALUE]...")
 @field_option
 @raw_option
@@ -139,7 +139,13 @@ def read(
     raw: bool = False,
 ) -> None:
     """Read PATH of Vault's API, such as pki/cert/ca or sys/mounts."""
-    show(ask(settings, "read", path, read_fields(fields)), field, as_json, raw)
+    try:
+        answer = ask(settings, "read", path, read_fields(fields))
+    except Failure as failure:
+        if failure.reason == Reason.NOT_AN_API_PATH:
+            failure.advice = f"`aspen secrets get {shlex.quote(path)}` prints a secret"
+        raise
+    show(answer, field, as_json, raw)
 
 
 @click.command("write")
@@ -185,7 +191,7 @@ def write(
 
 
 @click.command("list")
-@click.argument("path", type=ApiPath())
+@click.argument("path", type=ApiPath(only_reads=True))
 @json_option
 @click.pass_obj
 def list_(settings: GlobalOptions, path: str, as_json: bool) -> None:

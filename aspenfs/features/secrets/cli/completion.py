@@ -10,7 +10,7 @@ from aspenfs.access.cli import requests
 from aspenfs.client.connection import ControlClient
 from aspenfs.console.options import COMPLETIONS_MAX, completion_client
 from aspenfs.console.output import escape_bytes
-from aspenfs.console.path_types import PathType
+from aspenfs.console.path_types import PathType, Use
 from aspenfs.errors import AccessDenied, AspenError, NotFound
 
 
@@ -22,13 +22,17 @@ class SecretPath(PathType):
     name = "path"
     tree = "secrets"
 
+    def __init__(self, use: Use = Use.FIND, *, only_reads: bool = False) -> None:
+        super().__init__(use)
+        self._only_reads = only_reads
+
     def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> str:
         may_be_pasted = value.startswith(("secrets/", "/")) and "secrets/" in value
         if ctx is None or ctx.resilient_parsing or not may_be_pasted:
             return value
         from aspenfs.access.cli.addressed import secret_at  # imported late, to keep the start fast
 
-        return secret_at(ctx.obj, value)
+        return secret_at(ctx.obj, value, only_reads=self._only_reads)
 
     def is_meant(self, context: click.Context, name: str) -> bool:
         path = name.strip("/")

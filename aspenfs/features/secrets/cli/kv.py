@@ -79,7 +79,7 @@ _versions = click.option(
 
 
 @click.command("get")
-@click.argument("path", type=SecretPath())
+@click.argument("path", type=SecretPath(only_reads=True))
 @click.option("--version", type=int, default=0, help="Default: the newest.")
 @field_option
 @raw_option
@@ -215,7 +215,7 @@ def _put_again(settings: GlobalOptions, secret: Secret, request: dict[str, Any])
 
 
 @click.command("ls")
-@click.argument("path", type=SecretPath())
+@click.argument("path", type=SecretPath(only_reads=True))
 @click.option("--all", "everything", is_flag=True, help="Also editors' deleted swap files and backups.")
 @json_option
 @click.pass_obj
@@ -329,7 +329,7 @@ def _change(settings: GlobalOptions, kind: str, path: str, versions: Sequence[in
 
 
 @click.command("history")
-@click.argument("path", type=SecretPath())
+@click.argument("path", type=SecretPath(only_reads=True))
 @json_option
 @click.pass_obj
 def history(settings: GlobalOptions, path: str, as_json: bool) -> None:
