@@ -9,6 +9,7 @@ from functools import partial
 
 import pytest
 
+from tests.support.forge.deploys import ComparedSite, compare_in_turns, files_in
 from tests.support.forge.gits import commit, git, make, refused, run
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.mounting import ROOT
@@ -63,10 +64,6 @@ class Deployment:
         return (node.mountpoint / f"forge/{self.name}.git/HEAD").read_text().strip().rpartition("/")[2]
 
 
-def files_in(tree):
-    return {str(path.relative_to(tree)): path.is_file() and path.read_text() for path in tree.rglob("*")}
-
-
 def version(number):
     return {f"d{number}": False, f"d{number}/page": "text", "f": str(number)}
 
@@ -98,6 +95,71 @@ def test_one_users_commands_on_random_members_give_what_they_give_on_a_disk(host
         assert outcome(command, *members) == outcome(command, tmp_path, tmp_path), commands[:count]
         assert site.default_branch(hosts[1]) == "main"
     assert site.bare(hosts[2], "show-ref") == git(tmp_path, site.options(tmp_path)[0], "show-ref")
+
+
+@pytest.mark.parametrize("seed", range(sized(1, long=8)))
+def test_sites_in_the_mount_and_on_a_disk_each_equal_one_with_its_own_repository(hosts, tmp_path, seed):
+    first, second, third = hosts
+    site = Deployment(first, f"sites{seed}")
+    chance = random.Random(seed)
+    shared = ComparedSite(
+        tmp_path / "a", site.source, site.name, [first, second], chance, f"files/{site.name}"
+    )
+    local = ComparedSite(tmp_path / "b", site.source, site.name, [third], chance)
+    shared.compare("checkout -f v1")
+    local.compare("checkout -f v1")  # git finds this commit in HEAD, and does not write it
+    shared.compare("checkout v2")
+    local.compare("checkout v2")
+    compare_in_turns([shared, local])
+
+
+def test_a_head_on_a_disk_ends_with_a_new_default_branch_and_follows_its_index_into_the_mount(
+    hosts, tmp_path
+):
+    first, second, _ = hosts
+    site = Deployment(first, "moving")
+    site.deploy(first, "checkout -f v0", uid=0, tree=tmp_path)
+    assert site.bare(second, "describe", uid=0) == "v3"
+    second.call("forge.set", name="moving", branch="staging")
+    assert site.bare(first, "describe", uid=0) == "v1"
+    site.deploy(first, "checkout -f v2", uid=0, tree=tmp_path)
+    site.deploy(first, "checkout -f v2", uid=0)
+    assert site.bare(second, "describe", uid=0) == "v2"
+
+
+def test_hosts_with_an_index_file_of_their_own_have_their_own_head(hosts, tmp_path):
+    site = Deployment(hosts[1], "named")
+    for number in range(2):
+        for host in (1, 2):
+            tree = tmp_path / str(host)
+            tree.mkdir(exist_ok=True)
+            options = site.options(hosts[host].mountpoint, tree)
+            run(tmp_path, "git", *options, "checkout", f"v{number}", GIT_INDEX_FILE=f"{tree}.index")
+            assert files_in(tree) == version(number)
+
+
+@pytest.mark.parametrize("way_out", ["checkout -f v0", "reset --hard v0"])
+def test_a_deleted_branch_is_followed_when_it_returns_and_changes_no_file_after_gc(hosts, way_out):
+    first, second, _ = hosts
+    site = Deployment(first, f"deleted-{way_out.split()[0]}")
+    tree = first.mountpoint / "files" / site.name
+    push = partial(git, site.source, "push", second.mountpoint / f"forge/{site.name}.git")
+    site.deploy(first, "checkout -f staging")
+    push(":staging")
+    site.deploy(second, "reset --hard")
+    assert files_in(tree) == version(1)
+    commit(site.source, "f", "only on staging")
+    push("main:staging")
+    site.deploy(first, "reset --hard")
+    push(":staging")
+    first.aspen("forge", "gc", site.name, "--prune", "now", "--force")
+    for command in ("reset --hard", "checkout -f", "read-tree --reset -u HEAD"):
+        site.deploy(first, command, refused)
+        assert files_in(tree) == version(3) | {"f": "only on staging"}
+    site.bare(first, "log --all")
+    site.deploy(first, way_out)
+    assert files_in(tree) == version(0)
+    assert site.bare(second, "describe") == "v0"
 
 
 def test_a_checkout_is_ones_own_until_somebody_sets_the_default_branch(hosts):

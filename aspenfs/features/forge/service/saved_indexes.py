@@ -1,5 +1,5 @@
 """Keeps the git indexes of `git --work-tree` on this host's disk, in one file for each repository and uid.
-Files beside it have its base, the place of its work tree, and a detached HEAD as release 0.6.0 keeps it.
+Files beside it have its base, the place of its work tree, and a HEAD (`core/refs/host_heads.py`).
 """
 
 import os

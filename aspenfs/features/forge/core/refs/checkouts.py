@@ -11,13 +11,17 @@ import msgpack
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.refs import host_heads
+from aspenfs.features.forge.core.refs.host_heads import OwnHead
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.txn_builder import retry_of
 from aspenfs.limits import KIB
 from aspenfs.state_machine import levels
-from aspenfs.state_machine.types import Compare, Operation, delete_range, exists, prefix_end, put
+from aspenfs.state_machine.types import Attributes, Compare, Operation, delete_range, exists, prefix_end, put
 
 _PART_BYTES: Final = 256 * KIB  # of an index, in one row and one step of the loop
+# Attributes of the row of a HEAD: the fields of an `OwnHead` whose branch did not exist.
+_UNBORN: Final = "unborn"
+_UNBORN_AT: Final = "unborn_at"
 
 
 class CheckedOut(NamedTuple):
@@ -53,9 +57,20 @@ def head(repository: Repository, uid: int) -> bytes:
     return row.value if row else b""
 
 
-async def set_head(repository: Repository, uid: int, value: bytes) -> None:
-    if value != head(repository, uid):
-        await _store(repository, put(_key(rows.OWN_HEAD, repository, uid), value))
+def own_head(repository: Repository, uid: int) -> OwnHead | None:
+    """Returns a user's replicated HEAD, if they have one."""
+    row = repository.store.get(_key(rows.OWN_HEAD, repository, uid))
+    if row is None:
+        return None
+    # Release 0.7.0 keeps the attributes when it sets another value.
+    was_unborn = row.attributes.get(_UNBORN) == row.value
+    return OwnHead(row.value, int(row.attributes[_UNBORN_AT]) if was_unborn else None)
+
+
+async def set_head(repository: Repository, uid: int, value: bytes, unborn_at: int | None = None) -> None:
+    if OwnHead(value, unborn_at) != own_head(repository, uid):
+        attributes: Attributes = {} if unborn_at is None else {_UNBORN: value, _UNBORN_AT: unborn_at}
+        await _store(repository, put(_key(rows.OWN_HEAD, repository, uid), value, attributes=attributes))
 
 
 def clear_heads(repository: Repository) -> list[Operation]:

@@ -1,16 +1,49 @@
-"""Compatibility with release 0.6.0, in which each host keeps the detached HEADs of its users in files.
+"""The file in which a host keeps a user's own HEAD. It has one of two forms:
 
-Such a file has a commit and a number, and holds until a counter of the repository exceeds that number. The
-counter is odd while a file may hold. From the level OWN_CHECKOUTS, no such file is written any more.
+- From the level OWN_CHECKOUTS, a JSON object has the HEAD of a work tree on the host's own disk. Earlier
+  releases ignore that form.
+- Below that level, as in release 0.6.0, a commit and a number are the detached HEAD of any work tree.
+
+Each has a number, and holds until a counter of the repository exceeds it. The counter is odd while a file may
+hold.
 """
 
-from typing import Final
+import json
+from typing import Final, NamedTuple
 
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.state_machine.types import Operation, max_, merge
 
 _SLOT: Final = 2  # of the row CHANGES
+
+
+class OwnHead(NamedTuple):
+    """A user's HEAD. `value` is that of a ref, or empty for the default branch.
+
+    If it was set to a branch that did not exist, as by `checkout --orphan`, `unborn_at` is the repository's
+    count of ref changes at that time.
+    """
+
+    value: bytes = b""
+    unborn_at: int | None = None
+
+
+def disk_head_in(repository: Repository, file: bytes) -> OwnHead | None:
+    """Returns the HEAD of a work tree on a disk, or None if the file does not have that form."""
+    if not file.startswith(b"{"):
+        return None
+    fields = json.loads(file)
+    if fields["number"] < _counter(repository):
+        return OwnHead()
+    return OwnHead(fields["value"].encode("latin-1"), fields["unborn_at"])
+
+
+async def begin_on_disk(repository: Repository, head: OwnHead) -> bytes:
+    """Records that a file may hold, and returns the content of one for a work tree on a disk."""
+    number = await _holding_number(repository) if head.value else 0
+    fields = {"value": head.value.decode("latin-1"), "unborn_at": head.unborn_at, "number": number}
+    return json.dumps(fields).encode()
 
 
 def commit_in(repository: Repository, file: bytes) -> bytes:
@@ -22,9 +55,13 @@ def commit_in(repository: Repository, file: bytes) -> bytes:
 
 async def begin(repository: Repository, commit: bytes) -> bytes:
     """Records that a file may hold, and returns the content of one for this commit."""
+    return b"%b %d" % (commit, await _holding_number(repository))
+
+
+async def _holding_number(repository: Repository) -> int:
     number = _counter(repository) | 1
     await repository.store.txn([repository.still_exists()], [_raise_counter(repository, number)])
-    return b"%b %d" % (commit, number)
+    return number
 
 
 def end_all(repository: Repository) -> list[Operation]:

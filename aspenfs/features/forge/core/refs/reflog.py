@@ -38,7 +38,7 @@ def record(
     """Returns the operations that count and log one ref update, and drop expired entries."""
     counter = rows.CHANGES + repository.id
     start = rows.REFLOG + repository.id
-    count = rows.counter(repository.store.get(counter))
+    count = change_count(repository)
     entry = msgpack.packb((now_ns, who.name, who.uid, who.host, who.token, changes))
     counted = merge(counter, add(0, 1), *dates.of_deletions(repository, changes))
     operations = [counted, merge(start + count.to_bytes(8), append(entry))]
@@ -67,6 +67,27 @@ async def read(
             break
         await repository.chunks.yield_to_loop()
     return found[:limit]
+
+
+def change_count(repository: Repository) -> int:
+    """Returns how many ref updates the repository has had."""
+    return rows.counter(repository.store.get(rows.CHANGES + repository.id))
+
+
+async def is_unchanged_since(repository: Repository, ref: bytes, count: int) -> bool:
+    """Whether the reflog reaches back to this `change_count`, and has no later entry for the ref."""
+    if count == change_count(repository):
+        return True
+    prefix = rows.REFLOG + repository.id
+    start = prefix + count.to_bytes(8)
+    if repository.store.get(start) is None:
+        return False
+    while page := repository.store.range(start, prefix_end(prefix), limit=_STEP):
+        if any(entry.change.name == ref for _, row in page for entry in _entries(row)):
+            return False
+        start = page[-1][0] + b"\0"
+        await repository.chunks.yield_to_loop()
+    return True
 
 
 def pages(repository: Repository) -> Iterator[list[ReflogEntry]]:

@@ -1,16 +1,22 @@
 """Decides which processes read and write a user's own HEAD, and which the repository's default branch.
 
 Git keeps both in the one file HEAD. A checkout sets only the user's own, which all their git commands then
-see, on every host. Clones and other programs see the default branch, and setting that ends all own HEADs.
+see. Clones and other programs see the default branch, and setting that ends all own HEADs.
+
+Git compares HEAD with the index, so both are kept in one place: in rows for a work tree in the mount
+(`core/refs/checkouts.py`), and in the host's files for one on its own disk (`core/refs/host_heads.py`).
 """
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.forge.core.branch_protection import symbolic_ref_chain
 from aspenfs.features.forge.core.names import OBJECT_ID
-from aspenfs.features.forge.core.refs import checkouts, host_heads
+from aspenfs.features.forge.core.refs import checkouts, host_heads, reflog
 from aspenfs.features.forge.core.refs.ancestry import check_commit
+from aspenfs.features.forge.core.refs.host_heads import OwnHead
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
@@ -20,6 +26,9 @@ from aspenfs.vfs.tree import Caller
 # Subcommands of git. `git daemon` and `git http-backend` run the serving ones under the name git.
 _SERVING: Final = (b"upload-pack", b"receive-pack", b"upload-archive--writer")
 _SETTING_DEFAULT: Final = (b"symbolic-ref", b"init", b"clone")
+_DEPLOYING: Final = (b"checkout", b"reset", b"read-tree")
+
+_NO_COMMIT: Final = b"f" * 40  # an id that names no object
 
 
 class OwnHeads:
@@ -37,14 +46,22 @@ class OwnHeads:
     async def seen_by(self, caller: Caller) -> bytes:
         """Returns what the caller reads in HEAD, or nothing if that is the default branch."""
         repository = self._repository
-        value = self._stored(caller.uid)
-        if not value or not self._is_git(caller) or self._host.callers.git_command(caller.pid) in _SERVING:
+        head = self._stored(caller.uid)
+        if self._is_default(head) or not self._is_git(caller):
             return b""
-        is_pruned = OBJECT_ID.fullmatch(value) and not await repository.find(bytes.fromhex(value.decode()))
+        command = self._host.callers.git_command(caller.pid)
+        if command in _SERVING:
+            return b""
+        if head.value.startswith(SYMBOLIC):
+            # `git branch -m` deletes the old name first, and then moves a HEAD that still has that name.
+            if command != b"branch" and await _is_deleted(repository, head):
+                return await _in_place_of_deleted(repository, head, command)
+            return head.value
+        is_pruned = not await _is_stored(repository, head.value)
         if is_pruned:
             # Git would fail even to push. HEAD stays detached, or the next reset would move a branch.
-            return repository.refs.get(symbolic_ref_chain(repository, b"HEAD")[-1]) or b""
-        return value
+            return _default_commit(repository) or b""
+        return head.value
 
     async def try_set(self, caller: Caller, value: bytes) -> bool:
         """Sets the user's own HEAD to what the caller has written, or returns False if that is for the
@@ -57,7 +74,11 @@ class OwnHeads:
         if value != repository.refs.get(b"HEAD"):
             await checkouts.try_to_replicate(repository)
         if checkouts.are_replicated(repository):
-            await checkouts.set_head(repository, caller.uid, value)
+            head = _new_head(repository, value)
+            if self._works_on_disk(caller):
+                await self._set_on_disk(caller.uid, head)
+            else:
+                await checkouts.set_head(repository, caller.uid, *head)
         elif value.startswith(SYMBOLIC):
             return False  # older members can follow only the default branch
         else:
@@ -71,33 +92,122 @@ class OwnHeads:
         command = callers.git_command(caller.pid)
         if command in _SETTING_DEFAULT:
             return False
-        if self._stored(caller.uid):
+        if not self._is_default(self._stored(caller.uid)):
             return True  # git changes the HEAD that it has read, as in `reset --soft` without a work tree
         renames_default_branch = command == b"branch"
         return not renames_default_branch and callers.names_work_tree(caller.pid) is not False
 
     async def attach(self, uid: int, default: bytes) -> None:
         """Returns one user to the default branch, for which they need no right to set that."""
+        if self._disk_head(uid) is not None:
+            await self._set_on_disk(uid, OwnHead())
+            return
         if checkouts.head(self._repository, uid):
             await checkouts.set_head(self._repository, uid, default)
         await self._host.indexes.set_head(self._id, uid, b"")
 
-    def _stored(self, uid: int) -> bytes:
-        """Returns a user's own HEAD if it differs from the repository's, and otherwise nothing."""
+    @asynccontextmanager
+    async def following_index(self, uid: int) -> AsyncIterator[None]:
+        """Takes a user's HEAD to the place that the block notes for their index.
+
+        That cannot wait for `try_set`, since git does not write a HEAD that has the wanted commit already.
+        """
+        head = self._stored(uid)
+        was_on_disk = self._disk_head(uid) is not None
+        yield
+        if not checkouts.are_replicated(self._repository):
+            return
+        is_in_mount = self._host.indexes.is_in_mount(self._id, uid)
+        if is_in_mount is False and not was_on_disk:
+            await self._set_on_disk(uid, head)
+        elif is_in_mount and was_on_disk:
+            await checkouts.set_head(self._repository, uid, *head)
+            await self._host.indexes.set_head(self._id, uid, b"")
+
+    def _stored(self, uid: int) -> OwnHead:
+        """Returns a user's HEAD on this host.
+
+        Release 0.7.0 wrote the row for a work tree on a disk too, and left the older file of 0.6.0 in place.
+        """
         repository = self._repository
-        value = checkouts.head(repository, uid)
-        if not value:
-            value = host_heads.commit_in(repository, self._host.indexes.head(self._id, uid))
-        return b"" if value == repository.refs.get(b"HEAD") else value
+        head = self._disk_head(uid) or checkouts.own_head(repository, uid)
+        return head or OwnHead(host_heads.commit_in(repository, self._host.indexes.head(self._id, uid)))
+
+    def _is_default(self, head: OwnHead) -> bool:
+        return head.value in (b"", self._repository.refs.get(b"HEAD"))
+
+    def _disk_head(self, uid: int) -> OwnHead | None:
+        head = host_heads.disk_head_in(self._repository, self._host.indexes.head(self._id, uid))
+        return None if head is None or self._has_replicated_index(uid) else head
+
+    async def _set_on_disk(self, uid: int, head: OwnHead) -> None:
+        if head != self._disk_head(uid):
+            file = await host_heads.begin_on_disk(self._repository, head)
+            await self._host.indexes.set_head(self._id, uid, file)
+
+    def _has_replicated_index(self, uid: int) -> bool:
+        """Whether the user's index on this host is the replicated one, or will be when git looks for it."""
+        is_in_mount = self._host.indexes.is_in_mount(self._id, uid)
+        if is_in_mount is None:
+            return checkouts.checked_out(self._repository, uid) is not None
+        return is_in_mount
+
+    def _works_on_disk(self, caller: Caller) -> bool:
+        if self._has_replicated_index(caller.uid):
+            return False
+        has_index_on_disk = self._host.indexes.is_in_mount(self._id, caller.uid) is False
+        if has_index_on_disk or self._disk_head(caller.uid) is not None:
+            return True
+        # The index is empty, or GIT_INDEX_FILE names another. Git runs in its work tree, if it has one.
+        callers = self._host.callers
+        device = callers.working_device(caller.pid) if callers.names_work_tree(caller.pid) else None
+        return device is not None and not self._host.is_replicated(device)
 
     def _is_git(self, caller: Caller) -> bool:
         """Whether the caller is known to be git. A hidden process might be serving a clone."""
         return bool(self._host.callers.runs(caller.pid, b"git"))
 
 
+def _branch_of(repository: Repository, value: bytes) -> bytes:
+    return symbolic_ref_chain(repository, value.removeprefix(SYMBOLIC))[-1]
+
+
+def _default_commit(repository: Repository) -> bytes | None:
+    return repository.refs.get(_branch_of(repository, b"HEAD"))
+
+
+def _new_head(repository: Repository, value: bytes) -> OwnHead:
+    is_unborn = value.startswith(SYMBOLIC) and not repository.refs.get(_branch_of(repository, value))
+    return OwnHead(value, reflog.change_count(repository) if is_unborn else None)
+
+
+async def _is_deleted(repository: Repository, head: OwnHead) -> bool:
+    """Whether the branch of a HEAD is missing, and is not known to be waiting for its first commit."""
+    branch = _branch_of(repository, head.value)
+    if repository.refs.get(branch):
+        return False
+    return head.unborn_at is None or not await reflog.is_unchanged_since(repository, branch, head.unborn_at)
+
+
+async def _in_place_of_deleted(repository: Repository, head: OwnHead, command: bytes | None) -> bytes:
+    """Returns a detached HEAD. Git would take the deleted branch for a new one, and reset to no files."""
+    for entry in await reflog.read(repository, [_branch_of(repository, head.value)], 1):
+        _, old, new = entry.change
+        if old and new is None and await _is_stored(repository, old):
+            return old
+    # The last commit is unknown or pruned. Any other would change the files, so a deploy must name one.
+    if command in _DEPLOYING:
+        return _NO_COMMIT
+    return _default_commit(repository) or _NO_COMMIT
+
+
+async def _is_stored(repository: Repository, value: bytes) -> bool:
+    return bool(OBJECT_ID.fullmatch(value) and await repository.find(bytes.fromhex(value.decode())))
+
+
 async def _check_value(repository: Repository, value: bytes) -> None:
     if value.startswith(SYMBOLIC + b"refs/"):
         return
-    if not OBJECT_ID.fullmatch(value) or not await repository.find(bytes.fromhex(value.decode())):
+    if not await _is_stored(repository, value):
         raise errors.InvalidArgument("HEAD must name a ref below refs/, or a stored commit")
     await check_commit(repository, value)

@@ -6,8 +6,8 @@ the files of another user's checkout, and git takes any file at the top for a re
 The branch is shared, though. A commit stores the whole index, so it would undo what other users, hosts,
 pushes and merges have added since the index last matched the branch. `WorkFiles.check_commit` refuses that.
 
-Two things follow a user from host to host: their HEAD (`own_head.py`), and the index of a work tree in the
-mount (`replicated_index.py`).
+If the work tree is in the mount, two things follow a user from host to host: their HEAD (`own_head.py`), and
+their index (`replicated_index.py`).
 """
 
 import re
@@ -109,7 +109,8 @@ class WorkFiles:
         if new_name == _INDEX:
             content = file.spool.read(0, file.size)
             with logging_refusal(caller.uid, _INDEX):
-                await self._replicated(caller).publish(file, self._index(caller))
+                async with self.heads.following_index(caller.uid):
+                    await self._replicated(caller).publish(file, self._index(caller))
             await self._host.indexes.save(self._id, caller.uid, content, file.time_ns)
             # The former index counts too: a commit or a checkout may have moved HEAD after writing it.
             await self._note_base(caller, file, self._index(caller))
