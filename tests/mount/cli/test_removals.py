@@ -4,6 +4,7 @@ from tests.support.mount.clusters import Cluster
 
 SMALL_LOG = True
 POLICY = b'readers = ["*"]\nwriters = ["bob"]\nadmins = ["dee"]\n'
+RESTORE = "to restore the removed protection, run:\n  aspen forge set r --protect refs/heads/main=bob"
 
 
 def test_only_the_people_who_are_left_out_are_named():
@@ -14,7 +15,7 @@ def test_only_the_people_who_are_left_out_are_named():
         for command, removed in (
             ("forge set r --writer bob --protect main=bob,cy", "writers: ann, @ops"),
             ("forge set r --protect main=bob --json", "the pushers of refs/heads/main: cy"),
-            ("forge policy r -", "admins: root"),
+            ("forge policy r -", f"admins: root\n{RESTORE}"),
             ("topic set jobs --consumer daemon", "consumers: nobody"),
         ):
             done = node.run("aspen", *command.split(), stdin=POLICY)

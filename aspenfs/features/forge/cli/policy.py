@@ -10,7 +10,7 @@ from aspenfs.console.output import local_time, print_json
 from aspenfs.console.properties import Property, declare
 from aspenfs.console.table import print_table
 from aspenfs.features.forge.cli.client import TrackerClient, on_repository, read_text, safe
-from aspenfs.features.forge.cli.removals import print_policy_removals
+from aspenfs.features.forge.cli.removals import print_policy_removals, print_removed_rules
 from aspenfs.features.forge.cli.transport import request, uses_own_node
 
 
@@ -34,6 +34,7 @@ def policy(asking: TrackerClient, file: IO[bytes] | None) -> None:
         before = found["policy"]
         found = _ask_policy(asking, text)
         print_policy_removals(before, found["policy"])
+        print_removed_rules(asking.name, before, found["policy"])
     if asking.as_json:
         print_json(found["policy"])
     else:

@@ -24,7 +24,8 @@ from aspenfs.features.forge.core.scopes import CHECKS_PATH, PATH
 from aspenfs.features.forge.core.validation import check_choice, check_line
 from aspenfs.limits import KIB
 
-RULE_EDITS: Final = ("protect", "unprotect")  # settings that change single rules
+_REQUIREMENTS: Final = ("approvals", "reviewers", "checks")  # for the patterns of `protect`
+RULE_EDITS: Final = ("protect", "unprotect", "add_rules", *_REQUIREMENTS)  # settings that change single rules
 RULES_MAX: Final = 100
 PEOPLE_MAX: Final = 200
 APPROVALS_MAX: Final = 20
@@ -241,8 +242,13 @@ def edit_rules(former: Sequence[RefRule], wanted: Mapping[str, Any]) -> tuple[Re
     """Removes the rules of the patterns `unprotect`, and then protects each PATTERN[=WHO,...] of `protect`.
 
     Both also find a rule that releases up to 0.5.0 have stored with refs/heads/ before a full pattern.
+    The rules of `add_rules` are appended as they are, unless they exist.
     """
-    protect, unprotect = (_list(_edit, RULES_MAX, name, wanted.get(name, ())) for name in RULE_EDITS)
+    protect = _list(_edit, RULES_MAX, "protect", wanted.get("protect", ()))
+    unprotect = _list(_edit, RULES_MAX, "unprotect", wanted.get("unprotect", ()))
+    required = {name: wanted[name] for name in _REQUIREMENTS if name in wanted}
+    if required and not protect:
+        raise errors.InvalidArgument(f"{', '.join(required)}: name the branch with --protect")
     rules = [{field.name: getattr(rule, field.name) for field in fields(rule)} for rule in former]
     for given in unprotect:
         spellings = ref_pattern(given), f"refs/heads/{given}"
@@ -259,7 +265,19 @@ def edit_rules(former: Sequence[RefRule], wanted: Mapping[str, Any]) -> tuple[Re
             rule.update(refs=refs, fast_forward=True)
         if has_people:
             found[0]["who"] = who.split(",") if who else []
+        _set_requirements(found, required)
+    edited = read_rules(rules)
+    rules += [asdict(rule) for rule in read_rules(wanted.get("add_rules", ())) if rule not in edited]
     return read_rules(rules)
+
+
+def _set_requirements(rules: Sequence[dict[str, Any]], required: Mapping[str, Any]) -> None:
+    """Sets fields in the rules of one pattern. All rules apply, so each that has the requirement changes."""
+    reviewing = [rule for rule in rules if rule.get("approvals")] or rules[:1]
+    checking = [rule for rule in rules if rule.get("checks")] or rules[:1]
+    for name, value in required.items():
+        for rule in checking if name == "checks" else reviewing:
+            rule[name] = value
 
 
 def _edit(where: str, given: Any) -> str:

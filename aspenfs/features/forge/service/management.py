@@ -16,7 +16,7 @@ from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.control.command import when_given
 from aspenfs.features.forge.core import policy_file, scopes
 from aspenfs.features.forge.core.names import check_repository
-from aspenfs.features.forge.core.policy import ROLES, change_settings
+from aspenfs.features.forge.core.policy import ROLES, RULE_EDITS, change_settings
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.validation import check_line
 from aspenfs.features.forge.service.requester import Requester, SelfServiceMethod, audited_methods
@@ -123,7 +123,7 @@ METHODS: Final = audited_methods(
         "forge.create": SelfServiceMethod(_create, f"name kind {_SETTINGS}", audited=True),
         "forge.list": SelfServiceMethod(_list, "folder", slow=True),
         "forge.show": SelfServiceMethod(_show, "name", slow=True),
-        "forge.set": SelfServiceMethod(_set, f"name {_SETTINGS} protect unprotect", audited=True),
+        "forge.set": SelfServiceMethod(_set, f"name {_SETTINGS} {' '.join(RULE_EDITS)}", audited=True),
         "forge.policy": SelfServiceMethod(_policy, "name text expected", audited=when_given("text")),
         "forge.rename": SelfServiceMethod(_rename, "name new_name", slow=True, audited=True),
         "forge.delete": SelfServiceMethod(_delete, "name", slow=True, audited=True),
