@@ -171,4 +171,4 @@ def test_a_branchs_push_creation_and_deletion_are_undone_unless_it_has_moved(nod
         node.sh(undo_branch("app", topic, old, new))
         assert node.sh("git ls-remote forge/app.git topic").encode()[:40] == (old or b"")
     node.aspen("forge", "set", "app", "--protect", "main")
-    assert "git revert" in refusal(node, undo_branch("app", b"refs/heads/main", one, two))
+    assert "git restore" in refusal(node, undo_branch("app", b"refs/heads/main", one, two))

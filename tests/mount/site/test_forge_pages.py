@@ -773,3 +773,14 @@ def test_a_merge_names_the_patches_that_stay_on_its_branch(site: Site) -> None:
     site.mount.aspen("patch", "create", work.name, "develop")
     assert "still target develop: 1;" in says(site.mount, f"patch merge {work.name} 2")
     assert "still target develop: #1" in site.bob.get(f"{address}/-/patches/2").text("#merge")
+
+
+def test_the_button_of_a_merged_patch_opens_its_revert(site: Site) -> None:
+    address, work = site.create(files={})
+    propose(work, "bad")
+    site.mount.aspen("patch", "merge", work.name, "1")
+    assert "Revert" not in site.bob.get(f"{address}/-/patches/1").text("#merge")
+    merged = site.ann.get(f"{address}/-/patches/1")
+    assert site.ann.submit(merged, "revert").response.url.endswith("/patches/2")
+    site.mount.aspen("patch", "merge", work.name, "2")
+    assert "nothing to revert" in alert(site.ann.submit(merged, "revert", 400))

@@ -145,6 +145,8 @@ def _complete_number(context: click.Context, param: click.Parameter, typed: str)
         one.name for one in context.command.params
     }
     state = "closed" if is_closed else "open"
+    if context.command.name == "revert":
+        state = "merged"
     name = context.params.get("repo")
     found = _call_for_completion(
         context, "tracker.list", name=name, kind=_kind(context), state=state, limit=500

@@ -119,6 +119,17 @@ def merge(
 
 @click.command()
 @on_item
+def revert(asking: TrackerClient, number: int) -> None:
+    """Open a patch that undoes a merged one, and print its number.
+
+    The new patch needs the approvals and checks of its branch, like any other.
+    """
+    item = asking.ask("revert", wait_s=GIT_S, number=number).result
+    asking.print(item, str(item["number"]))
+
+
+@click.command()
+@on_item
 @click.option("--revision", type=NUMBER, metavar="N", help="Of this revision, not of the latest.")
 @click.option("--since", type=NUMBER, metavar="N", help="Against revision N, without what a rebase brought.")
 def diff(asking: TrackerClient, number: int, revision: int | None, since: int | None) -> None:
@@ -138,7 +149,7 @@ def diff(asking: TrackerClient, number: int, revision: int | None, since: int | 
 
 @declare(Property.BY_LOGIN)
 @click.group(
-    commands=[create, merge, diff, retarget, draft, ready, *COMMON],
+    commands=[create, merge, revert, diff, retarget, draft, ready, *COMMON],
     epilog=f"""\b
 Try:
   git push origin HEAD:refs/for/main      opens a patch, or updates yours

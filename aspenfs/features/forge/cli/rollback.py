@@ -1,17 +1,18 @@
 """`aspen forge rollback`: undoes one change of a branch."""
 
 import re
+import shlex
 from typing import Final
 
 import click
 
 from aspenfs.console.output import Failure
 from aspenfs.console.properties import Property, declare
-from aspenfs.errors import Reason
 from aspenfs.features.forge.cli.client import TrackerClient, on_repository
 from aspenfs.stored.undo_commands import NO_COMMIT
 
-_COMMIT: Final = f"(?:([0-9a-f]{{40}})|{NO_COMMIT})"
+_COMMIT: Final = f"(?:([0-9a-f]{{7,40}})|{NO_COMMIT})"
+_PATCHES_SEARCHED: Final = 200  # the newest merged ones, for the advice
 
 
 @declare(Property.DESTRUCTIVE)
@@ -32,15 +33,43 @@ def rollback(asking: TrackerClient, branch: str, change: str) -> None:
     """
     commits = re.fullmatch(rf"{_COMMIT}\.\.{_COMMIT}", change)
     if commits is None:
-        raise click.BadParameter(f"give OLD..NEW, each as 40 digits or as {NO_COMMIT}", param_hint="--undo")
+        raise click.BadParameter(
+            f"give OLD..NEW, each as 7 to 40 digits or as {NO_COMMIT}", param_hint="--undo"
+        )
     old, new = commits.groups()
     ref = branch if branch.startswith("refs/") else f"refs/heads/{branch}"
     try:
         result = asking.ask("rollback", ref=ref, old=old, new=new).result
     except Failure as failure:
+        branch = ref.removeprefix("refs/heads/")
+        is_push_to_branch = old and new and branch != ref
         if failure.name == "Stale":
             failure.advice = "it was changed again later, so nothing was undone: `aspen changes` lists that"
-        elif failure.reason == Reason.FAST_FORWARD_ONLY and old and new:
-            failure.advice = f"the branch is protected: in a clone, run `git revert {change}` and push that"
+            if is_push_to_branch:
+                failure.advice += _revert_advice(asking, branch, new)
+        elif failure.name == "NotPermitted" and is_push_to_branch:
+            failure.advice = _restore_advice(branch, old, new) + _revert_advice(asking, branch, new)
         raise
     asking.print(result, f"restored {ref} to {old[:12]}" if old else f"deleted {ref}")
+
+
+def _restore_advice(branch: str, old: str, new: str) -> str:
+    """Unlike `git revert`, `git restore` also undoes a range with merge commits."""
+    target = shlex.quote(f"HEAD:refs/for/{branch}")
+    return (
+        f"propose it as a patch: in a clean clone at {new[:12]}, run `git restore -SW --source {old} :/`, "
+        f"commit, and run `git push origin {target}`"
+    )
+
+
+def _revert_advice(asking: TrackerClient, branch: str, commit: str) -> str:
+    """Returns a clause with the command that reverts the patch which was merged as `commit`, if any."""
+    try:
+        patches = asking.ask("list", state="merged", limit=_PATCHES_SEARCHED).items
+    except Failure:  # it must not hide the refusal itself
+        return ""
+    for patch in patches:
+        if patch["branch"] == branch and patch["merged_as"].startswith(commit):
+            command = f"aspen patch revert {shlex.quote(asking.name)} {patch['number']}"
+            return f"; `{command}` opens a patch that reverts the merged one"
+    return ""

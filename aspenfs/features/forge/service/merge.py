@@ -1,5 +1,5 @@
-"""Finds what in a patch's content prevents its merge, and makes its merge commit, with git in a copy of the
-repository (`Merger` of features/forge/core/tracker/tracker.py).
+"""Finds what in a patch's content prevents its merge, and makes the commits that merge or revert it, with git
+in a copy of the repository (`Merger` of features/forge/core/tracker/tracker.py).
 """
 
 import os
@@ -17,6 +17,7 @@ from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.refs.ancestry import is_ancestor
 from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.tracker.items import ONTO_MARK, TrackerItem
 from aspenfs.features.forge.core.trial_merge import stdout_of, try_merge, write_merge
 from aspenfs.features.forge.core.validation import CONTROLS
 from aspenfs.features.forge.service import lfs
@@ -120,9 +121,56 @@ class GitMerger:
                 await self._store(repository, path, commit, tip, head)
         return commit
 
+    async def revert(self, repository: Repository, tip: str, patch: TrackerItem, who: Principal) -> str:
+        people = _committer(who)
+        name, email = people.values()
+        people |= {"GIT_AUTHOR_NAME": name, "GIT_AUTHOR_EMAIL": email}
+        message = (
+            f'Revert "{patch.title}"\n\nThis reverts patch #{patch.number}, merged as {patch.merged_as}.\n'
+        )
+        async with self._turns.take(), self._host.git.of(repository) as path:
+            git = partial(capture_git, path, timeout_s=STEP_S)
+            commit_tree = partial(_git, path, "commit-tree", stdin=message, environment=people)
+            before, after = await _merged_range(git, patch)
+            inverse = await commit_tree("-p", after, f"{before}^{{tree}}")
+            trial = await write_merge(git, tip.encode(), inverse.encode())
+            if trial.obstacle:
+                as_one_commit = f"git commit-tree -m 'Patch {patch.number}' -p {before[:12]} {after[:12]}:"
+                raise errors.InvalidArgument(
+                    f"later commits conflict with reverting patch {patch.number}: in a clone, run "
+                    f"`git revert $({as_one_commit})`, "
+                    f"resolve the conflicts, commit, and push to refs/for/{patch.branch}"
+                )
+            if trial.tree == (await _read_commit(git, tip.encode())).tree:
+                raise errors.InvalidArgument(
+                    f"nothing to revert: {patch.branch} has none of the changes of patch {patch.number}"
+                )
+            commit = await commit_tree("-p", tip, trial.tree.decode())
+            await self._store(repository, path, commit, tip, after)
+        return commit
+
     async def _store(self, repository: Repository, path: Path, commit: str, tip: str, head: str) -> None:
         pack = await _git(path, "pack-objects", "-q", "--revs", "new", stdin=f"{commit}\n^{tip}\n^{head}\n")
         await self._host.take_pack(repository, path / f"new-{pack}.pack", self._clock.time_ns())
+
+
+async def _merged_range(git: GitCommand, patch: TrackerItem) -> tuple[str, str]:
+    """Returns the two commits of the target branch whose difference is what a merged patch has changed."""
+    parents = [one.decode() for one in (await _read_commit(git, patch.merged_as.encode())).parents]
+    if parents[1:] == [patch.head]:
+        return parents[0], patch.merged_as
+    onto = patch.mark(ONTO_MARK)
+    if not onto:  # as after an import
+        raise errors.InvalidArgument(
+            f"it is not recorded which commits patch {patch.number} has added: "
+            f"use `git revert` in a clone, and push to refs/for/{patch.branch}"
+        )
+    is_squashed_or_rebased = (await git("merge-base", "--is-ancestor", patch.head, patch.merged_as)).code != 0
+    if is_squashed_or_rebased:
+        return onto, patch.merged_as
+    # A push may have brought other commits along with those of the patch.
+    fork = stdout_of(await git("merge-base", onto, patch.head))
+    return fork.decode().strip(), patch.head
 
 
 def _committer(who: Principal) -> dict[str, str]:

@@ -336,6 +336,10 @@ async def _merge(request: _Request) -> dict[str, Any]:
     return _summary(merged) | ({"warnings": warnings} if warnings else {})
 
 
+async def _revert(request: _Request) -> dict[str, Any]:
+    return _summary(await request.tracker.revert(request.item().number, request.author))
+
+
 async def _diff(request: _Request) -> dict[str, bool]:
     since = None if request.optional("since", int) is None else request.revision("since")
     output = await request.changes.diff(request.revision(), since)
@@ -379,8 +383,8 @@ async def _rollback(request: _Request) -> dict[str, str | None]:
     old = request.get("old", "")
     new = request.get("new", "")
     change = RefChange(ref.encode(), old.encode() or None, new.encode() or None)
-    await undo_change(request.repository, change, request.author, request.forge.clock.time_ns())
-    return {"ref": ref, "commit": old or None}
+    commit = await undo_change(request.repository, change, request.author, request.forge.clock.time_ns())
+    return {"ref": ref, "commit": commit.decode() if commit else None}
 
 
 async def _waiting(request: _Request) -> None:
@@ -446,6 +450,7 @@ METHODS: Final[Mapping[str, TrackerMethod]] = {
     "tracker.request_review": TrackerMethod(partial(_triage, Tracker.request_review), f"{_ITEM} add remove"),
     "tracker.dismiss": TrackerMethod(_dismiss, f"{_ITEM} reviewer", slow=True),
     "tracker.merge": TrackerMethod(_merge, f"{_ITEM} how head message target delete_branch", slow=True),
+    "tracker.revert": TrackerMethod(_revert, _ITEM, slow=True),
     "tracker.rollback": TrackerMethod(_rollback, "name kind ref old new", slow=True),
     "tracker.open_thread": TrackerMethod(_open_thread, f"{_ITEM} position revision text", slow=True),
     "tracker.reply": TrackerMethod(_reply, f"{_ITEM} thread text"),

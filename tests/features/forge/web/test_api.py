@@ -16,6 +16,7 @@ from aspenfs.control.command import Call
 from aspenfs.features.forge.service import tracker_rpc
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.service.host import GitHost
+from aspenfs.features.forge.service.merge import GitMerger
 from aspenfs.features.forge.web import api
 from aspenfs.host.local_user import MountView
 from aspenfs.web.connection import HttpPeer
@@ -42,6 +43,7 @@ STEPS = {
     "diff": {"number": 1},
     "threads": {"number": 1},
     "merge": {"number": 1},
+    "revert": {"number": 1},
 }
 READS = ("reflog", "list", "show", "diff", "threads")
 
@@ -74,6 +76,7 @@ async def post(at, token, method, /, **fields):
 @in_team
 async def test_each_method_needs_the_rights_of_the_token_and_of_the_repository(team, tmp_path):
     at, content = await serve(team, tmp_path), b"caf\xe9\n" * 60_000
+    team.forge._merger = GitMerger(at.service.host, team.forge.clock)
     head = await team.commit(team.first, files={b"f": content})
     await team.push("refs/heads/topic", head)
     await team.forge.change("r", ADMIN, readers=["ann"], writers=["ann"], admins=["admin", "ann"])

@@ -1,5 +1,9 @@
 """Undoes one change of a branch or tag, under the rules of a force push with a lease."""
 
+import re
+from collections.abc import Sequence
+from typing import Final
+
 from aspenfs import errors
 from aspenfs.features.forge.core.names import HEADS, OBJECT_ID, TAGS, printable_ref
 from aspenfs.features.forge.core.ports import Principal, RefChange
@@ -7,19 +11,39 @@ from aspenfs.features.forge.core.refs import reflog
 from aspenfs.features.forge.core.refs.update import change_refs
 from aspenfs.features.forge.core.repository import Repository
 
+_ID_START: Final = re.compile(rb"[0-9a-f]{7,40}")
 
-async def undo_change(repository: Repository, change: RefChange, who: Principal, now_ns: int) -> None:
-    """Moves a ref from `change.new` back to `change.old`.
+
+async def undo_change(repository: Repository, change: RefChange, who: Principal, now_ns: int) -> bytes | None:
+    """Moves a ref from `change.new` back to `change.old`, which may be short ids. Returns its new value.
 
     Raises NotFound if the ref never had that commit, Stale if it has moved on, and like `change_refs`.
     """
     name, old, new = change
     if not name.startswith((HEADS, TAGS)):
         raise errors.InvalidArgument(f"{printable_ref(name)} is neither a branch nor a tag")
-    if old == new or not all(OBJECT_ID.fullmatch(one) for one in (old, new) if one is not None):
-        raise errors.InvalidArgument("name two different commits, each with all 40 digits")
+    if old == new or not all(_ID_START.fullmatch(one) for one in (old, new) if one is not None):
+        raise errors.InvalidArgument("name two different commits, each with at least 7 digits")
     entries = await reflog.read(repository, [name], reflog.CHANGES_KEPT)
+    old = _full_id(old, entries)
+    new = _full_id(new, entries)
     if all(entry.change.old != old for entry in entries):
         raise errors.NotFound(f"the reflog of {printable_ref(name)} has no such change")
     result = await change_refs(repository, [RefChange(name, new, old)], who, now_ns)
     await repository.store.committed(result.revision)
+    return old
+
+
+def _full_id(given: bytes | None, entries: Sequence[reflog.ReflogEntry]) -> bytes | None:
+    """Completes a short id from the values that the ref has had."""
+    if given is None or OBJECT_ID.fullmatch(given):
+        return given
+    values = {value for entry in entries for value in (entry.change.old, entry.change.new)}
+    found = [value for value in values if value and value.startswith(given)]
+    if not found:
+        raise errors.NotFound(
+            f"the ref never was at {given.decode()}: `aspen forge reflog` lists its commits"
+        )
+    if len(found) > 1:
+        raise errors.InvalidArgument(f"several commits begin with {given.decode()}: give more digits")
+    return found[0]

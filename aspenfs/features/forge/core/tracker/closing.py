@@ -32,7 +32,8 @@ _CLOSES: Final = re.compile(
     rf"({_NUMBER}(?:(?:, and |, ?| and | ){_NUMBER}){{0,{NAMED_MAX}}})",
     re.IGNORECASE,
 )
-_REVERT: Final = re.compile(r'^Revert ".*', re.MULTILINE)  # git quotes the subject of the reverted commit
+# A revert quotes the subject of the reverted commit, and the commit that merges it repeats that.
+_REVERT: Final = re.compile(r'^(?:Merge patch [0-9]+: )?Revert ".*', re.MULTILINE)
 # By path, only the pusher's own git has checked the history. A broken one must not refuse the push.
 _UNREADABLE: Final = (errors.InvalidArgument, errors.TooLarge)
 

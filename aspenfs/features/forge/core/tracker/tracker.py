@@ -93,6 +93,9 @@ class Merger(Protocol):
     async def rebase(self, repository: Repository, tip: str, head: str, who: Principal) -> str:
         """Stores the commits of `head` on top of `tip`, and returns the last. Raises as `merge`."""
 
+    async def revert(self, repository: Repository, tip: str, patch: TrackerItem, who: Principal) -> str:
+        """Stores a commit on top of `tip` that undoes a merged patch, and returns it. Raises as `merge`."""
+
 
 class Tracker(IssueStore):
     def __init__(
@@ -716,6 +719,34 @@ class Tracker(IssueStore):
                 continue
             await self.store.committed(self.store.revision)
             return self.item(number)
+
+    async def revert(self, number: int, who: Principal) -> TrackerItem:
+        """Opens a patch that undoes a merged one. If the user has such a patch open, it is updated instead.
+
+        Raises InvalidArgument if later commits conflict with that, or if there is nothing to undo.
+        """
+        repository = self.repository
+        await self.store.barrier()
+        self._check_reader(who)
+        self._require(repository.settings.may_push(who), who, "is neither a writer nor a contributor")
+        patch = self.item(number, PATCH)
+        if patch.state != MERGED:
+            raise errors.InvalidArgument(
+                f"patch {number} is {patch.state}: only a merged one can be reverted"
+            )
+        tip = self._tip(patch)
+        if tip is None or not await is_ancestor(repository, patch.merged_as.encode(), tip):
+            raise errors.InvalidArgument(
+                f"{patch.branch} was rewritten or deleted since patch {number}: use `git revert` in a clone"
+            )
+        if self._merger is None:
+            raise errors.NotSupported("this host cannot make commits: use `git revert` in a clone")
+        commit = await self._merger.revert(repository, tip.decode(), patch, who)
+        change = RefChange(FOR + patch.branch.encode(), None, commit.encode())
+        options = [f"topic=revert-{number}"]
+        result = await change_refs(repository, [change], who, self._clock.time_ns(), options)
+        await self.store.committed(self.store.revision)
+        return self.item(result.patches[0].number)
 
     def _deletion(self, patch: TrackerItem) -> list[RefChange]:
         """Returns the deletion of the patch's source branch, if any. `change_refs` checks the policy."""
