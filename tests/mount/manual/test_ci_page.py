@@ -31,8 +31,9 @@ cat forge/team/app/patches/1/title
 ! test -r topics/ci/groups/workers/next || echo consume >> {builds}
 ! test -w {state}/ctl.sock || echo socket >> {builds}
 ! grep -qs ASPEN_TOKEN /proc/*/environ || echo token >> {builds}
-printf 'broken \\377\\0\\n'
-exit 1
+printf 'broken ü\\377\\0\\n'
+false
+true
 """
 FIXED = """
 touch ci.sh output
@@ -94,7 +95,7 @@ def test_the_recipe_builds_each_commit_once_and_outlasts_its_worker(server):
 
     def events(topic):
         return [
-            json.loads(one["payload"]) for one in node.call("topic.read", topic=topic, offsets=[0], limit=9)
+            json.loads(one["payload"]) for one in node.call("topic.read", topic=topic, offsets=[0], limit=20)
         ]
 
     def states():
@@ -106,7 +107,7 @@ def test_the_recipe_builds_each_commit_once_and_outlasts_its_worker(server):
         assert wait_for(lambda: states() == ["pending", "failure"], 60), states()
         assert events("results")[1]["data"]["patches"] == [1]
         assert builds.read_text() == "first as daemon\n"
-        assert "    broken M-^?^@" in (patch / "comments/0001-root.md").read_text()
+        assert "    broken ü\ufffd?" in (patch / "comments/0001-root.md").read_text()
         type_session(node, 1)
         listing = server.ask("team/app/-/patches", token)[1]
         for shown in ("failed: tests", "0 of 1 approval", 'For me <span class="count">1<'):
@@ -126,13 +127,23 @@ def test_the_recipe_builds_each_commit_once_and_outlasts_its_worker(server):
     type_session(node, 2)
     assert len(events("ci")) == 3
 
+    with worker(node):
+        type_session(node, 3)
+        assert wait_for(lambda: states()[5:] == ["pending", "pending", "success"], 60), states()
+        assert builds.read_text().count("second") == 3
+        push("#!/usr/bin/env bash\n[[ a ]] && echo bash >> {builds}\nfalse\ntrue")
+        node.aspen("patch", "create", "team/app", "tests", "--as", "bin")
+        assert wait_for(lambda: states()[8:] == ["pending", "failure"], 60), states()
+        assert "bash" in builds.read_text()
+        push("#!/usr/bin/python3\nprint(1)")
+        assert wait_for(lambda: states()[10:] == ["pending", "success"], 60), states()
+
     # As a writer, a build could approve and merge its own patch.
     node.call("forge.set", name="team/app", writers=["*"])
     push("echo third >> {builds}")
-    node.aspen("patch", "create", "team/app", "tests", "--as", "bin")
     with worker(node):
-        assert wait_for(lambda: states()[5:], 60)
-    assert states()[5:] == ["error"]
+        assert wait_for(lambda: states()[12:], 60)
+    assert states()[12:] == ["error"]
     assert "third" not in builds.read_text()
 
 
