@@ -130,21 +130,29 @@ class KeyProcess:
         try:
             if self._stream is None:
                 await self._start()
-            assert self._stream is not None
             if passed is not None:
                 rights = socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", passed.number)
-                frame = frame[await self._stream.socket.sendmsg([frame[:1]], [rights]) :]
-            await self._stream.send_all(frame)
+                frame = frame[await self._open_stream().socket.sendmsg([frame[:1]], [rights]) :]
+            await self._open_stream().send_all(frame)
             return await self._answer()
+        except trio.ClosedResourceError:  # a seal has ended the process during this request
+            raise errors.Sealed from None
         except (trio.BrokenResourceError, ConnectionError, EOFError):
             await self.end()
             log.warning("the process with the keys has exited: the secrets are sealed here")
             raise errors.Sealed from None
 
+    def _open_stream(self) -> trio.SocketStream:
+        """Raises Sealed if `end`, which waits for no request, has run since the request began."""
+        if self._stream is None:
+            raise errors.Sealed
+        return self._stream
+
     async def _answer(self) -> Any:
-        assert self._stream is not None
-        size = frames.length(await children.receive(self._stream, frames.LENGTH_BYTES))
-        body = await children.receive(self._stream, size)
+        size = frames.length(await children.receive(self._open_stream(), frames.LENGTH_BYTES))
+        body = await children.receive(self._open_stream(), size)
+        if self._stream is None:  # the answer of an ended process must not bring its term back
+            raise errors.Sealed
         was_sealed = not self.term
         error, message, result, self.term, self.progress = frames.unpacked(body)
         if was_sealed and (warning := self.swap_warning):

@@ -104,6 +104,26 @@ def test_the_key_process_ends_with_its_keys_when_the_daemon_seals() -> None:
     trio.run(main)
 
 
+@pytest.mark.parametrize("steps", range(1, 8))
+def test_a_request_that_a_seal_overtakes_is_refused(steps: int) -> None:
+    async def ask(keys: KeyProcess) -> None:
+        with pytest.raises(errors.Sealed):
+            await keys.ask("derive", [(1, bytes(24))])
+
+    async def main() -> None:
+        keys, pid = await founded()
+        os.kill(pid, signal.SIGSTOP)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(ask, keys)
+            for _ in range(steps):
+                await trio.lowlevel.checkpoint()
+            await keys.end()
+        assert keys.term == 0
+        await keys.end()
+
+    trio.run(main)
+
+
 HOLD = """
 import trio
 import trio.testing
