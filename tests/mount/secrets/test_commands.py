@@ -351,7 +351,9 @@ def test_the_audit_trail_is_searched_by_the_name_of_a_secret(aspen: Aspen, name:
     aspen(f"secrets put secret/{name} value=1")
     aspen("secrets put secret/other value=1")
     aspen(f"secrets get secret/{name}")
-    _, read = map(json.loads, aspen(f"audit tail --path secret/{name}").splitlines())
+    *checks, _, read = map(json.loads, aspen(f"audit tail --path secret/{name}").splitlines())
+    # `put` warns of a new name that looks like a path of the API, so it first reads that name's metadata.
+    assert [one["operation"] for one in checks] == (["read"] if name == "data/db" else [])
     assert (read["operation"], read["path"]) == ("read", aspen(f"audit hash secret/data/{name}").strip())
 
 
