@@ -84,17 +84,16 @@ class ClientToken:
         self.failure = ""
         self.reset()
 
-    def failed(self, error: errors.AspenError) -> errors.AccessDenied:
+    def failed(self, cause: str, reason: str = "") -> errors.AccessDenied:
         """Begins a pause, and returns the error to raise."""
-        cause = str(error)
         if cause != self.failure:
             log.info("the login has failed: %s", cause)
         self.failure = cause
-        self.failure_reason = error.reason
+        self.failure_reason = reason
         self._proof_ends_at_s = 0.0
         self.retries_at_s = time.time() + random.uniform(self._pause_s / 2, self._pause_s)
         self._pause_s = min(2 * self._pause_s, _PAUSE_S_MAX)
-        return errors.AccessDenied(cause).because(error.reason)
+        return errors.AccessDenied(cause).because(reason)
 
     async def log_in(
         self, login: ClientLogin, address: str, authorities: Sequence[bytes], id_: bytes, export: str
@@ -112,7 +111,7 @@ class ClientToken:
             request = LoginRequest(id_, export, login.method, login.path, login.role, self._proof)
             answer = await dial.log_in(address, authorities, request, login.certificate)
         except (errors.AccessDenied, errors.InvalidArgument, errors.Overloaded, errors.Unavailable) as error:
-            raise self.failed(error) from None
+            raise self.failed(str(error), error.reason) from None
         self._proof = ""
         self._proof_ends_at_s = 0.0
         self._facts["token"] = answer.token, answer.ttl_s, time.time() + answer.ttl_s
