@@ -232,7 +232,10 @@ def decode_error(body: object) -> errors.AspenError:
     # Not called: what __init__ of some classes wants beside the text did not travel.
     error = found.__new__(found, message)
     reason = body.get("reason")
-    error.reason = reason if isinstance(reason, str) else older_errors.reason_of(message)
+    if not isinstance(reason, str):
+        reason = older_errors.reason_of(message)
+    if reason:
+        error.reason = reason
     for kind, attribute in _NUMBERS:
         if isinstance(error, kind):
             number = body.get(attribute)

@@ -208,7 +208,8 @@ async def preflight(
         )
     found, sees_all = await _visible_mount(opened, acl, path)
     is_unambiguous = sees_all
-    drops_tree = found is None and fields.boolean(data, "pasted") and path.startswith("secrets/")
+    is_pasted = fields.boolean(data, "pasted")
+    drops_tree = found is None and is_pasted and path.startswith("secrets/")
     if drops_tree:
         path = path.removeprefix("secrets/")
         found, sees_all = await _visible_mount(opened, acl, path)
