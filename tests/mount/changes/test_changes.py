@@ -255,12 +255,7 @@ def test_the_list_says_what_it_cannot_know(cluster):
 
 
 def test_the_manuals_page(cluster):
-    steps = [step for session in sessions("docs/changes.md") for step in session]
-    for at, (command, output) in enumerate(steps):
-        if command.startswith("aspen kv rollback"):  # the reader pastes it, with their own revisions
-            listing = steps[at - 1][0].strip()
-            steps[at] = f'eval "$({listing} | tail -n 1)"\n', output
-    type_in(cluster[1], steps)
+    type_in(cluster[1], [step for session in sessions("docs/changes.md") for step in session])
 
 
 def test_an_upgraded_node_says_that_it_records_no_writers_until_it_is_told_to():

@@ -73,7 +73,7 @@ def spare_all(node):
     node.call("kv.erase", start=b"none", end=b"none\0")
 
 
-def test_the_manual_undoes_a_write(pair):
+def test_the_manual_reads_and_erases_earlier_values(pair):
     shown = [one for one in sessions("docs/kv.md") if any("kv history" in command for command, _ in one)]
     type_in(pair[1], [("cd /mnt/aspen; mkdir kv/app\n", ""), *shown[0], *shown[1]])
 

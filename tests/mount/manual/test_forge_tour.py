@@ -79,7 +79,6 @@ def test_the_tour_is_true(tmp_path: Path) -> None:
             "*:8200": f"127.0.0.1:{free_port()}",
             "/etc/": f"{tmp_path}/",
             "https://example.org/lib.git": f"{tmp_path}/lib",
-            "recovered f01c3d4c9bd5": "recovered $(git rev-parse logo)",
             " bob": " nobody",
         }
         for name, node in zip("abc", cluster, strict=True):
