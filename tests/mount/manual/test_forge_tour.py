@@ -54,10 +54,9 @@ def approve(url: str, token: str) -> None:
 
 
 def report_check(terminal: Terminal) -> None:
-    """Plays the CI system, under the policy that the page shows."""
-    policy = re.search(r"(?s)```toml\n(.*?)```", PAGES)[1]
+    """Plays the CI system."""
     request = re.search(r"(?s)```sh\n(curl .*?)\n```", PAGES)[1]
-    terminal.type(f"echo '{policy}' | aspen forge policy team/app -", "…\n")
+    terminal.type("""sed -i 's/^reporters.*/reporters = ["ci"]/' policy.toml""", "")
     token = "TOKEN=$(aspen forge token ci --checks team/app) COMMIT=$(cat patches/2/head)"
     terminal.type(f"{token}; {request} --fail --cacert $GIT_SSL_CAINFO", "…\n")
     terminal.type("cat patches/2/checks/tests", "success…\n")
