@@ -1,6 +1,6 @@
 """What people type from their habits with vault, etcdctl, gh and the shell, and what it is here.
 
-`habits.py` applies this table, and `tools/reference` prints it in docs/migrating.md. Commas separate
+`habits.py` applies this table, and `tools/reference` prints it in docs/reference/habits.md. Commas separate
 spellings, and a word in capitals stands for a value. `ls` and `rm` also stand for their synonyms.
 """
 

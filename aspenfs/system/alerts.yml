@@ -1,5 +1,5 @@
 # Alert rules for Prometheus, on what nodes serve with -o metrics=HOST:PORT. The scrape job is called "aspenfs".
-# What each one means, and what to do: docs/monitoring.md.
+# What each one means, and what to do: docs/reference/alerts.md.
 # The clauses with aspen_warning_muted and aspen_condition_muted leave out what `aspen mute` has accepted.
 groups:
   - name: aspenfs

@@ -1,4 +1,4 @@
-"""The hooks of docs/watches.md, line by line, on a cluster of three and a second cluster."""
+"""The hooks of docs/watches.md and its reference, line by line, on three members and a second cluster."""
 
 import json
 import re
@@ -13,7 +13,7 @@ from tests.support.mount.networks import free_port, usable_network
 from tests.support.mount.sessions import pattern, read_page
 from tests.support.waiting import wait_for
 
-PAGE = read_page("docs/watches.md")
+PAGES = read_page("docs/watches.md") + read_page("docs/reference/events.md")
 # These are typed again until the hook has acted.
 LOOKS = ("cat /mnt", "aspen hook list", "aspen hook history", "aspen topic consume")
 GIT = "GIT_CONFIG_GLOBAL=/dev/null GIT_AUTHOR_NAME=ann GIT_COMMITTER_NAME=ann EMAIL=ann@example.org"
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.timeout(300)
 
 def steps() -> Iterator[tuple[str, str, str]]:
     """(host, command, expected output)"""
-    typed = "".join(re.findall(r"```console\n(\w.*?)```", PAGE, re.DOTALL))
+    typed = "".join(re.findall(r"```console\n(\w.*?)```", PAGES, re.DOTALL))
     _, *parts = re.split(r"^([\w,]+)\$ (.*\n(?:> .*\n)*)", typed, flags=re.MULTILINE)
     for hosts, command, output in zip(parts[::3], parts[1::3], parts[2::3], strict=True):
         for host in hosts.split(","):

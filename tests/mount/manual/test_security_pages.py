@@ -25,7 +25,7 @@ INIT = "aspen secrets init\n"
 @long_only
 def test_the_page_on_certificates_is_true():
     keys = "for key in id_ed25519 ssh/ssh_host_ed25519_key; do ssh-keygen -t ed25519 -N '' -f $key; done"
-    type_page("docs/certificates.md", before=f"{INIT}mkdir ssh; {keys}")
+    type_page("docs/certificates.md", "docs/reference/acme.md", before=f"{INIT}mkdir ssh; {keys}")
 
 
 @long_only

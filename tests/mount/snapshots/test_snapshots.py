@@ -87,7 +87,7 @@ def test_a_snapshot_stays_as_it_was_and_other_programs_copy_it(node: Node, tmp_p
 
 
 def test_the_manuals_incremental_backup_copies_only_what_has_changed(node: Node, tmp_path: Path) -> None:
-    page = (Path(__file__).parents[3] / "docs/backups.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/reference/operations.md").read_text()
     recipe = page.split("## Incremental backups")[1].split("```")[1].removeprefix("sh")
     node.sh("cd files; echo 1 | tee same changed gone; touch -d @1.1 changed")
     for _ in range(2):

@@ -15,7 +15,7 @@ from tests.support.mount.networks import free_port
 from tests.support.waiting import wait_for
 
 RULES: Final = (SYSTEM_FILES / "alerts.yml").read_text(encoding="utf-8")
-PAGE: Final = (ROOT / "docs/monitoring.md").read_text(encoding="utf-8")
+PAGE: Final = (ROOT / "docs/reference/alerts.md").read_text(encoding="utf-8")
 
 
 def test_every_alert_is_explained() -> None:

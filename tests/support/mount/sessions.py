@@ -58,12 +58,12 @@ def sessions(page: str) -> list[list[tuple[str, str]]]:
     return found
 
 
-def type_page(page: str, *, before: str = ":", options: str = "") -> None:
-    """Types all sessions of a page into one shell, on a new cluster of one node with these mount options.
+def type_page(*pages: str, before: str = ":", options: str = "") -> None:
+    """Types all sessions of the pages into one shell, on a new cluster of one node with these mount options.
 
-    `before` is a script that makes what the page takes for granted. The shell starts in /root/.
+    `before` is a script that makes what the pages take for granted. The shell starts in /root/.
     """
-    steps = [step for session in sessions(page) for step in session]
+    steps = [step for page in pages for session in sessions(page) for step in session]
     with Cluster(1, options=options) as cluster:
         type_in(cluster.start()[1], [(f"cd /root/\n{before}\n", "…\n"), *steps])
 

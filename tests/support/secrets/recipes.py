@@ -1,11 +1,12 @@
-"""The recipes of docs/logins.md for JWT and OIDC, directed to the tests' own issuers."""
+"""The manual's recipes for JWT and OIDC, directed to the tests' own issuers."""
 
 import re
 from pathlib import Path
 
 from tests.support.secrets.issuer import GITHUB, GITLAB, KUBERNETES, Issuer
 
-PAGE = Path(__file__).parents[3] / "docs/logins.md"
+ROOT = Path(__file__).parents[3]
+PAGES = "".join((ROOT / page).read_text() for page in ("docs/logins.md", "docs/reference/access.md"))
 # kubeadm's issuer is a name inside the cluster, and differs from the address that serves its keys.
 _POD = KUBERNETES | {"iss": "https://kubernetes.default.svc.cluster.local"}
 # Mount, role, the claims that it accepts, and changes to them that it refuses.
@@ -23,6 +24,6 @@ JOBS = (
 
 def recipes(provider: Issuer, kubernetes: Issuer) -> list[str]:
     """Returns the scripts, which read the files `client-secret` and `ca.crt`."""
-    text = re.sub(r"(?<=oidc_discovery_url=)\S+", provider.url, PAGE.read_text())
+    text = re.sub(r"(?<=oidc_discovery_url=)\S+", provider.url, PAGES)
     text = re.sub(r"(?<=jwks_url=)\S+", f"{kubernetes.url}/keys", text)
     return re.findall(r"```sh\n(aspen secrets write .*?)```", text, re.DOTALL)

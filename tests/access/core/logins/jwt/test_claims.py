@@ -2,7 +2,6 @@
 
 import json
 import re
-from pathlib import Path
 
 import pytest
 
@@ -10,14 +9,13 @@ from aspenfs import errors
 from tests.access.core.logins.jwt.nodes import ROLE, configured
 from tests.support.forge.hosted import in_trio
 from tests.support.secrets.issuer import GITHUB, GITLAB, KUBERNETES
-
-PAGE = Path(__file__).parents[5] / "docs/logins.md"
+from tests.support.secrets.recipes import PAGES
 
 
 @in_trio
 async def test_the_manuals_roles_admit_their_own_job_and_no_neighbour():
     roles, shapes = (
-        re.findall(r"<<'END'\n(.*?)END", PAGE.read_text(), re.DOTALL),
+        re.findall(r"<<'END'\n(.*?)END", PAGES, re.DOTALL),
         (GITHUB, GITLAB, KUBERNETES),
     )
     async with configured() as (node, issuer):
