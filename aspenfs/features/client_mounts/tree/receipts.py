@@ -29,7 +29,7 @@ Missing = dict[RemoteInode, list[RemoteCall] | None]
 
 
 def read_receipt(files: RemoteFiles, receipt: Receipt, doubts: Sequence[RemoteCall]) -> None:
-    outcomes = {order: outcome for order, *outcome in receipt.outcomes}
+    outcomes: dict[int, list[Any]] = {order: outcome for order, *outcome in receipt.outcomes}
     for call in doubts:
         if call.order not in outcomes:
             call.move(CallEvent.CLEARED)

@@ -199,8 +199,9 @@ class DaemonLink:
         )
 
     async def refresh_view(self) -> Mapping[str, Any]:
-        self.view = await self.call("etcd.view", {})
-        return self.view
+        view: Mapping[str, Any] = await self.call("etcd.view", {})
+        self.view = view
+        return view
 
     async def follow_view(self) -> None:
         """Keeps `view` and `lost_leader` current, until cancelled."""

@@ -110,10 +110,10 @@ class InheritedNode(ForgeNode):
             if node := _from_description(area, kind, details):
                 node.key = self.key  # which may have a former version or time
                 return node
-            match kind, *details:
-                case "route", route:
+            match kind, details:
+                case "route", [route]:
                     node = await _follow(area, route, caller)
-                case "name", path:
+                case "name", [path]:
                     node = await BareDirectory(area, b"").find(path, None)
             if node and node.key == self.key:
                 return node
