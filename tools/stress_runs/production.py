@@ -110,9 +110,9 @@ def visit(boxes: list[DiskHost]) -> None:
         time.sleep(0.5)
 
 
-def commands(heading: str) -> list[tuple[str, str]]:
+def commands(heading: str, page: str = "docs/production.md") -> list[tuple[str, str]]:
     """Returns the host and the text of each command under a heading of the page."""
-    section = (ROOT / "docs/production.md").read_text().split(f"\n## {heading}\n")[1].partition("\n## ")[0]
+    section = (ROOT / page).read_text().split(f"\n## {heading}\n")[1].partition("\n## ")[0]
     found = re.findall(r"(?m)^(\w+)[#$] (.*)", section)
     assert found, heading
     return found
@@ -176,7 +176,7 @@ def check(a: DiskHost, b: DiskHost, c: DiskHost, d: DiskHost) -> None:
     type_on(a, "aspen status")
     for box in (a, b, c):
         box.kill()
-    for name, command in commands("Restore on a new host"):
+    for name, command in commands("Restore the whole cluster", "docs/backups.md"):
         type_on(by_name[name], command)
     cut_power([d])
     wait_until(d, f"{secret} && aspen status && aspen check")
