@@ -9,7 +9,7 @@ import select
 import ssl
 import time
 import weakref
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from itertools import count
 from typing import Final, NamedTuple
@@ -26,6 +26,9 @@ from aspenfs.outgoing.url import parse_proxy
 PROXY_VARIABLE: Final = "ASPEN_PROXY"
 WAIT_S_MAX: Final = 3_600  # for one Retry-After
 _BACKOFF_S_MAX: Final = 60
+_BLOCK_BYTES: Final = MIB  # of a body that is streamed
+
+Receiver = Callable[[http.client.HTTPMessage, Iterator[bytes]], None]  # takes the headers and the body
 
 
 class RequestLimits(NamedTuple):
@@ -78,8 +81,12 @@ class HttpClient:
         headers: Mapping[str, str],
         body: bytes | None = None,
         waiting: Callable[[float, str], None] | None = None,
+        receive: Receiver | None = None,
     ) -> Answer:
         """Returns the answer to the last attempt. `waiting` gets the seconds and the cause of each pause.
+
+        With `receive`, a body with the status 200 is streamed to it, in each attempt anew, and has no limit.
+        It must read all blocks or raise an error. An OSError would count as the connection's.
 
         Raises Unavailable, whose `__cause__` is the connection's error, or TooLarge.
         """
@@ -87,7 +94,7 @@ class HttpClient:
         for attempt in count(1):
             wait_s = min(limits.backoff_s * 2 ** (attempt - 1), _BACKOFF_S_MAX)
             try:
-                answer = self._exchange(method, target, {"User-Agent": "aspenfs", **headers}, body)
+                answer = self._exchange(method, target, {"User-Agent": "aspenfs", **headers}, body, receive)
             except (OSError, UnicodeError, http.client.HTTPException) as error:
                 cause = quoted(str(getattr(error, "strerror", None) or error))
                 if self._proxy:
@@ -110,7 +117,9 @@ class HttpClient:
             time.sleep(wait_s)
         return answer
 
-    def _exchange(self, method: str, target: str, headers: dict[str, str], body: bytes | None) -> Answer:
+    def _exchange(
+        self, method: str, target: str, headers: dict[str, str], body: bytes | None, receive: Receiver | None
+    ) -> Answer:
         if self._proxy and not self._tls:  # RFC 9112 §3.2.2
             target = self._origin + target
             headers = headers | self._proxy.basic("Proxy-Authorization")
@@ -125,7 +134,11 @@ class HttpClient:
             with suppress(ConnectionError):  # the server may have sent its reason before it closed
                 connection.request(method, target, body, headers)
             with connection.getresponse() as response:
-                content = response.read(most + 1)
+                if receive and response.status == 200:
+                    receive(response.headers, _blocks(response))
+                    content = b""
+                else:
+                    content = response.read(most + 1)
             if len(content) > most:
                 raise errors.TooLarge(f"{self._origin}: an answer has more than {most} bytes")
             if response.length:
@@ -148,6 +161,17 @@ class HttpClient:
         if self._proxy:
             connection.set_tunnel(*self._server, self._proxy.basic("Proxy-Authorization"))
         return connection
+
+
+def _blocks(response: http.client.HTTPResponse) -> Iterator[bytes]:
+    """Yields a body. Raises HTTPException if it breaks off, so that no reader blames its own disk."""
+    try:
+        while block := response.read(_BLOCK_BYTES):
+            yield block
+    except OSError as error:
+        raise http.client.HTTPException(error.strerror or str(error)) from error
+    if response.length:
+        raise http.client.HTTPException(f"the connection was closed {response.length} bytes before the end")
 
 
 def _close_all(connections: list[http.client.HTTPConnection]) -> None:

@@ -1,7 +1,8 @@
 """`aspen forge import --gitea` from a real Gitea with issues, pull requests, reviews and a file in Git LFS.
 
 The first import is killed, and the second one must end with all that Gitea's API shows. Then both sides
-change and it is repeated. It needs FUSE, git-lfs, and `gitea` or `micromamba` on the PATH.
+change and it is repeated. Last, releases and attachments are saved. It needs FUSE, git-lfs, the object store
+that `tools/test` installs, and `gitea` or `micromamba` on the PATH.
 """
 
 import base64
@@ -17,6 +18,7 @@ from tests.support.forge.gits import run as run_program
 from tests.support.mount.mounting import BIN
 from tests.support.waiting import wait_for
 from tools.harness.fixtures import new_mount, scratch
+from tools.stress_runs import gitea_attachments
 from tools.stress_runs.gitea_server import Gitea
 
 # Pages of five entries, and a migration from this Gitea into itself.
@@ -92,10 +94,7 @@ def fill(gitea, work):
     api("POST", f"{APP}/releases", tag_name="v1")
     api("POST", f"{APP}/milestones", title="Soon")
     api("POST", f"{APP}/wiki/new", title="Home", content_base64="SGk=")
-    form = '--x\r\nContent-Disposition: form-data; name="attachment"; filename="a.txt"\r\n\r\na\r\n--x--\r\n'
-    assert (
-        gitea.send("POST", f"{APP}/issues/1/assets", form, kind="multipart/form-data; boundary=x")[0] == 201
-    )
+    gitea.attach(f"{APP}/issues/1", "a.txt", b"a")
 
 
 def differences(gitea, aspen, numbers):
@@ -190,6 +189,8 @@ def run(arguments):
     gitea.api("POST", "/repos/migrate", repo_name="migrated", issues=True, pull_requests=True, **source)
     assert "the authors of what Gitea has migrated" in imported("migrated")
     assert len({aspen("patch", "show", name, str(FORKED))["head"] for name in ("app", "migrated")}) == 1
+
+    gitea_attachments.check_both(gitea, mount)
 
     assert aspen("check")["clean"]
     assert aspen("forge", "show", "app")["readers"] == []

@@ -22,6 +22,7 @@ from tools.harness.dispatch import CLEANUP
 from tools.harness.fixtures import scratch
 
 VERSION = "1.25.5"
+_FORM_TYPE = "multipart/form-data; boundary=boundary"
 _SETTINGS = """\
 RUN_USER = nobody
 RUN_MODE = prod
@@ -61,6 +62,12 @@ def find_gitea():
     return shutil.which("gitea") or str(installed("gitea", VERSION))
 
 
+def _form(field, name, content):
+    """The body of a form with one file, whose type is `_FORM_TYPE`."""
+    head = f'--boundary\r\nContent-Disposition: form-data; name="{field}"; filename="{name}"\r\n\r\n'
+    return head.encode() + content + b"\r\n--boundary--\r\n"
+
+
 class Browser:
     """One kept connection with cookies, signed in by the form at `path`. It loads no styles or scripts."""
 
@@ -85,12 +92,18 @@ class Browser:
             name, _, self._cookies[name] = line.split(";")[0].partition("=")
         return answer.status, answer.read()
 
-    def post(self, page, path, **fields):
+    def post(self, page, path, /, **fields):
         """The status after sending a form, with the hidden fields of `page`."""
         hidden = dict(re.findall(r'type="hidden" name="([^"]+)" value="([^"]*)"', self.ask(page)[1].decode()))
         origin = f"http://127.0.0.1:{self._connection.port}"
         headers = {"Content-Type": "application/x-www-form-urlencoded", "Origin": origin}
         return self.ask(path, urlencode(hidden | fields), headers)[0]
+
+    def upload(self, page, path, name, content):
+        """The UUID of a file that is sent as the editor on `page` sends it."""
+        self.ask(page)
+        headers = {"Content-Type": _FORM_TYPE, "X-Csrf-Token": self._cookies["_csrf"]}
+        return json.loads(self.ask(path, _form("file", name, content), headers)[1])["uuid"]
 
 
 class Gitea:
@@ -138,6 +151,10 @@ class Gitea:
         )
         self.tokens[name] = re.search(r"[0-9a-f]{40}", printed)[0]
 
+    def new_token(self, user, scopes):
+        options = ("--username", user, "--token-name", secrets.token_hex(4), "--scopes", scopes, "--raw")
+        return self._run("admin", "user", "generate-access-token", *options).split()[-1]
+
     def send(self, method, path, body=None, user="ann", kind="application/json"):
         """Status and body of the answer to a request below /api/v1."""
         headers = {"Authorization": f"token {self.tokens[user]}", "Content-Type": kind}
@@ -151,6 +168,13 @@ class Gitea:
         status, body = self.send(method, path, json.dumps(fields) if fields else None, user)
         assert status < 300, f"{method} {path}: {status} {body[:300]!r}"
         return json.loads(body or "null")
+
+    def attach(self, path, name, content):
+        """The UUID of a new attachment of the issue, comment or release at `path`."""
+        target = f"{path}/assets?{urlencode({'name': name})}"
+        status, body = self.send("POST", target, _form("attachment", "a.txt", content), kind=_FORM_TYPE)
+        assert status == 201, f"{path}: {status} {body[:300]!r}"
+        return json.loads(body)["uuid"]
 
     def browser(self):
         return Browser(self.port, "/user/login", user_name="ann", password=self.password)

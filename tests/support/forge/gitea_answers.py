@@ -8,8 +8,10 @@ import json
 import os
 import subprocess
 import threading
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qsl
+from uuid import UUID
 
 from tests.support.forge.gits import PLAIN
 
@@ -29,6 +31,12 @@ def written(number, login, body, minute=0, /, **more):
     return {"id": number, "user": {"login": login}, "original_author": "", "body": body, **times, **more}
 
 
+def release(number, tag, *assets, **more):
+    fields = {"tag_name": tag, "name": f"Release {tag}", "target_commitish": "main", "published_at": at(0)}
+    flags = {"draft": False, "prerelease": False}
+    return {"id": number, "author": {"login": "ann"}, "body": "", "assets": assets, **fields, **flags, **more}
+
+
 def issue(number, title, **more):
     return written(number, "ann", "", number=number, title=title, state="open", labels=[]) | more
 
@@ -37,6 +45,8 @@ class FakeGitea(ThreadingHTTPServer):
     """`answers` are by path below the repository; None in a list is an entry that is hidden after paging.
 
     `faults` has for a path the (status, headers) of its next answers. `root` holds ann/app.git.
+    `files` has for a whole path the (headers, body) of a download, or a function that returns them; the body
+    is bytes or yields blocks. `tokens` has the token or "" of each request in `asked`.
     """
 
     def __init__(self, root):
@@ -45,7 +55,17 @@ class FakeGitea(ThreadingHTTPServer):
         about = {"id": 7, "created_at": at(0), "private": True, "owner": {}, "description": "An\napp"}
         self.answers = {"": about | {"has_issues": True, "has_pull_requests": True}}
         self.faults, self.asked, self.needs_sign_in = {}, [], True
+        self.files, self.tokens = {}, []
         threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
+
+    def attach(self, name, content, **more):
+        """Returns a new attachment as the API lists it. Its address is wrong, as with another ROOT_URL."""
+        number = len(self.files) + 1
+        uuid = str(UUID(int=number))
+        self.files[f"/attachments/{uuid}"] = {"Content-Length": len(content)}, content
+        address = f"http://127.0.0.1:{self.server_port}/root-url/attachments/{uuid}"
+        listed = {"id": number, "name": name, "size": len(content), "uuid": uuid}
+        return listed | {"browser_download_url": address} | more
 
     def __exit__(self, *_):
         self.shutdown()
@@ -61,10 +81,13 @@ class _Handler(BaseHTTPRequestHandler):
         key, server = path.removeprefix(_API), self.server
         server.asked.append(key)
         secret = base64.b64decode(self.headers.get("Authorization", "")[6:]).decode().partition(":")[2]
+        server.tokens.append(secret)
         if server.faults.get(key):
             self._send({"message": "not now"}, *server.faults[key].pop(0))
         elif secret and secret != TOKEN:
             self._send({"message": f"access token does not exist [sha: {secret}]"}, 401)
+        elif path in server.files and (secret or not server.needs_sign_in):
+            self._download(server.files[path])
         elif path == "/api/v1/settings/api":
             self._send({"max_response_items": PAGE})
         elif secret and path.startswith("/ann/app.git/"):
@@ -85,6 +108,15 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_header(name, value)
         self.end_headers()
         self.wfile.write(json.dumps(body).encode())
+
+    def _download(self, file):
+        headers, body = file() if callable(file) else file
+        self.send_response(200)
+        for name, value in headers.items():
+            self.send_header(name, value)
+        self.end_headers()
+        with suppress(ConnectionError):  # the client has given up
+            self.wfile.writelines([body] if isinstance(body, bytes) else body)
 
     def _git(self, path, query):
         environment = {

@@ -42,13 +42,13 @@ class Comparison:
     def counts(self) -> str:
         return ", ".join(f"{what} ({self._here[what]} of {count})" for what, count in self._there.items())
 
-    def _count(self, what: str, here: int, there: int) -> None:
+    def count(self, what: str, here: int, there: int) -> None:
         self._here[what] += here
         self._there[what] += there
 
     def refs(self, ours: Mapping[bytes, bytes], theirs: Mapping[bytes, bytes]) -> None:
         others = [name for name, value in theirs.items() if ours.get(name) != value]
-        self._count("refs", len(theirs) - len(others), len(theirs))
+        self.count("refs", len(theirs) - len(others), len(theirs))
         for words, names in (("differ from Gitea's", others), ("are only here", ours.keys() - theirs.keys())):
             if names:
                 self.notes.append(f"these refs {words}: {some(map(printable_ref, sorted(names)))}")
@@ -60,7 +60,7 @@ class Comparison:
         for kind, (type_, switch, counter) in _KINDS.items():
             states = [one["state"] for one in issues.values() if _kind(one) == kind]
             unlisted = max(0, min(one.get(counter, 0) for one in abouts) - states.count("open"))
-            self._count(kind, 0, unlisted)
+            self.count(kind, 0, unlisted)
             text = f"Gitea counts {unlisted} open {kind} that it does not list"
             if not abouts[0][switch] or (kind == "issues" and abouts[0].get("external_tracker")):
                 self.notes.append(
@@ -79,7 +79,7 @@ class Comparison:
         number = issue["number"]
         # A pull request's count includes some of its reviews.
         unlisted = 0 if issue.get("pull_request") else max(0, issue.get("comments", 0) - listed)
-        self._count(_kind(issue), stored is not None, 1)
+        self.count(_kind(issue), stored is not None, 1)
         if stored is None:
             self.missing.append(f"#{number}")
         counts = CommentCounts(sent, stored or 0, unlisted)
@@ -87,7 +87,7 @@ class Comparison:
 
     def comments(self, what: str, number: int, counts: CommentCounts, *, is_named: bool) -> None:
         sent, stored, unlisted = counts
-        self._count(what, stored, sent + unlisted)
+        self.count(what, stored, sent + unlisted)
         if stored < sent and not is_named:
             self.missing.append(f"{what} of #{number} ({sent - stored})")
         if unlisted:

@@ -35,7 +35,7 @@ _WORDS: Final = {
     "time_estimate": "estimates of time",
 }
 _COUNTED: Final = {
-    "releases": ("/releases", "; their tags are imported"),
+    "releases": ("/releases", "; their tags are imported, and --save-to DIR saves their notes and files"),
     "milestones": ("/milestones", ""),
     "wiki pages": ("/wiki/pages", "; the wiki is a repository of its own, whose address ends in .wiki.git"),
     "entries of tracked time": ("/times", ""),
@@ -50,8 +50,8 @@ _COUNTED: Final = {
 _NEVER: Final = (
     "reactions, stars, watchers, forks, the avatar, projects, packages, Actions with their secrets, results "
     "of checks, LFS locks, settings for merges, unused labels, colours and descriptions of labels, drafts "
-    "of reviews, files attached to reviews, dependencies and requests for review of closed items, the "
-    "history of texts, labels and assignees, and parts that are switched off or hidden, if there are any"
+    "of reviews, dependencies and requests for review of closed items, the history of texts, labels and "
+    "assignees, and parts that are switched off or hidden, if there are any"
 )
 
 
@@ -90,13 +90,16 @@ class Losses:
             self.add(_WORDS.get(field, f"the field {field} of {kind}s"), number)
         return bool(found)
 
-    def lines(self, source: Source, about: Json) -> Iterator[str]:
+    def lines(self, source: Source, about: Json, *, saves_releases: bool = False) -> Iterator[str]:
         """Yields what was collected, and the losses of the repository, whose answer is `about`."""
         for what, numbers in self._numbers.items():
             yield f"{what} ({len(numbers)}): {numbered(numbers)}"
         if fields := _other_fields("repository", [about]):
             yield f"these fields of the repository: {', '.join(fields)}"
-        counts = {what: source.count(path, state="all") for what, (path, _) in _COUNTED.items()}
+        paths = {what: path for what, (path, _) in _COUNTED.items()}
+        if saves_releases:
+            del paths["releases"]
+        counts = {what: source.count(path, state="all") for what, path in paths.items()}
         yield from (f"{what} ({count}){_COUNTED[what][1]}" for what, count in counts.items() if count)
         if unseen := [what for what, count in counts.items() if count is None]:
             yield f"whatever there is of these, which Gitea does not list for you: {', '.join(unseen)}"

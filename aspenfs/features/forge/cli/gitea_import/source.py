@@ -1,7 +1,7 @@
 """A read-only client for one repository in the API of Gitea or Forgejo, and the credentials for it.
 
-Every request goes to the host and port that the user gave. Neither redirects nor the addresses in answers
-are followed, so no answer can lead the token elsewhere.
+Every request with the token goes to the host and port that the user gave. The addresses in answers are never
+used, and only a download follows redirects, without the token. So no answer can lead the token elsewhere.
 """
 
 import base64
@@ -11,9 +11,10 @@ import re
 import ssl
 from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property
+from http.client import HTTPMessage
 from itertools import count
 from typing import Any, Final
-from urllib.parse import urlencode
+from urllib.parse import urlencode, urljoin
 
 import click
 
@@ -23,15 +24,19 @@ from aspenfs.console.output import Failure
 from aspenfs.features.forge.cli.git import run_git
 from aspenfs.features.forge.core.remotes import without_credentials
 from aspenfs.limits import MIB
-from aspenfs.outgoing.command_client import Answer, HttpClient, RequestLimits
+from aspenfs.outgoing.command_client import Answer, HttpClient, Receiver, RequestLimits
 from aspenfs.outgoing.server_errors import error_text, quoted
 from aspenfs.outgoing.source_address import parse_source
 from aspenfs.outgoing.tls import client_context
+from aspenfs.outgoing.url import parse_url
 
 TOKEN_VARIABLE: Final = "GITEA_TOKEN"
 ANSWER_BYTES_MAX: Final = 64 * MIB
 LIMITED_ATTEMPTS_MAX: Final = 12  # of one request that meets a rate limit
 FAILED_ATTEMPTS_MAX: Final = 4  # of one request that meets a broken connection or a gateway's error
+REDIRECTS_MAX: Final = 5  # of one download
+UUID: Final = re.compile("[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")  # of an attachment
+_REDIRECTS: Final = (301, 302, 303, 307, 308)
 _LIMITS: Final = RequestLimits(
     silence_s=120,
     answer_bytes_max=ANSWER_BYTES_MAX,
@@ -47,6 +52,10 @@ _ADVICE: Final = (
 
 class Refused(Failure):
     """The source has no such thing, or does not show it to this token."""
+
+
+class NotSupplied(Failure):
+    """The source has answered a download with something else than the file. The message says with what."""
 
 
 class Source:
@@ -68,6 +77,7 @@ class Source:
         self.name = name
         self.address = f"{origin}{root}/{owner}/{name}.git"
         self._api = f"{root}/api/v1"
+        self._attachments = f"{root}/attachments"
         self._repository = f"/repos/{owner}/{name}"
         self._waiting = waiting
         self._root = origin + root
@@ -76,6 +86,7 @@ class Source:
         self._headers = {"Accept": "application/json"}
         self._hidden = self._secret, self._basic  # Gitea quotes a wrong token in its error
         self._client = HttpClient(origin, _LIMITS, _trust(self.address) if url.scheme == "https" else None)
+        self._stores: dict[str, HttpClient] = {}  # by origin, from the first redirect of a download to it
         if self._secret:
             self._headers["Authorization"] = f"Basic {self._basic}"
             if self._client.is_exposed:
@@ -158,6 +169,49 @@ class Source:
         """Returns an item's events in one answer: with pages, Gitea gives a page's length as the total."""
         return self.get(f"/issues/{number}/timeline?{urlencode(query)}") or []
 
+    def download(self, uuid: str, receive: Receiver) -> None:
+        """Streams an attachment to `receive`, as `HttpClient.request` does. Raises NotSupplied or Failure.
+
+        Its browser_download_url is not used: that begins with Gitea's ROOT_URL, which may be another host.
+        A Gitea with an object store redirects to a signed address, which needs no token and is never printed.
+        """
+        if not UUID.fullmatch(uuid):
+            raise NotSupplied("that is not a UUID")
+
+        def receive_file(headers: HTTPMessage, blocks: Iterator[bytes]) -> None:
+            is_page = headers.get_content_type() == "text/html" and "Content-Disposition" not in headers
+            if is_page:
+                raise NotSupplied("a web page came in its place, perhaps to sign in")
+            receive(headers, blocks)
+
+        address = f"{self._root}/attachments/{uuid}"
+        answer = self._request(f"{self._attachments}/{uuid}", self._headers | {"Accept": "*/*"}, receive_file)
+        server = "Gitea"
+        for _ in range(REDIRECTS_MAX):
+            if answer.status not in _REDIRECTS:
+                break
+            try:
+                address = urljoin(address, answer.headers.get("Location", ""))
+                url = parse_url(address)
+            except ValueError:
+                raise NotSupplied(f"{server} redirects to something else than an HTTP address") from None
+            server = f"{'https' if url.has_tls else 'http'}://{url.authority}"
+            answer = self._send(self._store(server), server, url.target, {}, receive_file)
+        if answer.status in _REDIRECTS:
+            raise NotSupplied(f"it is redirected more than {REDIRECTS_MAX} times")
+        if answer.status != 200:
+            raise NotSupplied(f"status {answer.status} from {server}")
+
+    def _store(self, origin: str) -> HttpClient:
+        """Returns the client for a server to which downloads are redirected."""
+        if origin not in self._stores:
+            tls = None
+            if origin.startswith("https:"):
+                tls = _trust(origin)
+                tls.load_default_certs()  # a Gitea with a private CA may use a public object store
+            self._stores[origin] = HttpClient(origin, _LIMITS, tls)
+        return self._stores[origin]
+
     @cached_property
     def _page_size(self) -> int:
         return max(1, min(int(self._get("/settings/api")[0]["max_response_items"]), 100))
@@ -185,22 +239,36 @@ class Source:
         total = answer.headers.get("X-Total-Count", "")
         return body, int(total) if total.isdecimal() else None
 
-    def _request(self, target: str, headers: Mapping[str, str] | None = None) -> Answer:
+    def _request(
+        self, target: str, headers: Mapping[str, str] | None = None, receive: Receiver | None = None
+    ) -> Answer:
+        return self._send(self._client, self.address, target, headers or self._headers, receive)
+
+    def _send(
+        self,
+        client: HttpClient,
+        server: str,
+        target: str,
+        headers: Mapping[str, str],
+        receive: Receiver | None,
+    ) -> Answer:
+        """Sends a GET, and repeats it if that may help. `server` names the other end in a Failure."""
+
         def waiting(wait_s: float, cause: str) -> None:
             self._waiting(f"waiting {wait_s:g} s for the source: {quoted(cause, self._hidden)}")
 
         advice = "repeat the command later; it continues"
         try:
-            answer = self._client.request("GET", target, headers or self._headers, waiting=waiting)
+            answer = client.request("GET", target, headers, waiting=waiting, receive=receive)
         except errors.TooLarge as error:
             raise Failure(str(error)) from None
         except errors.Unavailable as error:
             if isinstance(error.__cause__, ssl.SSLError):
                 advice = "git's http.sslCAInfo names a CA"
-            raise Failure(f"{self.address}: {quoted(str(error), self._hidden)}", advice=advice) from None
+            raise Failure(f"{server}: {quoted(str(error), self._hidden)}", advice=advice) from None
         if answer.is_rate_limited or answer.status in _LIMITS.retried:
             cause = "its rate limit is reached" if answer.is_rate_limited else f"status {answer.status}"
-            raise Failure(f"{self.address}: {cause}", advice=advice)
+            raise Failure(f"{server}: {cause}", advice=advice)
         return answer
 
 

@@ -8,6 +8,8 @@ from aspenfs.features.forge.cli.gitea_import.source import Source
 from aspenfs.outgoing.command_client import Answer
 from tests.support.forge.gitea_answers import TOKEN, FakeGitea
 from tests.support.forge.gits import PLAIN
+from tests.support.secrets.issuer import Issuer
+from tests.support.web.certificates import private_ca
 
 
 @pytest.fixture
@@ -48,6 +50,28 @@ def test_the_token_follows_no_redirect_and_is_never_printed(gitea, tmp_path):
         Source(gitea.url, str(tmp_path / "token"), print).get()
     with pytest.raises(click.UsageError, match="not in the address"):
         Source(gitea.url.replace("//", f"//ann:{TOKEN}@"), None, print)
+
+
+def test_a_download_is_redirected_only_to_a_store_whose_ca_is_trusted(gitea, tmp_path, monkeypatch):
+    def download():
+        gitea.faults[f"/attachments/{uuid}"] = [(303, {"Location": f"{origin}/keys"})]
+        Source(gitea.url, None, print).download(uuid, lambda _, blocks: received.extend(blocks))
+
+    uuid = gitea.attach("a", b"")["uuid"]
+    received = []
+    ca = private_ca(tmp_path)
+    with Issuer(certificate=tmp_path / "host") as store:
+        origin = store.url.replace("localhost", "127.0.0.1")
+        with pytest.raises(Failure, match=f"{origin}: .*CERTIFICATE_VERIFY_FAILED"):
+            download()
+        monkeypatch.setenv("GIT_SSL_CAINFO", str(ca))
+        download()
+        # The system's CAs count too, when git's setting names only Gitea's.
+        (tmp_path / "other").mkdir()
+        monkeypatch.setenv("GIT_SSL_CAINFO", str(private_ca(tmp_path / "other")))
+        monkeypatch.setenv("SSL_CERT_FILE", str(ca))
+        download()
+    assert [b'"keys"' in one for one in received] == [True, True]
 
 
 @pytest.mark.parametrize("page", ["issues", "pulls/3", "src/branch/main"])
