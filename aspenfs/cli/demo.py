@@ -3,6 +3,9 @@
 a/, b/, c/        the mounts
 state/a, ...      the state directories
 app/              a clone of the sample repository
+home/ann, ...     the logins of the sample people, who write the samples under their own names
+
+Scripts use these paths, the printed lines and the samples that they name, so all of those stay as released.
 """
 
 import json
@@ -31,18 +34,29 @@ from aspenfs.fuse import mounts
 from aspenfs.host import descendants, installed
 from aspenfs.host.paths import StateDirectory
 
-_MEMBERS: Final = "a", "b", "c"
+# Maps the directory of each member to its name.
+_MEMBERS: Final = {"a": "app-1", "b": "build-1", "c": "cron-1"}
+# Maps each sample person to the directory of the member at which they log in.
+_LOGINS: Final = {"ann": "a", "bob": "b", "cleo": "c"}
 _ENDING: Final = signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT
 # These variables could lead a command to a real node, login, repository or service manager.
 _DROPPED: Final = "ASPEN_", "VAULT_", "BAO_", "GIT_", "XDG_", "NOTIFY_SOCKET", "WATCHDOG_"
 _PROGRAM: Final = 'from pathlib import Path\n\nport = {}\nprint("listening on", port)\n'
+_SETTINGS: Final = "workers = 8\nupload_timeout = {}\nlog_level = info\n"
+_README: Final = "# app\n\nThe team's photo service. Each member has a full copy of this repository.\n"
+_PATCH: Final = (
+    "Changing the port took a release. The app now reads the key `app/port` when it starts, "
+    "so all hosts get the same value."
+)
+_COMMENT: Final = "Good. Now one `echo` changes the port on every host."
+_ISSUE: Final = "Large photos fail after three seconds. Has somebody changed `app/settings`?"
 
 
 @declare(Property.OWN_OUTPUT, Property.ANY_HOST)
 @click.command()
 def demo() -> None:
-    """Start three members on this host, with sample keys, secrets, a repository and a queue, and print what
-    to try. Ctrl-C removes everything.
+    """Start three members on this host, with a sample team's accounts, keys, secrets, repository and queue,
+    and print what to try. Ctrl-C removes everything.
 
     They listen only on loopback, keep about 600 MB in a temporary directory ($TMPDIR), and touch no other
     node or login. Where FUSE cannot be used, they run without mounts. To reach their pages from outside a
@@ -92,19 +106,26 @@ class _DemoCluster:
         self._has_mounts = True
         self._has_git = shutil.which("git") is not None
         self._key = top / "state/unseal.key"
-        self._password = ""
-        self._pool = ThreadPoolExecutor(4)
+        self._passwords: dict[str, str] = {}  # by the name of the account
+        self._pool = ThreadPoolExecutor(5)  # two joins, and `_begin_the_week` with its two steps
         self._is_ending = False
 
-    def _run(self, *command: str) -> str:
-        """Returns what a command has printed. `aspen` and git reach the member a. Raises Failure."""
+    def _run(self, *command: str, person: str = "", stdin: str = "") -> str:
+        """Returns what a command has printed. Raises Failure.
+
+        `aspen` reaches the member a as the demo's Unix user, or else uses the login of `person`.
+        """
         if self._is_ending:
             raise Failure("the demo is ending")
+        environment = self._environment
+        if person:
+            login = {"HOME": str(self.top / "home" / person), "ASPEN_ADDRESS": self._url(_LOGINS[person])}
+            environment = environment | login
         done = subprocess.run(
             command,
             cwd=self.top,
-            env=self._environment,
-            stdin=subprocess.DEVNULL,
+            env=environment,
+            input=stdin,
             capture_output=True,
             text=True,
             start_new_session=True,
@@ -119,6 +140,9 @@ class _DemoCluster:
         for future in [self._pool.submit(step) for step in steps]:
             future.result()
 
+    def _url(self, member: str) -> str:
+        return f"http://{self._addresses[member, 'http']}"
+
     # --- the members ---
 
     def start(self) -> None:
@@ -127,8 +151,9 @@ class _DemoCluster:
         except Failure as failure:
             self._start_without_mounts(failure)
         self._open_secrets()
-        self._together(partial(self._join, "b"), partial(self._join, "c"), self._add_values, self._add_forge)
-        self._run("aspen", "secrets", "allow", "userpass:ann", "secret/app/")
+        # Ann works on the first member while the others join. Her colleagues log in at those.
+        self._together(partial(self._join, "b"), partial(self._join, "c"), self._begin_the_week)
+        self._together(self._work_as_bob, self._work_as_cleo, self._add_queue)
 
     def _place(self, name: str) -> str:
         return name if self._has_mounts else "--no-mount"
@@ -147,7 +172,7 @@ class _DemoCluster:
         options = [f"{use}={self._addresses[name, use]}" for use in ("listen", "http")]
         # With allow_other, a member would have a socket outside the temporary directory.
         options += [f"unseal={self._key}", "noallow_other"]
-        own = f"--name={name}", f"--state-dir=state/{name}", "-o", join_options(options)
+        own = f"--name={_MEMBERS[name]}", f"--state-dir=state/{name}", "-o", join_options(options)
         self._run("aspen", *command, self._place(name), *own)
 
     def _join(self, name: str) -> None:
@@ -175,32 +200,53 @@ class _DemoCluster:
 
     # --- the samples ---
 
-    def _add_values(self) -> None:
-        self._run("aspen", "kv", "put", "app/port", "80\n")
-        self._run("aspen", "kv", "put", "app/port", "8080\n")
-        self._run("aspen", "kv", "put", "app/db/host", "db1.example.net\n")
-        self._run("aspen", "topic", "create", "jobs")
-        self._run("aspen", "topic", "publish", "jobs", "resize a.jpg", "resize b.jpg", "send the invoices")
-        self._run("aspen", "secrets", "put", "secret/app/db", "user=app", "password=changeme")
-        self._run("aspen", "secrets", "patch", "secret/app/db", "password=hunter2")
-        self._run("aspen", "secrets", "put", "secret/app/mail", "value=an-example-token")
+    def _begin_the_week(self) -> None:
+        self._add_account("demo", "--admin")
+        self._add_account("ann", "--group=developers")
+        self._add_account("bob", "--group=developers", "--group=on-call")
+        # The host may have a Unix user or group of the same name.
+        allow = partial(self._run, "aspen", "secrets", "allow", "--identity")
+        allow("@developers", "keys/app/", "--write")
+        allow("@on-call", "secret/app/")
+        allow("ann", "secret/app/", "--write")
+        self._log_in("ann")
+        self._together(self._add_values, self._add_forge)
 
-    def _add_people(self) -> None:
-        added = self._run("aspen", "account", "add", "demo", "--admin", "--json")
-        self._password = json.loads(added)["password"]
-        self._run("aspen", "account", "add", "ann")
+    def _add_account(self, name: str, *options: str) -> None:
+        added = self._run("aspen", "account", "add", name, *options, "--json")
+        self._passwords[name] = json.loads(added)["password"]
+
+    def _log_in(self, person: str) -> None:
+        (self.top / "home" / person).mkdir(parents=True)
+        login = ["aspen", "login", self._url(_LOGINS[person]), f"--user={person}"]
+        if self._has_git:
+            login.append("--git")
+        self._run(*login, person=person, stdin=self._passwords[person])
+
+    def _put_key(self, person: str, key: str, value: str) -> None:
+        # `aspen kv put` would ignore the login on a host that has a real node.
+        self._run("aspen", "secrets", "write", f"keys/{key}", f"value={value}", person=person)
+
+    def _add_values(self) -> None:
+        self._put_key("ann", "app/port", "80\n")
+        self._put_key("ann", "app/db/host", "db1.example.net\n")
+        self._put_key("ann", "app/settings", _SETTINGS.format(300))
+        self._put_key("ann", "app/port", "8080\n")
+        secrets = partial(self._run, "aspen", "secrets", person="ann")
+        secrets("put", "secret/app/db", "user=app", "password=changeme")
+        secrets("put", "secret/app/db", "user=app", "password=hunter2")
+        secrets("put", "secret/app/mail", "value=an-example-token")
 
     def _add_forge(self) -> None:
-        self._add_people()
         if not self._has_git:
             click.echo("The demo goes on without a repository: git is not installed")
             return
-        self._run("aspen", "forge", "create", "app", "--description", "A sample repository", "--writer", "*")
+        self._run("aspen", "forge", "create", "app", "--description=The team's photo service", "--writer=*")
         self._run("git", "init", "--initial-branch=main", "--object-format=sha1", "app")
-        git = partial(
-            self._run, "git", "-C", "app", "-c", "user.name=Ann", "-c", "user.email=ann@example.net"
-        )
-        (self.top / "app/README.md").write_text("# app\n\nEach member has a full copy of this repository.\n")
+        # The empty proxy keeps the push on loopback, whatever $http_proxy says.
+        settings = "-c", "user.name=Ann", "-c", "user.email=ann@example.net", "-c", "http.proxy="
+        git = partial(self._run, "git", "-C", "app", *settings, person="ann")
+        (self.top / "app/README.md").write_text(_README)
         (self.top / "app/app.py").write_text(_PROGRAM.format(8080))
         git("add", ".")
         git("commit", "-m", "Add the application")
@@ -209,8 +255,31 @@ class _DemoCluster:
             _PROGRAM.format('int(Path("/mnt/aspen/kv/app/port").read_text())')
         )
         git("commit", "-am", "Read the port from a key")
-        git("push", "aspen://app", "main", "port")
-        self._run("aspen", "patch", "create", "app", "port")
+        git("push", f"{self._url(_LOGINS['ann'])}/forge/app.git", "main", "port")
+        self._run("aspen", "patch", "create", "app", "port", "-m", _PATCH, person="ann")
+        self._run("aspen", "review", "request", "app", "1", "bob", "demo", person="ann")
+        check = "tests", "success", "--description=A sample result, as a CI job reports it"
+        self._run("aspen", "forge", "check", "app", git("rev-parse", "port"), *check)
+
+    def _work_as_bob(self) -> None:
+        """Bob reads a secret, reviews the patch, and makes the typo that there is to undo."""
+        self._log_in("bob")
+        self._run("aspen", "secrets", "get", "secret/app/db", person="bob")
+        self._put_key("bob", "app/settings", _SETTINGS.format(3))
+        if self._has_git:
+            self._run("aspen", "review", "comment", "app", "1", "app.py:3", "-m", _COMMENT, person="bob")
+            self._run("aspen", "review", "approve", "app", "1", person="bob")
+
+    def _work_as_cleo(self) -> None:
+        """Cleo, who may read no key or secret, reports the effect of Bob's typo."""
+        self._add_account("cleo", "--group=support")
+        if self._has_git:
+            self._log_in("cleo")
+            self._run("aspen", "issue", "create", "app", "Uploads time out", "-m", _ISSUE, person="cleo")
+
+    def _add_queue(self) -> None:
+        self._run("aspen", "topic", "create", "jobs")
+        self._run("aspen", "topic", "publish", "jobs", "resize a.jpg", "resize b.jpg", "send the invoices")
 
     # --- what to try ---
 
@@ -219,7 +288,7 @@ class _DemoCluster:
         roles = {
             row["name"]: row["role"] for row in json.loads(self._run("aspen", "member", "list", "--json"))
         }
-        leader, second, third = sorted(_MEMBERS, key=lambda name: roles[name] != "leader")
+        leader, second, third = sorted(_MEMBERS, key=lambda name: roles[_MEMBERS[name]] != "leader")
 
         def on(name: str, by_mount: str, command: str) -> str:
             is_mounted = self._has_mounts and by_mount
@@ -255,14 +324,15 @@ class _DemoCluster:
             ],
             "See who has changed what, and how to undo it": [
                 on(third, "", "changes"),
+                on(third, "", "changes kv/app --by bob --diff --undo"),
                 on(third, "", "changes kv/greeting --diff --undo"),
             ],
         }
         lines = ["", f"The cluster is ready, and {leader} is its leader."]
         if self._has_mounts:
             lines.append(f"  mounts:  {' '.join(str(self.top / name) for name in _MEMBERS)}")
-        address = self._addresses[second, "http"]
-        lines.append(f"  pages:   http://{address}/ (user demo, password {self._password})")
+        lines.append(f"  pages:   {self._url(second)}/ (user demo, password {self._passwords['demo']})")
+        lines.append(f"  members: {', '.join(f'{place} is {name}' for place, name in _MEMBERS.items())}")
         for title, commands in steps.items():
             lines += ["", f"{title}:", *(f"    {command}" for command in commands)]
         # An exported ASPEN_STATE_DIR would outlast the demo, and put a real node's state into /tmp.
