@@ -1,4 +1,7 @@
-"""Retakes the manual's screenshots. It starts `aspen demo`, and uses its pages in headless Chromium."""
+"""Retakes the manual's screenshots. It starts `aspen demo`, and uses its pages in headless Chromium.
+
+The pictures show the pages as they are, except that /mnt/aspen stands for the demo's temporary mountpoint.
+"""
 
 import argparse
 import re
@@ -13,8 +16,12 @@ from tests.support.web.browser import ENTER, Browser, chromium
 from tools.harness.dispatch import ROOT
 
 WIDTH_PX: Final = 1100
-MAX_HEIGHT_PX: Final = 1000
+MARGIN_PX: Final = 12  # less than the gap between two boxes of a page
 PATCH: Final = "/forge/app/-/patches/1"
+DEMO_DIRECTORY: Final = "aspen-demo-"
+RENAME_MOUNTPOINT: Final = rf"""document.querySelectorAll('pre.command').forEach(command => {{
+    command.textContent = command.textContent.replace(/\S*{DEMO_DIRECTORY}\w+\/[abc]\//, '/mnt/aspen/')
+}})"""
 
 
 class Camera:
@@ -28,15 +35,21 @@ class Camera:
     def open(self, path: str) -> None:
         self.browser.open(self._url + path)
 
-    def save(self, name: str, expected: str) -> None:
-        """Saves the top of the current page. It must contain `expected`, so that no error is published."""
+    def save(self, name: str, expected: str, last: str = "main") -> None:
+        """Saves the current page, down to the end of the element `last`, so that no line is cut through.
+
+        The page must contain `expected`, so that no error is published.
+        """
+        self.browser.evaluate(RENAME_MOUNTPOINT)
         text = self.browser.text("main")
         if expected not in text:
             raise SystemExit(f"the page for {name} lacks {expected!r}:\n{text}")
+        if DEMO_DIRECTORY in text:
+            raise SystemExit(f"the page for {name} shows a temporary path:\n{text}")
         self.browser.evaluate("window.scrollTo(0, 0)")
-        bottom_px = self.browser.evaluate("document.querySelector('main').getBoundingClientRect().bottom")
+        bottom_px = self.browser.evaluate(f"document.querySelector('{last}').getBoundingClientRect().bottom")
         self.browser.evaluate("document.documentElement.style.scrollbarWidth = 'none'")
-        self.browser.emulate(WIDTH_PX, min(round(bottom_px), MAX_HEIGHT_PX))
+        self.browser.emulate(WIDTH_PX, round(bottom_px) + MARGIN_PX)
         self.browser.screenshot(self._directory / name)
         print(self._directory / name)
 
@@ -64,15 +77,14 @@ def sign_in(camera: Camera, password: str) -> None:
 
 
 def review_the_patch(camera: Camera) -> None:
-    comment = "Good. Now one `echo` changes the port on every host."
+    comment = "Could this line also say which key the port came from?"
+    camera.open(PATCH)
+    camera.save("patch.png", "approved", last="#merge")
     camera.open(f"{PATCH}/changes")
     with camera.browser.next_page():
-        camera.browser.type("#F1R3 .ask", ENTER)
-    camera.browser.type("#F1R3 + tr textarea", comment)
+        camera.browser.type("#F1R4 .ask", ENTER)
+    camera.browser.type("#F1R4 + tr textarea", comment)
     camera.save("review.png", "Approve")
-    camera.browser.follow("Approve")
-    camera.open(PATCH)
-    camera.save("patch.png", "approved")
 
 
 def read_the_secret(camera: Camera) -> None:
@@ -91,11 +103,11 @@ def invite_a_colleague(camera: Camera) -> None:
 
 
 def look_at_the_history(camera: Camera) -> None:
-    camera.open("/keys/app/port?tab=history")
+    camera.open("/keys/app/settings?tab=history")
     camera.save("key.png", "Roll back")
     camera.open("/changes?path=kv/app&diff=on")
     camera.browser.click("main summary")  # shows the newest change's undo command
-    camera.save("changes.png", "kv/app/port")
+    camera.save("changes.png", "kv/app/settings")
 
 
 def main() -> None:
