@@ -22,7 +22,8 @@ BEFORE = {
 
 
 def test_the_readme_and_then_the_tutorial_work_on_a_node_as_tools_up_makes_it() -> None:
-    blocks = sessions("README.md") + sessions("docs/getting-started.md")
+    _for_the_demo, *readme = sessions("README.md")
+    blocks = readme + sessions("docs/getting-started.md")
     with Cluster(1) as (node,):
         type_in(node.start("create"), [step for block in blocks for step in block])
 

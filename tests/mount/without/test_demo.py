@@ -13,6 +13,7 @@ import pytest
 
 from tests.support.machine import lacking
 from tests.support.mount.mounting import BIN, alive, read_pid
+from tests.support.mount.sessions import pattern, sessions
 from tests.support.mount.visitors import Visitor
 from tests.support.waiting import wait_for
 
@@ -121,6 +122,18 @@ def test_the_lines_that_release_0_7_0_printed_still_work(confinement, released):
         assert re.search(r"(?m)^The cluster is ready, and [abc] is its leader\.$", text)
         shown = paste(enter, released)
         assert re.search(FAILOVER_AND_SAMPLES, shown), shown
+
+
+@pytest.mark.mount
+def test_the_first_example_of_the_readme_prints_what_it_shows():
+    commands, outputs = zip(*sessions("README.md")[0], strict=True)
+    with demo(os.environ) as (_, output):
+        text, (enter, *_) = read_guide(output)
+        if "a is its leader" not in text:  # on a busy machine another may have been elected
+            paste(enter, "aspen --state-dir state/a leader transfer app-1")
+        shown = paste(enter, "exec 2>&1", *commands, shell="bash")
+        assert re.fullmatch(pattern("".join(outputs)), shown), shown
+        assert "unreachable: app-1" in paste(enter, "cat b/cluster/health")
 
 
 def test_the_samples_go_through_no_proxy():
