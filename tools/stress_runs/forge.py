@@ -1,8 +1,8 @@
 """Runs the same random git commands in forge/ and on a disk; refs, objects and exit codes must agree.
 
 Each command comes from a random one of three members and three users, and a push by a random transport. The
-seeds take turns between the gits. Prints each sequence that ends in a difference or a timeout, and exits
-with 1 if there is one.
+seeds take turns between the gits and the object formats. Prints each sequence that ends in a difference or a
+timeout, and exits with 1 if there is one.
 """
 
 import argparse
@@ -10,6 +10,7 @@ import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 
+from aspenfs.features.forge.core.formats import FORMATS
 from tests.support.forge.gits import run as run_program
 from tests.support.forge.sequences import USERS, first_difference, serving
 from tests.support.mount.clusters import Cluster
@@ -48,12 +49,13 @@ def run(options: argparse.Namespace) -> int:
         servers = serving(stack.enter_context(Cluster(3, network=ProxyNetwork(3))))
         for seed in range(options.first, options.first + options.seeds):
             git = list(versions)[seed % len(versions)]
+            object_format = list(FORMATS)[seed // len(versions) % len(FORMATS)]
             with ext4_directory() as directory:
                 try:
-                    difference = first_difference(seed, options.steps, servers, directory, git)
+                    difference = first_difference(seed, options.steps, servers, directory, git, object_format)
                 except subprocess.TimeoutExpired as error:
                     difference = ascii(str(error))
-            print(f"seed {seed}, {versions[git]}: {difference or 'equal'}", flush=True)
+            print(f"seed {seed}, {versions[git]}, {object_format}: {difference or 'equal'}", flush=True)
             failed |= bool(difference)
         for server in servers:
             server.mount.assert_healthy()

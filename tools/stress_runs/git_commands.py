@@ -1,6 +1,7 @@
 """Runs everyday commands of the newest git in forge/ and on a disk, and compares exit codes, output and refs.
 
-Prints each difference that docs/reference/git.md does not list, and exits with 1 if there is one.
+They run with SHA-1 and with SHA-256. Prints each difference that docs/reference/git.md does not list, and
+exits with 1 if there is one.
 """
 
 import argparse
@@ -9,6 +10,7 @@ import subprocess
 from contextlib import closing
 from pathlib import Path
 
+from aspenfs.features.forge.core.formats import FORMATS
 from tests.support.forge.everyday import COMMANDS, DIFFERENT, differences
 from tests.support.mount.mounting import Mount
 from tools.harness.conda import installed
@@ -28,11 +30,13 @@ def run(options: argparse.Namespace) -> int:
     programs, count = f"{git.parent}:{os.environ['PATH']}", 0
     with closing(Mount()) as mount:
         mount.start()
-        for found in differences(
-            mount.mountpoint / "forge/team", mount.base / "git", programs, step=mount.extend
-        ):
-            print(found)
-            count += 1
+        for name in FORMATS:
+            folder = mount.mountpoint / "forge" / name
+            for found in differences(
+                folder, mount.base / name, programs, step=mount.extend, object_format=name
+            ):
+                print(f"{name}: {found}")
+                count += 1
         mount.assert_healthy()
     print(f"{len(COMMANDS)} commands and {len(DIFFERENT)} listed differences: {count} unexpected")
     return int(count > 0)

@@ -242,12 +242,9 @@ def test_wrong_settings_are_refused_by_name(mount: Mount, option: list[str]) -> 
 
 
 def test_an_import_that_cannot_be_whole_leaves_nothing(mount: Mount, tmp_path: Path) -> None:
-    git(tmp_path, "init", "--object-format=sha256", "sha256")
-    commit(tmp_path / "sha256", "f", "x")
     git(tmp_path, "clone", "--depth=1", f"file://{make(tmp_path / 'deep', 2)}", "cut")
-    for name, cause in (("sha256", "SHA-256"), ("cut", "--unshallow")):
-        assert cause in says_no(mount, "forge", "import", str(tmp_path / name))
-        assert not (mount.mountpoint / f"forge/{name}.git").exists()
+    assert "--unshallow" in says_no(mount, "forge", "import", str(tmp_path / "cut"))
+    assert not (mount.mountpoint / "forge/cut.git").exists()
 
 
 def test_mirror_creates_updates_and_stops(mount: Mount, tmp_path: Path) -> None:

@@ -37,9 +37,9 @@ class Deployment:
     Version N has its number in `f`, and the file `dN/page`. Staging is at v1, and main at v3.
     """
 
-    def __init__(self, node, name):
+    def __init__(self, node, name, object_format="sha1"):
         self.name = name
-        self.source = make(node.base / name, 0)
+        self.source = make(node.base / name, 0, object_format=object_format)
         for number in range(4):
             git(self.source, "rm", "-r", "--ignore-unmatch", "d*")
             (self.source / f"d{number}").mkdir()
@@ -47,7 +47,7 @@ class Deployment:
             commit(self.source, "f", str(number))
             git(self.source, "tag", "-am", "release", f"v{number}")
         git(self.source, "branch", "staging", "v1")
-        node.call("forge.create", name=name, writers=["*"])
+        node.call("forge.create", name=name, writers=["*"], object_format=object_format)
         git(self.source, "push", "--mirror", node.mountpoint / f"forge/{name}.git")
         run(node.mountpoint, "install", "-d", "-o", str(NOBODY), f"files/{name}")
 
@@ -98,9 +98,12 @@ def test_one_users_commands_on_random_members_give_what_they_give_on_a_disk(host
 
 
 @pytest.mark.parametrize("seed", range(sized(1, long=8)))
-def test_sites_in_the_mount_and_on_a_disk_each_equal_one_with_its_own_repository(hosts, tmp_path, seed):
+@pytest.mark.parametrize("object_format", ["sha1", "sha256"])
+def test_sites_in_the_mount_and_on_a_disk_each_equal_one_with_its_own_repository(
+    hosts, tmp_path, seed, object_format
+):
     first, second, third = hosts
-    site = Deployment(first, f"sites{seed}")
+    site = Deployment(first, f"sites{seed}-{object_format}", object_format)
     chance = random.Random(seed)
     shared = ComparedSite(
         tmp_path / "a", site.source, site.name, [first, second], chance, f"files/{site.name}"

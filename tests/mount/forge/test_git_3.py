@@ -67,10 +67,12 @@ def shell(server, directory, script, *, fails=False):
     return done.stdout.decode()
 
 
-def test_pushes_pages_merges_and_maintenance_work(server, tmp_path):
-    name = server.create(fsck="strict")
+@pytest.mark.parametrize("object_format", ["sha1", "sha256"])
+def test_pushes_pages_merges_and_maintenance_work(server, tmp_path, object_format):
+    name = server.create(fsck="strict", object_format=object_format)
     token = server.token("ann")
-    shell(server, tmp_path, f"git clone {server.url(name, token)} .")
+    shell(server, tmp_path, f"git init -b main --object-format={object_format}")
+    shell(server, tmp_path, f"git remote add origin {server.url(name, token)}")
     (tmp_path / "large").write_bytes(random.Random(1).randbytes(2 << 20))  # only git verifies such a pack
     shell(server, tmp_path, "git add .; git commit -m large; git push origin main")
     shell(server, tmp_path, "echo fixed > f; git add f; git commit -m fix")
@@ -78,22 +80,35 @@ def test_pushes_pages_merges_and_maintenance_work(server, tmp_path):
     files = server.mount.mountpoint / "forge" / name
     assert "+fixed" in (files / "patches/1/diff").read_text()
     (files / "patches/1/ctl").write_text("squash")
-    for page in ("commit/main", "blame/main/f", "search/main?q=fixed", "archive/main.zip"):
-        assert server.ask(f"{name}/-/{page}", token)[0] == 200, page
+    tip = shell(server, tmp_path, "git fetch -q; git rev-parse origin/main").strip()
+    shown = {
+        "commit/main": "fixed",
+        f"commit/{tip[:40]}": "fixed",
+        "commit/main~1": "large",  # compared with the empty tree
+        "blame/main/f": tip,
+        "search/main?q=fixed": "/main/f",
+        "tree/main": tip,
+        "archive/main.zip": "PK",
+    }
+    for page, text in shown.items():
+        status, body = server.ask(f"{name}/-/{page}", token)
+        assert (status, text in body) == (200, True), page
     server.mount.aspen("forge", "gc", name, "--prune", "now", "--force")
     server.mount.aspen("forge", "fsck", name)
     assert shell(server, tmp_path, f"git clone -q aspen://{name} again; cat again/f") == "fixed\n"
 
 
-def test_an_import_and_a_mirror_keep_the_default_branch_and_large_files(server, tmp_path):
+@pytest.mark.parametrize("object_format", ["sha1", "sha256"])
+def test_an_import_and_a_mirror_keep_the_default_branch_and_large_files(server, tmp_path, object_format):
     with_lfs = "git lfs install --local; git lfs track '*.psd'; echo logo > a.psd; git add .; git commit -m a"
-    shell(server, tmp_path, f"GIT_DEFAULT_HASH=sha1 {NEW_PROJECT}; git branch main; {with_lfs}")
+    shell(server, tmp_path, f"GIT_DEFAULT_HASH={object_format} {NEW_PROJECT}; git branch main; {with_lfs}")
     shell(server, tmp_path, "git clone --bare . bare.git; cp -r .git/lfs bare.git/")
     source = str(tmp_path / "bare.git")
-    imported = server.mount.aspen("forge", "import", source, "imported", "--json")
+    imported = server.mount.aspen("forge", "import", source, f"imported-{object_format}", "--json")
     assert json.loads(imported)["report"] == []
-    server.mount.aspen("forge", "mirror", "mirrored", source)
-    for name in ("imported", "mirrored"):
+    server.mount.aspen("forge", "mirror", f"mirrored-{object_format}", source)
+    for name in (f"imported-{object_format}", f"mirrored-{object_format}"):
+        assert server.call("forge.show", name=name)["object_format"] == object_format
         assert (server.mount.mountpoint / "forge" / name / "HEAD/a.psd").read_text() == "logo\n"
 
 
@@ -113,27 +128,23 @@ def test_the_page_of_an_empty_repository_has_a_way_for_new_and_for_existing_proj
     start, _, _ = recipes(new)
     shell(server, tmp_path, start)
     existing = server.create()
-    _, push, convert = recipes(existing)
-    server.mount.new_log()
-    shell(server, tmp_path / "own", f"{NEW_PROJECT}; {push}", fails=True)
-    assert "git fast-export" in server.mount.new_log()
-    assert shell(server, tmp_path / "own", f"{convert}; cat ../*-sha1/README.md").endswith("text\n")
+    _, push, choose = recipes(existing)
+    shell(server, tmp_path / "own", f"{NEW_PROJECT}; {choose}; {push}")
     for name in (new, existing):
         assert (server.mount.mountpoint / "forge" / name / "HEAD/README.md").exists()
 
 
-def test_after_a_refusal_by_path_the_log_and_the_manual_name_a_way_that_works(server, tmp_path):
+def test_after_a_refusal_by_path_the_log_names_a_way_that_works(server, tmp_path):
     bare = "/mnt/aspen/forge/team/app.git"
-    shell(server, tmp_path, f"git init --bare {bare}", fails=True)
-    variables = re.search(r"`(GIT_DEFAULT.*?)`", server.mount.new_log())[1]
-    shell(server, tmp_path, f"{variables} git init --bare {bare}")
+    shell(server, tmp_path, f"mkdir -p {bare}")
+    server.mount.new_log()
     shell(server, tmp_path, f"git --git-dir {bare} config extensions.refStorage reftable", fails=True)
-    assert variables in server.mount.new_log()
-    shell(server, tmp_path / "own", f"{NEW_PROJECT}; git branch -m main; git push {bare} main", fails=True)
-    assert server.mount.new_log().count("git fast-export") == 1
-    convert = re.search(r"(?s)```sh\n(git clone \S+ ../app-sha1.*?)```", (ROOT / "docs/git.md").read_text())[
-        1
-    ]
-    shell(server, tmp_path / "own", convert)
-    assert (tmp_path / "app-sha1/README.md").exists()
-    assert (server.mount.mountpoint / "forge/team/app/HEAD/README.md").exists()
+    variables = re.search(r"`(GIT_DEFAULT.*?)`", server.mount.new_log())[1]
+    shell(server, tmp_path / "own", f"{NEW_PROJECT}; git push {bare} trunk", fails=True)
+    [choose] = re.findall(r"`(aspen forge set .*?)`", server.mount.new_log())
+    shell(server, tmp_path / "own", f"{choose}; git push {bare} trunk")
+    shell(server, tmp_path / "own", f"{variables} git init --bare /mnt/aspen/forge/team/made.git")
+    shell(server, tmp_path / "own", "git push /mnt/aspen/forge/team/made.git trunk")
+    shell(server, tmp_path / "own", f"{variables} git clone --mirror . /mnt/aspen/forge/team/copy.git")
+    for name in ("app", "made", "copy"):
+        assert (server.mount.mountpoint / f"forge/team/{name}/branches/trunk/README.md").exists()

@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 import requests
 
-from aspenfs.features.forge.core.pkt_line import FLUSH, NO_OBJECT, line
+from aspenfs.features.forge.core.formats import FORMATS, SHA1
+from aspenfs.features.forge.core.pkt_line import FLUSH, line
 from tests.support.forge.gits import commit, git, make, run
 from tests.support.forge.sequences import first_difference, serving
 from tests.support.mount.clusters import Cluster
@@ -222,7 +223,7 @@ def test_broken_requests_are_refused_with_their_cause(server: Server, ann: str, 
     name, zipped = server.create(), {"Content-Encoding": "gzip"}
     push, fetch = f"{name}.git/git-receive-pack", f"{name}.git/git-upload-pack"
     tip = git(work, "rev-parse", "main").encode()
-    command = line(b"%b %b refs/heads/main\0report-status" % (NO_OBJECT, tip))
+    command = line(b"%b %b refs/heads/main\0report-status" % (SHA1.no_object, tip))
     pack = run(work, "git", "pack-objects", "-q", "--stdout", "--revs", stdin=b"main\n").stdout
     only_commit = run(work, "git", "pack-objects", "-q", "--stdout", stdin=tip + b"\n").stdout
     head = command + FLUSH
@@ -412,7 +413,8 @@ def test_leader_and_follower_of_another_cluster_serve_each_others_pushes(members
 
 
 @pytest.mark.parametrize("seed", range(4, 4 + sized(1, long=3)))  # 4 deletes the last ref of a directory
-def test_random_commands_from_any_host_do_what_they_do_on_a_disk(members, ext4: Path, seed: int) -> None:
-    (directory := ext4 / f"sequence{seed}").mkdir()
-    difference = first_difference(seed, sized(25, long=80), members, directory)
+@pytest.mark.parametrize("object_format", FORMATS)
+def test_random_commands_from_any_host_do_what_they_do_on_a_disk(members, ext4, seed, object_format):
+    (directory := ext4 / f"sequence{seed}-{object_format}").mkdir()
+    difference = first_difference(seed, sized(25, long=80), members, directory, object_format=object_format)
     assert not difference, difference

@@ -23,8 +23,10 @@ path "forge/home/nobody/*"  { capabilities = ["create", "delete", "sudo"] }
 
 @pytest.mark.timeout(400)
 @long_only
-def test_everyday_commands_end_as_on_a_disk(mount, ext4):
-    found = list(differences(mount.mountpoint / "forge/everyday", ext4 / "everyday", step=mount.extend))
+@pytest.mark.parametrize("object_format", ["sha1", "sha256"])
+def test_everyday_commands_end_as_on_a_disk(mount, ext4, object_format):
+    folder = mount.mountpoint / "forge" / object_format
+    found = list(differences(folder, ext4 / object_format, step=mount.extend, object_format=object_format))
     assert not found, "\n".join(found)
 
 

@@ -111,7 +111,6 @@ DIFFERENT = {
     "description": "echo text > $R/description",
     "worktree add": "r worktree add -q --detach $PWD/../linked",
     "init --shared": "git init -q --bare --shared $F/shared.git",
-    "--object-format=sha256": "git init -q --bare --object-format=sha256 $F/sha.git",
     ".git": "git init -q --bare $F/unsuffixed",
     "--depth": "c i && git clone -q --bare --depth 1 file://$PWD $F/shallow.git",
     "--reference": "git clone -q --bare --reference . . $F/borrowing.git",
@@ -122,18 +121,19 @@ DIFFERENT = {
 _DATE = "2024-01-01T00:00:00Z"
 
 
-def _outcome(line, work, folder, programs):
+def _outcome(line, work, folder, programs, object_format):
     """The exit code, the output, the refs afterwards, and the messages."""
     script = f'{PRELUDE}({line}) 2>../said; echo "@@$?@@"; cat $R/HEAD; r show-ref; echo @@; cat ../said'
     variables = {"GIT_AUTHOR_DATE": _DATE, "GIT_COMMITTER_DATE": _DATE, "F": str(folder), "PATH": programs}
     # A detached maintenance would repack a source while it is cloned.
     variables["GIT_CONFIG_PARAMETERS"] = "'maintenance.auto=false'"
+    variables["GIT_DEFAULT_HASH"] = object_format
     printed = run(work, "sh", "-c", script, timeout_s=120, **variables).stdout.decode()
     output, code, refs, said = printed.rsplit("@@", 3)
     return int(code), output, refs, said
 
 
-def differences(folder, scratch, programs=os.environ["PATH"], *, step):
+def differences(folder, scratch, programs=os.environ["PATH"], *, step, object_format="sha1"):
     """Yields each outcome that is not as expected. `folder` is a new name in forge/; `programs` is a PATH.
 
     `step` is called before each command.
@@ -143,7 +143,7 @@ def differences(folder, scratch, programs=os.environ["PATH"], *, step):
         work.mkdir(parents=True)
     for number, line in enumerate(COMMANDS):
         step()
-        disk, forge = (_outcome(line.removeprefix("! "), *side, programs) for side in sides)
+        disk, forge = (_outcome(line.removeprefix("! "), *side, programs, object_format) for side in sides)
         compared = 3 if number else 2  # the first line comes before the repository
         complains = [bool(re.search("^(error|fatal):", one[3], re.MULTILINE)) for one in (disk, forge)]
         if (
@@ -155,7 +155,7 @@ def differences(folder, scratch, programs=os.environ["PATH"], *, step):
     refs, table = forge[2], re.findall(r"^\| (.*?) \|", MANUAL.read_text(), re.MULTILINE)
     for key, line in DIFFERENT.items():
         step()
-        disk, forge = (_outcome(line, *side, programs) for side in sides)
+        disk, forge = (_outcome(line, *side, programs, object_format) for side in sides)
         if disk[0] or not forge[0] or forge[2] != refs:
             yield f"{line}\n  disk:  {disk}\n  forge: {forge}"
         if not any(f"{key}`" in cell for cell in table):

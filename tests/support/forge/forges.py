@@ -77,9 +77,9 @@ async def filled(made: Forge, source: Path, name: str = "r") -> Repository:
     return repository
 
 
-def history(directory: Path, parents: Sequence[Sequence[int]]) -> list[bytes]:
+def history(directory: Path, parents: Sequence[Sequence[int]], object_format: str = "sha1") -> list[bytes]:
     """The ids of commits with these parents, by their numbers; tag cN names each."""
-    git(directory, "init", "-q", "-b", "main")
+    git(directory, "init", "-q", "-b", "main", f"--object-format={object_format}")
     lines = []
     for number, above in enumerate(parents):
         lines.append(f"commit refs/tags/c{number}\nmark :{number + 1}\n")
@@ -88,5 +88,5 @@ def history(directory: Path, parents: Sequence[Sequence[int]]) -> list[bytes]:
         lines.append(f"M 644 inline f{number}\ndata 2\n{number % 10}\n\n")
     git(directory, "fast-import", "--quiet", "--force", stdin="".join(lines).encode())
     found = git(directory, "for-each-ref", "--format=%(objectname) %(refname)", "refs/tags")
-    ids = {int(number): name.encode() for name, number in re.findall(r"(\w{40}) refs/tags/c(\d+)", found)}
+    ids = {int(number): name.encode() for name, number in re.findall(r"(\w+) refs/tags/c(\d+)", found)}
     return [ids[number] for number in range(len(parents))]

@@ -57,11 +57,13 @@ def refused(directory: Path, *arguments: str, uid: int = 0, stdin: bytes = b"") 
     return done.stdout.decode(errors="replace")
 
 
-def make(directory: Path, commits: int = 1, *, uid: int = 0, name: str = "f") -> Path:
+def make(
+    directory: Path, commits: int = 1, *, uid: int = 0, name: str = "f", object_format: str = "sha1"
+) -> Path:
     """A repository with a work tree and commits on `main`."""
     directory.mkdir()
     os.chown(directory, uid, uid)
-    git(directory, "init", "-q", "-b", "main", uid=uid)
+    git(directory, "init", "-q", "-b", "main", f"--object-format={object_format}", uid=uid)
     for number in range(commits):
         commit(directory, name, f"{number}\n", uid=uid)
     return directory

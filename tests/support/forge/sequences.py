@@ -56,7 +56,7 @@ def _step(dice: random.Random, ids: list[str], present: list[str]) -> tuple[list
         return ["push", BARE, *dice.choice(pushes).split()], ""
     inside = [
         f"update-ref {ref} {new}",
-        f"update-ref {ref} {new} {dice.choice([old, ref, '0' * 40])}",
+        f"update-ref {ref} {new} {dice.choice([old, ref, '0' * len(new)])}",
         f"update-ref -d {ref}",
         f"update-ref -d {ref} {old}",
         f"update-ref --stdin <update {ref} {new}\ndelete {second}\n",
@@ -145,7 +145,12 @@ def serving(cluster: Cluster) -> list[Server]:
 
 
 def first_difference(
-    seed: int, steps: int, servers: list[Server], directory: Path, program: str = "git"
+    seed: int,
+    steps: int,
+    servers: list[Server],
+    directory: Path,
+    program: str = "git",
+    object_format: str = "sha1",
 ) -> str:
     """Empty if there is none. `directory` is an empty one on a plain disk. All users can reach it, and the
     git `program`.
@@ -157,10 +162,10 @@ def first_difference(
     dice, source, plain, done = random.Random(seed), directory / "source", directory / "plain.git", []
     source.mkdir()
     parents = [dice.sample(range(count), min(count, dice.randint(1, 2))) for count in range(8)]
-    ids = [one.decode() for one in history(source, parents)]
-    git(directory, "init", "-q", "--bare", "-b", "main", plain.name)
+    ids = [one.decode() for one in history(source, parents, object_format)]
+    git(directory, "init", "-q", "--bare", "-b", "main", f"--object-format={object_format}", plain.name)
     (directory / "config").write_text("[safe]\ndirectory = *\n")  # the source is root's
-    name = servers[0].create(writers=["*"], branch="main")
+    name = servers[0].create(writers=["*"], branch="main", object_format=object_format)
     tokens = {uid: servers[0].token(f"user{uid}") for uid in USERS}
     sockets = _ssh_users(servers, directory)
 

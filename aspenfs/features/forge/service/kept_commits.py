@@ -8,8 +8,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from aspenfs import errors
+from aspenfs.features.forge.core.formats import OBJECT_ID
 from aspenfs.features.forge.core.git_runner import GitRunner
-from aspenfs.features.forge.core.names import OBJECT_ID, PATCHES, printable_ref
+from aspenfs.features.forge.core.names import PATCHES, printable_ref
 from aspenfs.features.forge.core.refs import reflog
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository

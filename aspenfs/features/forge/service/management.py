@@ -22,7 +22,7 @@ from aspenfs.features.forge.core.validation import check_line
 from aspenfs.features.forge.service.requester import Requester, SelfServiceMethod, audited_methods
 from aspenfs.features.forge.service.rpc import describe_change, describe_rename, describe_repository
 
-_SETTINGS: Final = " ".join((*ROLES, "rules description branch fsck keep_unreachable_s"))
+_SETTINGS: Final = " ".join((*ROLES, "rules description branch fsck keep_unreachable_s object_format"))
 
 
 def _name(given: JSON, field: str = "name") -> str:

@@ -17,8 +17,9 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.forge.core import remotes, rows
+from aspenfs.features.forge.core.formats import OBJECT_ID
 from aspenfs.features.forge.core.lfs.pointers import Pointer
-from aspenfs.features.forge.core.names import OBJECT_ID, TAGS, printable_ref
+from aspenfs.features.forge.core.names import TAGS, printable_ref
 from aspenfs.features.forge.core.objects.gc_state import SECOND_NS
 from aspenfs.features.forge.core.ports import ROOT_USER
 from aspenfs.features.forge.core.refs.ancestry import is_ancestor
@@ -172,7 +173,7 @@ class _Update:
                     await self._push(path, ours, theirs.refs)
             return len(changes)
         is_due = self._differences(ours, theirs.refs) or not mirror.has_copied_lfs
-        changes = self._differences(ours, await self._fetch(ours)) if is_due else []
+        changes = self._differences(ours, await self._fetch(ours, theirs)) if is_due else []
         pushed = await pushed_since(repository, [one.name for one in changes if one.old], self.since_ns)
         kept = {one.name for one in changes if one.name in pushed and not await self._is_fast_forward(one)}
         refusals = [f"{printable_ref(name)} {_PUSHED_HERE}" for name in sorted(kept)]
@@ -227,17 +228,18 @@ class _Update:
         if self._differences(theirs, ours):
             await _git(path, "push", *self._transfer, *remotes.REFSPECS)
 
-    async def _fetch(self, ours: dict[bytes, bytes]) -> dict[bytes, bytes]:
+    async def _fetch(self, ours: dict[bytes, bytes], theirs: remotes.RemoteRefs) -> dict[bytes, bytes]:
         """Fetches and stores the remote's new objects. Returns the refs that the repository should have."""
         copied_ns = self._forge.clock.time_ns()
-        async with self._host.git.of(self._repository) as path:
+        arriving = theirs.object_format if theirs.refs else self._repository.object_format
+        async with self._host.git.receiving(self._repository, arriving) as path:
             known = set((path / "objects/pack").glob("*.pack"))
             fetch = ("fetch", "--no-tags", "--update-shallow", *self._transfer, *remotes.REFSPECS)
             await while_room_lasts(path, lambda: _git(path, *fetch))
             if (path / "shallow").exists():
                 raise errors.NotSupported(remotes.SHALLOW)
             for pack in set((path / "objects/pack").glob("*.pack")) - known:
-                await self._host.take_pack(self._repository, pack, copied_ns)
+                await self._host.take_pack(self._repository, pack, copied_ns, arriving)
             wanted = (await _list(path, ".")).refs
             self.has_copied_lfs = False
             named = await self._new_pointers(path, wanted, ours)

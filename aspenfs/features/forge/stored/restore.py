@@ -22,7 +22,8 @@ import trio
 from aspenfs import errors
 from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.branch_protection import rules_of
-from aspenfs.features.forge.core.names import OBJECT_ID, PATCHES, SUFFIX, TAGS, check_ref, check_repository
+from aspenfs.features.forge.core.formats import OBJECT_ID
+from aspenfs.features.forge.core.names import PATCHES, SUFFIX, TAGS, check_ref, check_repository
 from aspenfs.features.forge.core.policy import GIT, PIJUL
 from aspenfs.features.forge.core.ports import ROOT_USER, RefChange
 from aspenfs.features.forge.core.refs.ancestry import is_ancestor
@@ -319,7 +320,7 @@ class RepositoriesRestore:
             await live.chunks.yield_to_loop()
         if not missing:
             return
-        async with host.git.of(old) as source, host.git.of(live) as path:
+        async with host.git.of(old) as source, host.git.receiving(live, old.object_format) as path:
             (path / "objects/info").mkdir()
             (path / "objects/info/alternates").write_bytes(bytes(source.absolute() / "objects"))
             both = ScratchRepository(path)
@@ -336,7 +337,7 @@ class RepositoriesRestore:
                         await lfs.receive(live, pointer, lfs.in_order(content.read), self._forge.clock)
                         self._report.bytes += pointer.size
             for made in packs:
-                await host.take_pack(live, made, began_ns)
+                await host.take_pack(live, made, began_ns, old.object_format)
                 self._report.bytes += made.stat().st_size
 
 

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from aspenfs import errors
 from aspenfs.access.core.revision_cache import RevisionCache
 from aspenfs.features.forge.core.audit import record_read
-from aspenfs.features.forge.core.formats import FIRST_PUSH_ADVICE
+from aspenfs.features.forge.core.formats import first_push_advice
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
@@ -173,12 +173,13 @@ class MountedRepository:
             replaced.commands[thread] = replaced.commands.get(process.parent, replaced.revision)
 
     def advise_first_push(self, thread: int) -> None:
-        """Logs advice on SHA-256 once for each process that serves a push while there is no branch."""
-        if thread == self._advised_pusher or self.ref_below(b"refs/heads"):
+        """Logs advice on SHA-256 once for each process that serves a push while there are no objects."""
+        if thread == self._advised_pusher or self.repository.has_objects:
             return
         if self.host.callers.runs(thread, b"git-receive-pack"):
             self._advised_pusher = thread
-            log.info("first push repository=%s: %s", self.repository.settings.name, FIRST_PUSH_ADVICE)
+            name = self.repository.settings.name
+            log.info("first push repository=%s: %s", name, first_push_advice(name))
 
     def drop_abandoned(self) -> None:
         """Removes the host-local files of processes that have exited."""

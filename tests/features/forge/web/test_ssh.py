@@ -31,7 +31,7 @@ from aspenfs.features.forge.tree.principals import PrincipalResolver
 from aspenfs.features.forge.web.ssh.commands import SshCommands
 from aspenfs.host.entrances import Entrances
 from tests.support import history
-from tests.support.forge.gits import commit, git, new_key, run
+from tests.support.forge.gits import commit, git, make, new_key, run
 from tests.support.forge.packs import pack_of
 from tests.support.forge.pijul import ADD, EDIT, ROOT
 from tests.support.forge.teams import ADMIN, MAIN, in_team
@@ -141,6 +141,21 @@ async def test_git_clones_pushes_and_reads_the_reason_of_a_refusal(team, tmp_pat
         assert "top/f" in await host.git(work, "archive", "--remote=origin", "--prefix=top/", "b")
         await host.git(work, "push", "origin", ":b")
         assert not team.ref("refs/heads/b")
+
+
+@in_team
+async def test_a_first_push_with_sha256_ends_at_its_checksum_and_can_be_cloned(team, tmp_path):
+    repository = await team.forge.create("new", ADMIN, writers=["ann"])
+    work = make(tmp_path / "work", object_format="sha256")
+    tip = git(work, "rev-parse", "HEAD")
+    command = pkt_line.line(f"{'0' * 64} {tip} refs/heads/main\0report-status".encode())
+    push = command + pkt_line.FLUSH + run(work, "git", "pack-objects", "-q", "--all", "--stdout").stdout
+    async with serving(team, tmp_path) as host:
+        assert "ok refs/heads/main" in await host.ask("git-receive-pack 'new.git'", stdin=push)
+        await host.git(tmp_path, "clone", "git@host:new.git")
+        await host.git(tmp_path / "new", "push", "origin", "main:a", "main:b")
+        await host.git(tmp_path / "new", "push", "origin", ":a")
+    assert list(repository.refs.below(b"refs/")) == [b"refs/heads/b", b"refs/heads/main"]
 
 
 @in_team

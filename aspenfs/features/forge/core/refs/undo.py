@@ -5,13 +5,14 @@ from collections.abc import Sequence
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.features.forge.core.names import HEADS, OBJECT_ID, TAGS, printable_ref
+from aspenfs.features.forge.core.formats import SHORT_ID, ObjectFormat
+from aspenfs.features.forge.core.names import HEADS, TAGS, printable_ref
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs import reflog
 from aspenfs.features.forge.core.refs.update import change_refs
 from aspenfs.features.forge.core.repository import Repository
 
-_ID_START: Final = re.compile(rb"[0-9a-f]{7,40}")
+_ID_START: Final = re.compile(SHORT_ID)
 
 
 async def undo_change(repository: Repository, change: RefChange, who: Principal, now_ns: int) -> bytes | None:
@@ -25,8 +26,8 @@ async def undo_change(repository: Repository, change: RefChange, who: Principal,
     if old == new or not all(_ID_START.fullmatch(one) for one in (old, new) if one is not None):
         raise errors.InvalidArgument("name two different commits, each with at least 7 digits")
     entries = await reflog.read(repository, [name], reflog.CHANGES_KEPT)
-    old = _full_id(old, entries)
-    new = _full_id(new, entries)
+    old = _full_id(old, entries, repository.object_format)
+    new = _full_id(new, entries, repository.object_format)
     if all(entry.change.old != old for entry in entries):
         raise errors.NotFound(f"the reflog of {printable_ref(name)} has no such change")
     result = await change_refs(repository, [RefChange(name, new, old)], who, now_ns)
@@ -34,9 +35,11 @@ async def undo_change(repository: Repository, change: RefChange, who: Principal,
     return old
 
 
-def _full_id(given: bytes | None, entries: Sequence[reflog.ReflogEntry]) -> bytes | None:
+def _full_id(
+    given: bytes | None, entries: Sequence[reflog.ReflogEntry], object_format: ObjectFormat
+) -> bytes | None:
     """Completes a short id from the values that the ref has had."""
-    if given is None or OBJECT_ID.fullmatch(given):
+    if given is None or object_format.is_id(given):
         return given
     values = {value for entry in entries for value in (entry.change.old, entry.change.new)}
     found = [value for value in values if value and value.startswith(given)]

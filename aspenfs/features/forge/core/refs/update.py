@@ -20,7 +20,8 @@ from aspenfs.features.forge.core.branch_protection import (
     symbolic_ref_chain,
     unmet_requirements,
 )
-from aspenfs.features.forge.core.names import FOR, HEADS, OBJECT_ID, PATCHES, TAGS, check_ref, printable_ref
+from aspenfs.features.forge.core.formats import OBJECT_ID
+from aspenfs.features.forge.core.names import FOR, HEADS, PATCHES, TAGS, check_ref, printable_ref
 from aspenfs.features.forge.core.policy import GIT, RefRule, change_settings, pack_settings
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs import checkouts, dates, default_branch, reflog
@@ -419,6 +420,7 @@ class _Attempt:
         if wanted:
             self._settings.check_admin(self._who, "change it")
             settings = change_settings(settings or self._settings, wanted)
+            self._plan.compares += repository.permit_format(settings.format)
         if settings is not None:
             self._plan.operations.append(put(rows.SETTINGS + repository.id, pack_settings(settings)))
 

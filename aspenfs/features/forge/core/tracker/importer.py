@@ -35,7 +35,8 @@ from aspenfs import errors
 from aspenfs.errors import Reason
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.branch_protection import symbolic_ref_chain
-from aspenfs.features.forge.core.names import HEADS, OBJECT_ID, check_ref, printable_ref
+from aspenfs.features.forge.core.formats import OBJECT_ID
+from aspenfs.features.forge.core.names import HEADS, check_ref, printable_ref
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs import reflog
 from aspenfs.features.forge.core.refs.ancestry import check_commit, is_ancestor

@@ -1,7 +1,7 @@
 """Data types of the tracker: issues and patches with their comments, events, revisions and threads.
 
 An *item* is an issue or a patch; both take their numbers from one sequence per repository. Users are recorded
-as `Principal.name`, commits as 40 hex digits. Storage is in `issue_store.py`, permissions are in
+as `Principal.name`, commits as ids in hex. Storage is in `issue_store.py`, permissions are in
 `tracker.py`.
 """
 

@@ -15,8 +15,9 @@ from urllib.parse import unquote_plus
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.branch_protection import symbolic_ref_chain
+from aspenfs.features.forge.core.formats import OBJECT_ID
 from aspenfs.features.forge.core.history import parse_commit
-from aspenfs.features.forge.core.names import FOR, HEADS, OBJECT_ID, PATCHES
+from aspenfs.features.forge.core.names import FOR, HEADS, PATCHES
 from aspenfs.features.forge.core.ports import Principal, RefChange
 from aspenfs.features.forge.core.refs.ancestry import commits_between, is_ancestor, read_commit
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC

@@ -13,7 +13,7 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.forge.core.branch_protection import symbolic_ref_chain
-from aspenfs.features.forge.core.names import OBJECT_ID
+from aspenfs.features.forge.core.formats import OBJECT_ID
 from aspenfs.features.forge.core.refs import checkouts, host_heads, reflog
 from aspenfs.features.forge.core.refs.ancestry import check_commit
 from aspenfs.features.forge.core.refs.host_heads import OwnHead
@@ -27,8 +27,6 @@ from aspenfs.vfs.tree import Caller
 _SERVING: Final = (b"upload-pack", b"receive-pack", b"upload-archive--writer")
 _SETTING_DEFAULT: Final = (b"symbolic-ref", b"init", b"clone")
 _DEPLOYING: Final = (b"checkout", b"reset", b"read-tree")
-
-_NO_COMMIT: Final = b"f" * 40  # an id that names no object
 
 
 class OwnHeads:
@@ -196,9 +194,10 @@ async def _in_place_of_deleted(repository: Repository, head: OwnHead, command: b
         if old and new is None and await _is_stored(repository, old):
             return old
     # The last commit is unknown or pruned. Any other would change the files, so a deploy must name one.
+    no_commit = b"f" * repository.object_format.digits  # an id that names no object
     if command in _DEPLOYING:
-        return _NO_COMMIT
-    return _default_commit(repository) or _NO_COMMIT
+        return no_commit
+    return _default_commit(repository) or no_commit
 
 
 async def _is_stored(repository: Repository, value: bytes) -> bool:

@@ -16,8 +16,9 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.forge.core.branch_protection import symbolic_ref_chain
+from aspenfs.features.forge.core.formats import OBJECT_ID
 from aspenfs.features.forge.core.history import GitHistory
-from aspenfs.features.forge.core.names import OBJECT_ID, printable_ref
+from aspenfs.features.forge.core.names import printable_ref
 from aspenfs.features.forge.core.refs import reflog
 from aspenfs.features.forge.core.refs.ancestry import is_ancestor
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC

@@ -5,8 +5,9 @@ pages share.
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
+from aspenfs.features.forge.core.formats import OBJECT_ID
 from aspenfs.features.forge.core.history import Commit, GitHistory
-from aspenfs.features.forge.core.names import HEADS, OBJECT_ID, REF_BYTES_MAX, TAGS
+from aspenfs.features.forge.core.names import HEADS, REF_BYTES_MAX, TAGS
 from aspenfs.features.forge.core.policy import GIT, ROLES
 from aspenfs.features.forge.core.ports import ANONYMOUS
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
@@ -65,7 +66,7 @@ class RepositoryVisit:
         slashes.
         """
         parts = address[:REF_BYTES_MAX].split(b"/")
-        if not OBJECT_ID.fullmatch(parts[0]):
+        if not self.repository.object_format.is_id(parts[0]):
             for prefixes in ((b"",), (b"refs/", TAGS, HEADS)):
                 for count in range(1, len(parts) + 1):
                     name = b"/".join(parts[:count])
