@@ -116,6 +116,19 @@ def test_sites_in_the_mount_and_on_a_disk_each_equal_one_with_its_own_repository
     compare_in_turns([shared, local])
 
 
+def test_a_branch_that_is_deleted_during_its_checkout_empties_nothing(hosts, tmp_path):
+    node = hosts[1]
+    site = Deployment(node, "overtaken")
+    (attributes := tmp_path / "attributes").write_text("f filter=deleting")
+    # Git runs the filter after it has read the branch, and before it writes HEAD.
+    deletion = f"env -i git {site.options(node.mountpoint)[0]} update-ref -d refs/heads/staging; cat"
+    settings = "-c", f"core.attributesFile={attributes}", "-c", f"filter.deleting.smudge={deletion}"
+    git(node.base, *settings, *site.options(node.mountpoint), "checkout", "-f", "staging")
+    site.bare(node, "rev-parse --verify staging", refused, uid=0)
+    site.deploy(node, "reset --hard", uid=0)
+    assert files_in(node.mountpoint / "files/overtaken") == version(1)
+
+
 def test_a_head_on_a_disk_ends_with_a_new_default_branch_and_follows_its_index_into_the_mount(
     hosts, tmp_path
 ):

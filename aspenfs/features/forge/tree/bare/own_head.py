@@ -72,7 +72,7 @@ class OwnHeads:
         if value != repository.refs.get(b"HEAD"):
             await checkouts.try_to_replicate(repository)
         if checkouts.are_replicated(repository):
-            head = _new_head(repository, value)
+            head = await self._new_head(caller, value)
             if self._works_on_disk(caller):
                 await self._set_on_disk(caller.uid, head)
             else:
@@ -82,6 +82,19 @@ class OwnHeads:
         else:
             await self._host.indexes.set_head(self._id, caller.uid, await host_heads.begin(repository, value))
         return True
+
+    async def _new_head(self, caller: Caller, value: bytes) -> OwnHead:
+        """Returns the HEAD for a value that the caller has written. It notes if its branch is a new one."""
+        repository = self._repository
+        branch = _branch_of(repository, value)
+        if not value.startswith(SYMBOLIC) or repository.refs.get(branch):
+            return OwnHead(value)
+        count = reflog.change_count(repository)
+        # Somebody may have deleted the branch while git was checking it out.
+        has_existed = bool(await reflog.read(repository, [branch], 1))
+        if has_existed and not self._host.callers.has_option(caller.pid, b"--orphan"):
+            return OwnHead(value)
+        return OwnHead(value, count)
 
     def _means_own(self, caller: Caller) -> bool:
         callers = self._host.callers
@@ -172,11 +185,6 @@ def _branch_of(repository: Repository, value: bytes) -> bytes:
 
 def _default_commit(repository: Repository) -> bytes | None:
     return repository.refs.get(_branch_of(repository, b"HEAD"))
-
-
-def _new_head(repository: Repository, value: bytes) -> OwnHead:
-    is_unborn = value.startswith(SYMBOLIC) and not repository.refs.get(_branch_of(repository, value))
-    return OwnHead(value, reflog.change_count(repository) if is_unborn else None)
 
 
 async def _is_deleted(repository: Repository, head: OwnHead) -> bool:
