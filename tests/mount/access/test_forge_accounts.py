@@ -183,6 +183,8 @@ def test_the_pages_do_the_same(server):
     ]
     page = bob.submit(page, "remove-rule")
     assert not server.call("forge.show", name="bob/a")["rules"]
+    page = bob.submit(page, "rule")
+    assert server.call("forge.show", name="bob/a")["rules"] == shown["rules"]
     page = bob.get(bob.submit(page, "rename", new_name="bob/b").link("Settings"))
     bob.submit(page, "delete", 400, confirmation="bob/a")
     bob.submit(page, "delete", confirmation="bob/b")

@@ -12,7 +12,13 @@ from aspenfs import errors
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.names import HEADS, check_repository, printable_ref
-from aspenfs.features.forge.core.policy import ROLES, RepositorySettings, change_settings, ref_pattern
+from aspenfs.features.forge.core.policy import (
+    ROLES,
+    RefRule,
+    RepositorySettings,
+    change_settings,
+    ref_pattern,
+)
 from aspenfs.features.forge.service.management import METHODS
 from aspenfs.features.forge.service.requester import Requester, advice_for
 from aspenfs.features.forge.web.authentication import Visitor
@@ -54,7 +60,8 @@ async def answer(place: RepositoryVisit) -> WebPage | Response:
     return _page(place)
 
 
-def _page(place: RepositoryVisit) -> WebPage:
+def _page(place: RepositoryVisit, removed: RefRule | None = None) -> WebPage:
+    """Returns the settings. A rule that was just `removed` fills the form for a new one, as the way back."""
     settings = place.repository.settings
     visitor = place.visitor
     if visitor.authorizer is None or not settings.may_administer(visitor.who):
@@ -68,6 +75,7 @@ def _page(place: RepositoryVisit) -> WebPage:
         roles={role: getattr(settings, role) for role in ROLES},
         meanings=policy_file.MEANINGS,
         rules=[asdict(rule) for rule in settings.rules],
+        removed=removed and asdict(removed),
         edition_seen=_edition(settings),
         may_delete=visitor.may_manage(place.repository, SecretsOperation.DELETE),
     )
@@ -94,6 +102,9 @@ async def _perform(place: RepositoryVisit, requester: Requester, form: Mapping[s
             wanted = change_settings(settings, _policy_change(settings, form))
             given |= {"text": policy_file.render(wanted), "expected": policy_file.render(settings)}
             await METHODS["forge.policy"](requester, given)
+            removed = [rule for rule in settings.rules if rule not in wanted.rules]
+            if action == "remove-rule" and removed:
+                return _page(place, removed[0])
             return f"{place.base}/settings#{'access' if action == 'access' else 'rules'}"
         case "rename":
             new_name = check_repository(form.get("new_name", "").strip())
