@@ -1,6 +1,8 @@
 """Several writers of one secret lose no appended line, and bring back nothing that was removed."""
 
+import gc
 import os
+import weakref
 from contextlib import nullcontext
 
 import pytest
@@ -312,3 +314,21 @@ def test_an_edit_that_follows_a_rename_does_not_undo_a_write_right_after_it():
             await editor.release()
 
     as_root(main)
+
+
+@both
+def test_a_closed_file_frees_its_plaintext_without_the_garbage_collector(path):
+    """The daemon's collector counts objects, not bytes, and runs only after thousands of writes."""
+
+    async def main(root):
+        file = await begin(root, path, REPLACE, b"word")
+        buffer = weakref.ref(file.buffer)
+        await file.release()
+        del file
+        assert buffer() is None
+
+    gc.disable()
+    try:
+        as_root(main)
+    finally:
+        gc.enable()
