@@ -8,10 +8,11 @@ import pytest
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient
 from aspenfs.host.paths import choose_socket
+from aspenfs.stored.changes import SAVE_NS
 from tests.support.mount.clients import open_secrets
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.users import acting_as
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, pause
 from tools.harness.fixtures import Loopback
 
 SMALL_LOG = True
@@ -78,6 +79,27 @@ def test_a_user_gets_no_command_that_deletes_a_key_whose_removal_is_hidden(node)
         with pytest.raises(errors.AccessDenied):
             client.call("kv.rewind", key=b"swap", before=1)
     assert (line["action"], line["undo"], line["undo_burst"]) == ("created", None, None)
+
+
+def test_a_key_that_was_moved_from_an_unlisted_name_says_so_and_has_no_command_that_deletes_it(node):
+    node.sh("mkdir -p kv/mv/test kv/mv/live; cd kv/mv; echo 1 > live/host; echo 2 | tee test/host test/debug")
+    pause(SAVE_NS / 10**9)  # a key that is renamed sooner counts as the temporary file of a save
+    since_ns = time.time_ns()
+    node.sh("cd kv/mv; mv test/* live/; echo 3 > live/.new; mv live/.new live/saved")
+    with (
+        acting_as(NOBODY),  # who may not read the earlier values of renamed keys
+        ControlClient(str(choose_socket({}, NOBODY, str(node.state))), timeout_s=DEADLINE_S) as client,
+    ):
+        users_lines = list(filter(None, client.stream("changes.list", path="kv/mv", since_ns=since_ns)))
+    for debug, host, saved in (users_lines, listed(node, "kv/mv/live")[1:]):
+        assert [is_renamed(line) for line in (debug, host, saved)] == [True, True, False]
+        assert [bool(line["undo"]) for line in (debug, host, saved)] == [False, True, True]
+    *_, rename = (line for line in listed(node, "kv/mv") if line["path"] == "kv/mv/test/debug")
+    assert node.sh(f"({rename['undo']}) >&2; ls kv/mv/*/debug") == "kv/mv/test/debug\n"
+
+
+def is_renamed(line):
+    return "renamed from another key" in line["detail"]
 
 
 def test_a_rollback_to_a_time_prints_the_command_that_deletes_newer_keys(node):

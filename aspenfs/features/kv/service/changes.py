@@ -13,7 +13,7 @@ from aspenfs.features.kv.tree.rights import UserAccess
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.host.local_user import LocalUser
 from aspenfs.state_machine.attribution import PERMISSIONS_BY, stamp_of, time_in, writer_in
-from aspenfs.state_machine.endings import Ending, is_backup, written_ns
+from aspenfs.state_machine.endings import Ending, is_backup, moved_from, written_ns
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.past_values import PastValue, past_values
 from aspenfs.state_machine.recent_keys import complete_since_ns, recent_keys
@@ -29,6 +29,7 @@ from aspenfs.stored.changes import (
     SAVE_NS,
     SLOW_SAVE_NS,
     Change,
+    ChangeQuery,
     Findings,
 )
 
@@ -70,7 +71,7 @@ class KeyHistories:
                 continue
             if found.is_enough(recent[key]):
                 break
-            found.add(self._changes(key[len(KEYS) :], query.since_ns))
+            found.add(self._changes(key[len(KEYS) :], query))
             await trio.lowlevel.checkpoint()
         complete_ns = complete_since_ns(self._store.all_rows())
         if complete_ns is None or complete_ns > query.since_ns:
@@ -101,7 +102,7 @@ class KeyHistories:
                 values.append(PastValue(record, ending, written_ns(record), value.is_first, has_left))
         return values
 
-    def _changes(self, key: bytes, since_ns: int) -> list[Change]:
+    def _changes(self, key: bytes, query: ChangeQuery) -> list[Change]:
         """Returns a key's changes, the oldest first."""
         values = self._values(key)
         shown = {one.record.mod_revision for one in self._readable(key, values)}
@@ -114,9 +115,11 @@ class KeyHistories:
                 if former is not None and changes and _is_save(changes[-1], write, former):
                     _join_save(changes, write, is_same=former.record.value == value.record.value)
                 else:
-                    if self._was_removed_since(former, since_ns):
+                    if self._was_removed_since(former, query.since_ns):
                         # Its undo would delete the key, and that of the removal may be hidden or refused.
                         write = write._replace(is_undo_withheld=True)
+                    if self._has_come_from_unlisted_key(write, value, query):
+                        write = _as_arrival(write)
                     changes.append(write)
                     created_ns = write.time_ns if write.action == CREATED else created_ns
                 changes += self._permissions(write, value)
@@ -129,6 +132,23 @@ class KeyHistories:
         if value is None or value.ending is None or not value.ending.is_deletion:
             return False
         return self._deleted_ns(value.ending) >= since_ns
+
+    def _has_come_from_unlisted_key(self, write: Change, value: PastValue, query: ChangeQuery) -> bool:
+        """Whether a write is the second half of a rename, whose first half this list lacks."""
+        is_renamed = False
+        for source, version in moved_from(self._store.all_rows(), value.record.value, write.first):
+            name = source[len(KEYS) :]
+            is_temporary_file = write.time_ns - time_in(stamp_of(version)) <= SAVE_NS
+            if is_temporary_file or self._is_listed(name, write.first, query):
+                return False
+            is_renamed = True
+        return is_renamed
+
+    def _is_listed(self, key: bytes, deleted: int, query: ChangeQuery) -> bool:
+        """Whether the list has the deletion of a key at the revision `deleted`."""
+        if not query.has_name(key):
+            return False
+        return any(one.ended == deleted for one in self._readable(key, self._values(key)))
 
     def _deleted_ns(self, ending: Ending) -> int:
         return time_in(ending.by) or self._tree.deletion_times.time_ns(ending)
@@ -176,6 +196,12 @@ def _write(key: bytes, value: PastValue, former: PastValue | None) -> Change:
         # `aspen kv compact` spares none, so this is not certain enough for a command that deletes.
         return write._replace(action=CREATED, first=record.create_revision, is_undo_withheld=True)
     return write._replace(detail="earlier changes are not listed")
+
+
+def _as_arrival(write: Change) -> Change:
+    """Marks a write as a rename. The undo of a creation would delete the value's only name."""
+    is_withheld = write.is_undo_withheld or write.action == CREATED
+    return write._replace(detail="renamed from another key", is_undo_withheld=is_withheld)
 
 
 def _is_to_backup(key: bytes, ending: Ending) -> bool:
