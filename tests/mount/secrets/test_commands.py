@@ -259,6 +259,30 @@ def test_a_policy_is_written_listed_and_removed(aspen: Aspen, tmp_path: Path) ->
     assert "team" not in json.loads(aspen("secrets policy ls --json"))
 
 
+@pytest.mark.parametrize("mistake", ["put kept -", "rm kept"])
+def test_a_replaced_or_removed_policy_returns_by_the_printed_command(alone, aspen, mistake):
+    def run(words, stdin):
+        command = f"{BIN}/aspen --state-dir {alone.state} secrets policy {words}".split()
+        return subprocess.run(command, input=stdin, capture_output=True, text=True, check=True)
+
+    text = '# Ann\'s aspen team\npath "secret/data/$a/*" {\n  capabilities = ["read"]\n}'
+    run("put kept -", text)
+    assert run("put kept -", text).stderr == ""
+    done = run(mistake, 'path "secret/data/b" { capabilities = ["read"] }')
+    assert done.stdout == ""
+    _, _, undo = done.stderr.partition("to bring the former policy back, run:\n")
+    subprocess.run(["sh", "-c", undo], env={"PATH": str(BIN)}, executable="/bin/sh", check=True)
+    assert aspen("secrets policy show kept") == text
+
+
+def test_disallow_names_the_flag_for_a_person_who_has_the_name_of_a_unix_account(aspen: Aspen) -> None:
+    aspen("account add games")
+    aspen("secrets allow games secret/play/ --identity")
+    assert "add --identity" in aspen("secrets disallow games secret/play/", REFUSED)
+    assert "--identity" not in aspen("secrets disallow nobody secret/play/", REFUSED)
+    aspen("secrets disallow games secret/play/ --identity")
+
+
 def test_a_grant_can_be_taken_back_after_its_engine_is_gone(aspen: Aspen) -> None:
     for mount, kind in (("team/old", "kv"), ("plain", "kv-v1")):
         aspen(f"secrets write sys/mounts/{mount} type={kind}")

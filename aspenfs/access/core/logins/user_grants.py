@@ -139,7 +139,13 @@ class UserGrants:
             entry = await self._policy_rows.get(ROWS + grant.name)
             draft.texts[grant.name] = entry.value.decode() if entry else ""
             expected[ROWS + grant.name] = entry.revision if entry else 0
-        draft.plan([rule for name in draft.denying() for rule in await self._policies.rules_of(name)])
+        try:
+            draft.plan([rule for name in draft.denying() for rule in await self._policies.rules_of(name)])
+        except errors.InvalidArgument as error:
+            # The grant may be that of a person or group with the same name.
+            if error.reason == Reason.NO_GRANT and (warnings := await self._judge.namesakes(draft.wanted)):
+                raise errors.InvalidArgument(f"{error}. {warnings[0]}").because(Reason.NO_GRANT) from None
+            raise
         return draft, expected
 
     async def _served(self, draft: "GrantDraft") -> list[NamedCaller]:
