@@ -201,7 +201,9 @@ def test_a_restore_overwrites_and_deletes_only_when_told(node: Node) -> None:
         before = contents()
         aspen(node, "snapshot", "restore", "one", f"{top}/a", "--overwrite", "--delete", "--dry-run")
         assert contents() == before
-        assert f"skipped {top}/a/b/changed" in refused(node, "snapshot", "restore", "one", f"{top}/a")
+        said = refused(node, "snapshot", "restore", "one", f"{top}/a")
+        assert f"skipped {top}/a/b/changed" in said
+        assert "discards later edits: run `aspen snapshot create` first" in said
         assert contents() == ["added:new", "changed:new", "gone:old"]
         aspen(node, "snapshot", "restore", "one", f"{top}/a/b", "--to", f"{top}/beside")
         assert contents(f"{top}/beside") == ["changed:old", "gone:old"]

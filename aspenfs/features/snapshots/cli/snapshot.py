@@ -285,6 +285,7 @@ def restore(settings: GlobalOptions, /, deletes: bool, as_json: bool, **params: 
         click.echo(f"{dry_run_note}from {result['snapshot']}: {done or 'nothing'}")
         if DIFFERS in reasons:
             click.echo("aspen: --overwrite replaces what differs; --to restores it beside", err=True)
+            click.echo("aspen: --overwrite discards later edits: run `aspen snapshot create` first", err=True)
     if counts[SKIPPED]:
         sys.exit(EXIT_REFUSED)
 
