@@ -104,7 +104,9 @@ def test_a_library_that_splits_at_spaces_finds_each_capability_once(members):
         "object-format=sha1",
         "object-format=sha256",
     ]
-    chosen = capabilities(server.create(object_format="sha1"))
+    name = server.create(object_format="sha1")
+    assert "It must use SHA-1." in server.ask(name, token)[1]
+    chosen = capabilities(name)
     assert "sha256" not in chosen
     assert names(undecided) == names(chosen)
 
@@ -170,10 +172,14 @@ def test_a_snapshot_and_a_rollback_bring_commits_back(members, work, tmp_path):
     assert "cannot mix" in says(mount, mixing, code=1)
 
 
-def test_a_mirror_pushes_to_a_disk(members, work, tmp_path):
+def test_a_mirror_pushes_only_to_its_own_format(members, work, tmp_path):
     server = members[0]
     name = server.create(object_format="sha256")
     git(work, "push", path_of(server, name), "main")
+    git(tmp_path, "init", "--bare", "--object-format=sha1", "other")
+    assert "uses SHA-256 too" in says(
+        server.mount, f"forge mirror {name} {tmp_path}/other --push --yes", code=1
+    )
     git(tmp_path, "init", "--bare", "--object-format=sha256", "target")
     says(server.mount, f"forge mirror {name} {tmp_path}/target --push --yes")
     assert git(tmp_path / "target", "rev-parse", "main") == git(work, "rev-parse", "main")

@@ -17,7 +17,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.features.forge.core import remotes, rows
-from aspenfs.features.forge.core.formats import OBJECT_ID
+from aspenfs.features.forge.core.formats import OBJECT_ID, SHA256
 from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.names import TAGS, printable_ref
 from aspenfs.features.forge.core.objects.gc_state import SECOND_NS
@@ -225,8 +225,15 @@ class _Update:
             self.has_copied_lfs = True
         except (errors.Unavailable, errors.NoSpace) as error:
             self.not_copied = f"the content of Git LFS files: {error}"
-        if self._differences(theirs, ours):
+        if not self._differences(theirs, ours):
+            return
+        try:
             await _git(path, "push", *self._transfer, *remotes.REFSPECS)
+        except errors.Unavailable as error:
+            # An empty target shows no ids, and git before 2.41 calls its other format a protocol error.
+            if not theirs and self._repository.object_format is SHA256:
+                raise errors.Unavailable(f"check that the target uses SHA-256 too; {error}") from None
+            raise
 
     async def _fetch(self, ours: dict[bytes, bytes], theirs: remotes.RemoteRefs) -> dict[bytes, bytes]:
         """Fetches and stores the remote's new objects. Returns the refs that the repository should have."""

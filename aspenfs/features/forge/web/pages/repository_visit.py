@@ -91,7 +91,9 @@ class RepositoryVisit:
         """
         if self.rest or self.history.ref(b"HEAD"):
             return None
-        return self.page("unborn.html", tab, has_branches=any(self.repository.refs.below(HEADS)))
+        has_branches = any(self.repository.refs.below(HEADS))
+        formats = [one.title for one in self.repository.accepted_formats]
+        return self.page("unborn.html", tab, has_branches=has_branches, formats=formats)
 
     def page(self, template: str, tab: str, **values: Any) -> WebPage:
         settings = self.repository.settings
