@@ -109,11 +109,12 @@
       changed_when: "'unchanged:' not in set_up.stderr"
       when: inventory_hostname in aspen_members
 
-    # Snapshots keep deleted data and its space, so an existing cluster gets none unasked.
-    - name: Schedule the snapshots of a new cluster
+    # Snapshots and the trash keep deleted data and its space, so an existing cluster gets neither unasked.
+    - name: Turn on the snapshots and the trash of a new cluster
       ansible.builtin.shell:
         cmd: >-
           aspen snapshot schedule {{ aspen_snapshots | default('daily=7') | quote }}
+          && aspen trash keep {{ aspen_trash | default('7d') | quote }}
           && rm {{ new_cluster_mark | quote }}
         removes: "{{ new_cluster_mark }}"
       when: inventory_hostname in aspen_members

@@ -111,6 +111,7 @@ def first_run(site: Site) -> None:
     assert site.control.sh(f"stat -c %a {KEYS}") == "600"
     site.hosts["a"].sh("! ls /root/*keys*")
     assert "KEEPS" in site.hosts["a"].sh("aspen snapshot schedule")
+    assert "7d" in site.hosts["a"].sh("aspen trash list 2>&1")
     (backup,) = Path(f"/proc/{site.hosts['a'].pid}/root/srv/backups/demo").iterdir()
     shutil.copy(backup, site.control.root / "root/backup.age")
     site.control.sh(f"aspen backup --verify --identity {KEYS} /root/backup.age")
