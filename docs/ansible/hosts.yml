@@ -18,7 +18,7 @@ aspen:
 
     # The snapshots of a cluster that the playbook creates, or "off". Later, use `aspen snapshot schedule`.
     aspen_snapshots: daily=7
-    # How long its trash keeps deleted files, or "off". Later, use `aspen trash keep`.
+    # How long its trash keeps deleted files, or "0". Later, use `aspen trash keep`.
     aspen_trash: 7d
 
     aspen_repositories:
