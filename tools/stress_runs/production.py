@@ -17,7 +17,7 @@ from tests.support.mount.networks import HostNetwork
 from tests.support.waiting import wait_for
 from tools.stress_runs.container import BOOT_S, Container
 
-COMMANDS_MAX = 11
+COMMANDS_MAX = 12
 UNIT = "aspenfs@mnt-aspen.service"
 DISK_BYTES = 4 << 30
 EXT4_IOC_SHUTDOWN, NO_LOG_FLUSH = 0x8004587D, struct.pack("I", 2)
