@@ -179,8 +179,8 @@ Everyday tasks:
   offboard          aspen identity disable ann, then revoke, then exposed
 
 `ls` and `list` are the same command, and so are `rm`, `remove` and `delete`. Only `aspen secrets list` and
-`aspen secrets delete` differ: they take the paths of Vault's API. Each command takes --yes, and also
---json unless it prints a file or runs another program.
+`aspen secrets delete` differ: they take the paths of Vault's API. Each command that runs no other
+program takes --yes, and also --json unless it prints a file.
 
 \b
 Without the Debian package, for mount -t aspen, /etc/fstab, the manual pages and completion:

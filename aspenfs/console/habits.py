@@ -13,6 +13,7 @@ import click
 from aspenfs.console.guesses import SYNONYMS, is_destructive
 from aspenfs.console.habit_table import HABITS, VAULT_KV, VAULT_KV_FLAGS, Habit, spelled_out
 from aspenfs.console.path_types import FROM_ORIGIN, PathType, Use
+from aspenfs.console.shared_flags import may_get_foreign_flags
 
 
 @dataclass
@@ -44,6 +45,8 @@ def translate(root: click.Context, typed: Sequence[str], error: click.UsageError
     if isinstance(context.command, click.Group):  # click shows its help, or refuses the next word
         return [*top.options, *renamed] if top.is_changed or renamed != words else None
     line = _read(context, rest)
+    if line.is_changed and may_get_foreign_flags(context.command):
+        return None
     is_changed = top.is_changed or line.is_changed or renamed != words
     if is_destructive(context.command):
         if is_changed and not {"-h", "--help"} & set(line.options):

@@ -17,8 +17,19 @@ from aspenfs.console.properties import Property, declared_by
 _SPELLINGS: Final = {"yes": ("-y",), "count": ("--limit",)}
 
 
+def may_get_foreign_flags(command: click.Command) -> bool:
+    """Whether a flag may be meant for the program that it runs, as in `aspen lock job apt-get upgrade -y`.
+
+    Such a command must refuse a flag that it lacks, or else the program would silently run without it.
+    """
+    takes_program = any(isinstance(one, click.Argument) and one.name == "command" for one in command.params)
+    return takes_program and command.context_settings.get("allow_interspersed_args", True)
+
+
 def add_shared_flags(command: click.Command) -> None:
     """Adds what a command lacks. A second call changes nothing."""
+    if may_get_foreign_flags(command):
+        return
     flags = {flag for param in command.params for flag in param.opts}
     for param in command.params:
         if isinstance(param, click.Option):

@@ -12,10 +12,11 @@ from aspenfs.console.guesses import commands_below, is_destructive
 from aspenfs.host import installed
 from tests.support.control.calling import REFUSED, USAGE, Aspen
 
-# Their output is a file, or that of another program.
+# Their output is a file or that of another program, or the flag may be meant for such a program.
 WITHOUT_JSON = {
     "aspen": "completion demo git-credential help install-system run serve",
     "aspen forge": "sshd",
+    "aspen hook": "put",
     "aspen secrets": "edit",
     "aspen secrets sops": "decrypt edit encrypt exec-env rotate",
 }

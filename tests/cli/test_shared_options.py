@@ -4,6 +4,7 @@ import time
 
 import click
 import pytest
+from click.testing import CliRunner
 
 from aspenfs.cli.aspen import aspen
 from aspenfs.console.amounts import RETENTION, TIME
@@ -19,6 +20,8 @@ NO_MOMENTS = {
     "patch diff --since",
     "account invite --until",
 }
+# These take a program with its arguments, also without `--`. Each maps to the words before the program.
+WITH_PROGRAM = {"lock": "job", "election campaign": "web a", "hook put": "deploy"}
 
 
 @pytest.fixture(scope="module")
@@ -47,9 +50,18 @@ def test_each_moment_takes_all_forms(options):
 
 def test_each_command_takes_yes_and_each_count_is_a_limit(options):
     for command, flags in options.items():
-        assert flags["--yes"] is flags["-y"], command
+        assert command in WITH_PROGRAM or flags["--yes"] is flags["-y"], command
         for flag in flags.keys() & {"-n", "--count"}:
             assert flags[flag].is_flag or flags["--limit"] is flags[flag], command
+
+
+@pytest.mark.parametrize("command", WITH_PROGRAM)
+@pytest.mark.parametrize("flags", ["-y", "--yes", "-json", "-timeout=5s"])
+def test_a_flag_of_another_program_is_refused_and_not_dropped(command, flags, tmp_path):
+    line = f"{command} {WITH_PROGRAM[command]} apt-get upgrade {flags}"
+    result = CliRunner().invoke(aspen, ["--state-dir", str(tmp_path), *line.split()])
+    assert result.exit_code == 2
+    assert "No such option" in result.stderr
 
 
 @pytest.mark.parametrize(
