@@ -268,6 +268,7 @@ class MemberManager:
             raise errors.InvalidArgument(f"node {node} is {self.role(node)}, not a voter")
         if len(voters) == 1:
             raise errors.InvalidArgument("the only voter cannot be demoted: promote another one before")
+        self._check_quorum_without(node)
         warnings = [] if force else await self._check_rest("demote", node)
         await self._write(node, promote=False)
         await self._change(ChangeKind.ADD_LEARNER, node)
