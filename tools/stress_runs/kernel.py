@@ -205,6 +205,7 @@ def boot(base: Path, memory_mib: int, *, on_terminal: bool) -> subprocess.Popen[
     with (base / "console").open("wb") as console:
         kernel = subprocess.Popen(
             ["linux.uml", *words],
+            env=environment_for_kernel(base),
             stdin=subprocess.DEVNULL,
             stdout=console,
             stderr=console,
@@ -217,6 +218,16 @@ def boot(base: Path, memory_mib: int, *, on_terminal: bool) -> subprocess.Popen[
     with suppress(OSError):
         Path(f"/proc/{kernel.pid}/autogroup").write_text(str(NICENESS))
     return kernel
+
+
+def environment_for_kernel(base: Path) -> dict[str, str]:
+    """Returns this process's variables. On a processor with AMX they preload `kernel_xstate.c`."""
+    if "amx_tile" not in Path("/proc/cpuinfo").read_text().split():
+        return dict(os.environ)
+    source = Path(__file__).with_name("kernel_xstate.c")
+    library = base / "xstate.so"
+    subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-Wl,-z,now", "-o", library, source], check=True)
+    return {**os.environ, "LD_PRELOAD": str(library)}
 
 
 def kill(kernel: subprocess.Popen[bytes]) -> None:
