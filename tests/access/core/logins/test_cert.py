@@ -48,6 +48,9 @@ def test_only_a_valid_chain_to_a_trusted_authority_logs_in():
         assert (auth["policies"], auth["metadata"]["common_name"]) == (["default", "web"], "ann")
         narrow = Made("CN=narrow", root, CA, x509.NameConstraints([x509.DNSName("example.org")], None))
         assert await login(secrets, Made("CN=a.example.org", narrow).chain)
+        assert await login(secrets, Made("CN=ann", narrow).chain)
+        excluding = Made("CN=excluding", root, CA, x509.NameConstraints(None, [x509.DNSName(".example.org")]))
+        assert await login(secrets, Made("CN=example.org", excluding).chain)
         refused = {
             "foreign": Made("CN=ann", Made("CN=other", None, CA)),
             "forged": Made("CN=ann", Made("CN=root", None, CA)),
@@ -59,6 +62,8 @@ def test_only_a_valid_chain_to_a_trusted_authority_logs_in():
             "signer for servers": Made("CN=ann", Made("CN=servers", root, CA, FOR_SERVERS)),
             "no signatures": Made("CN=ann", root, x509.KeyUsage(False, False, True, *[False] * 6)),
             "outside the constraints": Made("CN=a.example.com", narrow),
+            "only ending alike": Made("CN=notexample.org", narrow),
+            "excluded": Made("CN=A.Example.org", Made("CN=below", excluding, CA)),
             "weak": Made("CN=ann", root, curve=ec.SECP192R1),
             "two names": Made("CN=ann,CN=bob", root),
         }

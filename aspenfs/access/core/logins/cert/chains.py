@@ -1,18 +1,19 @@
 """Verifies that a client's certificate leads to a trusted one, and may be used to log in.
 
 These are computations only, to be run off the event loop. OpenSSL builds and validates the path (RFC 5280
-§6): signatures, times, basic and name constraints, and unknown critical extensions. Usages and strength are
-checked here. Revocation is in `revocation.py`.
+§6): signatures, times, basic and name constraints, and unknown critical extensions. Usages, strength and the
+constraints on a common name are checked here. Revocation is in `revocation.py`.
 """
 
+import re
 from collections.abc import Sequence
 from datetime import datetime
 from typing import Final, TypeVar
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives.asymmetric import dsa, ec, rsa
-from cryptography.x509.oid import ExtendedKeyUsageOID
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from aspenfs import errors
 from aspenfs.access.core.logins.method import LoginRefusal
@@ -24,6 +25,8 @@ CERTIFICATES_MAX: Final = 8  # that a client shows
 CHAIN_BYTES_MAX: Final = 32 * 1024
 _FOR_CLIENTS: Final = {ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE}
 _WEAK_HASHES: Final = ("md5", "sha1")
+_LABEL: Final = r"\w(?:[\w-]*\w)?"
+_HOST_NAME: Final = re.compile(rf"{_LABEL}(?:\.{_LABEL})+", re.ASCII)  # a name without a dot is a person's
 
 
 def parsed(shown: Sequence[bytes]) -> Chain:
@@ -60,6 +63,7 @@ def verified(shown: Chain, trusted: Chain, now: datetime) -> Chain | None:
         path = None
     if path is not None:
         _check_use(path, now)
+        _check_common_name(path)
     return path
 
 
@@ -82,6 +86,39 @@ def _validated(shown: Chain, trusted: Chain, now: datetime) -> Chain:
         raise LoginRefusal("a certificate cannot be read") from None
 
 
+def _check_common_name(path: Chain) -> None:
+    """Raises LoginRefusal if the common name is that of a host outside an authority's name constraints.
+
+    A login takes its name from there. OpenSSL made this check up to version 4.0, and like it this one leaves
+    out a certificate that has DNS names among its alternative names.
+    """
+    own, *authorities = path
+    alternatives = extension(own, x509.SubjectAlternativeName)
+    if alternatives and alternatives.get_values_for_type(x509.DNSName):
+        return
+    names = [str(one.value) for one in own.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
+    for host in filter(_HOST_NAME.fullmatch, names):
+        for authority in authorities:
+            constraints = extension(authority, x509.NameConstraints)
+            if constraints and not _allows(constraints, host.lower()):
+                raise LoginRefusal("the common name is outside of an authority's name constraints")
+
+
+def _allows(constraints: x509.NameConstraints, host: str) -> bool:
+    def domains(subtrees: Sequence[x509.GeneralName] | None) -> list[str]:
+        return [one.value.lower() for one in subtrees or () if isinstance(one, x509.DNSName)]
+
+    def is_within(domain: str) -> bool:
+        """A domain with a leading dot has only its subdomains, and an empty one has all hosts."""
+        if not domain or domain.startswith("."):
+            return host.endswith(domain)
+        return host == domain or host.endswith(f".{domain}")
+
+    permitted = domains(constraints.permitted_subtrees)
+    is_permitted = not permitted or any(map(is_within, permitted))
+    return is_permitted and not any(map(is_within, domains(constraints.excluded_subtrees)))
+
+
 def _check_use(path: Chain, now: datetime) -> None:
     if not all(one.not_valid_before_utc <= now <= one.not_valid_after_utc for one in path):
         raise LoginRefusal("a certificate has expired, or is not valid yet")
@@ -99,6 +136,8 @@ def _check_use(path: Chain, now: datetime) -> None:
 
 def _has_weak_key(certificate: x509.Certificate) -> bool:
     key = certificate.public_key()
-    if isinstance(key, rsa.RSAPublicKey | dsa.DSAPublicKey):
-        return key.key_size < 2048
-    return isinstance(key, ec.EllipticCurvePublicKey) and key.key_size < 224
+    if isinstance(key, ec.EllipticCurvePublicKey):
+        return key.key_size < 224
+    # RSA and DSA are the other keys with a size. Naming DSA's class warns from cryptography 51 on.
+    bits: int | None = getattr(key, "key_size", None)
+    return bits is not None and bits < 2048

@@ -57,15 +57,16 @@ class CertRole(TokenParameters):
 
     def check_constraints(self, certificate: x509.Certificate) -> None:
         """Raises LoginRefusal unless the certificate meets each constraint that is set."""
-        sans = chains.extension(certificate, x509.SubjectAlternativeName) or x509.SubjectAlternativeName([])
-        hosts = sans.get_values_for_type(x509.DNSName)
-        emails = sans.get_values_for_type(x509.RFC822Name)
+        sans = chains.extension(certificate, x509.SubjectAlternativeName)
+        hosts = sans.get_values_for_type(x509.DNSName) if sans else []
+        emails = sans.get_values_for_type(x509.RFC822Name) if sans else []
+        uris = sans.get_values_for_type(x509.UniformResourceIdentifier) if sans else []
         for field, values in {
             "allowed_names": [common_name(certificate), *hosts, *emails],
             "allowed_common_names": [common_name(certificate)],
             "allowed_dns_sans": hosts,
             "allowed_email_sans": emails,
-            "allowed_uri_sans": sans.get_values_for_type(x509.UniformResourceIdentifier),
+            "allowed_uri_sans": uris,
             "allowed_organizational_units": _subject(certificate, NameOID.ORGANIZATIONAL_UNIT_NAME),
             "allowed_organizations": _subject(certificate, NameOID.ORGANIZATION_NAME),
         }.items():
