@@ -93,6 +93,8 @@ def test_commit_ids_and_numbers_become_links_but_not_words_and_other_ids() -> No
     for render in (markdown, linked):
         html = render(text, CpuBudget(60), numbers="i/", commits="c/")
         assert re.findall('href="(.*?)"', html) == ["i/7", "c/1a2b3c4", "c/5d6e7f80", f"c/{'a1' * 20}"]
+        html = render(text, CpuBudget(60), commits="c/", commit_digits=64)
+        assert re.findall('href="(.*?)"', html)[-2:] == [f"c/{'a1' * 20}", f"c/{'a1' * 32}"]
         assert "&lt;T&gt;" in html
 
 

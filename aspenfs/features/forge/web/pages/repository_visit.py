@@ -107,6 +107,7 @@ class RepositoryVisit:
             "description": settings.description,
             "badges": badges(self.repository),
             "base": self.base,
+            "commit_digits": self.repository.object_format.digits,
             "current": tab,
             "default_branch": self.default_ref.removeprefix(HEADS),
             "open_counts": {kind: self.tracker.counts(kind)[OPEN] for kind in KINDS},
