@@ -18,7 +18,7 @@ _SPELLINGS: Final = {"yes": ("-y",), "count": ("--limit",)}
 
 
 def may_get_foreign_flags(command: click.Command) -> bool:
-    """Whether a flag may be meant for the program that it runs, as in `aspen lock job apt-get upgrade -y`.
+    """Whether a flag may be meant for the program that it runs, as the -y after `apt-get upgrade` is.
 
     Such a command must refuse a flag that it lacks, or else the program would silently run without it.
     """

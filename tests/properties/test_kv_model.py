@@ -61,8 +61,8 @@ def test_transactions_do_what_a_dict_does(script: Sequence[Any], data: st.DataOb
             assert all((store.get(key) is not None) == (key in model.rows) for key in KEYS)
             past[store.revision] = deepcopy(model.rows)
         mark = 0
-        if data.draw(st.booleans(), "compact") and store.revision:
-            mark = data.draw(st.integers(0, store.revision), "mark")
+        if data.draw(st.booleans(), label="compact") and store.revision:
+            mark = data.draw(st.integers(0, store.revision), label="mark")
             await store.compact(mark)
         await _check_history(store, past, mark)
         _check_attachments(store, model)
