@@ -99,9 +99,9 @@ def test_probes_and_clients_avoid_a_full_member_only_while_another_takes_writes(
 
         def is_full() -> bool:
             other.sh("head -c 200k /dev/urandom > kv/traffic")
-            was_released = not (full.state / "reserve").stat().st_size
+            was_released = full.has_released_reserve()
             fill(disk / "filler")  # also the space of the reserve, with which the member would recover
-            return was_released and not (full.state / "reserve").stat().st_size
+            return was_released and full.has_released_reserve()
 
         assert probes() == [200, 200, 200, 200]
         other.aspen("secrets", "seal")

@@ -278,9 +278,9 @@ def client_cannot_write(site, volume):
 
     def is_full():
         site.here.sh("head -c 200k /dev/urandom >kv/traffic")
-        was_released = not (site.there.state / "reserve").stat().st_size
+        was_released = site.there.has_released_reserve()
         fill(site.disk, left_bytes=0)  # also the space of the reserve, with which the member would recover
-        return was_released and not (site.there.state / "reserve").stat().st_size
+        return was_released and site.there.has_released_reserve()
 
     make_export(site.here)
     with closing(ClientHost(3, site.cluster.network)) as client:
@@ -342,6 +342,7 @@ def test_another_member_reports_a_condition_until_its_remedy(
     site, volume, case, name, member, severity, detail
 ):
     site.cluster.extend()
+    (site.disk / "filler").unlink(missing_ok=True)  # of a case that has failed, and must not fail this one
     here = site.here
     assert wait_for(lambda: not listed(here, name), DEADLINE_S)
     with closing(case(site, volume)) as steps:

@@ -74,6 +74,10 @@ class Node(Mount):
 
     # --- commands at its place ---
 
+    def has_released_reserve(self) -> bool:
+        """Whether the space of the disk reserve is free. The file's size is 0 before tmpfs has freed it."""
+        return (self.state / "reserve").stat().st_blocks == 0
+
     def run(
         self, *command: str, timeout_s: float = COMMAND_S, check: bool = True, stdin: bytes = b""
     ) -> "subprocess.CompletedProcess[bytes]":
