@@ -20,7 +20,7 @@ _ENTRIES_MAX: Final = 256  # of one item
 
 class Report:
     """Sends a long call's entries and progress to its client. Of the entries with an action in `quiet` it
-    sends only the counts.
+    sends only the counts. A restore's result has the `warnings`.
     """
 
     def __init__(self, call: Call, quiet: Sequence[str] = ()) -> None:
@@ -28,6 +28,7 @@ class Report:
         self._quiet = quiet
         self.counts = Counter[str]()
         self.bytes = 0
+        self.warnings: list[str] = []
         self._staged: Report | None = None
         self._entries: list[dict[str, Any]] = []
         self._turn_at = self._beat_at = trio.current_time()

@@ -1,10 +1,12 @@
 """Makes each mistake of docs/undo.md on one node, and takes it back as the page shows."""
 
+import re
+
 import pytest
 
 from tests.support.forge.gits import PLAIN
 from tests.support.mount.clusters import Cluster
-from tests.support.mount.sessions import sessions, type_in
+from tests.support.mount.sessions import read_page, sessions, type_in
 
 SMALL_LOG = True
 pytestmark = pytest.mark.timeout(300)
@@ -47,3 +49,21 @@ def test_each_mistake_is_taken_back():
         node.extra |= PLAIN
         type_in(node, steps)
         assert node.sh("ls forge/team/app/branches") == "logo\nmain\n"
+
+
+@pytest.mark.parametrize("options", ["acl", ""])
+def test_owners_and_modes_return_from_a_snapshot_and_later_edits_stay(options):
+    [line] = re.findall(r"`(\(cd \.snapshots/NAME .*)`", read_page("docs/undo.md"))
+    rights = "getfacl -R files/site"
+    with Cluster(1, options=options) as cluster:
+        node = cluster.start()[1]
+        node.sh("mkdir -m 2750 files/site; echo old > files/site/page; chown 33:34 files/site/page")
+        if options:
+            node.sh("setfacl -m u:1000:r files/site/page")
+        before = node.sh(rights)
+        node.sh("aspen snapshot create NAME")
+        node.sh("chmod -R 777 files/site; chown -R 5:5 files/site; echo new > files/site/page")
+        assert node.sh(rights) != before
+        node.sh(line)
+        assert node.sh(rights) == before
+        assert node.sh("cat files/site/page") == "new\n"

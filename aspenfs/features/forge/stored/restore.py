@@ -137,9 +137,7 @@ class RepositoriesRestore:
                 if reason := forge.obstacle(name.decode()):
                     await self._report.note(SKIPPED, path, reason=f"{reason}: choose another name with --to")
                 else:
-                    await self._change(
-                        RESTORED, path, partial(RepositoryCopy(job, forge, old).run, name.decode())
-                    )
+                    await self._restore_missing(old, name)
             elif (live := forge.by_id(now[name])).settings.created_ns != old.settings.created_ns:
                 reason = "another repository has this name now: rename or delete that, or use --to"
                 await self._report.note(SKIPPED, path, reason=reason)
@@ -151,6 +149,16 @@ class RepositoriesRestore:
                         await self._restore_refs(old, subject, live, subject)
                 await self._restore_setting(old, live, DESCRIPTION, job.overwrites)
                 await self._restore_setting(old, live, POLICY, False)
+
+    async def _restore_missing(self, old: Repository, name: bytes) -> None:
+        copy = RepositoryCopy(self._job, self._forge, old)
+        is_back = await self._change(RESTORED, path_of(name), partial(copy.run, name.decode()))
+        if is_back and not self._job.is_dry_run:
+            # Its last settings were deleted with it, so a right that was taken since cannot be named.
+            self._report.warnings.append(
+                f"{name.decode()} has the snapshot's rights and rules, also those that were removed later: "
+                f"check them with `aspen forge show {name.decode()}`"
+            )
 
     async def _rename_back(
         self, folder: bytes, targets: Mapping[bytes, bytes], now: dict[bytes, bytes]

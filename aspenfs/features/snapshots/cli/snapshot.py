@@ -286,6 +286,8 @@ def restore(settings: GlobalOptions, /, deletes: bool, as_json: bool, **params: 
         if DIFFERS in reasons:
             click.echo("aspen: --overwrite replaces what differs; --to restores it beside", err=True)
             click.echo("aspen: --overwrite discards later edits: run `aspen snapshot create` first", err=True)
+    for warning in result.get("warnings", ()):
+        click.echo(f"aspen: {warning}", err=True)
     if counts[SKIPPED]:
         sys.exit(EXIT_REFUSED)
 

@@ -197,7 +197,8 @@ class SnapshotControl:
             self._is_restoring = False
         await report.flush()
         counts = {action: report.counts[action] for action in OF_RESTORES}
-        return {"snapshot": snapshot.name, "counts": counts, "bytes": report.bytes}
+        result = {"snapshot": snapshot.name, "counts": counts, "bytes": report.bytes}
+        return result | ({"warnings": report.warnings} if report.warnings else {})
 
     async def _schedule(self, call: Call) -> Any:
         await self._store.barrier()
