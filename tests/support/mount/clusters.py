@@ -72,11 +72,11 @@ class Node(Mount):
     def __repr__(self) -> str:
         return f"node {self.number}"
 
-    # --- commands at its place ---
-
     def has_released_reserve(self) -> bool:
         """Whether the space of the disk reserve is free. The file's size is 0 before tmpfs has freed it."""
         return (self.state / "reserve").stat().st_blocks == 0
+
+    # --- commands at its place ---
 
     def run(
         self, *command: str, timeout_s: float = COMMAND_S, check: bool = True, stdin: bytes = b""

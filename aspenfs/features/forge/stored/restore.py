@@ -154,7 +154,7 @@ class RepositoriesRestore:
         copy = RepositoryCopy(self._job, self._forge, old)
         is_back = await self._change(RESTORED, path_of(name), partial(copy.run, name.decode()))
         if is_back and not self._job.is_dry_run:
-            # Its last settings were deleted with it, so a right that was taken since cannot be named.
+            # A deleted repository leaves no settings to compare with, so the warning names no right.
             self._report.warnings.append(
                 f"{name.decode()} has the snapshot's rights and rules, also those that were removed later: "
                 f"check them with `aspen forge show {name.decode()}`"

@@ -17,7 +17,7 @@ snapshot.diff
 snapshot.restore
     params  name, path; optional: to, overwrite, delete, dry_run, verbose
     items   entries of {action, path, reason}
-    result  {snapshot, counts, bytes}
+    result  {snapshot, counts, bytes}, and warnings if there are any
 snapshot.schedule
     params  schedule: as the command takes it, nil = unchanged
     result  {periods, no_longer_expiring, pruning_paused}
