@@ -13,6 +13,7 @@ import trio
 
 from aspenfs.control import protocol
 from aspenfs.control.budget import UnreadBudget
+from aspenfs.seams import DeletedKeys
 
 
 class ControlOutbox:
@@ -22,8 +23,14 @@ class ControlOutbox:
     """
 
     def __init__(
-        self, stream: trio.SocketStream, budget: UnreadBudget | None = None, *, in_parts: bool = False
+        self,
+        stream: trio.SocketStream,
+        budget: UnreadBudget | None = None,
+        *,
+        in_parts: bool = False,
+        deleted_keys: DeletedKeys | None = None,
     ) -> None:
+        self._deleted_keys = deleted_keys
         self._stream = stream
         self._budget = budget or UnreadBudget()
         self._encode = protocol.encode_in_parts if in_parts else protocol.encode
@@ -94,8 +101,10 @@ class ControlOutbox:
 
     def write(self, frames: bytes) -> None:
         assert not self._frames
+        # The frames may report a deletion. Then `run` sends them once the mount has lost that key.
+        is_kept_back = self._deleted_keys is not None and self._deleted_keys.are_cached()
         try:
-            sent = os.write(self._stream.socket.fileno(), frames)
+            sent = 0 if is_kept_back else os.write(self._stream.socket.fileno(), frames)
         except BlockingIOError:
             sent = 0
         except OSError:
@@ -114,6 +123,8 @@ class ControlOutbox:
         with self._scope:
             while True:
                 await self._filled.wait()
+                if self._deleted_keys is not None:
+                    await self._deleted_keys.wait_dropped()
                 try:
                     await self._send_rest()
                 except OSError:

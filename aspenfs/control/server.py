@@ -48,7 +48,7 @@ from aspenfs.limits import (
     CONTROL_SPARE_CONNECTIONS,
     CONTROL_SPARE_SECONDS_MAX,
 )
-from aspenfs.seams import LateWrites
+from aspenfs.seams import DeletedKeys, LateWrites
 from aspenfs.state_machine.attribution import Writer, WritingAs
 
 log = logging.getLogger(__name__)
@@ -73,8 +73,10 @@ class ControlServer:
         has_leader: Callable[[], bool] = lambda: True,
         late_writes: LateWrites | None = None,
         entrances: Entrances | None = None,
+        deleted_keys: DeletedKeys | None = None,
     ) -> None:
         self._late_writes = late_writes
+        self._deleted_keys = deleted_keys
         self._entrances = entrances or Entrances()
 
         async def answer_status(call: Call) -> Mapping[str, Any]:
@@ -231,7 +233,18 @@ class ControlServer:
             frames.claim()  # the greeting stays in memory
         timed = _TimedRequests(self._entrances, Requester(peer.uid, peer.pid), self.commands)
         connection = _Connection(
-            stream, frames, commands, hello, peer, budget, place, share, self._drain, self._late_writes, timed
+            stream,
+            frames,
+            commands,
+            hello,
+            peer,
+            budget,
+            place,
+            share,
+            self._drain,
+            self._late_writes,
+            timed,
+            self._deleted_keys,
         )
         try:
             await connection.run(feeds, self._notices)
@@ -460,6 +473,7 @@ class _Connection:
         drain: _Drain,
         late_writes: LateWrites | None,
         timed: _TimedRequests,
+        deleted_keys: DeletedKeys | None,
     ) -> None:
         self._timed = timed
         self._writer = Writer.of_process(peer.uid, CALLERS.login_uid(peer.pid))
@@ -475,7 +489,9 @@ class _Connection:
         self._frames = frames
         self._commands = commands
         self._running: dict[int, trio.CancelScope] = {}
-        self.outbox = ControlOutbox(stream, budget, in_parts=protocol.PARTS in hello.features)
+        self.outbox = ControlOutbox(
+            stream, budget, in_parts=protocol.PARTS in hello.features, deleted_keys=deleted_keys
+        )
         self._fast_paths = FastPathRequests(self.outbox, self.client, timed.end)
         self._accepted = trio.Event()  # of the last request: the next one may start
         self._accepted.set()

@@ -123,6 +123,7 @@ class MountChanges:
         this mount's `own`."""
         if own and self.coherence.store.alone:
             return
+        deletes_cached_key = self.coherence.alone and self._takes_name_of_key(events)
         if not own:
             for tree in self.inodes.trees:
                 tree.before_changes(events)
@@ -147,6 +148,11 @@ class MountChanges:
                         self.invalidate(tree, invalidation)
                         if held:
                             self.fronts.invalidate(tree, invalidation)
+        if deletes_cached_key:
+            self.coherence.deleted_keys.note_queued()
+
+    def _takes_name_of_key(self, events: Sequence[Event]) -> bool:
+        return any(any(map(tree.takes_name, events)) for tree in self.inodes.trees if tree.has_keys)
 
     def invalidate(self, tree: Tree, invalidation: Invalidation) -> None:
         """Drops an item from the kernel's cache, if the kernel may have it."""
@@ -156,6 +162,9 @@ class MountChanges:
             if self.inodes.knows(inode):
                 if permissions and self.paths.covers(tree):
                     self._changed.permissions_changed(inode)
+                if tree.has_keys and self.coherence.alone and not self._changed.is_held(inode):
+                    # The change's author is on this host, and its stat(2) could overtake the queue.
+                    self.coherence.kernel.drop_attributes(inode)
                 self.coherence.inode_changed(inode, data, keeps_size=keeps_size or tree.has_values)
         if parent is not None:
             above = self.inodes.inode_of(tree, parent)

@@ -25,7 +25,7 @@ from aspenfs.host import conditions, descriptors
 from aspenfs.host.listeners import Listeners
 from aspenfs.host.ports import Ports
 from aspenfs.limits import HTTP_CONNECTIONS_MAX
-from aspenfs.seams import LateWrites
+from aspenfs.seams import DeletedKeys, LateWrites
 from aspenfs.web.certificate import ReloadingCertificate
 from aspenfs.web.connection import HttpConnection, HttpObserver, HttpPeer
 from aspenfs.web.connection_limits import ConnectionLimiter
@@ -57,11 +57,13 @@ class HttpServer:
         late_writes: LateWrites | None = None,
         observer: HttpObserver | None = None,
         trusted_proxies: Sequence[str] = (),
+        deleted_keys: DeletedKeys | None = None,
     ) -> None:
         self._observer = observer
         self._trusted_proxies = trusted_proxies
         self._wants_certificates = wants_certificates
         self._late_writes = late_writes
+        self._deleted_keys = deleted_keys
         self._routes = routes
         self._connections_max = connections_max
         self._addresses: list[ConnectionLimiter] = []
@@ -222,7 +224,9 @@ class HttpServer:
                 # In a thread, because the import would block the event loop.
                 module = await trio.to_thread.run_sync(importlib.import_module, f"{__package__}.worker")
                 routes = await trio.to_thread.run_sync(self._routes)
-                self._worker = module.Worker(routes, self._late_writes, self._observer, self._trusted_proxies)
+                self._worker = module.Worker(
+                    routes, self._late_writes, self._observer, self._trusted_proxies, self._deleted_keys
+                )
             return self._worker
 
 
