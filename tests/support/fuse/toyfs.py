@@ -202,8 +202,8 @@ class ToyOperations(pyfuse3.Operations):
 class Lateness:
     """Worst lateness, in ms, of a ticker and of an echo over a socket pair, both in the daemon's loop.
 
-    Without the time in which the thread was ready to run and other processes had the CPUs: that is the
-    machine's lateness, not the loop's. What is left is a lower bound.
+    Without the time in which the thread was ready to run and other processes or machines had the CPUs:
+    that is the machine's lateness, not the loop's. What is left is a lower bound.
     """
 
     def __init__(self) -> None:
@@ -244,9 +244,14 @@ class Lateness:
 
 
 def _waited_for_cpu_s() -> float:
-    """Of the calling thread, since it began; proc_pid_schedstat, second field."""
+    """Returns the calling thread's time in the run queue, plus the steal time of all CPUs. While a hypervisor
+    pauses a CPU, Linux may count that as the CPU time of the thread on it.
+    """
     with open("/proc/thread-self/schedstat", "rb") as file:
-        return int(file.read().split()[1]) / 1e9
+        queued_s = int(file.read().split()[1]) / 1e9
+    with open("/proc/stat", "rb") as file:
+        stolen_s = int(file.readline().split()[8]) / os.sysconf("SC_CLK_TCK")
+    return queued_s + stolen_s
 
 
 def _end_with_connection(device: int) -> None:
