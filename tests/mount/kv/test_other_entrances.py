@@ -5,6 +5,7 @@ import itertools
 import os
 import stat
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -92,6 +93,19 @@ def test_a_watcher_can_make_the_key_anew_when_it_learns_of_its_deletion(member, 
         deletion = threads.submit(key.delete)
         next(changes)
         key.path.write_bytes(b"new")
+        deletion.result()
+    assert key.by_policy.read_bytes() == b"new"
+
+
+def test_the_event_stream_reports_a_deletion_when_the_key_is_gone(member, key):
+    connection = http.client.HTTPConnection(member.http, timeout=DEADLINE_S)
+    with closing(connection), ThreadPoolExecutor() as threads:
+        connection.request("GET", "/api/v1/events", headers={"Authorization": f"Bearer {member.token}"})
+        with connection.getresponse() as stream:
+            assert stream.status == 200
+            deletion = threads.submit(key.delete)
+            assert any(key.name.encode() in line and b"delete" in line for line in stream)
+            key.path.write_bytes(b"new")
         deletion.result()
     assert key.by_policy.read_bytes() == b"new"
 
