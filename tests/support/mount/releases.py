@@ -52,8 +52,16 @@ FOURTH: Final = functools.partial(Release, "0.4.0")
 FIFTH: Final = functools.partial(Release, "0.5.0")
 SIXTH: Final = functools.partial(Release, "0.6.0")
 SEVENTH: Final = functools.partial(Release, "0.7.0")
+EIGHTH: Final = functools.partial(Release, "0.8.0")
 # The releases that have a keeper and clients, by name, with the newest last.
-RECENT: Final = {"0.3.0": THIRD, "0.4.0": FOURTH, "0.5.0": FIFTH, "0.6.0": SIXTH, "0.7.0": SEVENTH}
+RECENT: Final = {
+    "0.3.0": THIRD,
+    "0.4.0": FOURTH,
+    "0.5.0": FIFTH,
+    "0.6.0": SIXTH,
+    "0.7.0": SEVENTH,
+    "0.8.0": EIGHTH,
+}
 
 
 def recent_cases() -> list[str]:
