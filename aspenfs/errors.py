@@ -52,6 +52,13 @@ and answered with EIO.
 import errno as _errno
 from typing import ClassVar, Final, Self
 
+# Only Linux has these. Elsewhere the portable `aspen` imports this module, and gives no kernel an errno.
+_EREMOTEIO: Final[int] = getattr(_errno, "EREMOTEIO", 121)
+_ENOKEY: Final[int] = getattr(_errno, "ENOKEY", 126)
+_EKEYEXPIRED: Final[int] = getattr(_errno, "EKEYEXPIRED", 127)
+_EKEYREVOKED: Final[int] = getattr(_errno, "EKEYREVOKED", 128)
+_EKEYREJECTED: Final[int] = getattr(_errno, "EKEYREJECTED", 129)
+
 
 class Reason:
     """The words by which code tells errors of one class apart. `docs/reference/errors.md` explains each.
@@ -246,7 +253,7 @@ class LockLost(AspenError):
 class Sealed(AspenError):
     """The secrets are sealed on this node: it has not received their key since it started."""
 
-    errno = _errno.ENOKEY
+    errno = _ENOKEY
 
     def __init__(self, message: str = "") -> None:
         super().__init__(message or "the secrets are sealed here: run `aspen secrets unseal`")
@@ -367,25 +374,25 @@ class TicketMalformed(ClusterError):
 
 
 class TicketExpired(ClusterError):
-    errno = _errno.EKEYEXPIRED
+    errno = _EKEYEXPIRED
 
 
 class TicketUsed(ClusterError):
     """Another node has joined with this ticket already."""
 
-    errno = _errno.EKEYREVOKED
+    errno = _EKEYREVOKED
 
 
 class TicketUnknown(ClusterError):
     """The cluster knows no such ticket: it was withdrawn, or expired long ago."""
 
-    errno = _errno.ENOKEY
+    errno = _ENOKEY
 
 
 class ForeignCluster(ClusterError):
     """The node that answered does not belong to the expected cluster."""
 
-    errno = _errno.EKEYREJECTED
+    errno = _EKEYREJECTED
 
 
 class UpgradeNeeded(ClusterError):
@@ -427,7 +434,7 @@ class ProtocolError(ControlError):
 class RemoteFailure(ControlError):
     """A request caused an unexpected exception in the daemon. Its log has the traceback."""
 
-    errno = _errno.EREMOTEIO
+    errno = _EREMOTEIO
 
 
 class StorageError(AspenError):

@@ -13,7 +13,6 @@ import os
 from typing import Final
 
 from aspenfs.host import conditions
-from aspenfs.host.linux import overwrite_in_place
 from aspenfs.limits import FREE_SHARE_MIN
 
 FULL_ERRNOS: Final = errno.ENOSPC, errno.EDQUOT
@@ -63,6 +62,8 @@ class RealFile:
         # into written ones costs a journal commit in every datasync that touches new ground.
         end = self.size()
         if not end:
+            from aspenfs.host.linux import overwrite_in_place  # imported late: commands run on macOS too
+
             overwrite_in_place(self._fd)
         while end < size:
             step = min(size - end, len(_ZEROS))

@@ -13,11 +13,8 @@ from typing import Any
 
 from aspenfs.access.cli.requests import ask
 from aspenfs.access.core.guard import KeyDirectories, guarded_prefix, shown_path, still_closed, still_open
-from aspenfs.access.core.identity.edits import check_mergeable
-from aspenfs.access.core.logins.user_grants import GrantDraft, rule_fields
-from aspenfs.access.core.logins.users import UnixUser
+from aspenfs.access.core.identity.names import check_mergeable
 from aspenfs.access.core.policies import rules
-from aspenfs.access.core.policies.policy_store import first_grant
 from aspenfs.access.core.request import JSON
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure, failures
@@ -30,6 +27,10 @@ _POLICIES = "sys/policies/acl/"
 
 def change_grants(settings: GlobalOptions, name: str, data: JSON) -> list[JSON]:
     """Applies `allow` or `disallow`. No rule changes its hosts, so no step grants more than the whole."""
+    # Imported late: they load the engine, which the portable `aspen` lacks.
+    from aspenfs.access.core.logins.user_grants import GrantDraft, rule_fields
+    from aspenfs.access.core.logins.users import UnixUser
+    from aspenfs.access.core.policies.policy_store import first_grant
 
     def read(path: str, operation: str = "read", *, is_needed: bool = True) -> Mapping[str, Any]:
         try:

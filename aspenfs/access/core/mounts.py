@@ -21,7 +21,6 @@ TABLE: Final = "mounts"
 STORAGE_BYTES: Final = 8
 MOUNTS_MAX: Final = 1_000
 SEGMENTS_MAX: Final = 8  # of the path of a mount; routing tries each prefix
-HTTPS_CA: Final = "aspen-https"  # the path of the PKI engine that `aspen setup` creates
 LEASE_TTL_S: Final = 2_764_800  # 768 h: Vault's default and longest TTL for a mount that is not tuned
 TOKEN_TYPES: Final = ("default-service", "default-batch", "service", "batch")
 EngineFactory = Callable[["EngineMount"], SecretsEngine]

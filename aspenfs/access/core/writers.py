@@ -6,9 +6,9 @@ A local user is named from the host's accounts and from clear rows, so a sealed 
 from collections.abc import Callable
 from typing import Final
 
-from aspenfs.access.core.identity.index import IdentityIndex, generated_name, is_generated
+from aspenfs.access.core.identity.index import IdentityIndex, generated_name
+from aspenfs.access.core.identity.names import ENTITY, is_generated
 from aspenfs.access.core.identity.people import CACHE_NS, PEOPLE_KEPT
-from aspenfs.access.core.identity.rows import ENTITY
 from aspenfs.access.core.request import CallerIdentity
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock

@@ -12,7 +12,7 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.identity.index import is_generated
+from aspenfs.access.core.identity.names import is_generated
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.host.setting import CLUSTER, DEFAULT, Setting, settings_of

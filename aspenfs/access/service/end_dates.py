@@ -9,10 +9,11 @@ from dataclasses import replace
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.access.core.audit.acts import ADMIN
+from aspenfs.access.core.audit.names import ADMIN
 from aspenfs.access.core.decision import Act, Decision
 from aspenfs.access.core.identity.end_dates import in_words
-from aspenfs.access.core.identity.rows import ENTITY, IdentityEdit, IdentitySubject
+from aspenfs.access.core.identity.names import ENTITY
+from aspenfs.access.core.identity.rows import IdentityEdit, IdentitySubject
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import AccessCore
 from aspenfs.access.service import inventory

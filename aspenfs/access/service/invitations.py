@@ -23,11 +23,13 @@ import trio
 
 from aspenfs import errors
 from aspenfs.access.core import fields
-from aspenfs.access.core.audit.acts import ADMIN, recorded
+from aspenfs.access.core.audit.acts import recorded
+from aspenfs.access.core.audit.names import ADMIN
 from aspenfs.access.core.decision import Act
 from aspenfs.access.core.identity import built_in, end_dates, newcomer
 from aspenfs.access.core.identity.built_in import ADMINISTRATORS, EVERYBODY
-from aspenfs.access.core.identity.rows import ENTITY, GROUP, Invitation
+from aspenfs.access.core.identity.names import ENTITY, GROUP
+from aspenfs.access.core.identity.rows import Invitation
 from aspenfs.access.core.logins import names
 from aspenfs.access.core.logins.account_names import AccountName
 from aspenfs.access.core.logins.invitation_issuers import may_set_password

@@ -27,9 +27,10 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.access.core import fields
-from aspenfs.access.core.audit.acts import ADMIN, recorded
+from aspenfs.access.core.audit.acts import recorded
+from aspenfs.access.core.audit.names import ADMIN
 from aspenfs.access.core.decision import Act
-from aspenfs.access.core.identity.index import UNIX
+from aspenfs.access.core.identity.names import UNIX
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.access.core.tokens.token_rows import OWN

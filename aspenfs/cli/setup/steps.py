@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.access.cli.requests import ask
-from aspenfs.access.core.mounts import HTTPS_CA
+from aspenfs.access.core.logins.login_address import HTTPS_CA
 from aspenfs.backup.schedule import RECIPIENTS_FILE
 from aspenfs.cli import backup_recipients as cluster_recipients
 from aspenfs.cli import mount

@@ -8,7 +8,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.access.core.decision import Listed, decide
-from aspenfs.access.core.identity.index import UNIX
+from aspenfs.access.core.identity.names import UNIX
 from aspenfs.access.core.policies import denials
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.forge.core.policy import RepositorySettings

@@ -6,10 +6,10 @@ from unittest.mock import Mock
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core.audit.acts import ADMIN
+from aspenfs.access.core.audit.names import ADMIN
 from aspenfs.access.core.fields import show_time
 from aspenfs.access.core.identity.end_dates import from_typed
-from aspenfs.access.core.identity.index import UNIX
+from aspenfs.access.core.identity.names import UNIX
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.access.service.end_dates import EndDates
 from tests.support.secrets.engines import run

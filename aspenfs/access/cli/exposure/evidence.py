@@ -9,7 +9,7 @@ from aspenfs import errors
 from aspenfs.access.cli.exposure.findings import Findings
 from aspenfs.access.cli.requests import ask, report
 from aspenfs.access.core import fields
-from aspenfs.access.core.audit.records import OK
+from aspenfs.access.core.audit.names import OK
 from aspenfs.access.core.audit.repeats import Record, first_time
 from aspenfs.access.core.request import JSON
 from aspenfs.console.options import GlobalOptions

@@ -12,13 +12,13 @@ from typing import Any, Final, Protocol
 
 from aspenfs import errors
 from aspenfs.access.core.audit.details import DETAILS_BYTES_MAX, HIDDEN, SHORT_BYTES_MAX, TOKEN, details_of
-from aspenfs.access.core.audit.records import OK, AuditRecord
+from aspenfs.access.core.audit.names import ACTIVITY, ADMIN, OK
+from aspenfs.access.core.audit.records import AuditRecord
 from aspenfs.access.core.decision import Act, Decision, Subject
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.lru import Lru
 from aspenfs.seams import Clock
 
-SECRETS, ACTIVITY, ADMIN = TRAILS = ("secrets", "activity", "admin")
 REPEAT_NS: Final = 10_000_000_000  # one fetch makes several requests, or opens hundreds of files
 _REPEATS_KEPT: Final = 4096
 _PATH_CHARS_MAX: Final = 512

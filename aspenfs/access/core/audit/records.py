@@ -23,6 +23,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from aspenfs import errors
 from aspenfs.access.core.audit.chain import ChainLink
+from aspenfs.access.core.audit.names import OK
 from aspenfs.access.core.request import CallerIdentity, SecretsResponse
 from aspenfs.access.core.storage import EngineStorage
 from aspenfs.access.core.tokens.batch_tokens import is_batch
@@ -33,7 +34,6 @@ from aspenfs.state_machine.types import put
 KEY: Final = "audit/key"
 KEY_BYTES: Final = 32
 HEADS: Final = b"s/a/"
-OK: Final = "ok"
 _HASHES_KEPT: Final = 1024
 _CONTENT: Final = b"\xff content"  # not UTF-8, so sys/audit-hash cannot be asked for its HMAC
 _PATHS: Final = b"\xff paths"

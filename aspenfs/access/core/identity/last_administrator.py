@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable
 
 from aspenfs import errors
 from aspenfs.access.core.identity.built_in import ADMINISTRATORS
-from aspenfs.access.core.identity.rows import ENTITY, GROUP, IdentityEdit, IdentityRows, IdentitySubject
+from aspenfs.access.core.identity.names import ENTITY, GROUP
+from aspenfs.access.core.identity.rows import IdentityEdit, IdentityRows, IdentitySubject
 from aspenfs.access.core.request import CallerIdentity
 
 _Get = Callable[[str, str], Awaitable[IdentitySubject | None]]  # by kind and id

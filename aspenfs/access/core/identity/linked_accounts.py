@@ -7,9 +7,9 @@ account must not reach whoever has its AppRole or its certificate.
 from dataclasses import dataclass
 
 from aspenfs.access.core.identity.built_in import EVERYBODY
-from aspenfs.access.core.identity.index import UNIX
 from aspenfs.access.core.identity.login_roles import login_roles
-from aspenfs.access.core.identity.rows import ENTITY, IdentityRows, IdentitySubject
+from aspenfs.access.core.identity.names import ENTITY, UNIX
+from aspenfs.access.core.identity.rows import IdentityRows, IdentitySubject
 from aspenfs.access.core.logins.grant_effects import GrantJudge, NamedCaller
 from aspenfs.access.core.logins.users import ID_MAX, UnixUser, UnixUsers
 from aspenfs.access.core.mounts import MountTable

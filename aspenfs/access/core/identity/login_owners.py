@@ -9,8 +9,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from aspenfs.access.core.identity.names import ENTITY, GROUP
 from aspenfs.access.core.identity.people import People
-from aspenfs.access.core.identity.rows import ENTITY, GROUP, IdentityEdit
+from aspenfs.access.core.identity.rows import IdentityEdit
 from aspenfs.access.core.logins.approle import AppRoles
 from aspenfs.access.core.logins.jwt.method import JwtMethod
 from aspenfs.access.core.logins.method import Login, LoginRefusal

@@ -12,6 +12,7 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.access.core.identity.built_in import EVERYBODY, EVERYBODY_POLICY
+from aspenfs.access.core.identity.names import checked_name
 from aspenfs.access.core.request import JSON
 from aspenfs.errors import Reason
 
@@ -70,8 +71,6 @@ class Newcomer:
 
     def check_groups(self, groups: Sequence[str]) -> None:
         """Raises InvalidArgument for a group at which `add` would stop halfway."""
-        from aspenfs.access.core.identity.edits import checked_name  # which would delay other commands
-
         for name in groups:
             if not name:
                 raise errors.InvalidArgument("nobody was added, since the name of a group is empty")

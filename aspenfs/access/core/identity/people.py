@@ -13,9 +13,10 @@ from typing import Final, Protocol
 
 from aspenfs import errors
 from aspenfs.access.core.identity.former_names import ALIAS
-from aspenfs.access.core.identity.index import TOKEN, UNIX, generated_name
+from aspenfs.access.core.identity.index import TOKEN, generated_name
+from aspenfs.access.core.identity.names import ENTITY, GROUP, NAME_BYTES_MAX, UNIX
 from aspenfs.access.core.identity.reused_names import withheld_values, withholding
-from aspenfs.access.core.identity.rows import ENTITY, GROUP, IdentityEdit, IdentityRows, IdentitySubject
+from aspenfs.access.core.identity.rows import IdentityEdit, IdentityRows, IdentitySubject
 from aspenfs.access.core.logins.method import Login, LoginRefusal
 from aspenfs.access.core.logins.users import UnixUsers
 from aspenfs.access.core.request import NOBODY, CallerIdentity, Person
@@ -25,7 +26,6 @@ from aspenfs.lru import Lru
 CACHE_NS: Final = 5_000_000_000  # after which the host's users and groups are looked up again
 PEOPLE_KEPT: Final = 10_000
 ALIAS_CHARS_MAX: Final = 1024
-NAME_BYTES_MAX: Final = 128
 CONFIRM_NS: Final = 3600 * 10**9  # after which a login stores that it has confirmed the same groups
 _DELETED: Final = Person(is_disabled=True)
 

@@ -11,7 +11,8 @@ from urllib.parse import unquote
 
 from aspenfs import errors
 from aspenfs.access.core.identity.index import segment
-from aspenfs.access.core.identity.rows import ENTITY, IdentityEdit, IdentityRows, IdentitySubject
+from aspenfs.access.core.identity.names import ENTITY
+from aspenfs.access.core.identity.rows import IdentityEdit, IdentityRows, IdentitySubject
 from aspenfs.access.core.identity.ssh_keys import KEYS_MAX, PersonalKey
 from aspenfs.errors import Reason
 

@@ -9,7 +9,8 @@ from dataclasses import replace
 from typing import Final
 
 from aspenfs.access.core.identity.former_names import FormerNames
-from aspenfs.access.core.identity.rows import GROUP, IdentitySubject
+from aspenfs.access.core.identity.names import GROUP
+from aspenfs.access.core.identity.rows import IdentitySubject
 from aspenfs.access.core.policies.rules import WITHHELD
 from aspenfs.access.core.request import Person
 

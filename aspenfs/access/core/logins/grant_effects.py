@@ -10,9 +10,8 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from aspenfs.access.core.decision import Subject, decide
-from aspenfs.access.core.identity.index import UNIX
+from aspenfs.access.core.identity.names import ENTITY, GROUP, UNIX
 from aspenfs.access.core.identity.people import Accounts, People
-from aspenfs.access.core.identity.rows import ENTITY, GROUP
 from aspenfs.access.core.logins.account_names import AccountName, HostAnswer
 from aspenfs.access.core.logins.grant_texts import GrantLine, undelete_paths, value_paths
 from aspenfs.access.core.logins.users import ID_MAX, UnixUser, identity_by_rules

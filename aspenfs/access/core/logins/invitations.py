@@ -20,8 +20,9 @@ from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.audit.details import details_of
 from aspenfs.access.core.audit.records import AuditScope
-from aspenfs.access.core.identity.people import NAME_BYTES_MAX, People
-from aspenfs.access.core.identity.rows import ENTITY, IdentityEdit, IdentitySubject, Invitation
+from aspenfs.access.core.identity.names import ENTITY, NAME_BYTES_MAX
+from aspenfs.access.core.identity.people import People
+from aspenfs.access.core.identity.rows import IdentityEdit, IdentitySubject, Invitation
 from aspenfs.access.core.logins.invitation_issuers import HasRight
 from aspenfs.access.core.logins.method import Login, LoginRefusal, TokenParameters
 from aspenfs.access.core.logins.userpass import PasswordUsers, check_chosen_password

@@ -1,7 +1,9 @@
 """Where a person reaches the pages and logs in. Links and printed logins are made from this record."""
 
 import shlex
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+HTTPS_CA: Final = "aspen-https"  # the path of the PKI engine that `aspen setup` creates
 
 
 class LoginAddress(NamedTuple):

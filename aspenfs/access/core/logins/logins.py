@@ -16,8 +16,9 @@ from aspenfs.access.core.audit.records import AuditScope
 from aspenfs.access.core.executor import no_sleep
 from aspenfs.access.core.identity import provider_emails
 from aspenfs.access.core.identity.login_owners import LoginOwners
-from aspenfs.access.core.identity.people import NAME_BYTES_MAX, People
-from aspenfs.access.core.identity.rows import ENTITY, IdentitySubject
+from aspenfs.access.core.identity.names import ENTITY, NAME_BYTES_MAX
+from aspenfs.access.core.identity.people import People
+from aspenfs.access.core.identity.rows import IdentitySubject
 from aspenfs.access.core.logins import addresses, challenge
 from aspenfs.access.core.logins.cert.method import CertLogins
 from aspenfs.access.core.logins.failed_logins import FailedLogins

@@ -26,9 +26,10 @@ import msgpack
 from aspenfs import limits
 from aspenfs.access.core.identity.former_names import FormerNames
 from aspenfs.access.core.identity.index import IDENTITY, generated_name
+from aspenfs.access.core.identity.names import ENTITY, GROUP
 from aspenfs.access.core.identity.people import template_values
 from aspenfs.access.core.identity.reused_names import INHERITED, withheld_values
-from aspenfs.access.core.identity.rows import ENTITY, GROUP, IdentityRows, IdentitySubject
+from aspenfs.access.core.identity.rows import IdentityRows, IdentitySubject
 from aspenfs.access.core.logins.users import UnixUser
 from aspenfs.access.core.policies import policy_store
 from aspenfs.access.core.policies.rules import DENY, AclRule

@@ -6,8 +6,8 @@ from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.access.core.audit.details import granted_paths, is_share
+from aspenfs.access.core.audit.names import OK
 from aspenfs.access.core.audit.paths import versioned_paths
-from aspenfs.access.core.audit.records import OK
 from aspenfs.access.core.decision import Subject, decide
 from aspenfs.access.core.request import SecretsOperation, SecretsRequest
 from aspenfs.access.core.router import AccessCore

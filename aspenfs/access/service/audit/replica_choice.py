@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from aspenfs.access.core.audit.acts import TRAILS
+from aspenfs.access.core.audit.names import TRAILS
 from aspenfs.access.service.audit.replica_files import CopyExtent
 
 

@@ -18,8 +18,8 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from aspenfs.access.core.audit.acts import TRAILS
 from aspenfs.access.core.audit.chain import read_link
+from aspenfs.access.core.audit.names import TRAILS
 from aspenfs.access.service.audit.condensed import (
     LINE_BYTES_MAX,
     WAITING,
@@ -28,8 +28,8 @@ from aspenfs.access.service.audit.condensed import (
     numbered,
     write_whole,
 )
+from aspenfs.access.service.audit.directories import directory_of
 from aspenfs.access.service.audit.pages import FileExtent, searched_files
-from aspenfs.access.service.audit.trail import directory_of
 from aspenfs.host.accounts import user_name
 from aspenfs.limits import MIB
 

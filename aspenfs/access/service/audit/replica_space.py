@@ -12,11 +12,11 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
-from aspenfs.access.core.audit.acts import TRAILS
+from aspenfs.access.core.audit.names import TRAILS
 from aspenfs.access.service.audit import replica_files
 from aspenfs.access.service.audit.condensed import counted_bytes
+from aspenfs.access.service.audit.directories import directory_of
 from aspenfs.access.service.audit.pages import searched_files
-from aspenfs.access.service.audit.trail import directory_of
 from aspenfs.limits import AUDIT_FILE_BYTES, FREE_SHARE_MIN, GIB, TRANSFER_FREE_BYTES_MIN
 
 log = logging.getLogger(__name__)

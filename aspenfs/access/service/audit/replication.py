@@ -19,13 +19,14 @@ import trio
 from trio.to_thread import run_sync
 
 from aspenfs import errors
-from aspenfs.access.core.audit.acts import SECRETS, TRAILS
 from aspenfs.access.core.audit.chain import ChainLink
+from aspenfs.access.core.audit.names import SECRETS, TRAILS
 from aspenfs.access.service.audit import replica_files, replica_space
 from aspenfs.access.service.audit.condenser import condense_in_child
+from aspenfs.access.service.audit.directories import directory_of
 from aspenfs.access.service.audit.member_requests import MemberRequests
 from aspenfs.access.service.audit.replica_files import PIECE_BYTES, Cursor, Piece, replica_of
-from aspenfs.access.service.audit.trail import AuditTrail, directory_of
+from aspenfs.access.service.audit.trail import AuditTrail
 from aspenfs.host import recurring
 from aspenfs.seams import PeerRequests
 

@@ -23,11 +23,12 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.audit.acts import SECRETS, TRAILS
 from aspenfs.access.core.audit.chain import ChainLink, read_link
-from aspenfs.access.core.audit.records import OK, AuditRecord, HashedPath, TrailHead, TrailHeads
+from aspenfs.access.core.audit.names import OK, SECRETS, TRAILS
+from aspenfs.access.core.audit.records import AuditRecord, HashedPath, TrailHead, TrailHeads
 from aspenfs.access.core.fields import show_time
 from aspenfs.access.service.audit.condenser import Condenser
+from aspenfs.access.service.audit.directories import files
 from aspenfs.host import conditions, recurring
 from aspenfs.host.callers import CALLERS
 from aspenfs.host.problem import ClusterProblem
@@ -37,7 +38,6 @@ from aspenfs.state_machine.store import Store
 
 log = logging.getLogger(__name__)
 
-DIRECTORY: Final = "audit"
 ACT_FILE_BYTES: Final = 1024 * KIB  # small, since every node allocates one
 ACT_FILES_MAX: Final = 256
 SYNC_S: Final = 0.2  # from a record to its sync
@@ -48,16 +48,6 @@ _KEEP_SIZE: Final = 1  # fallocate(2): blocks for what comes, and the file ends 
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 # The results of failures that can have had an effect. A batch has an error status if one item has failed.
 _MAYBE_DONE: Final = (errors.OutcomeUnknown.__name__, trio.Cancelled.__name__, "status ")
-
-
-def files(directory: Path) -> list[Path]:
-    """Returns the audit files in `directory`, oldest first."""
-    return sorted(directory.glob("*.jsonl"))
-
-
-def directory_of(top: Path, trail: str) -> Path:
-    """Returns the directory of one of `TRAILS`, given that of the secrets."""
-    return top if trail == SECRETS else top / trail
 
 
 def published_links(store: Store, node: int) -> dict[str, ChainLink]:

@@ -23,7 +23,8 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.audit.records import OK, AuditRecord
+from aspenfs.access.core.audit.names import OK
+from aspenfs.access.core.audit.records import AuditRecord
 from aspenfs.access.core.logins import lockout
 from aspenfs.access.core.router import AccessCore
 from aspenfs.access.core.seal.state import Seal

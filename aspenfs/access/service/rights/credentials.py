@@ -9,7 +9,8 @@ import trio
 from aspenfs import errors
 from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.identity.labels import OTHER_USERS
-from aspenfs.access.core.identity.rows import ENTITY, GROUP, IdentitySubject
+from aspenfs.access.core.identity.names import ENTITY, GROUP
+from aspenfs.access.core.identity.rows import IdentitySubject
 from aspenfs.access.core.logins import names
 from aspenfs.access.core.logins.users import ID_MAX
 from aspenfs.access.core.mounts import EngineMount

@@ -8,7 +8,7 @@ from typing import Any, Final
 import trio
 
 from aspenfs.access.core import fields
-from aspenfs.access.core.audit.records import OK
+from aspenfs.access.core.audit.names import OK
 from aspenfs.access.core.audit.summary import details_text
 from aspenfs.features.changes.core.acts import ListedAct, acts_in, is_relevant
 from aspenfs.features.changes.core.sentences import NameOf, Record, shortened

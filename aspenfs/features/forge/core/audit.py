@@ -3,7 +3,8 @@
 from collections.abc import Iterable
 from contextlib import AbstractContextManager
 
-from aspenfs.access.core.audit.acts import ACTIVITY, by_process, recorded
+from aspenfs.access.core.audit.acts import by_process, recorded
+from aspenfs.access.core.audit.names import ACTIVITY
 from aspenfs.access.core.decision import Act, Decision
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.forge.core.names import printable_ref

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives import serialization
 
 from aspenfs import errors
 from aspenfs.access.core.identity.index import IdentityIndex
-from aspenfs.access.core.identity.rows import ENTITY
+from aspenfs.access.core.identity.names import ENTITY
 from aspenfs.access.core.identity.ssh_keys import fingerprint_of
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.secrets import api as secrets

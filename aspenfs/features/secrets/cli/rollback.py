@@ -1,10 +1,10 @@
 """`aspen secrets rollback`: brings back the former value of a secret, or the secrets of a folder."""
 
 import os
+from collections.abc import Coroutine
 from typing import Any, Final
 
 import click
-import trio
 
 from aspenfs import errors
 from aspenfs.access.cli.requests import ask
@@ -124,8 +124,17 @@ def rollback(
             await job.run(show)
 
     with failures():
-        trio.run(run)
+        _run_without_loop(run())
     report.finish("`aspen secrets history PATH` lists the versions of a secret")
+
+
+def _run_without_loop(steps: Coroutine[None, None, None]) -> None:
+    """Runs a coroutine whose calls all block instead of suspending it. The portable `aspen` has no trio."""
+    try:
+        steps.send(None)
+    except StopIteration:
+        return
+    raise AssertionError("the coroutine needs an event loop")
 
 
 def _parse_undo(text: str) -> tuple[Span, int | None]:

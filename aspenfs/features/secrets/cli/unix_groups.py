@@ -12,7 +12,7 @@ import click
 
 from aspenfs import errors
 from aspenfs.access.cli.requests import ask
-from aspenfs.access.core.identity.index import UNIX
+from aspenfs.access.core.identity.names import UNIX
 from aspenfs.access.core.request import JSON
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure

@@ -7,11 +7,14 @@ are not UTF-8 are surrogates in a path.
 
 from collections.abc import Iterator
 from itertools import takewhile
+from typing import TYPE_CHECKING
 
 from aspenfs import errors
-from aspenfs.features.secrets.core.plain_keys import PlainKeys
 from aspenfs.limits import NAME_BYTES_MAX
 from aspenfs.vfs.values import paths
+
+if TYPE_CHECKING:  # it loads the engine, which the portable `aspen` lacks
+    from aspenfs.features.secrets.core.plain_keys import PlainKeys
 
 
 def as_text(raw: bytes) -> str:
@@ -54,11 +57,11 @@ def path_of(key: bytes) -> str:
     return as_text(b"/".join(names))
 
 
-def is_directory(keys: PlainKeys, prefix: bytes) -> bool:
+def is_directory(keys: "PlainKeys", prefix: bytes) -> bool:
     return not prefix or next(_components(keys, prefix), None) is not None
 
 
-def entries(keys: PlainKeys, prefix: bytes, first: bytes) -> Iterator[tuple[bytes, bytes]]:
+def entries(keys: "PlainKeys", prefix: bytes, first: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yields each entry of a directory as its position and its name, from the position `first` on."""
     for component in _components(keys, prefix, first):
         raw = component.removesuffix(b"/")
@@ -71,7 +74,7 @@ def entries(keys: PlainKeys, prefix: bytes, first: bytes) -> Iterator[tuple[byte
             yield component, _name(prefix, raw)
 
 
-def _components(keys: PlainKeys, prefix: bytes, first: bytes = b"") -> Iterator[bytes]:
+def _components(keys: "PlainKeys", prefix: bytes, first: bytes = b"") -> Iterator[bytes]:
     least = paths.name_bytes_min(prefix)
     return (one for one in keys.components(prefix, first) if paths.escaped_bytes(one.rstrip(b"/")) >= least)
 

@@ -12,7 +12,7 @@ import trio
 from starlette.responses import Response
 
 from aspenfs import errors
-from aspenfs.access.core.audit.records import OK
+from aspenfs.access.core.audit.names import OK
 from aspenfs.access.core.audit.summary import looks_back
 from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.policies.folders import extent

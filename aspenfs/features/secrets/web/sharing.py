@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 from aspenfs import errors
 from aspenfs.access.core.identity.built_in import ADMINISTRATORS
 from aspenfs.access.core.identity.index import IdentityIndex
-from aspenfs.access.core.identity.rows import GROUP
+from aspenfs.access.core.identity.names import GROUP
 from aspenfs.access.core.policies.folders import as_typed
 from aspenfs.access.core.policies.policy_store import first_grant
 from aspenfs.access.core.request import JSON, SecretsOperation

@@ -16,7 +16,7 @@ import trio
 from cryptography import x509
 
 from aspenfs import errors
-from aspenfs.access.core.mounts import HTTPS_CA
+from aspenfs.access.core.logins.login_address import HTTPS_CA
 from aspenfs.access.core.router import AccessCore
 from aspenfs.features.setup.service import choices
 from aspenfs.features.setup.service.requests import as_root

@@ -15,8 +15,7 @@ from urllib.parse import urlsplit
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.logins.login_address import LoginAddress
-from aspenfs.access.core.mounts import HTTPS_CA
+from aspenfs.access.core.logins.login_address import HTTPS_CA, LoginAddress
 from aspenfs.access.core.request import JSON
 from aspenfs.access.core.router import AccessCore
 from aspenfs.cluster.peers.addresses import PeerAddress

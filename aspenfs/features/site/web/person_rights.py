@@ -3,7 +3,7 @@
 import re
 from typing import Final
 
-from aspenfs.access.core.identity.rows import GROUP
+from aspenfs.access.core.identity.names import GROUP
 from aspenfs.access.core.mounts import MountTable
 from aspenfs.access.core.policies.policy_store import OF_ONE_TOKEN
 from aspenfs.access.core.policies.rules import CAPABILITIES

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.identity.index import UNIX
+from aspenfs.access.core.identity.names import UNIX
 from tests.support.forge.hosted import in_trio
 from tests.support.secrets.people import (
     ACCOUNT,

@@ -5,7 +5,8 @@ import grp
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core.identity.index import TOKEN, UNIX
+from aspenfs.access.core.identity.index import TOKEN
+from aspenfs.access.core.identity.names import UNIX
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.lfs import locks

@@ -4,7 +4,8 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.identity.index import TOKEN, UNIX, IdentityIndex
+from aspenfs.access.core.identity.index import TOKEN, IdentityIndex
+from aspenfs.access.core.identity.names import UNIX
 from aspenfs.access.core.logins.failed_logins import BURST
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.features.forge.tree.principals import PrincipalResolver

@@ -3,7 +3,7 @@
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core.identity.index import UNIX
+from aspenfs.access.core.identity.names import UNIX
 from aspenfs.access.core.logins.grant_texts import READS, WRITES
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.access.core.system.status import NodeDescription

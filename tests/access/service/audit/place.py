@@ -8,7 +8,8 @@ import trio
 
 from aspenfs.access.core.audit.chain import ChainLink, ChainVerifier
 from aspenfs.access.core.audit.records import TrailHeads
-from aspenfs.access.service.audit.trail import AuditTrail, files
+from aspenfs.access.service.audit.directories import files
+from aspenfs.access.service.audit.trail import AuditTrail
 from aspenfs.limits import KIB
 from aspenfs.state_machine.memory_store import MemoryStore
 from tests.support.state_machine.subject import FakeClock, FakeEntropy

@@ -21,9 +21,9 @@ from aspenfs.access.service.audit.condensed import (
     condensed_files,
     numbered,
 )
+from aspenfs.access.service.audit.directories import files
 from aspenfs.access.service.audit.pages import AuditQuery, read_page
 from aspenfs.access.service.audit.search import AuditSearch
-from aspenfs.access.service.audit.trail import files
 from aspenfs.access.service.inquiry import Inquiry
 from aspenfs.access.service.rpc import audit_commands
 from aspenfs.limits import AUDIT_FILE_BYTES, AUDIT_FILES_MAX

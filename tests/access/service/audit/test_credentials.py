@@ -6,7 +6,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from aspenfs import errors
-from aspenfs.access.core.audit.acts import ADMIN, administering
+from aspenfs.access.core.audit.acts import administering
+from aspenfs.access.core.audit.names import ADMIN
 from aspenfs.access.core.audit.records import AuditRecord
 from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.access.core.seal.cluster_unseal import KIND, ClusterUnseal

@@ -10,15 +10,15 @@ from trio.testing import MockClock
 
 from aspenfs import errors
 from aspenfs.access.cli import audit
-from aspenfs.access.core.audit.acts import SECRETS, TRAILS
+from aspenfs.access.core.audit.names import SECRETS, TRAILS
 from aspenfs.access.core.audit.records import AuditRecord
 from aspenfs.access.service.audit import replica_files, replica_space
 from aspenfs.access.service.audit.condensed import condensed_files, counted_bytes
+from aspenfs.access.service.audit.directories import directory_of, files
 from aspenfs.access.service.audit.pages import AuditQuery, read_page, searched_files
 from aspenfs.access.service.audit.replica_choice import ReplicaChoice
 from aspenfs.access.service.audit.replica_files import CopyExtent, replica_of
 from aspenfs.access.service.audit.replication import LAST_PULL_S, TrailReplication
-from aspenfs.access.service.audit.trail import directory_of, files
 from aspenfs.limits import GIB
 from tests.access.service.audit.place import Place
 from tests.support.control.calling import REFUSED, Aspen

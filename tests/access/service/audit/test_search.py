@@ -8,14 +8,15 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.audit.acts import ACTIVITY, ADMIN, REPEAT_NS, administering
+from aspenfs.access.core.audit.acts import REPEAT_NS, administering
 from aspenfs.access.core.audit.details import details_of, rights_in
+from aspenfs.access.core.audit.names import ACTIVITY, ADMIN
 from aspenfs.access.core.audit.records import AuditRecord
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.access.service import rpc
+from aspenfs.access.service.audit.directories import files
 from aspenfs.access.service.audit.pages import AuditQuery, read_page
-from aspenfs.access.service.audit.trail import files
 from aspenfs.control.command import Command, when_given
 from aspenfs.features.forge.core.audit import record_read, recorded_push
 from aspenfs.features.forge.core.ports import ROOT_USER, RefChange

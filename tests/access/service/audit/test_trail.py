@@ -15,7 +15,8 @@ from trio.testing import wait_all_tasks_blocked
 
 from aspenfs import errors
 from aspenfs.access.core.audit.records import AuditRecord
-from aspenfs.access.service.audit.trail import AuditTrail, files
+from aspenfs.access.service.audit.directories import files
+from aspenfs.access.service.audit.trail import AuditTrail
 from aspenfs.limits import KIB
 from tests.access.service.audit.place import FILE_BYTES, Place
 from tests.support.forge.hosted import in_trio

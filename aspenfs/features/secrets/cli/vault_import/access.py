@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.access.core import routes
-from aspenfs.access.core.identity.index import is_generated
+from aspenfs.access.core.identity.names import is_generated
 from aspenfs.access.core.identity.rows import grant_name
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.schema import RouteMatch

@@ -24,13 +24,14 @@ from aspenfs.access.core.storage import EngineStorage
 from aspenfs.errors import Reason
 from aspenfs.features.secrets.core.kv.acts import as_in_vault
 from aspenfs.features.secrets.core.kv.folders import KvFolders
-from aspenfs.features.secrets.core.kv.imports import import_secret, read_versions
+from aspenfs.features.secrets.core.kv.imports import import_secret
 from aspenfs.features.secrets.core.kv.rows import (
     KvSettings,
     SecretMetadata,
     SecretValue,
     VersionMetadata,
 )
+from aspenfs.features.secrets.core.kv.vault_metadata import read_versions
 from aspenfs.features.secrets.core.kv.versions import SecretVersion, VersionStore
 from aspenfs.host import exact_json
 from aspenfs.seams import Clock
