@@ -38,6 +38,7 @@ FOURTH = "801300d"
 FIFTH = "4e879c6"
 SIXTH = "ef9b8d2"
 SEVENTH = "cb9e7b6"
+EIGHTH = "9560ed6"
 # The stored tokens, certificates and trash begin to expire after nine years.
 IS_UNEXPIRED = time.gmtime().tm_year < 2035
 LISTINGS = {
@@ -478,19 +479,36 @@ def check_what_level_8_stores(node: FrozenNode) -> None:
     )
 
 
+def check_what_level_9_stores(node: FrozenNode, *, is_restored: bool) -> None:
+    (guest,) = node.listing("identity show guest")
+    node.check(
+        {
+            "an end date": [guest["until"]],
+            "a commit in SHA-256": git(node.mountpoint / "forge/team/wide.git", "rev-parse", "main"),
+            "its file": (node.mountpoint / "forge/team/wide/branches/main/README").read_text(),
+        }
+    )
+    if not is_restored:  # a restore compacts the history
+        node.aspen("kv", "rollback", "rewound/", "--before", str(node.facts["before the mistake"] + 1))
+        folder = node.mountpoint / "kv/rewound/private"
+        assert (folder / "port").read_text() == "5432\n"
+        assert [stat.S_IMODE(path.stat().st_mode) for path in (folder, folder / "port")] == [0o750, 0o640]
+
+
 @pytest.mark.parametrize(
     ("commit", "source"),
     cases(
-        (SEVENTH, "state"),
-        (SEVENTH, "encrypted_backup"),
+        (EIGHTH, "state"),
+        (EIGHTH, "encrypted_backup"),
         (THIRD, "state"),
         (SECOND, "state"),
         long=[
+            (SEVENTH, "state"),
             (SIXTH, "state"),
             (FIFTH, "state"),
             (FOURTH, "state"),
-            *((commit, "encrypted_backup") for commit in (SIXTH, FIFTH, FOURTH, THIRD)),
-            *((commit, "backup") for commit in (SEVENTH, SIXTH, FIFTH, FOURTH, THIRD, SECOND)),
+            *((commit, "encrypted_backup") for commit in (SEVENTH, SIXTH, FIFTH, FOURTH, THIRD)),
+            *((commit, "backup") for commit in (EIGHTH, SEVENTH, SIXTH, FIFTH, FOURTH, THIRD, SECOND)),
         ],
     ),
 )
@@ -510,14 +528,16 @@ def test_what_a_release_has_stored_opens_whole(commit: str, source: str) -> None
             node.check(access_of_identities(node))
             if source == "state":  # a restored cluster has another CA
                 check_saved_client_mounts(node)
-        if commit in (FOURTH, FIFTH, SIXTH, SEVENTH):
+        if commit in (FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH):
             check_what_level_5_stores(node, is_restored=source != "state")
-        if commit in (FIFTH, SIXTH, SEVENTH):
+        if commit in (FIFTH, SIXTH, SEVENTH, EIGHTH):
             check_what_level_6_stores(node)
-        if commit in (SIXTH, SEVENTH):
+        if commit in (SIXTH, SEVENTH, EIGHTH):
             check_what_level_7_stores(node)
-        if commit == SEVENTH:
+        if commit in (SEVENTH, EIGHTH):
             check_what_level_8_stores(node)
+        if commit == EIGHTH:
+            check_what_level_9_stores(node, is_restored=source != "state")
         check_work_goes_on(node)
         if commit != SECOND and IS_UNEXPIRED and source == "state":
             check_rights_follow_their_owners(node)
@@ -526,8 +546,8 @@ def test_what_a_release_has_stored_opens_whole(commit: str, source: str) -> None
 
 
 def test_the_released_metrics_paths_and_json_fields_are_there() -> None:
-    """The rest of `surface-0.7.0.txt` needs no mount (`tests/test_surface.py`)."""
-    with closing(FrozenNode(SEVENTH)) as node:
+    """The rest of `surface-0.8.0.txt` needs no mount (`tests/test_surface.py`)."""
+    with closing(FrozenNode(EIGHTH)) as node:
         node.open_state()
         file = node.mountpoint / "cluster/metrics"
         assert wait_for(lambda: "_hook_active" in file.read_text())  # hooks are loaded after the mount
