@@ -270,6 +270,20 @@ def test_a_stop_during_a_restart_starts_nothing_and_a_stubborn_program_is_killed
     assert not stopped.lines("start two")
 
 
+def test_a_password_with_a_newline_passes_unchanged_and_is_reported_once(member, start):
+    member.sh("echo hush > secrets/secret/app/rotated")
+    script = 'echo "length ${#PW}"; exec sleep infinity'
+    running = start(member, "--env", "PW=secret/app/rotated", "--restart", script=script)
+    running.wait("length 5")
+    member.sh("echo hushed > secrets/secret/app/rotated")
+    running.wait("length 7")
+    member.sh('cd secrets/secret/app; printf %s "$(cat rotated)" > rotated')
+    running.wait("length 6")
+    (warning,) = running.lines("PW ends with a newline")
+    assert 'printf %s "$(COMMAND)"' in warning
+    assert not running.lines("hush")
+
+
 def test_no_bad_change_reaches_the_program(member, start):
     put(member, "checked", A="one")
     put(member, "folder/file", B="one")

@@ -59,7 +59,7 @@ def test_changes_wait_for_an_unusable_secret_which_is_polled_ever_less_often(tmp
     assert (reports.count("No such file"), reports.count("NUL")) == (13, 1)  # about once a minute
 
 
-@pytest.mark.parametrize("text", ["", "\n", "{}", '{"A": "2",}', '\ufeff{"A": "2"}', "A=2\r\n", "null"])
+@pytest.mark.parametrize("text", ["", "\n", "{}", '{"A": "2",}', '\ufeff{"A": 2', "A=2\r\n", "null"])
 def test_a_secret_without_its_fields_is_reported_each_minute_until_it_is_mended(tmp_path, capsys, text):
     assert changes(tmp_path, {"secret": text}, *[{}] * 70, {"secret": '{"B": "2"}'}, {}) == [1] * 73
     assert capsys.readouterr().err.count("has lost all its fields") == 2
@@ -97,6 +97,11 @@ def test_a_skipped_entry_is_reported_once_and_counts_when_it_can_be_read(tmp_pat
         ("", {"variable": "A"}, "is empty"),
         ("# hush\n", {"is_env_file": True}, "no variables"),
         ("A=$hush\n", {"is_env_file": True}, "line 1"),
+        ("hush\n", {"variable": "A"}, "A ends with a newline"),
+        ("hush\r\n", {"variable": "A"}, "A ends with a newline"),
+        ('{"A": "hush", "B": "hush\\n"}', {}, "B ends with a newline"),
+        ("-----BEGIN\nhush\n", {"variable": "A"}, ""),
+        ('{"type": "a", "key": "hush"}\n', {"variable": "CREDENTIALS"}, ""),
         ('{"A": "hush"}', {}, ""),
         ("hush==", {"variable": "A"}, ""),
         ('{"type": "a", "key": "hush"}', {"variable": "CREDENTIALS"}, ""),

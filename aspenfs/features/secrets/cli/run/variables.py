@@ -117,7 +117,22 @@ def _of_whole_content(path: str, variable: str, reading: Reading) -> InputVariab
             )
     elif reading.shape is Shape.TEXT and variable.encode() in _as_env_file(reading.content):
         warnings.append(f"{name} gets a whole .env file; for its variables, use --env-file {path}")
+    elif _is_line_with_newline(reading.content) and shape_of(reading.content) is Shape.TEXT:
+        warnings.append(_newline_warning(name, path))
     return InputVariables({variable.encode(): reading.content}, warnings)
+
+
+def _is_line_with_newline(value: bytes) -> bool:
+    """Whether a value is one line with its newline, as echo(1) writes a password. A PEM file has several."""
+    return value.endswith(b"\n") and value.count(b"\n") == 1
+
+
+def _newline_warning(name: str, path: str) -> str:
+    """The newline stays, since it may be part of a key with which data is encrypted already."""
+    return (
+        f"{name} ends with a newline in {path}, and the program gets that too; if it is not meant, store the "
+        'value again without it, as `printf %s "$(COMMAND)"` prints it'
+    )
 
 
 def _as_env_file(content: bytes) -> Mapping[bytes, bytes]:
@@ -129,6 +144,7 @@ def _as_env_file(content: bytes) -> Mapping[bytes, bytes]:
 
 def _of_fields(path: str, content: bytes) -> InputVariables:
     warnings = []
+    values = _encoded(SecretValue.of_file(content).fields())
     shape = shape_of(content)
     is_like_json = content.removeprefix(codecs.BOM_UTF8).lstrip().startswith(b"{")
     if shape is Shape.EMPTY or (shape is Shape.TEXT and is_like_json):
@@ -138,7 +154,11 @@ def _of_fields(path: str, content: bytes) -> InputVariables:
             f"{path} has no fields, so the program gets only the variable 'value': use --env-file for a .env "
             "file, --env NAME=SECRET for a single value, or `aspen secrets put --from-file` to import YAML"
         )
-    return InputVariables(_encoded(SecretValue.of_file(content).fields()), warnings)
+    else:
+        for name, value in values.items():
+            if _is_line_with_newline(value):
+                warnings.append(_newline_warning(escape_bytes(name, limit=80), path))
+    return InputVariables(values, warnings)
 
 
 def _encoded(fields: Mapping[str, Any]) -> dict[bytes, bytes]:
