@@ -35,6 +35,7 @@ from aspenfs.features.secrets.tree.engine_view import (
 )
 from aspenfs.features.secrets.tree.key_names import as_bytes
 from aspenfs.features.secrets.tree.locks import number_of
+from aspenfs.features.secrets.tree.lost_fields import LostFields
 from aspenfs.features.secrets.tree.readers import Repetition, VersionFile
 from aspenfs.features.secrets.tree.writers import SecretWriter, Writing, WrittenView, truncate
 from aspenfs.host import exact_json
@@ -68,6 +69,7 @@ class KvSecretsView(EngineView, WrittenView):
         self._fence = place.fence
         self._core = place.core
         self._stored = self._versions.directories
+        self._lost_fields = LostFields(self._mount, self._versions)
         self._moves = deque[tuple[str, str]](maxlen=_MOVES_MAX)  # the old and the new path of each
         self._copies: Lru[str, tuple[Source, Source]] = Lru(_COPIES_MAX)  # original and copy, by old path
 
@@ -109,6 +111,7 @@ class KvSecretsView(EngineView, WrittenView):
         fields.may_read = partial(self.may_read, who, secret)
         options = {"options": {"cas": await self._number(secret)}} if sends_cas and seen is not None else {}
         data = {"data": fields, **options} if self._is_versioned else fields
+        version_with_fields = await self._lost_fields.version_replaced_by(secret, value)
         try:
             await who.request(SecretsOperation.UPDATE, self._data(secret), data)
         except (errors.InvalidArgument, errors.AccessDenied):  # the latter if it may only be created
@@ -116,6 +119,8 @@ class KvSecretsView(EngineView, WrittenView):
                 raise
             raise errors.Conflict(f"{secret} has got another version since it was opened") from None
         self._directories.note_stored(secret)
+        if version_with_fields:
+            await self._lost_fields.warn(secret, version_with_fields, who.identity.uid)
         return fields.new_stamp
 
     async def _read_stamped(self, who: Authorizer, secret: str) -> tuple[SecretValue, int]:
@@ -611,6 +616,9 @@ class KvSecretsView(EngineView, WrittenView):
             source = None if is_new else (secret, version)
             seen = await self.absent_since(target) if flags else None
             with who.record(SecretsOperation.DELETE, self._data(secret)):
+                # For anybody else the write fails, and must not reveal what the target holds.
+                if who.may(SecretsOperation.UPDATE, self._data(target)) and await self.exists(target):
+                    await self._lost_fields.check_rename(target, value, who.identity.uid)
                 number = await self.write(who, target, value, seen, sends_cas=False, source=source)
             await self._keep_above(path)
             await self._writers.renamed(
