@@ -53,6 +53,24 @@ class ListedObject(NamedTuple):
     modified_ns: int  # by the store's clock
 
 
+class ObjectVersion(NamedTuple):
+    """One version of an object, or a delete marker, which hides the versions before it."""
+
+    name: str
+    version_id: str
+    size: int
+    modified_ns: int  # by the store's clock
+    is_latest: bool
+    is_delete_marker: bool
+
+
+class LockRule(NamedTuple):
+    """The Object Lock that a bucket gives to each new version."""
+
+    mode: str  # GOVERNANCE or COMPLIANCE
+    days: int
+
+
 class Bucket(Protocol):
     """The objects under one prefix of an object store. Names are relative to the prefix.
 

@@ -14,15 +14,16 @@ import random
 import threading
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import trio
 
 from aspenfs import errors
 from aspenfs.chunks.bucket.logins import Login
-from aspenfs.chunks.bucket.port import BucketAddress, ListedObject, Read, Rename
+from aspenfs.chunks.bucket.port import BucketAddress, ListedObject, LockRule, ObjectVersion, Read, Rename
 from aspenfs.limits import (
     BUCKET_PUTS_MAX,
     BUCKET_REQUESTS_MAX,
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from aspenfs.chunks.bucket.s3_requests import S3Requests
 
 T = TypeVar("T")
+_VersionsPage = tuple[Sequence[ObjectVersion], Mapping[str, str]]
 
 _FIRST_PAUSE_S: Final = 0.1
 _PAUSE_S_MAX: Final = 4.0
@@ -141,6 +143,40 @@ class S3Bucket:
     async def list(self, prefix: str = "", after: str = "") -> list[ListedObject]:
         check = trio.from_thread.check_cancelled
         return await self._request(lambda s3: s3.list(prefix, after, check), self._others)
+
+    async def get_version(self, name: str, version_id: str, bytes_max: int) -> bytes:
+        """Reads one version of an object, or the current one for "". Raises NotFound, or TooLarge.
+
+        Unlike `get`, it returns even an empty object or a web page, so the caller must verify the bytes.
+        """
+        download = _Transfer(bytes_max, self._retry_window_s)
+        return await self._request(
+            lambda s3: s3.get_version(name, version_id, bytes_max, download.advance), self._others, download
+        )
+
+    async def versions(self, prefix: str) -> Sequence[ObjectVersion]:
+        """Returns all versions and delete markers of the names that begin with `prefix`, in any order.
+
+        Raises NotSupported if the store has no such listing.
+        """
+
+        def page_at(marker: Mapping[str, str], s3: "S3Requests") -> _VersionsPage:
+            return s3.versions(prefix, marker)
+
+        versions: list[ObjectVersion] = []
+        marker: Mapping[str, str] = {}
+        while True:
+            page, marker = await self._request(partial(page_at, marker), self._others)
+            versions += page
+            if not marker:
+                return versions
+
+    async def lock_rule(self) -> LockRule | None:
+        """Returns the bucket's default retention, or None if it locks no new object.
+
+        Raises NotSupported if the store has no Object Lock.
+        """
+        return await self._request(lambda s3: s3.lock_rule(), self._others)
 
     def close(self) -> None:
         """Closes the client. A later request creates a new one, which reads the credentials again."""

@@ -13,8 +13,9 @@ import re
 import subprocess
 import time
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import urllib3.exceptions
@@ -26,7 +27,7 @@ from botocore.utils import parse_timestamp
 from aspenfs import errors
 from aspenfs.chunks.bucket import logins
 from aspenfs.chunks.bucket.logins import Login
-from aspenfs.chunks.bucket.port import BucketAddress, ListedObject, Read
+from aspenfs.chunks.bucket.port import BucketAddress, ListedObject, LockRule, ObjectVersion, Read
 from aspenfs.chunks.bucket.session import make_client
 from aspenfs.limits import BUCKET_ANSWER_BYTES_MAX, BUCKET_PAGE_NAMES, KIB
 from aspenfs.outgoing.retry_after import retry_after_s
@@ -47,6 +48,7 @@ _PASSING: Final = {"SlowDown", "RequestTimeout", "OperationAborted", "Conditiona
                    "BadDigest", "IncompleteBody", "Throttling", "ThrottlingException", "RequestLimitExceeded",
                    "TooManyRequests", "InternalError", "ServiceUnavailable",
                    "KMS.ThrottlingException"}  # fmt: skip
+_ABSENT: Final = {"NoSuchKey", "NoSuchVersion"}
 _EXPIRED: Final = {"ExpiredToken", "TokenRefreshRequired"}
 _PASSING_IN_STS: Final = {"IDPCommunicationError", "ExpiredTokenException"}  # a token's file is renewed
 _SUPPLIER_FAILURES: Final = (
@@ -116,7 +118,9 @@ class S3Requests:
         with self._supplied():
             self._made = make_client(address, login, stall_s)
         self._client = self._made.s3
-        self._client.meta.events.register("before-parse.s3.ListObjectsV2", _require_listing)
+        events = self._client.meta.events
+        events.register("before-parse.s3.ListObjectsV2", partial(_require_listing, b"ListBucketResult"))
+        events.register("before-parse.s3.ListObjectVersions", partial(_require_listing, b"VersionsResult"))
 
     def close(self) -> None:
         self._made.close()
@@ -262,6 +266,62 @@ class S3Requests:
                     return found
                 more = {"ContinuationToken": page["NextContinuationToken"]}
 
+    # --- versions, which only backups use ---
+
+    def get_version(self, name: str, version_id: str, bytes_max: int, begun: Callable[[], None]) -> bytes:
+        """Reads like `S3Bucket.get_version`. Calls `begun` when the store starts sending."""
+        more = {"VersionId": version_id} if version_id else {}
+        with self._translated(name, (404,)):
+            answer = self._get_object(name, more)
+            with answer["Body"]:
+                size = answer.get("ContentLength")
+                if (size or 0) > bytes_max:
+                    raise errors.TooLarge(f"{self._address.url}/{name} has over {bytes_max} bytes")
+                begun()
+                return bytes(answer["Body"].read(bytes_max if size is None else None))
+
+    def versions(
+        self, prefix: str, marker: Mapping[str, str]
+    ) -> tuple[Sequence[ObjectVersion], Mapping[str, str]]:
+        """Returns one page of versions, and the `marker` of the next page, which is empty at the end."""
+        root = f"{self._address.prefix}/"
+        with self._translated(prefix, (400, 501)):
+            page = self._client.list_object_versions(
+                Bucket=self._address.bucket, Prefix=root + prefix, MaxKeys=BUCKET_PAGE_NAMES, **marker
+            )
+            versions = [
+                ObjectVersion(
+                    name=entry["Key"][len(root) :],
+                    version_id=entry.get("VersionId", ""),
+                    size=entry.get("Size", 0),
+                    modified_ns=_time_ns(entry["LastModified"]),
+                    is_latest=entry.get("IsLatest", True),
+                    is_delete_marker=kind == "DeleteMarkers",
+                )
+                for kind in ("Versions", "DeleteMarkers")
+                for entry in page.get(kind, ())
+            ]
+            if not page.get("IsTruncated"):
+                return versions, {}
+            next_marker = {"KeyMarker": page["NextKeyMarker"]}
+            if page.get("NextVersionIdMarker"):
+                next_marker["VersionIdMarker"] = page["NextVersionIdMarker"]
+            return versions, next_marker
+
+    def lock_rule(self) -> LockRule | None:
+        with self._translated("", (400, 501)):
+            try:
+                answer = self._client.get_object_lock_configuration(Bucket=self._address.bucket)
+            except boto.ClientError as error:
+                status, code = _status_and_code(error.response)
+                if status == 404 and "ObjectLock" in code:  # stores differ in the rest of its name
+                    return None
+                raise
+        retention = answer.get("ObjectLockConfiguration", {}).get("Rule", {}).get("DefaultRetention")
+        if not retention:
+            return None
+        return LockRule(retention.get("Mode", ""), retention.get("Days") or 365 * retention.get("Years", 0))
+
     def _object(self, name: str) -> dict[str, str]:
         return {"Bucket": self._address.bucket, "Key": f"{self._address.prefix}/{name}"}
 
@@ -293,7 +353,7 @@ class S3Requests:
         status, code = _status_and_code(response)
         answer = f"{status} {code}".strip()
         path = f"{self._address.url}/{name}"
-        if status in expected and code == "NoSuchKey":  # another 404 may be a proxy's, whose store is down
+        if status in expected and code in _ABSENT:  # another 404 may be a proxy's, whose store is down
             return errors.NotFound(f"{path} does not exist")
         if status in expected and status == 412:
             return errors.AlreadyExists(f"{path} exists already")
@@ -416,11 +476,11 @@ def _is_page(answer: Mapping[str, Any]) -> bool:
     return kind.startswith("text/html") or (is_bare and "ETag" not in answer)
 
 
-def _require_listing(response_dict: Mapping[str, Any], **_: object) -> None:
+def _require_listing(element: bytes, response_dict: Mapping[str, Any], **_: object) -> None:
     """Rejects a response that is no S3 listing. botocore would treat an empty body, or any XML, as an empty
     one.
     """
-    if response_dict["status_code"] < 300 and b"ListBucketResult" not in response_dict["body"]:
+    if response_dict["status_code"] < 300 and element not in response_dict["body"]:
         raise ResponseParserError
 
 
