@@ -4,6 +4,7 @@ It takes no lock. It reads the state directory, the kernel's lock and mount tabl
 unix sockets, which also reveals other users' nodes.
 """
 
+import errno
 import os
 import pwd
 import re
@@ -27,6 +28,7 @@ _TAIL_BYTES: Final = 4096  # of daemon.log, for its last line
 # By the daemon, by its keeper, and by a daemon of 0.1.0.
 _LAST_WORDS: Final = re.compile(r" ERROR (?:aspenfs\.daemon\.process|aspenfs\.daemon\.keeper|__main__) (.*)")
 _WAITING: Final = re.compile(r" INFO aspenfs\.daemon\.client (not mounted yet: .*)")
+_DISK_FAILURES: Final = (errno.EIO, errno.EUCLEAN, errno.EBADMSG)  # the last two: a damaged file system
 _BOUND: Final = "/ctl.soc~"  # the name under which the daemon binds its socket (control/server.py)
 _MAKE: Final = "make one: aspen init NAME MOUNTPOINT; or join a cluster: aspen join TICKET MOUNTPOINT"
 
@@ -36,7 +38,16 @@ def diagnose(directory: StateDirectory) -> ClusterProblem:
     with advice.
     """
     path = directory.path
-    cluster = identity.read(path)
+    try:
+        cluster = identity.read(path)
+    except OSError as error:
+        if error.errno not in _DISK_FAILURES:
+            raise
+        return ClusterProblem(
+            f"the disk of this node's state has failed: {path} cannot be read ({error.strerror})",
+            "`dmesg` has the cause; repair or mount the disk, and mount again. If it is lost, run "
+            "`aspen member remove NAME` on another member and join anew, or restore a single node's backup",
+        )
     if is_locked(directory):
         return _diagnose_unresponsive(directory, holder_pid(directory))
     if cluster is None and path.parent == runtime_path(os.geteuid()):
@@ -80,15 +91,33 @@ def is_locked(directory: StateDirectory) -> bool:
     a starting daemon.
     """
     try:
-        inode = f":{directory.lock.stat().st_ino}"  # no device: some file systems show another one there
-    except (FileNotFoundError, PermissionError):
+        names = _names_in_lock_table(directory.lock)
+    except OSError:  # it is missing or another user's, or its disk has failed
         return False
     if is_listening(directory.keeper_socket):  # /proc/locks may omit a lock whose first holder has ended
         return True
     return any(
-        "FLOCK" in line and any(word.endswith(inode) for word in line.split())
+        "FLOCK" in line and not names.isdisjoint(line.split())
         for line in Path("/proc/locks").read_text().splitlines()
     )
+
+
+def _names_in_lock_table(file: Path) -> set[str]:
+    """Returns the words MAJOR:MINOR:INODE by which /proc/locks may name a file.
+
+    The table has the device of the superblock, like the table of mounts. On Btrfs stat(2) shows another one.
+    """
+    descriptor = os.open(file, os.O_PATH)
+    try:
+        status = os.fstat(descriptor)
+        descriptor_info = Path(f"/proc/self/fdinfo/{descriptor}").read_text()
+    finally:
+        os.close(descriptor)
+    devices = {(os.major(status.st_dev), os.minor(status.st_dev))}
+    for mount in read_mounts():
+        if f"mnt_id:\t{mount.mount_id}\n" in descriptor_info:
+            devices.add((mount.major, mount.minor))
+    return {f"{major:02x}:{minor:02x}:{status.st_ino}" for major, minor in devices}
 
 
 def _diagnose_unresponsive(directory: StateDirectory, pid: int | None) -> ClusterProblem:

@@ -1,6 +1,7 @@
 """Commands on a host that lacks something, or where a node belongs to another user."""
 
 import errno
+import fcntl
 import os
 import pwd
 import socket
@@ -101,8 +102,27 @@ def test_status_suggests_the_mountpoint_of_the_killed_daemon(
     directory.path.mkdir()
     identity.create(directory.path, "c", SystemEntropy())
     directory.lock.write_text("77")
-    monkeypatch.setattr(status_diagnosis, "is_locked", lambda _: False)  # /proc/locks has other tests' locks
     assert str(mountpoint) in status_diagnosis.diagnose(directory).advice
+
+
+def test_a_lock_counts_only_on_the_disk_of_its_state_directory(tmp_path: Path, monkeypatch) -> None:
+    directory = StateDirectory(tmp_path)
+    with directory.lock.open("w") as lock:
+        assert not status_diagnosis.is_locked(directory)
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert status_diagnosis.is_locked(directory)
+    inode = directory.lock.stat().st_ino
+    table = f"1: FLOCK  ADVISORY  WRITE 4711 fff:ff:{inode} 0 EOF\n"
+    read_text = Path.read_text
+    monkeypatch.setattr(Path, "read_text", lambda path: table if path.name == "locks" else read_text(path))
+    assert not status_diagnosis.is_locked(directory)
+
+
+def test_status_names_a_failed_disk_and_what_to_do(tmp_path: Path) -> None:
+    (tmp_path / identity.FILE_NAME).symlink_to("/proc/self/mem")  # whose first byte gives EIO
+    problem = status_diagnosis.diagnose(StateDirectory(tmp_path))
+    assert "the disk of this node's state has failed" in problem.cause
+    assert "aspen member remove" in problem.advice
 
 
 def test_status_tells_a_stopped_daemon_from_a_silent_one(tmp_path: Path) -> None:
