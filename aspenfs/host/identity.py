@@ -44,7 +44,10 @@ CA_KEY_FILE = "ca.key"
 
 _SECTOR_NONCES = 23  # so many keep the incarnation within 512 bytes, which a disk writes atomically
 _PROMISED = ("wal", "state")
-_ADVICE = "restore it from a backup; the cluster id also stands in the head of each file in wal/"
+_ADVICE = (
+    "join the cluster again with an empty directory, or mend the file: "
+    "the cluster id also stands in the head of each file in wal/"
+)
 
 
 class NodeIdentity(NamedTuple):

@@ -95,7 +95,7 @@ def test_identity_that_cannot_be_read_is_refused_with_the_way_out(place: Place) 
     done = place.mount("demo", str(place.mountpoint), "-o", "create")
     assert done.returncode == MOUNT_FAILED
     assert "corrupt at offset 0" in done.stderr
-    assert "restore it from a backup" in done.stderr
+    assert "join the cluster again" in done.stderr
 
 
 def test_state_directory_under_the_mount_is_refused(place: Place) -> None:

@@ -25,7 +25,7 @@ from aspenfs.host import identity
 from aspenfs.host.identity import NodeIdentity
 from aspenfs.seams import Clock, Entropy
 
-_ADVICE = "restore it from a backup, or join the cluster again with a new ticket and an empty directory"
+_ADVICE = "join the cluster again with a new ticket and an empty directory"
 
 
 class NodeCredentials(NamedTuple):

@@ -35,8 +35,8 @@ CLUSTER_ID_BYTES: Final = 16
 FIRST_FRAME: Final = 512  # frames start in a sector of their own, so the header is never rewritten
 FRAME_HEADER_BYTES: Final = 40
 ADVICE: Final = (
-    "restore this file from a backup or rejoin this node to its cluster; `aspen check --offline --repair` "
-    "saves what is left"
+    "remove this node from its cluster, and join it again with an empty directory; on a single node, "
+    "`aspen check --offline --repair` saves what is left, or `aspen restore` makes a new cluster of a backup"
 )
 
 _HEADER: Final = Struct("<8sII16sQQI")  # magic, version, first frame, cluster id, number, size, tag
