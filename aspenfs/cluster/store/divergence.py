@@ -168,6 +168,7 @@ class DivergenceDetector:
         self._next_at = 0.0  # trio's time
         self._bad: StateQuarantine | None = None  # the quarantine that is about to begin
         self._found = trio.Event()
+        self._recovered = trio.Event()  # set when a state that `latest` calls bad has been replaced
         self._damaged = trio.Event()  # set when `store.damage.rows` changes
         store.consensus.unreadable.append(self._unreadable)
         store.damage.noticed.append(lambda: self._damaged.set())
@@ -190,6 +191,7 @@ class DivergenceDetector:
             nursery.start_soon(self._quarantine_if_due)
             nursery.start_soon(self._stay_no_leader)
             nursery.start_soon(self._compare_when_damaged)
+            nursery.start_soon(self._compare_when_recovered)
             while True:
                 await poll(min(_POLL_S, self._period_s), lambda: trio.current_time() >= self._next_at)
                 if self._leads and self._store.quarantine is None and trio.current_time() >= self._next_at:
@@ -237,6 +239,16 @@ class DivergenceDetector:
                 with trio.move_on_after(pause_s):
                     await store.health.wait_quarantined()
                 pause_s = min(2 * pause_s, self._period_s)
+
+    async def _compare_when_recovered(self) -> None:
+        """Requests a comparison after a recovery, since the other members report this node until the next."""
+        while True:
+            await self._recovered.wait()
+            self._recovered = trio.Event()
+            try:
+                await self.compare(_waits)
+            except AspenError as error:
+                logger.info("the state was replaced, and states were not compared: %s", error)
 
     def _unreadable(self, error: Corrupt) -> None:
         """Quarantines this node, or stops it if it is alone, because damage keeps the next entry from being
@@ -438,6 +450,9 @@ class DivergenceDetector:
         self._checkpoints.forget()
         self._bad = None
         self._read_row()
+        verdict = self.latest
+        if verdict is not None and self._store.node_id in (*verdict.differing, *verdict.quarantined):
+            self._recovered.set()
 
     def _compare_own_digest(self) -> None:
         """Quarantines this node if its digest differs from the latest comparison's. Does nothing until it has

@@ -9,7 +9,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from aspenfs import errors
 from aspenfs.cluster.store.checkpoints import CheckpointDigest
-from aspenfs.cluster.store.divergence import CHECKPOINT, COMPARE, DivergenceDetector
+from aspenfs.cluster.store.divergence import CHECKPOINT, COMPARE, DigestComparison, DivergenceDetector
 from aspenfs.cluster.store.node_store import NodeStore
 from tests.cluster.store.lone_leader import store as store
 from tests.support.cluster.chunk_cluster import run
@@ -58,3 +58,18 @@ def test_a_verdict_that_is_not_committed_is_not_reported(
     monkeypatch.setattr(store, "checkpoint", AsyncMock(return_value=7))  # the majority is lost right after it
     run(main)
     assert "index=7 states not compared" in caplog.text
+
+
+@pytest.mark.parametrize(("own_digest", "comparisons"), [(b"other", 1), (b"same", 0)])
+def test_a_node_that_has_replaced_a_bad_state_has_the_states_compared_at_once(store, own_digest, comparisons):
+    async def main() -> None:
+        divergence = divergence_of(store, Wire())
+        divergence.latest = DigestComparison(7, 0, b"same", {1: own_digest, 2: b"same", 3: b"same"}, {})
+        divergence.compare = AsyncMock()
+        for callback in store.replaced:
+            callback()
+        with trio.move_on_after(1):
+            await divergence.run()
+        assert divergence.compare.await_count == comparisons
+
+    run(main)
