@@ -1,9 +1,10 @@
 """Streams a backup from a running node: all rows at one revision, then the chunks that they refer to.
 
 The rows come from a read view that stays open only while they are sent. A client that reads them too slowly
-gets an error, because a read view keeps pages of the state database from being reused. The chunks have no
-time limit: each is protected from garbage collection from the opening of the read view until it has been
-read. They are sent in digest order, so one digest marks which are still needed.
+gets an error, because a read view keeps pages of the state database from being reused. Each chunk is
+protected from garbage collection from the opening of the read view until it has been read. They are sent in
+digest order, so one digest marks which are still needed. That keeps deleted data on the disk, so the status
+warns of a client that takes nothing, and after an hour the backup ends.
 
 The byte format is in `format.py`; `cli/backup.py` writes the file.
 
@@ -27,6 +28,7 @@ from contextlib import (
     suppress,
 )
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple, Protocol
 
@@ -54,11 +56,14 @@ from aspenfs.cluster.state.read_view import ReadView
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.cluster.transfer.blocks import next_block
 from aspenfs.control.command import Call
+from aspenfs.host import conditions
 from aspenfs.host.identity import NodeIdentity
 from aspenfs.limits import BACKUP_DIGESTS_BYTES, TRANSFER_AGE_MAX_S, TRANSFER_BLOCK_BYTES
 from aspenfs.seams import Clock
 
 APPLIED_WITHIN_S: Final = 60.0  # a committed change is in the state database within a second as a rule
+STALLED_S: Final = 30  # a client that takes nothing for this long is reported
+STALLED_S_MAX: Final = 3600  # and then its backup ends
 _DIGESTS_A_TURN: Final = 1_024
 _CHUNKS_AHEAD: Final = 16  # requested together with one that is not on this disk
 _KEEP_MS_MAX: Final = 100 * 365 * 86_400_000  # the end must fit 63 bits of nanoseconds
@@ -117,11 +122,41 @@ class OnlineBackup:
         self._keeping = keeping
         self._source = _Source(store, chunks, chunk_store, clock, directory, release)
         self._needed_above: bytes | None = None  # chunks with greater names must stay; None: no backup runs
+        self._waiting: tuple[int, float] | None = (
+            None  # while an item is sent: the client's pid, and since when
+        )
         chunks.garbage.protect(self._needs)
 
     @property
     def is_running(self) -> bool:
         return self._needed_above is not None
+
+    def warnings(self) -> list[conditions.Finding]:
+        if self._waiting is None:
+            return []
+        pid, since_s = self._waiting
+        if trio.current_time() - since_s < STALLED_S:
+            return []
+        return [
+            conditions.BACKUP_STALLED(
+                f"the running `aspen backup` (pid {pid}) is stalled, and deleted files keep their space",
+                "check the disk or the program that it writes to, or stop it; it ends after an hour",
+                subject=conditions.HOST,
+            )
+        ]
+
+    async def _send(self, call: Call, item: dict[str, Any]) -> None:
+        """Sends an item to the client. Raises Overloaded if that takes nothing for STALLED_S_MAX."""
+        self._waiting = call.pid, trio.current_time()
+        try:
+            with trio.move_on_after(STALLED_S_MAX):
+                return await call.item(item)
+        finally:
+            self._waiting = None
+        raise errors.Overloaded(
+            "the backup has ended, since its output took nothing for an hour: "
+            "check the disk or the program that it writes to"
+        )
 
     def _needs(self, digest: bytes) -> bool:
         return self._needed_above is not None and digest > self._needed_above
@@ -149,7 +184,7 @@ class OnlineBackup:
             raise errors.Busy("a backup is under way; wait for it to finish")
         self._needed_above = b""
         try:
-            run = _Run(self._source, call.item, self._release_up_to, skip_damaged, until_ns)
+            run = _Run(self._source, partial(self._send, call), self._release_up_to, skip_damaged, until_ns)
             if stale:
                 return await run.run()
             async with self._keeping(until_ns):

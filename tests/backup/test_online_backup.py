@@ -143,6 +143,30 @@ def test_who_takes_the_rows_too_slowly_gets_an_error(tmp_path: Path) -> None:
     on_a_node(tmp_path, test, clock)
 
 
+def test_a_reader_that_takes_nothing_is_reported_and_loses_its_backup_after_an_hour(tmp_path: Path) -> None:
+    clock = trio.testing.MockClock()
+
+    async def test(node: Node) -> None:
+        backup = backup_of(node, tmp_path)
+        reported = []
+
+        async def hang(item: dict[str, Any]) -> None:
+            if item["blobs_total"]:  # the rows are through
+                assert not backup.warnings()
+                clock.jump(online_backup.STALLED_S)
+                reported.extend(warning.kind.name for warning in backup.warnings())
+                clock.jump(3600)
+                await trio.lowlevel.checkpoint()
+
+        with pytest.raises(errors.Overloaded, match="took nothing for an hour"):
+            await taken(backup, hang)
+        assert (reported, backup.warnings()) == (["backup_stalled"], [])
+        assert not any(map(node.volume.chunks.garbage.is_protected, node.chunk_store.digests()))
+        await taken(backup)
+
+    on_a_node(tmp_path, test, clock)
+
+
 def test_a_chunk_that_cannot_be_read_ends_it_unless_asked_to_go_on_without(tmp_path: Path) -> None:
     async def test(node: Node) -> None:
         digest = damage(node, tmp_path, FILES[b"two"])
