@@ -21,6 +21,7 @@ FILE_NAME: Final = "backup-schedule.json"
 RECIPIENTS_FILE: Final = "backup-recipients"  # in the state directory
 PERIODS_S: Final = {"hour": 3600, "day": 86_400, "week": 7 * 86_400}
 SUFFIX: Final = ".aspen.zst.age"
+INCOMPLETE_SUFFIX: Final = f".incomplete{SUFFIX}"  # of a backup that lacks chunks
 STAMP: Final = "%Y%m%dT%H%M%SZ"
 _SINCE_0_6: Final[dict[str, Any]] = {"last_file": "", "is_moved_away": False}
 
@@ -70,9 +71,9 @@ def prefix(node: identity.NodeIdentity) -> str:
     return f"{node.name}-{node.cluster_id.hex()[:8]}-n{node.node_id}-"
 
 
-def files(start: str, plan: BackupSchedule, form: str = "{}") -> list[Path]:
+def files(start: str, plan: BackupSchedule, form: str = "{}", suffix: str = SUFFIX) -> list[Path]:
     """Returns the backups with the prefix `start`, the oldest first. `form` is a pattern around the name."""
-    pattern = form.format(re.escape(start) + r"\d{8}T\d{6}Z" + re.escape(SUFFIX))
+    pattern = form.format(re.escape(start) + r"\d{8}T\d{6}Z" + re.escape(suffix))
     return sorted(file for file in Path(plan.directory).glob("*") if re.fullmatch(pattern, file.name))
 
 

@@ -10,6 +10,7 @@ import contextlib
 import errno
 import os
 import re
+import shutil
 import signal
 import stat
 import sys
@@ -44,11 +45,14 @@ from aspenfs.console.progress import ProgressReporter
 from aspenfs.host import user_files
 from aspenfs.host.disk import sync_directory
 from aspenfs.host.system import SystemEntropy
-from aspenfs.limits import MIB
+from aspenfs.limits import CHUNK_SEGMENT_BYTES, MIB, WAL_SEGMENT_BYTES
 
 if TYPE_CHECKING:
     from aspenfs.crypto.age.file import AgeIdentity, AgeRecipient
 
+# A backup leaves this much free on the state's disk, so that the log and the chunks can each begin a segment.
+NODE_FREE_BYTES_MIN = WAL_SEGMENT_BYTES + CHUNK_SEGMENT_BYTES
+_HARMLESS_BYTES = 4 * MIB
 _WAIT_S = 120.0  # for the daemon's next message: it may have to catch up with its log first
 # The subcommands of other programs, which nobody means as the name of a backup.
 _VERBS = ("check", "create", "delete", "forget", "help", "info", "init", "inspect", "list", "ls", "prune",
@@ -272,11 +276,36 @@ def take(
     with _open_output(file, force) as target:
         timeout_s = max(settings.timeout_s, _WAIT_S)
         with ControlClient(str(settings.directory.control_socket), timeout_s=timeout_s) as client:
-            target.writelines(encode(verified(client)))
+            pieces = encode(verified(client))
+            if is_on_state_disk(settings.directory.path, target):
+                pieces = _leaving_room(pieces, settings.directory.path)
+            target.writelines(pieces)
         reporter.say("waiting for the disk")
     progress = checker.progress
     assert progress is not None
     return *checker.finish(), progress.lost
+
+
+def is_on_state_disk(state: Path, place: Path | IO[bytes]) -> bool:
+    try:
+        status = place.stat() if isinstance(place, Path) else os.fstat(place.fileno())
+        is_stored = stat.S_ISREG(status.st_mode) or stat.S_ISDIR(status.st_mode)  # unlike a named pipe
+        return is_stored and status.st_dev == state.stat().st_dev
+    except OSError:  # a stream without a descriptor
+        return False
+
+
+def _leaving_room(pieces: Iterable[bytes], state: Path) -> Iterator[bytes]:
+    """Yields `pieces`, and raises ENOSPC before one would take the space that the node needs on its disk."""
+    written_bytes = 0
+    for piece in pieces:
+        written_bytes += len(piece)
+        # The small backup of a node that is short of space already does no harm, and may be its rescue.
+        is_large = written_bytes > _HARMLESS_BYTES
+        if is_large and shutil.disk_usage(state).free - len(piece) < NODE_FREE_BYTES_MIN:
+            cause = "the backup would fill the disk of this node's state: write it to another disk"
+            raise OSError(errno.ENOSPC, cause)
+        yield piece
 
 
 def report_success(settings: GlobalOptions, header: BackupHeader) -> None:

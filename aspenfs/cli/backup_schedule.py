@@ -3,11 +3,16 @@
 The private key is kept elsewhere. So each backup gets one more recipient, whose key exists only in this
 process, and is read back with that. This verifies every byte of the file, but not that anybody still has
 the private key.
+
+A backup that lacks chunks counts as failed, but is kept under a name that says so. The timer repeats a failed
+run every 20 minutes, so such a backup replaces only the incomplete one before it.
 """
 
+import errno
 import os
 import re
 import shlex
+import shutil
 import time
 from contextlib import AbstractContextManager, suppress
 from functools import partial
@@ -19,10 +24,17 @@ import click
 from aspenfs import errors
 from aspenfs.backup import encoding, verification
 from aspenfs.backup import schedule as schedule_file
-from aspenfs.backup.schedule import PERIODS_S, RECIPIENTS_FILE, STAMP, SUFFIX, BackupSchedule
+from aspenfs.backup.schedule import (
+    INCOMPLETE_SUFFIX,
+    PERIODS_S,
+    RECIPIENTS_FILE,
+    STAMP,
+    SUFFIX,
+    BackupSchedule,
+)
 from aspenfs.cli import backup, backup_recipients, backup_timer
 from aspenfs.console.options import GlobalOptions, json_option
-from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
+from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, format_size, print_json
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.crypto.age.hybrid import HybridIdentity, HybridRecipient
 from aspenfs.crypto.age.x25519 import X25519Identity
@@ -85,7 +97,8 @@ def schedule(
     """Write an encrypted backup into DIR now, and then every night by a systemd timer.
 
     Each backup is read back, decrypted with a one-time key, and verified. Only then are this node's oldest
-    scheduled backups deleted.
+    scheduled backups deleted. If no member can read a chunk, the rest is saved as an incomplete backup, which
+    counts as a failure.
 
     A new schedule encrypts for the cluster's recipients, at first those of `aspen setup`. Recipients that you
     name here become the cluster's. Schedules on other hosts keep theirs, and the command lists them.
@@ -142,7 +155,10 @@ def _required(state: Path) -> BackupSchedule:
 
 
 def _change(settings: GlobalOptions, changes: dict[str, Any], reporter: ProgressReporter) -> None:
-    """Saves the changed schedule, but only once a backup has worked with its directory and its keys."""
+    """Saves the changed schedule, but a new directory or key only once a backup has been written with it.
+
+    Other changes are saved first, since they may be the remedy for a failing backup.
+    """
     state = settings.directory.path
     old = (schedule_file.read(state) or BackupSchedule()) if "directory" in changes else _required(state)
     new = old._replace(**changes)
@@ -167,16 +183,33 @@ def _change(settings: GlobalOptions, changes: dict[str, Any], reporter: Progress
         inherited = backup_recipients.read(settings)
         if inherited != schedule_file.recipients_of(state, new):
             new = new._replace(recipients=" ".join(inherited))
+    if old.directory and "keep" not in changes:
+        _warn_of_shorter_history(old, new)
     is_proven = (new.directory, new.recipients) == (old.directory, old.recipients)
-    is_gone = not new.is_moved_away and not _own_files(state, new)
-    if not is_proven or is_gone or new.failure or new.is_overdue(time.time_ns()):
-        newest = _take(settings, new, reporter)
-        new = new._replace(last_file=newest.name, last_ns=time.time_ns(), failure="")
+    if not is_proven:
+        _require_same_disk(new)
+        new = _take(settings, new, reporter)
     schedule_file.write(state, new)
     if new.has_timer:
         backup_timer.install(state, new)
     else:
         backup_timer.remove(state)
+    is_gone = not new.is_moved_away and not _own_files(state, new)
+    if not is_proven:
+        _require_complete(new)
+    elif is_gone or new.failure or new.is_overdue(time.time_ns()):
+        _run(settings, reporter)
+
+
+def _warn_of_shorter_history(old: BackupSchedule, new: BackupSchedule) -> None:
+    if PERIODS_S[new.every] < PERIODS_S[old.every]:
+        same_span = old.keep * PERIODS_S[old.every] // PERIODS_S[new.every]
+        click.echo(
+            f"aspen: warning: {new.keep} backups now reach back {new.keep} {new.every}s instead of "
+            f"{old.keep} {old.every}s, and each run deletes the oldest; "
+            f"--keep {same_span} keeps the former span",
+            err=True,
+        )
 
 
 def _refuse_remote(given: str, old: BackupSchedule) -> None:
@@ -204,30 +237,46 @@ def _share_recipients(settings: GlobalOptions, plan: BackupSchedule, *, is_repet
 
 
 def _run(settings: GlobalOptions, reporter: ProgressReporter) -> None:
+    """Takes a backup by the saved schedule, prunes, and saves the outcome."""
     state = settings.directory.path
     plan = _required(state)
     try:
         with failures():
-            newest = _take(settings, plan, reporter)
-            plan = plan._replace(last_file=newest.name, last_ns=time.time_ns(), failure="")
-            # A later date means that the clock is or was wrong. Such a file stays, and does not count.
-            others = [file for file in reversed(_own_files(state, plan)) if file < newest]
-            for file in others[plan.keep - 1 :]:
-                file.unlink()
+            _require_same_disk(plan)
+            _prune(state, plan)  # `keep` may have been lowered, to make room for this backup
+            plan = _take(settings, plan, reporter)
+            _prune(state, plan)
     except Failure as error:
-        plan = plan._replace(failure=error.message)
+        plan = plan._replace(failure="; ".join(filter(None, (error.message, error.advice))))
         raise
     finally:
         with suppress(OSError):  # a full state disk does not spoil the backup
             schedule_file.write(state, plan)
+    _require_complete(plan)
 
 
-def _take(settings: GlobalOptions, plan: BackupSchedule, reporter: ProgressReporter) -> Path:
-    """Writes a backup under a hidden name, verifies it from the disk, and returns its final path."""
-    state = settings.directory.path
+def _require_complete(plan: BackupSchedule) -> None:
+    if plan.failure:
+        raise Failure(plan.failure, name=errors.Unavailable.__name__)
+
+
+def _prune(state: Path, plan: BackupSchedule) -> None:
+    """Deletes the backups beyond `keep`. An incomplete one counts, but the last complete one stays."""
+    # A later date means that the clock is or was wrong. Such a file stays, and does not count.
+    present = _file_at(state, plan, time.time())
+    complete = [file for file in _own_files(state, plan) if file <= present]
+    has_incomplete = bool(_own_files(state, plan, suffix=INCOMPLETE_SUFFIX))
+    for file in complete[: -max(1, plan.keep - has_incomplete)]:
+        if file.name != plan.last_file:
+            file.unlink()
+
+
+def _file_at(state: Path, plan: BackupSchedule, time_s: float) -> Path:
+    return Path(plan.directory, f"{_prefix(state)}{time.strftime(STAMP, time.gmtime(time_s))}{SUFFIX}")
+
+
+def _require_same_disk(plan: BackupSchedule) -> None:
     directory = Path(plan.directory)
-    for leftover in _own_files(state, plan, r"\.+{}\.unverified.*"):  # of a run that was killed
-        leftover.unlink()
     _require_mounted(plan)
     if _disk_of(directory) != plan.disk:
         advice = (
@@ -235,6 +284,38 @@ def _take(settings: GlobalOptions, plan: BackupSchedule, reporter: ProgressRepor
             f"`aspen backup schedule {shlex.quote(str(directory))}`"
         )
         raise Failure(f"{directory} is no longer on the disk that was mounted at {plan.disk}", advice=advice)
+
+
+def _require_room(state: Path, plan: BackupSchedule) -> None:
+    """Raises Failure if a backup like the last one would fill the disk that the node needs too."""
+    files = _own_files(state, plan)
+    if files and backup.is_on_state_disk(state, Path(plan.directory)):
+        needed_bytes = files[-1].stat().st_size + backup.NODE_FREE_BYTES_MIN
+        if shutil.disk_usage(plan.directory).free < needed_bytes:
+            raise _no_room(state, plan)
+
+
+def _no_room(state: Path, plan: BackupSchedule) -> Failure:
+    free = format_size(shutil.disk_usage(plan.directory).free)
+    cause = f"another backup does not fit into {plan.directory}, which has {free} free"
+    if backup.is_on_state_disk(state, Path(plan.directory)):
+        cause += f", of which the node needs {format_size(backup.NODE_FREE_BYTES_MIN)}"
+    advice = "make room there, or name another directory"
+    if (count := len(_own_files(state, plan))) > 1:
+        advice += f", or keep fewer than these {count} with `aspen backup schedule --keep COUNT`"
+    return Failure(cause, advice=advice, name=errors.NoSpace.__name__)
+
+
+def _take(settings: GlobalOptions, plan: BackupSchedule, reporter: ProgressReporter) -> BackupSchedule:
+    """Writes a backup under a hidden name, verifies it from the disk, and names it.
+
+    Returns `plan` with the outcome, which is a `failure` if the backup lacks chunks.
+    """
+    state = settings.directory.path
+    directory = Path(plan.directory)
+    for leftover in _own_files(state, plan, r"\.+{}\.unverified.*"):  # of a run that was killed
+        leftover.unlink()
+    _require_room(state, plan)
     files = [] if plan.recipients else [str(state / RECIPIENTS_FILE)]
     if not all(map(os.path.exists, files)):
         advice = "give --encrypt-to the public key that `age-keygen -o KEY` prints, and keep KEY elsewhere"
@@ -245,20 +326,34 @@ def _take(settings: GlobalOptions, plan: BackupSchedule, reporter: ProgressRepor
     encode = partial(
         encoding.encode, compress=True, recipients=[*keys, once.recipient], entropy=SystemEntropy()
     )
-    file = directory / f"{_prefix(state)}{time.strftime(STAMP, time.gmtime())}{SUFFIX}"
+    file = _file_at(state, plan, time.time())
     draft = file.with_name(f".{file.name}.unverified")
     try:
-        header, *_ = backup.take(settings, str(draft), False, encode, reporter)
+        header, _, lost = backup.take(settings, str(draft), False, encode, reporter, skip_damaged=True)
         with draft.open("rb") as written:
             os.posix_fadvise(written.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
             plain = encoding.decode(written, str(file), [once])
             verification.read(plain, str(file), progress=backup.progress_callback(reporter))
+        if lost:
+            file = file.with_name(file.name.removesuffix(SUFFIX) + INCOMPLETE_SUFFIX)
         draft.rename(file)
         sync_directory(directory)
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise _no_room(state, plan) from error
+        raise
     finally:
         draft.unlink(missing_ok=True)
+    for former in _own_files(state, plan, suffix=INCOMPLETE_SUFFIX):
+        if former != file:
+            former.unlink()
+    if lost:
+        return plan._replace(
+            failure=f"{file} has everything but {len(lost)} chunks that no member could read; "
+            "`aspen check` names their files: restore or delete these"
+        )
     backup.report_success(settings, header)
-    return file
+    return plan._replace(last_file=file.name, last_ns=time.time_ns(), failure="")
 
 
 def _prefix(state: Path) -> str:
@@ -267,8 +362,8 @@ def _prefix(state: Path) -> str:
     return schedule_file.prefix(node)
 
 
-def _own_files(state: Path, plan: BackupSchedule, form: str = "{}") -> list[Path]:
-    return schedule_file.files(_prefix(state), plan, form)
+def _own_files(state: Path, plan: BackupSchedule, form: str = "{}", suffix: str = SUFFIX) -> list[Path]:
+    return schedule_file.files(_prefix(state), plan, form, suffix)
 
 
 def _require_mounted(plan: BackupSchedule) -> None:

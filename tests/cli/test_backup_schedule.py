@@ -14,7 +14,7 @@ from aspenfs.backup import schedule
 from aspenfs.cli import backup, backup_timer
 from aspenfs.cli.aspen import aspen
 from aspenfs.host import identity
-from tests.support.backup.backed_up import a_backup
+from tests.support.backup.backed_up import FILES, a_backup, backup_of, damage, on_a_node, taken
 from tests.support.control.controlled import Daemon, short_directory
 from tests.support.mount.mounting import BIN, ROOT
 from tests.support.object_store.servers import ACCESS_KEY, BUCKET, SECRET_KEY, Rclone, program
@@ -124,19 +124,69 @@ def test_the_manuals_recipe_copies_only_verified_backups_to_a_bucket(host, tmp_p
 
 
 def test_a_backup_that_the_disk_has_damaged_replaces_nothing(host):
-    def damage(folder):
+    def spoil(folder):
         with next(folder.glob(".*.unverified")).open("r+b") as file:
             file.seek(-40, 2)
             file.write(bytes(20))
 
     host("--keep 1")
     # With small pieces, as in a large backup, opening the file does not reach the damage.
-    with patch.object(backup, "sync_directory", damage), patch("aspenfs.backup.encoding.MIB", 4096):
+    with patch.object(backup, "sync_directory", spoil), patch("aspenfs.backup.encoding.MIB", 4096):
         host("--run", 1)
     assert (host.names(), len(host.reported)) == ({OLD.format(1)}, 1)
     assert "damaged" in schedule.read(host.state).failure
     host("--run")
     assert not schedule.read(host.state).failure
+
+
+def test_an_incomplete_backup_is_kept_and_fails_and_never_displaces_the_last_complete_one(host, tmp_path):
+    whole = host.data
+
+    async def take(node):
+        damage(node, tmp_path / "node", FILES[b"two"])
+        host.data, _ = await taken(backup_of(node, tmp_path / "node"), skip_damaged=True)
+
+    on_a_node(tmp_path / "node", take)
+    (host.folder / OLD.format(0)).touch()
+    (host.folder / OLD.format(2).replace("Z.", "Z.incomplete.")).touch()
+    assert "everything but 1 chunks" in host("--run", 1)
+    assert "aspen check" in host("--keep 1", 1)
+    (incomplete,) = host.names() - {OLD.format(1)}
+    assert (".incomplete." in incomplete, len(host.names()), len(host.reported)) == (True, 2, 1)
+    assert incomplete in schedule.read(host.state).failure
+    host("--off")
+    assert "aspen check" in host(f"{host.folder} --no-timer", 1)
+    host.data = whole
+    host("--run")
+    assert not [name for name in host.names() if "incomplete" in name]
+
+
+def test_fewer_backups_can_be_kept_while_they_fail_for_lack_of_room(host, monkeypatch):
+    host("--keep 3")
+    for day in (2, 3):
+        shutil.copy(host.folder / OLD.format(1), host.folder / OLD.format(day))
+    needed = backup.NODE_FREE_BYTES_MIN + (host.folder / OLD.format(1)).stat().st_size
+    monkeypatch.setattr(backup, "is_on_state_disk", lambda *_: True)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=needed + 2 - len(host.names())))
+    host("--run", 1)
+    failure = schedule.read(host.state).failure
+    assert (str(host.folder) in failure, "--keep COUNT" in failure, len(host.names())) == (True, True, 3)
+    host("--keep 2")
+    assert (schedule.read(host.state).failure, len(host.names()), len(host.reported)) == ("", 2, 2)
+
+
+def test_a_backup_that_outgrows_the_nodes_disk_ends_before_it_is_full(host, monkeypatch):
+    monkeypatch.setattr(backup, "_HARMLESS_BYTES", 1000)
+    monkeypatch.setattr(backup, "NODE_FREE_BYTES_MIN", 1 << 60)
+    before = set(host.state.iterdir())
+    done = CliRunner().invoke(aspen, f"--state-dir {host.state} backup {host.state}/large.aspen")
+    assert (done.exit_code, "write it to another disk" in done.stderr) == (1, True)
+    assert set(host.state.iterdir()) == before
+
+
+def test_a_shorter_period_warns_that_the_backups_reach_back_less_far(host):
+    assert "--keep 48 keeps the former span" in host("--every hour")
+    assert "warning: 2 backups" not in host("--every day")
 
 
 def test_what_cannot_work_is_refused_and_the_schedule_stays(host):
