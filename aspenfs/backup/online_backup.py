@@ -188,19 +188,20 @@ class OnlineBackup:
             if stale:
                 return await run.run()
             async with self._keeping(until_ns):
-                await self._catch_up()
+                await catch_up(self._store, self._commit_delegated)
                 return await run.run()
         finally:
             self._needed_above = None
 
-    async def _catch_up(self) -> None:
-        """Waits until the state database has everything that was written on any node before this call."""
-        await self._commit_delegated()
-        revision = await self._store.committed()
-        with trio.move_on_after(APPLIED_WITHIN_S):
-            await self._store.applied(revision)
-            return
-        raise errors.Busy("the state does not follow the log: is the disk full? see aspen status")
+
+async def catch_up(store: BackupSourceStore, commit_delegated: Callable[[], Awaitable[None]]) -> None:
+    """Waits until the state database has everything that was written on any node before this call."""
+    await commit_delegated()
+    revision = await store.committed()
+    with trio.move_on_after(APPLIED_WITHIN_S):
+        await store.applied(revision)
+        return
+    raise errors.Busy("the state does not follow the log: is the disk full? see aspen status")
 
 
 class _Run:
