@@ -15,11 +15,19 @@ import trio
 from aspenfs.host import polling
 
 SPIN_US: Final = 50  # by default, the spin before a blocking wait takes at most this long
+TAP_SPIN_US: Final = 100  # the same in a burst of `tap.c`, which polls without the interpreter lock
 
 _SLICE_S: Final = 0.000_25  # requests are served this long between visits while trio has something to run
 _VISIT_S: Final = 0.004  # trio is visited at least this often while requests keep coming
 _BLOCK_S_MAX: Final = 5.0  # a wait ends after this time, should anything have escaped the checks below
 _SPIN_BACKOFF_MAX: Final = 255  # after a row of spins in vain, at most this many waits skip theirs
+
+
+def usable_spin_us(spin_us: int | None, default_us: int) -> int:
+    """Returns how long to poll, given the mount option. With one CPU, polling would only delay the caller."""
+    if (os.cpu_count() or 1) == 1:
+        return 0
+    return default_us if spin_us is None else spin_us
 
 
 class RunnableTasks(trio.abc.Instrument):
@@ -44,7 +52,7 @@ class IdleWaiter:
     """
 
     def __init__(
-        self, fd: int, runnable: set[trio.lowlevel.Task], spin_us: int, no_spin: Callable[[], bool]
+        self, fd: int, runnable: set[trio.lowlevel.Task], spin_us: int | None, no_spin: Callable[[], bool]
     ) -> None:
         poller = polling.current_poller()
         assert poller is not None
@@ -52,7 +60,7 @@ class IdleWaiter:
         self._poller = poller
         self._sleep_s = poller.sleep_s
         self._dispatch = poller.dispatch
-        self._spin_s = spin_us / 1e6 if (os.cpu_count() or 1) > 1 else 0.0
+        self._spin_s = usable_spin_us(spin_us, SPIN_US) / 1e6
         self._no_spin = no_spin
         self._spins_to_skip = 0
         self._spin_backoff = 0

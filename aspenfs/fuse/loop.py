@@ -42,7 +42,7 @@ class LoopHook:
     ClosedResourceError = trio.ClosedResourceError
 
     def __init__(
-        self, spin_us: int = SPIN_US, no_spin: Callable[[], bool] = lambda: False, doze_s: float = DOZE_S
+        self, spin_us: int | None = None, no_spin: Callable[[], bool] = lambda: False, doze_s: float = DOZE_S
     ) -> None:
         self.spin_us = spin_us
         self.no_spin = no_spin
@@ -98,7 +98,7 @@ def read_repeats_first() -> None:
 _hook: LoopHook | None = None
 
 
-def install(*, spin_us: int = SPIN_US, no_spin: Callable[[], bool] = lambda: False) -> bool:
+def install(*, spin_us: int | None = None, no_spin: Callable[[], bool] = lambda: False) -> bool:
     """Installs the hook in pyfuse3. Returns whether it is active, and logs the reason if not.
 
     Call it before `pyfuse3.main(min_tasks=WORKERS, max_tasks=WORKERS)`, which is also the right call without
@@ -117,7 +117,7 @@ def install(*, spin_us: int = SPIN_US, no_spin: Callable[[], bool] = lambda: Fal
         return False
     _hook = LoopHook(spin_us, no_spin)
     vars(pyfuse3)["trio"] = _hook
-    logger.info("fuse event-loop hook is on: spin_us=%d", spin_us)
+    logger.info("fuse event-loop hook is on: spin_us=%s", "default" if spin_us is None else spin_us)
     return True
 
 

@@ -361,6 +361,7 @@ enum { GAVE_ATTR = 1, GAVE_VALUE = 2, GAVE_END = 4, QUICK_OPENS = 8, ANSWERS = 6
 enum { READER_NS = 600000 }; /* that a reader gets for its next requests, even if the loop has work */
 enum { FOLLOWING_NS = 1000000 }; /* from the end of a burst to one that `follows_another` */
 enum { UNPOLLED_NS = 100000 };   /* for which the loop's work may go unnoticed */
+enum { SPIN_BACKOFF_MAX = 255 }; /* after a row of spins in vain, at most this many waits skip theirs */
 
 /* Python fills the first half, and keeps `reply` and `value` until the burst ends. */
 struct answer {
@@ -400,6 +401,7 @@ struct hooks {
     uint64_t first_handle, looked_up_trees; /* bit n: `decide` may answer a LOOKUP in tree number n, modulo 64 */
     int loop_fd;
     uint32_t trees_without_acls; /* bit n: no inode of tree number n can have an ACL */
+    int64_t spin_ns;             /* for which a burst polls before it sleeps; 0: it never polls */
 } tap_hooks;
 
 struct burst {
@@ -560,6 +562,31 @@ static int answer(struct burst *burst, const struct fuse_in_header *header)
     return 0;
 }
 
+/* Polls without sleeping until `end_ns`, and returns whether a descriptor has become readable.
+ *
+ * Waking an idle CPU takes longer than answering a request, and a reader sends its next one within microseconds.
+ * A spin is in vain if the reader pauses, or waits for this very CPU. Each such spin doubles the number of waits
+ * that skip theirs, and each successful one halves it. */
+static int spin(struct pollfd polled[2], int64_t end_ns)
+{
+    static unsigned backoff, spins_to_skip;
+    if (!tap_hooks.spin_ns)
+        return 0;
+    if (spins_to_skip) {
+        spins_to_skip--;
+        return 0;
+    }
+    do {
+        if (poll(polled, 2, 0) > 0) {
+            backoff /= 2;
+            return 1;
+        }
+    } while (clock_ns(CLOCK_MONOTONIC) < end_ns);
+    backoff = backoff < SPIN_BACKOFF_MAX / 2 ? 2 * backoff + 1 : SPIN_BACKOFF_MAX;
+    spins_to_skip = backoff;
+    return 0;
+}
+
 /* Returns 1 when the next request has come, and 0 when the burst must end. */
 static int wait_in_burst(struct burst *burst)
 {
@@ -580,7 +607,11 @@ static int wait_in_burst(struct burst *burst)
     struct pollfd polled[] = {{burst->fd, POLLIN, 0}, {burst->loop_fd, POLLIN, 0}};
     burst->polled_ns = now_ns;
     void *python = PyGILState_Check() ? PyEval_SaveThread() : NULL;
-    ppoll(polled, 2, &(struct timespec){0, left_ns}, NULL);
+    int64_t spin_ns = left_ns < tap_hooks.spin_ns ? left_ns : tap_hooks.spin_ns;
+    if (!spin(polled, now_ns + spin_ns)) {
+        left_ns -= clock_ns(CLOCK_MONOTONIC) - now_ns;
+        ppoll(polled, 2, &(struct timespec){0, left_ns > 0 ? left_ns : 0}, NULL);
+    }
     if (python)
         PyEval_RestoreThread(python);
     if (!polled[1].revents)

@@ -202,6 +202,7 @@ class _Hooks(ctypes.Structure):
         ("looked_up_trees", _U64),
         ("loop_fd", ctypes.c_int),
         ("trees_without_acls", _U32),
+        ("spin_ns", ctypes.c_int64),
     )
 
 

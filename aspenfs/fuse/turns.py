@@ -20,7 +20,7 @@ from typing import Any, Final, cast
 import trio
 
 from aspenfs.fuse import tap, waiting
-from aspenfs.fuse.idle import IdleWaiter, RunnableTasks, private_parts_missing
+from aspenfs.fuse.idle import TAP_SPIN_US, IdleWaiter, RunnableTasks, private_parts_missing, usable_spin_us
 
 SessionLoop = Callable[..., Coroutine[Any, Any, None]]
 DOZE_S: Final = 0.01
@@ -55,7 +55,7 @@ class WorkerTurns:
     inside a request, so that a suspension of its task is a handler's.
     """
 
-    def __init__(self, spin_us: int, no_spin: Callable[[], bool], doze_s: float = DOZE_S) -> None:
+    def __init__(self, spin_us: int | None, no_spin: Callable[[], bool], doze_s: float = DOZE_S) -> None:
         self.spin_us = spin_us
         self.no_spin = no_spin
         self.doze_s = doze_s
@@ -215,6 +215,7 @@ class WorkerTurns:
         if self.direct:
             self._waiter = IdleWaiter(fd, self._runnable.tasks, self.spin_us, self.no_spin)
             tap.hooks.loop_fd = self._waiter.loop_fd
+            tap.hooks.spin_ns = 1000 * usable_spin_us(self.spin_us, TAP_SPIN_US)
             self._watch(watching=True)
 
     def _watch(self, *, watching: bool) -> None:

@@ -2,6 +2,7 @@
 
     tools/bench main --against 0.6.0
     tools/bench main --nodes 3 --only read_file,grep_files --peer gluster
+    tools/bench main --against 0.8.0 --busy 2
     tools/bench main --against . --against-options noacl
 
 It starts a node alone and a cluster of three, and works on the first and on a follower. The local disk and
@@ -25,8 +26,8 @@ import resource
 import shutil
 import subprocess
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -274,6 +275,12 @@ def cloning(target: Target) -> Work:
     return 1, partial(command, *at_home, "git", "clone", "-q", "--no-hardlinks", target.bare, "clone")
 
 
+def checking_status(target: Target) -> Work:
+    if not (work := target.top / "files/work").exists():
+        git("clone", "-q", "--no-hardlinks", target.checkout(), work)
+    return 1, lambda: expect(git("-C", work, "status", "--short"), b"")
+
+
 def searching_branch(target: Target) -> Work:
     target.checkout()
     return 100, lambda: expect(command("grep", "-rl", "setting", f"{target.tree}/").count(b"\n"), 100)
@@ -299,6 +306,7 @@ JOBS: dict[str, tuple[str, Callable[[Target], Work | None]]] = {
     "stat_file": ("stat a file", statting),
     "new_file": ("`echo >` a new file", echoing),
     "grep_files": ("`grep -r`, per file", partial(visiting, "grep -rl setting", "files", 300)),
+    "git_status": ("`git status` of 100 files", checking_status),
     "push": ("`git push` of one commit", pushing),
     "clone": ("`git clone` of 100 files", cloning),
     "grep_branch": ("`grep -r` in a branch, per file", searching_branch),
@@ -354,6 +362,17 @@ def compare(targets: dict[str, Target], jobs: Sequence[str], rounds: int) -> dic
     return results
 
 
+@contextmanager
+def busy_programs(count: int) -> Iterator[None]:
+    programs = [subprocess.Popen(["sh", "-c", "while :; do :; done"]) for _ in range(count)]
+    try:
+        yield
+    finally:
+        for program in programs:
+            program.kill()
+            program.wait()
+
+
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--against", type=release_or_checkout, help="also this release, or built checkout")
     parser.add_argument("--options", default="", help="further mount options, not for the other release")
@@ -361,6 +380,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--peer", action="append", default=[], help="also gluster, moosefs or bindfs")
     parser.add_argument("--nodes", type=int, choices=(1, 3), help="only the node alone, or the follower")
     parser.add_argument("--only", type=lambda text: text.split(","), default=list(JOBS), help=", ".join(JOBS))
+    parser.add_argument("--busy", type=int, default=0, help="run this many busy programs for each CPU")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies the repetitions and the files")
 
@@ -380,8 +400,13 @@ def run(arguments: argparse.Namespace) -> None:
         targets[label] = start(nodes, ROOT, arguments.scale, joined_options(SETUP_OPTIONS, arguments.options))
         if before:
             targets[f"{label} before"] = start(nodes, before, arguments.scale, arguments.against_options)
-    results = compare(targets, arguments.only, arguments.rounds)
-    ratios = {CPU: "CPU time, now / before", DAEMONS: "CPU time of the daemons, now / before"}
+    with busy_programs(arguments.busy * len(os.sched_getaffinity(0))):
+        results = compare(targets, arguments.only, arguments.rounds)
+    ratios = {
+        ELAPSED: "elapsed time, now / before",
+        CPU: "CPU time, now / before",
+        DAEMONS: "CPU time of the daemons, now / before",
+    }
     for figure, title in ratios.items() if before else ():
         results[title] = {
             row: {label: median_ratio(cells[label], cells[f"{label} before"]) for label in sizes}
