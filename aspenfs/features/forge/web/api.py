@@ -2,7 +2,7 @@
 
 from base64 import b64encode
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from starlette.routing import BaseRoute, Route
 
@@ -15,10 +15,13 @@ from aspenfs.features.forge.service.requester import Requester
 from aspenfs.features.forge.web.authentication import identify
 from aspenfs.web.connection import HttpPeer
 
+_METHOD_NAMES: Final = {*self_service.METHODS, *tracker_rpc.METHODS}
+
 
 def routes(service: ForgeService) -> list[BaseRoute]:
     api = TokenApi(service.secrets, "POST", partial(_answer, service))
-    return [Route(f"{PREFIX}/{group}/{{method}}", api) for group in ("account", "forge", "tracker")]
+    groups = sorted({name.rpartition(".")[0].replace(".", "/") for name in _METHOD_NAMES})
+    return [Route(f"{PREFIX}/{group}/{{method}}", api) for group in groups]
 
 
 async def _answer(service: ForgeService, exchange: ApiExchange) -> None:
@@ -26,7 +29,7 @@ async def _answer(service: ForgeService, exchange: ApiExchange) -> None:
     if caller.token is None:
         raise errors.AccessDenied("permission denied: show a token")
     name = exchange.path.replace("/", ".")
-    if name not in self_service.METHODS and name not in tracker_rpc.METHODS:
+    if name not in _METHOD_NAMES:
         raise errors.NotFound(f"there is no method {exchange.path[:60]!r}").because(Reason.NO_ROUTE)
     requester = (await identify(service, HttpPeer(remote=caller.remote), caller.token)).requester(caller)
     if name in tracker_rpc.METHODS:
