@@ -2,11 +2,14 @@
 
 A process that calls `adopt` becomes the parent of its orphaned descendants, so none can escape. Supervisors
 import this file at each start, so it uses only the standard library.
+
+The portable `aspen run` uses it on other systems than Linux too. Those adopt no orphans and send no signal at
+a parent's death. There `find` asks ps(1), and recognises an orphan only if an earlier call has seen it.
 """
 
-import ctypes
 import os
 import signal
+import sys
 import time
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
@@ -14,7 +17,17 @@ from contextlib import suppress
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 _LOOK_S = 0.02
-_prctl = ctypes.CDLL(None).prctl
+# Outside Linux: the pid and the start time of each living descendant that `find` has returned.
+_seen: set[tuple[int, bytes]] = set()
+
+if sys.platform == "linux":
+    import ctypes
+
+    _prctl = ctypes.CDLL(None).prctl
+else:
+
+    def _prctl(*arguments: int) -> None:
+        """Does nothing, since only Linux has the call."""
 
 
 def adopt() -> None:
@@ -50,6 +63,8 @@ def find(spared: Collection[int] = ()) -> list[int]:
 
     Parents come first: a shell whose child ends before it would start its next command.
     """
+    if sys.platform != "linux":
+        return _find_by_ps(spared)
     try:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     except ChildProcessError:  # the usual case needs no walk of /proc
@@ -61,13 +76,47 @@ def find(spared: Collection[int] = ()) -> list[int]:
             is_dead = fields[0] == b"Z" and fields[17] == b"1"  # a zombie may have threads that run
             if not is_dead and pid not in spared:
                 children.setdefault(int(fields[1]), []).append(pid)
-    found = []
+    return _below_this_process(children)
+
+
+def remember() -> None:
+    """Lets `find` recognise the present descendants once they are orphans. A subreaper needs nothing."""
+    if sys.platform != "linux":
+        find()
+
+
+def _find_by_ps(spared: Collection[int]) -> list[int]:
+    import subprocess  # imported late: supervisors never come here
+
+    parents: dict[int, int] = {}  # of each living process, by its pid
+    starts: dict[int, bytes] = {}  # the same for its start time, which tells it from a later one of that pid
+    command = ["/bin/ps", "-A", "-o", "pid=", "-o", "ppid=", "-o", "stat=", "-o", "lstart="]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, process_group=0) as ps:  # out of Ctrl-C's reach
+        for line in ps.communicate()[0].splitlines():
+            number, parent_number, state, start = line.split(None, 3)
+            if not state.startswith(b"Z") and int(number) != ps.pid:
+                parents[int(number)] = int(parent_number)
+                starts[int(number)] = start
+    _seen.intersection_update(starts.items())
+    seen_pids = {pid for pid, _ in _seen}
+    children: dict[int, list[int]] = {}
+    for pid, parent in parents.items():
+        if pid not in spared:
+            counts_as_child = pid in seen_pids and parent not in seen_pids
+            children.setdefault(os.getpid() if counts_as_child else parent, []).append(pid)
+    descendants = _below_this_process(children)
+    _seen.update((pid, starts[pid]) for pid in descendants)
+    return descendants
+
+
+def _below_this_process(children: dict[int, list[int]]) -> list[int]:
+    descendants = []
     unvisited = [os.getpid()]
     while unvisited:
         below = children.pop(unvisited.pop(), [])
-        found += below
+        descendants += below
         unvisited += below
-    return found
+    return descendants
 
 
 def includes(pid: int) -> bool:

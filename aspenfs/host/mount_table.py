@@ -3,6 +3,7 @@
 import os
 import re
 import select
+import sys
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -34,6 +35,8 @@ def read_mounts() -> list[MountInfo]:
 
 def aspen_mounts() -> list[MountInfo]:
     """Returns the mounts of aspenfs, of any cluster and with bind mounts. Raises OSError."""
+    if sys.platform != "linux":  # the portable `aspen` runs on macOS too
+        return []
     return [mount for mount in read_mounts() if mount.fs_type == "fuse.aspen"]
 
 

@@ -12,6 +12,7 @@ from typing import IO, Final
 
 from aspenfs import errors
 
+_DESCRIPTORS: Final = ("/dev/fd", "/proc/self/fd")
 _LINKS_MAX: Final = 40  # in one path, as in the kernel
 
 UserFile = str | Path | IO[bytes]  # the string "-" is standard input
@@ -75,10 +76,12 @@ def output_descriptor(name: str) -> int | None:
     if name == "-":
         return 1
     for _ in range(_LINKS_MAX):
+        directory, last = os.path.split(name)
+        # On macOS, the entries of /dev/fd are no links.
+        lists_descriptors = os.path.realpath(directory) in map(os.path.realpath, _DESCRIPTORS)
+        if lists_descriptors and last.isdecimal() and os.path.lexists(name):
+            return int(last)
         if not os.path.islink(name):
             break
-        directory, last = os.path.split(name)
-        if os.path.realpath(directory) == os.path.realpath("/proc/self/fd"):
-            return int(last)
         name = os.path.join(directory, os.readlink(name))
     return None

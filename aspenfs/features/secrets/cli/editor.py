@@ -6,6 +6,7 @@ import shlex
 import shutil
 import signal
 import subprocess
+import sys
 import tempfile
 from collections.abc import Generator, Mapping, Sequence
 from pathlib import Path
@@ -51,6 +52,8 @@ def _end(number: int, frame: FrameType | None) -> None:
 
 def memory_directory(environment: Mapping[str, str]) -> str | None:
     """Returns a writable directory on tmpfs or ramfs; None if there is none."""
+    if sys.platform != "linux":
+        return None
     mounts = [line.split() for line in Path("/proc/self/mounts").read_text("utf-8", "replace").splitlines()]
     in_memory = {os.path.realpath(mount[1]) for mount in mounts if mount[2] in _IN_MEMORY}
     for place in (environment.get("XDG_RUNTIME_DIR"), "/dev/shm", "/run/shm"):

@@ -179,11 +179,16 @@ def patch(
 def edit(settings: GlobalOptions, path: str) -> None:
     """Edit the fields of the secret at PATH as YAML, in $VISUAL or $EDITOR; it may be a new secret.
 
-    The text is kept in memory. The exit code is 3 if somebody changes one of the same fields meanwhile. At a
-    terminal you can edit again after any error.
+    On Linux the text is kept in memory. The exit code is 3 if somebody changes one of the same fields
+    meanwhile. At a terminal you can edit again after any error.
     """
     resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
-    if editor.memory_directory(os.environ) is None:
+    if sys.platform != "linux":  # macOS has no tmpfs
+        warning = (
+            "while you edit, the text is in a private temporary folder, from which it can reach the disk"
+        )
+        click.echo(f"aspen: warning: {warning}", err=True)
+    elif editor.memory_directory(os.environ) is None:
         raise Failure(
             "there is no writable tmpfs for the text, which must not reach a disk",
             advice="set XDG_RUNTIME_DIR to the mountpoint of one, or use `aspen secrets patch`",

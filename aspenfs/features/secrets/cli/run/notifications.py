@@ -10,6 +10,7 @@ import os
 import select
 import socket
 import struct
+import sys
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -35,10 +36,10 @@ class Notifications:
         address = os.environ.get("NOTIFY_SOCKET", "")
         self._manager = f"\0{address[1:]}" if address.startswith("@") else address
         self.socket: socket.socket | None = None
-        if address.startswith(("/", "@")):
+        if sys.platform == "linux" and address.startswith(("/", "@")):
             with suppress(OSError):  # RestrictAddressFamilies= would refuse the program too
                 self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-        if self.socket:
+        if sys.platform == "linux" and self.socket:
             self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
             self.socket.bind("")  # an abstract name, which needs no writable directory
         self.main_pid = 0  # the last MAINPID=
@@ -83,7 +84,7 @@ class Notifications:
 
     def relay(self, child: int, reaped: Collection[int]) -> None:
         """Passes on what descendants have sent, of which those in `reaped` have just ended."""
-        if not self.socket:
+        if sys.platform != "linux" or not self.socket:
             return
         for _ in range(_BATCH_MAX):
             try:

@@ -15,15 +15,15 @@ from contextlib import suppress
 from multiprocessing import connection
 from typing import Final, NamedTuple, NoReturn
 
-from aspenfs.console.user_command import SI_KERNEL, STOPPING
-from aspenfs.features.secrets.cli.run import process
+from aspenfs.console.user_command import STOPPING
+from aspenfs.features.secrets.cli.run import pending_signals, process
 from aspenfs.features.secrets.cli.run.inputs import Inputs, InputState
 from aspenfs.features.secrets.cli.run.notifications import Notifications
+from aspenfs.features.secrets.cli.run.pending_signals import SLEEP_S_MAX, ReceivedSignal
 from aspenfs.features.secrets.cli.run.process import say
 from aspenfs.features.secrets.cli.run.watcher import Precautions, Progress, Watcher
-from aspenfs.host import descendants, linux
+from aspenfs.host import descendants
 
-_SLEEP_S_MAX: Final = 3_600.0  # poll(2) needs a finite time
 _LOOK_S: Final = 0.1  # only the end of a child raises SIGCHLD, not that of any descendant
 _SIGNALS: Final = signal.valid_signals()
 _SUSPENDING: Final = (signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
@@ -63,7 +63,7 @@ class Program:
         self._reaction = reaction
         self._callers_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         self._callers_sigchld = signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if ignored, codes are lost
-        self._pending = linux.signalfd()
+        self._pending = pending_signals.descriptors()
         self._notifications = Notifications()
         self._inherited = descendants.find()  # a shell may have left children to this process
         self._watcher = 0
@@ -152,6 +152,7 @@ class Program:
         """Ends the program and all that it has started, and only then starts it again."""
         self._stop_until_s = 0
         self._notifications.begin_restart()
+        descendants.remember()
         for number in (signal.SIGTERM, signal.SIGCONT):
             descendants.send([self._main()], number)
         if not self._wait_until(self._has_ended, self._reaction.grace_s):
@@ -196,12 +197,12 @@ class Program:
         """Sleeps until something happens, and handles all signals, notifications and ends of children."""
         notifications = self._notifications
         sources = [
-            self._pending,
+            *self._pending,
             *descriptors,
             *([notifications.socket.fileno()] if notifications.socket else []),
         ]
-        connection.wait(sources, min(seconds, notifications.feed_watchdog(), _SLEEP_S_MAX))
-        while received := signal.sigtimedwait(_SIGNALS, 0):
+        connection.wait(sources, min(seconds, notifications.feed_watchdog(), SLEEP_S_MAX))
+        for received in pending_signals.take():
             self._handle(received)
         codes = descendants.reap()
         notifications.relay(self._child, codes)  # a child may have named its successor before it ended
@@ -212,23 +213,25 @@ class Program:
             self._code = codes.get(notifications.main_pid, self._child_code)
         self._suspend_with_program()
 
-    def _handle(self, received: signal.struct_siginfo) -> None:
-        number = received.si_signo
+    def _handle(self, received: ReceivedSignal) -> None:
+        number = received.number
         if number in (*_SUSPENDING, signal.SIGCONT):
             self._is_suspending = number != signal.SIGCONT
         # A script's `kill 0` has reached the script too, and is not the caller's wish.
-        if number == signal.SIGCHLD or received.si_pid in (self._child, os.getpid()):
+        if number == signal.SIGCHLD or received.sender in (self._child, os.getpid()):
             return
         if number == signal.SIGTERM:
             self._stop_until_s = math.inf
         elif number in STOPPING:  # nginx ends at SIGQUIT, but a JVM prints its threads
             self._stop_until_s = max(self._stop_until_s, time.monotonic() + self._reaction.grace_s)
+        if number in STOPPING:
+            descendants.remember()
         if not self._has_reached_program(received):
             self._pass_on(number)
 
-    def _has_reached_program(self, received: signal.struct_siginfo) -> bool:
+    def _has_reached_program(self, received: ReceivedSignal) -> bool:
         to_groups = _OF_TERMINALS if os.getsid(0) == os.getpid() else _OF_TERMINALS + _OF_HANGUPS
-        if received.si_code != SI_KERNEL or received.si_signo not in to_groups:
+        if not received.may_be_from_terminal or received.number not in to_groups:
             return False
         with suppress(ProcessLookupError):
             return os.getpgid(self._main()) == os.getpgrp()
@@ -243,8 +246,8 @@ class Program:
         program, so that counts only as the program's reaction to Ctrl-Z.
         """
         with suppress(ChildProcessError):
-            if stopped := os.waitid(os.P_PID, self._child, os.WSTOPPED | os.WNOHANG | os.WNOWAIT):
-                if stopped.si_status in _SUSPENDING:
-                    process.take_default_action(stopped.si_status)
+            if stopped := pending_signals.stopped_by(self._child):
+                if stopped in _SUSPENDING:
+                    process.take_default_action(stopped)
                 elif self._is_suspending:
                     process.take_default_action(signal.SIGTSTP)

@@ -7,6 +7,7 @@ answers `Progress.APPLIED`, or the monotonic time before which it applies nothin
 import os
 import signal
 import subprocess
+import sys
 import time
 from contextlib import suppress
 from enum import Enum, auto
@@ -81,6 +82,7 @@ class Watcher:
         self, parent: Connection, inputs: Inputs, state: InputState, precautions: Precautions
     ) -> None:
         self._parent = parent
+        self._parent_pid = os.getpid()  # this runs before the fork
         self._inputs = inputs
         self._state = state
         self._precautions = precautions
@@ -100,6 +102,10 @@ class Watcher:
                 self._not_before_s = answer
 
     def begin_poll(self) -> None:
+        if (
+            sys.platform != "linux" and os.getppid() != self._parent_pid
+        ):  # only Linux kills it with its parent
+            os._exit(0)
         if not (turns := self._precautions.turns):
             return
         if self._parent.poll() and self._parent.recv() is Progress.STAYED_UP:
