@@ -53,6 +53,11 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
         "Replace the daemon, while programs keep using the mount.",
     ),
     "restore": ("aspenfs.cli.restore", "restore", "Restore a cluster, or one path, from a backup."),
+    "self-update": (
+        "aspenfs.cli.self_update",
+        "self_update",
+        "Update the portable `aspen` from its cluster.",
+    ),
     "serve": ("aspenfs.cli.serve", "serve", "Run a member or client in the foreground, for containers."),
     "setup": ("aspenfs.cli.setup.command", "setup", "Set this host up for production: boot, secrets, HTTPS."),
     "stop": ("aspenfs.cli.stop", "stop", "Stop this member, also one without a mount."),
@@ -89,7 +94,7 @@ SECTIONS = {
         "chunks",
     ),
     "Back up and repair": ("backup", "restore", "pruning", "check", "recover"),
-    "This installation": ("help", "version", "completion", "install-system"),
+    "This installation": ("help", "version", "completion", "install-system", "self-update"),
 }
 
 

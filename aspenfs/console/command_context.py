@@ -6,20 +6,31 @@ from typing import Any, Final
 
 import click
 
+from aspenfs.console import portable
 from aspenfs.console.path_types import PathType
+from aspenfs.host import installed
 
 HAS_BEGUN: Final = "has begun"  # in click's `meta`: the line has parsed, and its command may have had effects
 _TOPS: Final = frozenset(("kv", "keys", "secrets", "forge", "topics"))
 
 
 class CommandContext(click.Context):
-    """The context of each command below `aspen`. It adds the advice on paths to the command's run."""
+    """The context of each command below `aspen`. It adds the advice on paths to the command's run, and
+    the refusals of the portable `aspen`.
+    """
 
     def invoke(self, callback: Any, /, *args: Any, **kwargs: Any) -> Any:
         self.meta[HAS_BEGUN] = True
         is_own = callback is self.command.callback  # a command may invoke another
-        with with_advice(self, self._paths() if is_own else ()):
-            return super().invoke(callback, *args, **kwargs)
+        if installed.is_portable():
+            portable.check_place(self)
+        try:
+            with with_advice(self, self._paths() if is_own else ()):
+                return super().invoke(callback, *args, **kwargs)
+        except ModuleNotFoundError:
+            if installed.is_portable():  # as for a key file of `aspen secrets opener add`
+                raise portable.refusal() from None
+            raise
 
     def _paths(self) -> Iterator[tuple[PathType, str]]:
         for param in self.command.params:

@@ -10,6 +10,13 @@ from pathlib import Path
 from typing import Final
 
 PACKAGE_BUILDS: Final = "/usr/lib/aspenfs/builds/"  # has a directory for each build of the Debian package
+LOCATION: Final = str(Path(__file__).parents[2])  # the folder or the zip file that holds aspenfs/
+
+
+@cache
+def is_portable() -> bool:
+    """Returns whether this is the portable `aspen` (`cli/portable.py`), which comes without the daemon."""
+    return not os.path.isdir(os.path.join(LOCATION, "aspenfs", "daemon"))
 
 
 def is_package() -> bool:

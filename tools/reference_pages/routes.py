@@ -71,6 +71,13 @@ def blocks() -> Iterator[str]:
     rows = [(names(paths.split()), text) for paths, text in _SITE.items()]
     rows.insert(1, ("`/forge/{repo}/-/{page*}`", f"[a repository's pages](forge.md#web-interface): {pages}"))
     yield table(("paths", "subject"), rows)
+    yield "## The portable `aspen`"
+    yield "These need no token. [`aspen` on a laptop](../laptop.md) shows their use."
+    rows = [
+        ("`GET /aspen/aspen.pyz`", "the commands that work by login, as one file that Python 3.11 runs"),
+        ("`GET /aspen/install.py`", "the installer, which the pasted line and `aspen self-update` run"),
+    ]
+    yield table(("request", "answer"), rows)
     yield "## etcd's API"
     yield prose("""The address of [`-o etcd=`](../etcd.md) serves these methods by gRPC, and as JSON by POST.
         `/v3beta/` is the same as `/v3/`. It also answers `GET /health` and `GET /version`.""")
@@ -118,8 +125,8 @@ def _own_api() -> Iterator[str]:
     yield "See [their fields and answers](access.md#the-api-of-accounts-repositories-and-reviews)."
     groups = defaultdict(list)
     for name in (*self_service.METHODS, *tracker_rpc.METHODS):
-        group, _, method = name.partition(".")
-        groups[f"`POST /api/v1/{group}/{{method}}`"].append(method)
+        group, _, method = name.rpartition(".")
+        groups[f"`POST /api/v1/{group.replace('.', '/')}/{{method}}`"].append(method)
     yield table(("request", "methods"), ((path, names(methods)) for path, methods in groups.items()))
     yield "## Rights and audit"
     yield "See [`aspen access`](access.md#aspen-access). An answer has `result` and `items`."

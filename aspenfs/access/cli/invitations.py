@@ -8,7 +8,7 @@ import click
 
 from aspenfs.access.cli import administrators, sign_out
 from aspenfs.access.cli.identity import shown_end_date, typed_end_date
-from aspenfs.access.cli.people import login_address
+from aspenfs.access.cli.people import login_address, offer_installation
 from aspenfs.access.cli.requests import follow
 from aspenfs.access.core.identity.built_in import ADMINISTRATORS
 from aspenfs.access.core.logins.login_address import LoginAddress
@@ -31,6 +31,7 @@ Examples:
 
 \b
 With --json: {{"name", "link", "expires_ns"}}, or for --withdraw {{"name", "withdrawn"}}.
+For a new person, "install" is the line that installs `aspen`, or null with --url or without HTTPS.
 --sign-out adds "sign_out", as `aspen identity sign-out` prints it.
 
 {EXIT_CODES_HELP}"""
@@ -106,10 +107,12 @@ def invite(
     dated = {"until": until} if until else {}  # release 0.7.0 refuses the field
     wanted = {"name": name, "groups": list(groups), "ttl": ttl_s, "same_person": same_person}
     made = {**_send(settings, "identity.invite", **wanted, **dated), **dated}
-    _print_link(made, address.url + made["link"], as_json)
     # Behind --url there may be a proxy with another CA, whose fingerprint is unknown.
+    install = None if url else address.installing_command("--user", name)
+    _print_link(made, address.url + made["link"], as_json, install=install)
     if not url and not as_json:
         click.echo(f"Send this command too, which logs in with the new password:\n  {address.command(name)}")
+        offer_installation(address, name)
 
 
 def _reset(

@@ -88,4 +88,14 @@ async def _page(visit: Visit, requester: Requester, new_token: str = "") -> WebP
     held = await accounts.sessions(requester, {}) if "tokens" in account["may_change"] else []
     sessions = [one for one in held if one["kind"] != "personal-token"]
     values = {"account": account, "new_token": new_token, "ttls_s": sorted(ttls_s), **visit.paged(sessions)}
+    address = await requester.service.secrets.login_address(visit.origin)
+    values["install"] = address.installing_command(*_login_options(account["password_logins"]))
     return WebPage("account.html", {**values, "password_chars_min": accounts.PASSWORD_CHARS_MIN})
+
+
+def _login_options(password_logins: list[str]) -> list[str]:
+    """Returns the options of `aspen login` for a person whose passwords are these, each as METHOD:USER."""
+    if not password_logins:
+        return ["--method", "oidc"]
+    path, _, user = password_logins[0].rpartition(":")
+    return ["--user", user] if path == "userpass" else ["--user", user, "--path", path]
