@@ -22,7 +22,7 @@ _READERS: Final = {reader.name: reader for reader in (files.READER, forge.READER
 PREFIXES: Final = {name: reader.prefixes for name, reader in _READERS.items()}
 
 
-class _StateStore(MemoryStore):
+class StateStore(MemoryStore):
     """A Store whose reads go to a given state."""
 
     def __init__(self, state: Listable) -> None:
@@ -37,7 +37,7 @@ class BackupEntries:
     """The entries of a state. What has no time of its own gets `time_ns`."""
 
     def __init__(self, state: Listable, time_ns: int) -> None:
-        store = _StateStore(state)
+        store = StateStore(state)
         chunks = RefcountedChunks(store, cast(LocalChunks, None))
         self._state = BackupState(store, chunks, SystemClock(), time_ns)
 

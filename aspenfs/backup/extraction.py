@@ -1,8 +1,9 @@
-"""Lists a directory of a backup, or copies one path out of it, in one pass and without a cluster.
+"""Lists a directory of a backup, or copies one path out of it, without a cluster.
 
-The rows come first, and go into a temporary database. From them, `_Copy` makes all names and notes where each
+An archive is read in one pass: its rows come first, and go into a temporary database. Of a point in a bucket,
+only the needed blocks and chunks are fetched. From the rows, `_Copy` makes all names and notes where each
 chunk belongs; the chunks are written there as they pass. Attributes come last, and then the copy gets its
-name. `entries.py` reads the rows.
+name. `entries.py` reads the rows, and `sealed_secrets.py` those of secrets.
 
 A name must be a single component other than `.` and `..`, and is created exclusively, in a directory that
 this copy has made. So no write follows a link of the backup. Memory grows only with the number of files that
@@ -19,13 +20,15 @@ import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Final
 
 from aspenfs import errors
 from aspenfs.backup.entries import PREFIXES, BackupEntries
 from aspenfs.backup.format import BackupHeader, BackupTrailer
+from aspenfs.backup.point_reader import PointReader
+from aspenfs.backup.point_state import PointState
 from aspenfs.backup.verification import BackupProgress, BackupVerifier, NullBackupSink, Readable, read
 from aspenfs.chunks.core.locations import location_in
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
@@ -33,8 +36,10 @@ from aspenfs.cluster.state.database import StateDb
 from aspenfs.features.files.api import units
 from aspenfs.limits import MIB
 from aspenfs.state_machine.rows import Row
+from aspenfs.state_machine.state import Listable
 from aspenfs.stored.reader import Entry, RepositoryAdvice
 
+SECRETS: Final = b"secrets"
 _DEPTH_MAX: Final = 400  # directories in each other; Python's stack has room for that many
 
 Progress = Callable[[BackupProgress], object]
@@ -51,47 +56,54 @@ class Extracted:
     file_bytes: int = 0
     left_out: dict[bytes, str] = field(default_factory=dict)
     unset: dict[bytes, int] = field(default_factory=dict)
-    lost: tuple[tuple[bytes, str], ...] = ()  # chunks that the whole backup lacks, and why
+    lost: tuple[tuple[bytes, str], ...] = ()  # chunks that the archive or the path lacks, and why
     repositories: list[RepositoryAdvice] = field(default_factory=list)
 
 
 def split_path(path: str) -> list[bytes]:
     """Returns the names of a path from the top of the mount. Raises InvalidArgument for another tree."""
     names = [name for name in os.fsencode(path).split(b"/") if name not in (b"", b".")]
-    if names and names[0] not in PREFIXES:
-        way = "restore the backup as a cluster (`aspen restore FILE --state-dir DIR`), mount that"
-        if names[0] == b"secrets":
-            raise errors.InvalidArgument(
-                f"secrets are sealed in a backup, and only a node opens them; {way}, and unseal it with the "
-                "shares or an opener of the backup's time"
-            )
+    if names and names[0] not in (*PREFIXES, SECRETS):
         raise errors.InvalidArgument(
-            f"{path} does not begin with files/, kv/ or forge/: leave out the mountpoint; for another tree "
-            f"or a snapshot, {way}, and look there"
+            f"{path} does not begin with files/, kv/, secrets/ or forge/: leave out the mountpoint; for "
+            "another tree or a snapshot, restore the backup as a cluster (`aspen restore FILE --state-dir "
+            "DIR`), mount that, and look there"
         )
     return names
 
 
 class _Rows(NullBackupSink):
-    """Keeps the rows that the path `names` is read from."""
+    """Keeps an archive's header, and its rows that begin with `prefixes`."""
 
-    def __init__(self, state: StateDb, names: Sequence[bytes]) -> None:
-        self.state = state
-        self.names = names
-        self._prefixes = PREFIXES[names[0]] if names else ()
-        self._time_ns = 0
-        self.is_thin = False
+    backup_header: BackupHeader  # which precedes all else
+
+    def __init__(self, state: StateDb, prefixes: tuple[bytes, ...]) -> None:
+        self._state = state
+        self._prefixes = prefixes
 
     def header(self, header: BackupHeader) -> None:
-        self._time_ns, self.is_thin = header.created_ns, bool(header.kept_until_ns)
+        self.backup_header = header
 
     def rows(self, block: list[Row]) -> None:
-        self.state.load(row for row in block if row[0].startswith(self._prefixes))
+        self._state.load(row for row in block if row[0].startswith(self._prefixes))
 
-    def entry(self) -> Entry:
-        """Returns the entry at the path, once all rows have come. Raises NotFound."""
-        self.state.refresh()
-        return BackupEntries(self.state, self._time_ns).find(self.names)
+
+class _RowsAndChunks(_Rows):
+    """Begins a copy once all rows of an archive have come, and passes the chunks to it."""
+
+    def __init__(
+        self, state: StateDb, prefixes: tuple[bytes, ...], begin: Callable[[Listable, BackupHeader], "_Copy"]
+    ) -> None:
+        super().__init__(state, prefixes)
+        self._begin = begin
+
+    @cached_property
+    def copy(self) -> "_Copy":
+        self._state.refresh()
+        return self._begin(self._state, self.backup_header)
+
+    def chunk(self, digest: bytes, data: bytes) -> None:
+        self.copy.chunk(digest, data)
 
 
 @contextmanager
@@ -100,21 +112,39 @@ def _temporary_state() -> Iterator[StateDb]:
     with tempfile.TemporaryDirectory(prefix="aspen-restore-") as directory:
         above = os.path.dirname(directory)
         state = StateDb(directory, syncing=False, free_bytes=lambda: shutil.disk_usage(above).free)
+    with _naming_tmpdir(), closing(state):
+        yield state
+
+
+@contextmanager
+def _point_state(reader: PointReader, progress: Progress) -> Iterator[PointState]:
+    def note(row_count: int) -> None:
+        progress(BackupProgress(reader.point.header, 0, row_count, 0, 0, ()))
+
+    with _naming_tmpdir(), closing(sqlite3.connect("")) as cache:
+        yield PointState(reader, cache, note)
+
+
+@contextmanager
+def _naming_tmpdir() -> Iterator[None]:
     try:
-        with closing(state):
-            yield state
+        yield
     except (errors.NoSpace, sqlite3.OperationalError) as error:
         advice = "set TMPDIR to a directory with more space"
         raise OSError(errno.ENOSPC, f"no space for temporary files ({error}); {advice}") from error
 
 
-def list_path(file: Readable, name: str, names: Sequence[bytes], progress: Progress) -> Iterator[Entry]:
-    """Yields the entries of the directory `names`, or the entry itself if it is none. Reads only the rows.
-
-    Raises NotFound, or Corrupt if the rows are damaged.
-    """
+@contextmanager
+def open_rows(
+    file: Readable, name: str, prefixes: tuple[bytes, ...], progress: Progress
+) -> Iterator[tuple[Listable, BackupHeader]]:
+    """Provides at least the rows that begin with `prefixes`, and reads no further. Raises Corrupt."""
+    if isinstance(file, PointReader):
+        with _point_state(file, progress) as point_state:
+            yield point_state, file.point.header
+        return
     with _temporary_state() as state:
-        verifier = BackupVerifier(name, rows := _Rows(state, names))
+        verifier = BackupVerifier(name, rows := _Rows(state, prefixes))
         while data := file.read(MIB):
             verifier.feed(data)
             if (seen := verifier.progress) is not None:
@@ -123,33 +153,83 @@ def list_path(file: Readable, name: str, names: Sequence[bytes], progress: Progr
                 progress(seen)
         else:
             verifier.finish()
-        entry = rows.entry()
+        state.refresh()
+        yield state, rows.backup_header
+
+
+def list_path(file: Readable, name: str, names: Sequence[bytes], progress: Progress) -> Iterator[Entry]:
+    """Yields the entries of the directory `names`, or the entry itself if it is none. Reads only the rows.
+
+    Raises NotFound, or Corrupt if the rows are damaged.
+    """
+    with open_rows(file, name, PREFIXES[names[0]] if names else (), progress) as (state, header):
+        entry = BackupEntries(state, header.created_ns).find(names)
         yield from entry.children() if stat.S_ISDIR(entry.attr.mode) else (entry,)
 
 
 def extract(
     file: Readable, name: str, names: Sequence[bytes], directory: Path, progress: Progress
 ) -> tuple[Extracted, BackupHeader, BackupTrailer]:
-    """Copies the path `names` into `directory`, which is made if it is missing. Verifies the whole backup.
+    """Copies the path `names` into `directory`, which is made if it is missing.
+
+    It verifies all of an archive, and what it fetches of a point. The trailer counts only that.
 
     Raises NotFound, AlreadyExists if its name is taken, Unavailable if its bytes are in an object store, and
     Corrupt if the backup is damaged. An error leaves nothing behind.
     """
-    with _temporary_state() as state, closing(sqlite3.connect("")) as plan, ExitStack() as on_failure:
+    with ExitStack() as always, ExitStack() as on_failure:
+        plan = always.enter_context(closing(sqlite3.connect("")))
         for missing in reversed([each for each in (directory, *directory.parents) if not each.exists()]):
             missing.mkdir()
             on_failure.callback(_remove_if_empty, missing)
-        copy = _Copy(state, names, directory, plan)
-        on_failure.callback(copy.discard)
 
-        def note(seen: BackupProgress) -> None:
-            copy.result.lost = seen.lost
-            progress(seen)
+        def begin(state: Listable, header: BackupHeader) -> _Copy:
+            copy = _Copy(state, header, names, directory, plan)
+            on_failure.callback(copy.discard)
+            copy.begin()
+            return copy
 
-        header, end = read(file, name, copy, note)
+        if isinstance(file, PointReader):
+            copy = begin(always.enter_context(_point_state(file, progress)), file.point.header)
+            end = _fetch_chunks(file, copy, progress)
+        else:
+            sink = _RowsAndChunks(always.enter_context(_temporary_state()), PREFIXES[names[0]], begin)
+            copy, end = _pass_chunks(file, name, sink, progress)
         copy.finish()
         on_failure.pop_all()
-    return copy.result, header, end
+    return copy.result, copy.header, end
+
+
+def _pass_chunks(
+    file: Readable, name: str, sink: _RowsAndChunks, progress: Progress
+) -> tuple["_Copy", BackupTrailer]:
+    lost: tuple[tuple[bytes, str], ...] = ()
+
+    def note(seen: BackupProgress) -> None:
+        nonlocal lost
+        lost = seen.lost
+        progress(seen)
+
+    _, end = read(file, name, sink, note)
+    sink.copy.result.lost = lost
+    return sink.copy, end
+
+
+def _fetch_chunks(reader: PointReader, copy: "_Copy", progress: Progress) -> BackupTrailer:
+    header = reader.point.header
+    digests = copy.missing_chunks()
+    result = copy.result
+    chunk_count = 0
+    chunk_bytes = 0
+    for digest, data in reader.chunks(digests):
+        if data is None:
+            result.lost += ((digest, reader.why_lost(digest)),)
+        else:
+            copy.chunk(digest, data)
+            chunk_count += 1
+            chunk_bytes += len(data)
+        progress(BackupProgress(header, 0, header.rows, chunk_count, chunk_bytes, result.lost, len(digests)))
+    return BackupTrailer(header.rows, header.row_bytes, b"", chunk_count, chunk_bytes, len(result.lost))
 
 
 def _remove_if_empty(directory: Path) -> None:
@@ -157,18 +237,29 @@ def _remove_if_empty(directory: Path) -> None:
         directory.rmdir()
 
 
-class _Copy(_Rows):
+class _Copy:
     """Makes the copy under a temporary name, closed to other users until it is complete.
 
     Each name is checked to be one component, and is created exclusively in a directory that was just made. So
     no path leads through a link of the backup, or out of the copy. `plan` is an empty database on disk.
     """
 
-    def __init__(self, state: StateDb, names: Sequence[bytes], directory: Path, plan: sqlite3.Connection):
-        super().__init__(state, names)
-        self.result = Extracted(directory)  # `_begin` adds the name, to which the forge may add .git
+    _top: Entry  # from `begin` on
+
+    def __init__(
+        self,
+        state: Listable,
+        header: BackupHeader,
+        names: Sequence[bytes],
+        directory: Path,
+        plan: sqlite3.Connection,
+    ) -> None:
+        self.header = header
+        self.result = Extracted(directory)  # `begin` adds the name, to which the forge may add .git
+        self._state = state
+        self._entries = BackupEntries(state, header.created_ns)
+        self._names = names
         self._draft = os.fsencode(directory / f".aspen-{os.urandom(8).hex()}.partial")
-        self._top: Entry | None = None
         self._is_root = os.geteuid() == 0
         self._linked: dict[int, bytes] = {}  # the first path of each file that has several names
         self._plan = plan
@@ -179,14 +270,16 @@ class _Copy(_Rows):
             advice = "move it away, or name another directory with --to"
             raise errors.AlreadyExists(f"{self.result.path} is there already: nothing was written; {advice}")
 
-    def _begin(self) -> Entry:
-        if self._top is None:
-            self._top = self.entry()
-            self.result.path /= os.fsdecode(self._top.name)
-            self._require_absent()
-            self._make(self._top, self._draft, 0)
-            self._plan.execute("CREATE INDEX by_digest ON extents (digest)")
-        return self._top
+    def begin(self) -> None:
+        """Makes all names, and writes the bytes that the rows have. Raises NotFound or AlreadyExists."""
+        self._top = self._entries.find(self._names)
+        self.result.path /= os.fsdecode(self._top.name)
+        self._require_absent()
+        self._make(self._top, self._draft, 0)
+        self._plan.execute("CREATE INDEX by_digest ON extents (digest)")
+
+    def missing_chunks(self) -> list[bytes]:
+        return [digest for (digest,) in self._plan.execute("SELECT DISTINCT digest FROM extents")]
 
     def _make(self, entry: Entry, path: bytes, depth: int) -> None:
         attr = entry.attr
@@ -215,7 +308,7 @@ class _Copy(_Rows):
                 if data is not None:
                     file.seek(offset)
                     file.write(data)
-                elif self.is_thin and location_in(self.state.get(CHUNK_PREFIX + digest)):
+                elif self.header.kept_until_ns and location_in(self._state.get(CHUNK_PREFIX + digest)):
                     raise errors.Unavailable(
                         f"the bytes of {os.fsdecode(self._in_backup(path))} are in the object store, not in "
                         "this backup (it was made with --keep-objects); restore it as a cluster "
@@ -226,10 +319,9 @@ class _Copy(_Rows):
                     self._plan.execute("INSERT INTO extents VALUES (?, ?, ?, ?, ?)", row)
 
     def _in_backup(self, path: bytes) -> bytes:
-        return b"/".join(self.names) + path[len(self._draft) :]
+        return b"/".join(self._names) + path[len(self._draft) :]
 
     def chunk(self, digest: bytes, data: bytes) -> None:
-        self._begin()
         wanted = "FROM extents WHERE digest = ?"
         for _, path, offset, start, length in self._plan.execute(f"SELECT * {wanted}", (digest,)):
             with open(path, "r+b", opener=lambda path, flags: os.open(path, flags | os.O_NOFOLLOW)) as file:
@@ -239,7 +331,7 @@ class _Copy(_Rows):
 
     def finish(self) -> None:
         """Removes the files for which a chunk has not come, sets the attributes, and names the copy."""
-        top = self._begin()
+        top = self._top
         incomplete = {path for (path,) in self._plan.execute("SELECT DISTINCT path FROM extents")}
         if stat.S_ISREG(top.attr.mode):
             self._refuse_part_of_database(top.name)
@@ -254,8 +346,8 @@ class _Copy(_Rows):
             if not units.HEADER.match(file.read(units.HEADER_BYTES)):
                 return
         journals = [name + suffix for suffix in units.JOURNALS]
-        above = self.names[:-1]
-        for entry in BackupEntries(self.state, self._time_ns).find(above).children():
+        above = self._names[:-1]
+        for entry in self._entries.find(above).children():
             if entry.name in journals and entry.attr.size and not entry.name.endswith(b"-shm"):  # an index
                 raise errors.InvalidArgument(
                     f"{os.fsdecode(name)} is incomplete without its journal {os.fsdecode(entry.name)}: "

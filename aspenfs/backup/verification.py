@@ -53,6 +53,7 @@ class BackupProgress(NamedTuple):
     chunk_count: int
     chunk_bytes: int
     lost: tuple[tuple[bytes, str], ...]  # names of chunks that the backup could not have, and why
+    chunks_total: int = 0  # that the rows so far refer to
 
 
 class BackupVerifier:
@@ -71,6 +72,7 @@ class BackupVerifier:
         self._named = blake3()
         self._found = blake3()
         self._rows = self._row_bytes = self._chunks = self._chunk_bytes = 0
+        self._chunks_total = 0
         self._lost: list[tuple[bytes, str]] = []
 
     def feed(self, data: bytes) -> None:
@@ -104,7 +106,13 @@ class BackupVerifier:
         if self._header is None:
             return None
         return BackupProgress(
-            self._header, self._reader.offset, self._rows, self._chunks, self._chunk_bytes, tuple(self._lost)
+            self._header,
+            self._reader.offset,
+            self._rows,
+            self._chunks,
+            self._chunk_bytes,
+            tuple(self._lost),
+            self._chunks_total,
         )
 
     # --- frames ---
@@ -142,6 +150,7 @@ class BackupVerifier:
             self._last_key = key
             if key.startswith(CHUNK_PREFIX) and is_carried(record, is_thin):
                 self._named.update(key[len(CHUNK_PREFIX) :])
+                self._chunks_total += 1
         self._state.update(frame.payload)
         self._rows += len(block)
         self._row_bytes += len(frame.payload)

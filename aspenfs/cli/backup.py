@@ -1,5 +1,5 @@
 """`aspen backup`: writes a backup of the whole cluster from the running daemon to a file, or verifies such a
-file.
+file, or a point in a bucket.
 
 The daemon sends the bytes and this process writes them, so the file is created with the caller's rights.
 Every byte is verified on the way, and the file gets its name only once it is complete and durable.
@@ -29,6 +29,7 @@ from aspenfs.backup.format import BackupHeader, BackupTrailer
 from aspenfs.backup.verification import BackupProgress, BackupVerifier, Readable, read
 from aspenfs.client.connection import ControlClient
 from aspenfs.console.amounts import RETENTION
+from aspenfs.console.moments import Edge, Moment
 from aspenfs.console.options import GlobalOptions, LazyGroup, json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,
@@ -48,6 +49,7 @@ from aspenfs.host.system import SystemEntropy
 from aspenfs.limits import CHUNK_SEGMENT_BYTES, MIB, WAL_SEGMENT_BYTES
 
 if TYPE_CHECKING:
+    from aspenfs.backup.point_catalog import PointChoice
     from aspenfs.crypto.age.file import AgeIdentity, AgeRecipient
 
 # A backup leaves this much free on the state's disk, so that the log and the chunks can each begin a segment.
@@ -68,6 +70,18 @@ identity_option = click.option(
     type=click.Path(dir_okay=False),
     multiple=True,
     help="Decrypt with the keys in this file, as age-keygen writes it. May be repeated.",
+)
+at_option = click.option(
+    "--at",
+    "at_ns",
+    type=Moment(Edge.THROUGH),
+    help="In a bucket: the last point up to this time, such as 2h or '2030-01-31 14:30'.  [default: newest]",
+)
+stored_before_option = click.option(
+    "--stored-before",
+    "stored_before_ns",
+    type=Moment(Edge.BEFORE),
+    help="In a bucket: ignore what the store has received since this time, as after a theft.",
 )
 recipient_option = click.option(
     "--encrypt-to",
@@ -94,7 +108,7 @@ class _FileArgument(click.Argument):
 
 
 class _BackupCommand(LazyGroup):
-    """A command that takes a FILE, unless its first word is the subcommand `schedule`."""
+    """A command that takes a FILE, unless its first word is a subcommand."""
 
     allow_extra_args = False
     allow_interspersed_args = True
@@ -106,20 +120,25 @@ class _BackupCommand(LazyGroup):
         self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
     ) -> click.Context:
         own = click.Context(self, parent, info_name)
-        if args[:1] == ["schedule"] and "--verify" not in args and (below := self.get_command(own, args[0])):
+        is_subcommand = bool(args) and args[0] in self.table and "--verify" not in args
+        if is_subcommand and (below := self.get_command(own, args[0])):
             return below.make_context(args[0], args[1:], own, **extra)
         return super().make_context(info_name, args, parent, **extra)
 
 
 @click.command(
     cls=_BackupCommand,
-    table={"schedule": ("aspenfs.cli.backup_schedule", "schedule", "Take encrypted backups every night.")},
+    table={
+        "points": ("aspenfs.cli.backup_points", "points", "List the points of the backups in a bucket."),
+        "schedule": ("aspenfs.cli.backup_schedule", "schedule", "Take encrypted backups every night."),
+    },
     no_args_is_help=False,
     epilog=f"""\b
 Examples:
   aspen backup /srv/backups/demo-2026-11-25.aspen
   aspen backup --compress --encrypt-to age1… - | ssh vault 'cat > demo.aspen.zst.age'
   aspen backup --verify --identity backup.key demo.aspen.zst.age
+  aspen backup --verify --identity backup.key s3://backups/demo --at yesterday
   aspen backup schedule /srv/backups       every night; see aspen backup schedule --help
 
 \b
@@ -133,8 +152,10 @@ With --json: {{"file", "cluster", "cluster_id", "revision", "created", "rows", "
 {EXIT_CODES_HELP}""",
 )
 @click.argument("file", cls=_FileArgument, metavar="FILE", type=BACKUP_FILE)
-@click.option("--verify", is_flag=True, help="Verify the existing backup in FILE, and write nothing.")
+@click.option("--verify", is_flag=True, help="Verify the backup in FILE or in a bucket, and write nothing.")
 @identity_option
+@at_option
+@stored_before_option
 @click.option("--compress", is_flag=True, help="Compress it with zstd.")
 @recipient_option
 @recipient_files_option
@@ -169,6 +190,8 @@ def backup(
     keep_ms: int,
     quiet: bool,
     as_json: bool,
+    at_ns: int | None = None,
+    stored_before_ns: int | None = None,
 ) -> None:
     """Write the whole cluster into FILE (- is stdout), while it serves.
 
@@ -177,6 +200,7 @@ def backup(
     is_encrypted = bool(recipients or recipient_files)
     has_writing_option = any((force, stale, skip_damaged, keep_ms, compress, is_encrypted))
     _check_usage(file, identity_files, verify=verify, has_writing_option=has_writing_option)
+    choice = point_choice(file if verify else "", at_ns, stored_before_ns)
     if not verify and _shares_output(file, sys.stderr):  # any message would become a part of the backup
         quiet = True
         as_json = False
@@ -191,7 +215,7 @@ def backup(
         keys = read_recipients(recipients, recipient_files)
         with ProgressReporter(quiet=quiet or as_json) as reporter, interrupted_by_signals():
             if verify:
-                header, end, lost = _verify(file, identities, reporter)
+                header, end, lost = _verify(file, identities, choice, reporter)
             else:
                 thin = {"keep_ms": keep_ms} if keep_ms else {}
                 params = {"stale": stale, "skip_damaged": skip_damaged, **thin}
@@ -217,10 +241,21 @@ def _check_usage(file: str, identity_files: Sequence[str], *, verify: bool, has_
         raise click.UsageError("--identity decrypts, and goes with --verify; --encrypt-to encrypts")
     if file in _VERBS and not verify:
         raise click.UsageError(
-            "the only subcommand is `aspen backup schedule`. "
+            f"the subcommands are {', '.join(sorted(backup.table))}. "
             "`aspen backup FILE` writes a backup, `aspen backup --verify FILE` "
             f"checks one, and `aspen restore FILE` restores it. A file of that name is ./{file}"
         )
+
+
+def point_choice(file: str, at_ns: int | None, stored_before_ns: int | None) -> "PointChoice | None":
+    """Returns which point to read if `file` is a bucket's URL, or else None. Raises UsageError."""
+    if file.startswith("s3://") and not os.path.isfile(file):  # a local directory may be called s3:
+        from aspenfs.backup.point_catalog import PointChoice  # the reader of a file needs no bucket
+
+        return PointChoice(at_ns, stored_before_ns)
+    if (at_ns, stored_before_ns) != (None, None):
+        raise click.UsageError("--at and --stored-before choose a point to read from s3://BUCKET/PREFIX")
+    return None
 
 
 def read_recipients(texts: Sequence[str], files: Sequence[str]) -> "list[AgeRecipient]":
@@ -314,14 +349,16 @@ def report_success(settings: GlobalOptions, header: BackupHeader) -> None:
         client.call("backup.done", created_ns=header.created_ns)
 
 
-def _verify(file: str, identities: "Sequence[AgeIdentity]", reporter: ProgressReporter) -> BackupSummary:
+def _verify(
+    file: str, identities: "Sequence[AgeIdentity]", choice: "PointChoice | None", reporter: ProgressReporter
+) -> BackupSummary:
     seen: list[BackupProgress] = []
 
     def note(progress: BackupProgress) -> None:
         seen[:] = [progress]
-        _show(reporter, progress, progress.header.rows, 0)
+        _show(reporter, progress, progress.header.rows, progress.chunks_total)
 
-    with open_input(file, identities) as source:
+    with open_input(file, identities, choice) as source:
         header, end = read(source, file, progress=note)
     return header, end, seen[-1].lost
 
@@ -424,8 +461,23 @@ def interrupted_by_signals() -> Generator[None, None, None]:
 
 
 @contextlib.contextmanager
-def open_input(file: str, identities: "Sequence[AgeIdentity]" = ()) -> Generator[Readable, None, None]:
-    """Provides the plain backup in `file`, or on stdin for -, in whichever form that has."""
+def open_input(
+    file: str, identities: "Sequence[AgeIdentity]" = (), choice: "PointChoice | None" = None
+) -> Generator[Readable, None, None]:
+    """Provides the plain backup in `file`, or on stdin for -, in whichever form that has.
+
+    With a `choice`, `file` is the URL of a bucket.
+    """
+    if choice is not None:
+        from aspenfs.backup.point_reader import open_point
+        from aspenfs.cli import bucket_login
+
+        with (
+            bucket_login.open_bucket(bucket_login.located(file)) as bucket,
+            open_point(bucket, identities, choice, warn) as reader,
+        ):
+            yield reader
+        return
     with contextlib.nullcontext(sys.stdin.buffer) if file == "-" else open(file, "rb") as source:
         yield encoding.decode(source, file, identities)
 
@@ -509,6 +561,10 @@ def _give_name(draft: Path, target: Path, file: str, force: bool) -> None:
         draft.rename(target)
 
 
+def warn(text: str) -> None:
+    click.echo(f"aspen: warning: {text}", err=True)
+
+
 def _exists(file: str) -> Failure:
     advice = "name another file, or use --force"
     return Failure(
@@ -518,4 +574,4 @@ def _exists(file: str) -> Failure:
 
 def progress_callback(reporter: ProgressReporter) -> Callable[[BackupProgress], object]:
     """Returns a callback that shows the progress of reading a backup on `reporter`."""
-    return lambda progress: _show(reporter, progress, progress.header.rows, 0)
+    return lambda progress: _show(reporter, progress, progress.header.rows, progress.chunks_total)

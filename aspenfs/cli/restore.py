@@ -19,13 +19,16 @@ from aspenfs.backup.verification import Readable
 from aspenfs.cli import bucket_login
 from aspenfs.cli.backup import (
     BACKUP_FILE,
+    at_option,
     describe_backup,
     identity_option,
     interrupted_by_signals,
     open_input,
+    point_choice,
     print_lost,
     progress_callback,
     read_identities,
+    stored_before_option,
 )
 from aspenfs.cli.bootstrap import StateDirectorySetup
 from aspenfs.cli.mount_advice import mount_line
@@ -56,11 +59,13 @@ _REVIVED: Final = (
 @click.command(
     epilog=f"""\b
 Examples:
+  aspen restore s3://backups/demo --identity demo-keys.txt --at '2026-11-25 14:30'
   aspen restore /srv/backups/demo-2026-11-25.aspen --state-dir /var/lib/aspenfs
   ssh vault 'cat demo.aspen.zst.age' | aspen restore - --identity backup.key --name demo2
   aspen restore demo.aspen --chunks s3://storage/demo2
   aspen restore demo.aspen --list --path files/reports
   aspen restore demo.aspen --path files/reports/2026 --to /tmp/found
+  aspen restore demo.aspen --path secrets/secret/app/db --keys demo-keys.txt
 
 \b
 The new cluster has an id, keys and a CA of its own, and this host as its only member: nodes of the old one
@@ -76,6 +81,12 @@ With --json: {{"path", "entries", "bytes", "left_out", "unset", "repositories", 
 {{"path", "cause"}}, and "unset" counts the attributes that could not be set. "repositories" are
 {{"name", "lacks", "commands"}}: what each copy lacks, such as issues, and how to import it with its policy.
 With --list and --json, for each entry: {{"name", "mode", "uid", "gid", "size", "modified", "target"}}.
+From a bucket it fetches only what the path needs, and "backup" counts only those chunks.
+
+\b
+A path below secrets/ names one KV secret, whose newest version goes to stdout, or with --to into a file that
+only you can read. The command asks for the shares of the backup's time, or reads them from stdin or --keys.
+With --json: {{"path", "bytes"}}, which needs --to; with --list, {{"name"}} for each entry.
 
 {EXIT_CODES_HELP}"""
 )
@@ -90,9 +101,17 @@ With --list and --json, for each entry: {{"name", "mode", "uid", "gid", "size", 
 @click.option("--chunks", metavar="s3://BUCKET/PREFIX", help="Put the chunks there, into an empty prefix.")
 @click.option("--pause-hooks", is_flag=True, help="For a spare copy: run no hook until `aspen hook resume`.")
 @identity_option
+@at_option
+@stored_before_option
 @click.option("--path", metavar="PATH", help="Take out only this path of the mount, such as files/reports.")
 @click.option(
     "--to", metavar="DIR", type=click.Path(file_okay=False), help="Where --path puts it.  [default: .]"
+)
+@click.option(
+    "--keys",
+    metavar="FILE",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="For a secret: the file with the shares, or with the key of an opener.",
 )
 @click.option("--list", "lists", is_flag=True, help="List the directory that --path names; write nothing.")
 @json_option
@@ -109,10 +128,14 @@ def restore(
     lists: bool,
     as_json: bool,
     pause_hooks: bool = False,
+    at_ns: int | None = None,
+    stored_before_ns: int | None = None,
+    keys: Path | None = None,
 ) -> None:
     """Make a new cluster of the backup in FILE (- is stdin), or take one path out of it.
 
-    The backup may be compressed with zstd and encrypted with age.
+    The backup may be compressed with zstd and encrypted with age. FILE may also be s3://BUCKET/PREFIX, which
+    has the points of continuous backups; that needs the bucket's credentials and --identity.
     """
     # The command has three modes: --list, --path, and a new cluster. Each refuses the options that it would
     # ignore. The first two print their own results, and return early.
@@ -122,11 +145,22 @@ def restore(
         )
     if to is not None and (lists or path is None):
         raise click.UsageError("--list writes nothing: leave out --to" if lists else "--to needs --path")
+    choice = point_choice(file, at_ns, stored_before_ns)
     with failures():
         names = extraction.split_path(path or "")
         if path is not None and not (names or lists):
-            raise click.UsageError("--path needs a path below files/, kv/ or forge/, or one of these")
-        with open_input(file, read_identities(identity_files)) as source, interrupted_by_signals():
+            raise click.UsageError("--path needs a path below files/, kv/, secrets/ or forge/")
+        is_secret = names[:1] == [extraction.SECRETS]
+        if keys is not None and not is_secret:
+            raise click.UsageError(
+                "--keys opens a secret, and goes with --path secrets/…; --identity decrypts"
+            )
+        with open_input(file, read_identities(identity_files), choice) as source, interrupted_by_signals():
+            if is_secret:
+                from aspenfs.cli.restore_secret import SecretRequest, restore_secret  # it loads all engines
+
+                request = SecretRequest(os.fsdecode(b"/".join(names[1:])), keys, to, lists, as_json)
+                return restore_secret(source, file, request)
             if lists:
                 return _list(source, file, names, as_json)
             if names:
@@ -202,6 +236,7 @@ def _print_result(made: RestoreResult, path: Path, chunks: str | None, pause_hoo
         f"{path} holds the new cluster {name}: {end.rows:,} rows, {end.blobs:,} chunks, "
         f"{format_size(end.row_bytes + end.blob_bytes)}, revision {made.index}"
     )
+    click.echo(f"  as of:       {local_time(made.header.created_ns)}")
     click.echo(f"  mount it:    {mount_line(name, StateDirectory(path))}")
     click.echo("  more nodes:  aspen ticket create, once it is mounted; each begins with an empty directory")
     click.echo("  old nodes belong to the old cluster: do not mount them any more under this name")

@@ -108,8 +108,8 @@ def test_names_that_no_mount_makes_are_refused(backups, name):
 @pytest.mark.parametrize(
     ("path", "cause"),
     [
-        ("secrets/secret/app", "secrets are sealed in a backup"),
-        ("topics", "does not begin with files/, kv/ or forge/"),
+        ("secrets/secret/app", "the backup has no secrets"),
+        ("topics", "does not begin with files/, kv/, secrets/ or forge/"),
         ("files/good/never", "--list --path files/good shows"),
         ("files/..", "the backup has no files/.."),
         ("files/good/link/small", "files/good/link is a link to .."),

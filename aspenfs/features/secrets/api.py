@@ -9,6 +9,8 @@ from aspenfs.access.core import fields
 from aspenfs.access.core.router import AccessCore, Authorizer
 from aspenfs.features.kv.api import Readable
 from aspenfs.features.secrets.core.kv.mount_options import is_unversioned as is_unversioned
+from aspenfs.features.secrets.core.kv.rows import METADATA as METADATA
+from aspenfs.features.secrets.core.kv.versions import VersionStore as VersionStore
 from aspenfs.features.secrets.core.pki.owned import ExportOwner as ExportOwner
 from aspenfs.features.secrets.core.plain_keys import PlainKeys
 from aspenfs.features.secrets.core.ssh.engine import SshEngine

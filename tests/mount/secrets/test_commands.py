@@ -130,7 +130,7 @@ def test_output_of_an_abandoned_rekey_spares_a_later_file_of_that_name(alone, as
         file.unlink()
         file.write_text("the shares of another run")
 
-    monkeypatch.setattr(commands, "_next_share", wait_at_the_prompt)
+    monkeypatch.setattr(commands, "next_share", wait_at_the_prompt)
     aspen(f"secrets rekey --output {file}", REFUSED)
     assert file.read_text() == "the shares of another run"
 
