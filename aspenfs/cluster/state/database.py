@@ -39,6 +39,7 @@ from aspenfs.cluster.state.format import StateFormat
 from aspenfs.cluster.state.longkeys import KEY_PART_BYTES, Databases
 from aspenfs.cluster.state.pages import READABLE, DamagedPage
 from aspenfs.cluster.state.read_view import DISK_ERRORS, Environment, ReadView, mapped, read_meta, translated
+from aspenfs.cluster.state.written_keys import WrittenKeys
 from aspenfs.errors import Closed, Corrupt, InvalidArgument, NoSpace, SyncFailed
 from aspenfs.host.disk import FULL_ERRNOS, sync_directory
 from aspenfs.limits import CHECKSUM_BACKFILL_ROWS, MIB, STORE_KEY_BYTES_MAX
@@ -95,6 +96,7 @@ class StateDb:
         "applied_index",
         "durable_index",
         "free_bytes",
+        "written_keys",
     )
 
     def __init__(
@@ -115,6 +117,7 @@ class StateDb:
         """
         self._path = os.fspath(path)
         self.free_bytes = free_bytes or self._free_bytes_of_file_system
+        self.written_keys = WrittenKeys()
         new = not os.path.exists(os.path.join(self._path, "data.mdb"))
         if new and readonly:
             raise Corrupt(self._path, 0, "there is no state here", "is this a state directory?")
@@ -308,6 +311,7 @@ class StateDb:
         Raises NoSpace, which changes nothing and may be retried, or SyncFailed, which is fatal.
         """
         assert applied_index >= self._written_index
+        self.written_keys.note((key for key, _ in items), applied_index)
 
         def write(txn: longkeys.Transaction) -> int:
             record_bytes = self._write(txn, items)
@@ -633,6 +637,7 @@ class StateDb:
         self._path = newer._path
         former.retire()  # only now, or a read view opened by another thread would find the state closed
         self._written_index = newer._written_index
+        self.written_keys = WrittenKeys()  # any row may differ
         self._in_doubt = newer._in_doubt
         self.durable_index = newer.durable_index
         self._released = 0
