@@ -45,6 +45,7 @@ FOREIGN = {
 }
 # These decide nothing: they shorten a message that becomes part of another.
 SHORTENING = {
+    "backup/continuous/monitor.py: record.failure.partition('; ')",
     "chunks/bucket/ownership.py: str(error).partition(';')",
     "cli/backup.py: str(error).removeprefix('line 1: ')",
     "cli/demo.py: failure.message.partition(NO_MOUNT_ADVICE)",

@@ -1,9 +1,9 @@
-"""The cluster's recipients: the public keys for which a new schedule encrypts its backups.
+"""The cluster's recipients: the public keys for which continuous backups and new schedules encrypt.
 
     c/backup-recipients    msgpack map: `recipients`, and their `origin`
 
-The row is in clear, so sealed members can use it, and it outlasts every member and a restore. An existing
-schedule never follows it: its key changes only on its own host.
+The row is in clear, so sealed members can use it, and it outlasts every member and a restore. Continuous
+backups follow it. An existing schedule never does: its key changes only on its own host.
 
 Up to release 0.7.0 only the hosts knew their keys, and they are upgraded in any order. So each member offers
 what its files have, and an offer replaces only recipients of a weaker origin.
@@ -70,6 +70,15 @@ class ClusterRecipients:
         # Before the first schedule, an operator may still have put another key into this host's file.
         return self._own().recipients or stored.recipients
 
+    def shared(self) -> list[str]:
+        """Returns the recipients that all members know, which continuous backups use."""
+        return self._stored().recipients
+
+    async def name(self, recipients: list[str]) -> None:
+        """Makes these the cluster's recipients, which no host's file then replaces."""
+        if self._stored()[:2] != (recipients, Origin.NAMED):
+            await self._write(recipients, Origin.NAMED)
+
     async def offer(self, formerly: Sequence[str] | None = None) -> None:
         """Offers this host's recipients. `formerly` are those that it has last published for its schedule."""
         stored = self._stored()
@@ -94,7 +103,7 @@ class ClusterRecipients:
             named = schedule.parse_recipients(str(text))
             if not named:
                 raise errors.InvalidArgument("there is no recipient")
-            await self._write(named, Origin.NAMED)
+            await self.name(named)
         elif not call.params.get("stale"):
             await self._store.barrier()
             await self.offer()

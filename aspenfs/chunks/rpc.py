@@ -203,7 +203,7 @@ class ChunksControl:
         await self._store.barrier()
         target = LOCAL
         if call.params.get("url") != "local":
-            place = await self._claimed(_address(call.params), _login(call.params))
+            place = await self._claimed(address_in(call.params), login_in(call.params))
             if failing := await self.failing_members(place.id):
                 raise errors.BucketRefused(
                     f"nothing is moved yet: run `aspen chunks login {shlex.quote(place.address.url)}` on "
@@ -282,8 +282,8 @@ class ChunksControl:
         await settings.change(self._store, lambda now: replace(now, **call.params))
 
     async def _relocate(self, call: Call) -> str:
-        address = _address(call.params)
-        login = _login(call.params)
+        address = address_in(call.params)
+        login = login_in(call.params)
         await self._store.barrier()
         with closing(S3Bucket(address, lambda: login)) as bucket:
             marker = await ownership.read_marker(bucket)
@@ -332,10 +332,10 @@ class ChunksControl:
         majority.
         """
         now = self._buckets.settings
-        login = _login(call.params)
+        login = login_in(call.params)
         place = now.places.get(now.target or now.next_id - 1)
         if call.params.get("url"):
-            place = self._named(_address(call.params))
+            place = self._named(address_in(call.params))
         if place is None:
             raise errors.NotFound("the cluster has no such object store; `aspen chunks status` lists them")
         if (endpoint := call.params.get("endpoint")) and endpoint != place.address.endpoint:
@@ -363,14 +363,14 @@ class ChunksControl:
         self._buckets.close()
 
 
-def _address(params: Mapping[str, Any]) -> BucketAddress:
+def address_in(params: Mapping[str, Any]) -> BucketAddress:
     match params:
         case {"url": str(url), "endpoint": str(endpoint), "region": str(region)}:
             return parse_url(url)._replace(endpoint=endpoint, region=region)
     raise errors.InvalidArgument("url, endpoint and region are text")
 
 
-def _login(params: Mapping[str, Any]) -> Login:
+def login_in(params: Mapping[str, Any]) -> Login:
     login = params.get("login", {})
     if not isinstance(login, dict) or not all(type(text) is str for text in (*login, *login.values())):
         raise errors.InvalidArgument("login maps the names of variables to their values")

@@ -6,6 +6,7 @@ import click
 
 from aspenfs import errors
 from aspenfs.backup import schedule
+from aspenfs.client.connection import ControlClient
 from aspenfs.console.options import GlobalOptions
 
 
@@ -26,10 +27,27 @@ def replace(settings: GlobalOptions, recipients: list[str]) -> None:
             client.call("backup.recipients", recipients=",".join(recipients))
         except errors.NotSupported:  # an older daemon; its successor offers the schedule's recipients
             return
-        if former in ([], recipients):
-            return
-        click.echo("aspen: new schedules now use this key; keep the former one for older backups", err=True)
-        # Hosts that join with release 0.7.0 read the sealed copy. The next ticket updates it too.
-        with suppress(errors.AspenError):
-            if client.call("setup.shared").result:
-                client.call("setup.shared", backup_recipients=recipients)
+        if former not in ([], recipients):
+            announce(client, recipients, uploads_all=_has_continuous_backups(client))
+
+
+def _has_continuous_backups(client: ControlClient) -> bool:
+    with suppress(errors.NotSupported):  # the daemon still runs release 0.8.0
+        state = client.call("backup.continuous").result
+        return state is not None and state["on"] and not state["paused"]
+    return False
+
+
+def announce(client: ControlClient, recipients: list[str], *, uploads_all: bool) -> None:
+    """Says what follows from new recipients of the cluster, and passes them on to `aspen setup`."""
+    click.echo("aspen: new schedules now use this key; keep the former one for older backups", err=True)
+    if uploads_all:
+        click.echo(
+            "aspen: warning: continuous backups now upload all data again, for the new key; the earlier "
+            "points keep their parts until they expire, so the bucket holds it twice for 14 days",
+            err=True,
+        )
+    # Hosts that join with release 0.7.0 read the sealed copy. The next ticket updates it too.
+    with suppress(errors.AspenError):
+        if client.call("setup.shared").result:
+            client.call("setup.shared", backup_recipients=recipients)

@@ -1,4 +1,5 @@
-"""Passes this shell's AWS configuration to the daemon: for `aspen init`, `join`, `restore` and `chunks`.
+"""Passes this shell's AWS configuration to the daemon: for `aspen init`, `join`, `restore`, `chunks` and
+`backup continuous`.
 
 Credentials travel over the control socket, never in arguments.
 """
@@ -71,3 +72,14 @@ def log_in_after_join(client: ControlClient, status: Mapping[str, Any]) -> list[
         except errors.AspenError as error:
             causes.append(str(error))
     return causes
+
+
+def log_in_for_backups(client: ControlClient) -> str:
+    """Saves this shell's credentials for continuous backups, if they are on. Returns why it cannot."""
+    try:
+        state = client.call("backup.continuous").result
+        if state is not None and state["on"] and not state["paused"]:
+            client.call("backup.continuous.login", **access(None))
+    except errors.AspenError as error:
+        return str(error)
+    return ""

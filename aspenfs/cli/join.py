@@ -22,7 +22,7 @@ from aspenfs.cli.bootstrap import (
     mountpoint_argument,
     node_options,
 )
-from aspenfs.cli.bucket_login import log_in_after_join
+from aspenfs.cli.bucket_login import log_in_after_join, log_in_for_backups
 from aspenfs.cli.mount_advice import boot_advice, mount_line
 from aspenfs.cli.setup import unit
 from aspenfs.cli.setup.command import finish_join, mount_existing, print_notes
@@ -207,6 +207,8 @@ def _resume_setup(
 def _log_in_to_store(client: ControlClient, status: Mapping[str, Any]) -> None:
     for cause in log_in_after_join(client, status):
         click.echo(f"this host is a member, but cannot use the object store: {cause}", err=True)
+    if cause := log_in_for_backups(client):
+        click.echo(f"this host is a member, but cannot take the continuous backups: {cause}", err=True)
 
 
 def _from_stdin() -> JoinTicket:

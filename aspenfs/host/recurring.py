@@ -176,6 +176,9 @@ BACKUPS = RecurringTask("backups", "takes this host's scheduled backups")
 BACKUP_REPORTS = RecurringTask(
     "backup_reports", "looks for the files of backups, and tells the other members"
 )
+BACKUP_STANDBY = RecurringTask(
+    "backup_standby", "checks the bucket of continuous backups, and takes them over from a failed member"
+)
 CA = RecurringTask("ca", "follows the cluster's CA, and renews the member's certificate")
 CERTIFICATE_FILES = RecurringTask("certificate_files", "loads changed certificate files")
 CHUNK_COLLECTION = RecurringTask("chunk_collection", "frees the disk space of unused chunks")
@@ -183,6 +186,7 @@ CHUNK_HEALING = RecurringTask("chunk_healing", "replaces damaged chunks with goo
 CHUNK_REPAIR = RecurringTask("chunk_repair", "fetches the chunks that this member lacks")
 CHUNK_SCRUBBING = RecurringTask("chunk_scrubbing", "verifies all chunks on this member's disk, once a month")
 CLIENT_SESSIONS = RecurringTask("client_sessions", "maintains the sessions of client mounts")
+CONTINUOUS_BACKUPS = RecurringTask("continuous_backups", "takes the cluster's continuous backups")
 EARLY_WARNINGS = RecurringTask(
     "early_warnings", "looks for what expires soon, or would fail at the next start"
 )

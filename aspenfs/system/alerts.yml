@@ -151,6 +151,33 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "No member knows of a backup of this cluster"
+      - alert: AspenContinuousBackupLate
+        expr: >-
+          max without (instance, member) (
+            aspen_condition{name=~"continuous_backup_(late|paused)"} unless aspen_condition_muted
+          ) > 0
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "Continuous backups take no points: {{ $labels.name }}"
+      - alert: AspenContinuousBackupFailing
+        expr: >-
+          max without (instance) (
+            aspen_condition{name=~"continuous_backup_(failed|no_access)"} unless aspen_condition_muted
+          ) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Continuous backups fail, or a member could not take them: {{ $labels.name }} {{ $labels.member }}"
+      - alert: AspenContinuousBackupDamaged
+        expr: >-
+          max without (instance, member) (
+            aspen_condition{name=~"continuous_backup_(lost|incomplete)"} unless aspen_condition_muted
+          ) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Points of the continuous backups lack data: {{ $labels.name }}"
       - alert: AspenUploadsStalled
         expr: >-
           aspen_objects_upload_stalled_seconds > 600

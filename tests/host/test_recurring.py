@@ -31,7 +31,7 @@ EXEMPT = {
         features/forge/feature:_run fuse/interrupts:run host/hangups:receive features/etcd/service/process:run
         features/client_mounts/service/link:_expire_calls features/etcd/service/supervisor:follow_certificate
         cluster/peers/certificate_manager:_watch_row daemon/process:_ping_watchdog
-        chunks/replication/replicator:_sync_streams
+        chunks/replication/replicator:_sync_streams backup/continuous/process:_listen
     """,
     "it fails without a link, a quorum or disk space, which are conditions": """
         cluster/consensus/clock_watch:run cluster/consensus/replication_lag:run cluster/members/reports:run
@@ -43,6 +43,7 @@ EXEMPT = {
     "state_diverged or state_damaged lasts until it has succeeded": """
         cluster/store/divergence:_quarantine_if_due cluster/store/divergence:_compare_when_damaged
         cluster/store/divergence:_stay_no_leader cluster/store/state_fetcher:run
+        cluster/store/divergence:_compare_when_recovered
         daemon/status/damaged_rows:run
     """,
     "it raises secrets_sealed or unseal_file_outdated": """

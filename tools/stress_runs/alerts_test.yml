@@ -169,6 +169,23 @@ tests:
           - {labels: '{alertname="AspenSealed", instance="b"}', value: 1}
           - {labels: '{alertname="AspenMemberUnreachable", instance="b"}', value: 1}
           - {labels: '{alertname="AspenBackupOverdue", instance="b"}', value: 1}
+  - name: each fault of continuous backups raises one alert, however many members report it, unless it is muted
+    interval: 1m
+    input_series:
+      - {series: 'aspen_condition{job="aspenfs", instance="a", name="continuous_backup_late", severity="warning"}', values: 1x20}
+      - {series: 'aspen_condition{job="aspenfs", instance="b", name="continuous_backup_late", severity="warning"}', values: 1x20}
+      - {series: 'aspen_condition{job="aspenfs", instance="a", name="continuous_backup_no_access", member="b", severity="warning"}', values: 1x20}
+      - {series: 'aspen_condition{job="aspenfs", instance="a", name="continuous_backup_failed", severity="warning"}', values: _x15 1x5}
+      - {series: 'aspen_condition{job="aspenfs", instance="a", name="continuous_backup_lost", severity="warning"}', values: 1x20}
+      - {series: 'aspen_condition{job="aspenfs", instance="a", name="continuous_backup_incomplete", severity="warning"}', values: 1x20}
+      - {series: 'aspen_condition_muted{job="aspenfs", instance="a", name="continuous_backup_incomplete", severity="warning"}', values: 1x20}
+    promql_expr_test:
+      - expr: count by (alertname, name) (ALERTS{alertstate="firing"})
+        eval_time: 18m
+        exp_samples:
+          - {labels: '{alertname="AspenContinuousBackupLate", name="continuous_backup_late"}', value: 1}
+          - {labels: '{alertname="AspenContinuousBackupFailing", name="continuous_backup_no_access"}', value: 1}
+          - {labels: '{alertname="AspenContinuousBackupDamaged", name="continuous_backup_lost"}', value: 1}
   - name: a voter that lacks files raises one alert, unless it is muted or soon has them
     interval: 1m
     input_series:

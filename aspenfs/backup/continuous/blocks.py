@@ -1,6 +1,6 @@
-"""Cuts the rows into blocks, and their digests into lists, at places that depend only on the content.
+"""Cuts the rows into blocks, at places that depend only on the rows.
 
-A change therefore alters its own block and list, and rarely a neighbour. All others keep their digests, on
+A change therefore alters its own block, and rarely a neighbour. All others keep their digests, on
 every member. `KnownBlocks` remembers the last cut, so that a run reads only the blocks that have changed.
 """
 
@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from blake3 import blake3
 from crc32c import crc32c
 
-from aspenfs.backup.continuous.format import PartEntry
+from aspenfs.backup.format import DIGEST_BYTES
 from aspenfs.backup.verification import is_carried
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.cluster.state import longkeys
@@ -23,8 +23,6 @@ from aspenfs.state_machine.types import prefix_end
 NO_END: Final = b""
 _BLOCK_BYTES_MEAN: Final = 64 * KIB  # a change uploads its whole block, and a restore pays for each request
 _BLOCK_BYTES_MAX: Final = 256 * KIB  # the row that exceeds this is the last
-_LIST_ENTRIES_MEAN: Final = 64
-_LIST_ENTRIES_MAX: Final = 256  # with the longest keys, that is about 1 MiB
 
 
 class Block(NamedTuple):
@@ -37,6 +35,13 @@ class Block(NamedTuple):
     row_count: int
     size: int
     chunks: bytes  # the joined digests of the chunks whose references these rows count
+
+    @property
+    def chunk_count(self) -> int:
+        return len(self.chunks) // DIGEST_BYTES
+
+    def chunk_digests(self) -> Iterator[bytes]:
+        return (self.chunks[at : at + DIGEST_BYTES] for at in range(0, len(self.chunks), DIGEST_BYTES))
 
 
 def read_block(view: ReadView, start: bytes) -> tuple[bytes, bytes]:
@@ -74,18 +79,6 @@ def describe(start: bytes, end: bytes, content: bytes) -> Block:
         if key.startswith(CHUNK_PREFIX) and is_carried(record, is_thin=False):
             chunks.append(key.removeprefix(CHUNK_PREFIX))
     return Block(start, end, first_key, blake3(content).digest(), row_count, len(content), b"".join(chunks))
-
-
-def cut_lists(blocks: Iterable[Block]) -> Iterator[list[PartEntry]]:
-    entries: list[PartEntry] = []
-    for block in blocks:
-        entries.append(PartEntry(block.first_key, block.digest))
-        is_boundary = crc32c(block.end) % _LIST_ENTRIES_MEAN == 0
-        if is_boundary or len(entries) == _LIST_ENTRIES_MAX:
-            yield entries
-            entries = []
-    if entries:
-        yield entries
 
 
 class KnownBlocks:

@@ -97,6 +97,11 @@ class Point(NamedTuple):
 # --- names ---
 
 
+def name_key(secret: bytes, recipients: Sequence[str]) -> bytes:
+    """Returns the key of the parts' names. Other recipients give other names, so they share no part."""
+    return blake3(" ".join(sorted(recipients)).encode(), key=secret).digest()
+
+
 def parse_point_name(name: str) -> PointName | None:
     """Returns None for an object that is no point."""
     match = _POINT_NAME.fullmatch(name)
@@ -187,18 +192,18 @@ def unpack_point(content: bytes, name: str) -> Point:
                 "row_bytes": int(row_bytes),
             },
             "level": int(level),
-            "name_key": bytes(name_key),
+            "name_key": bytes(key),
             "period_s": int(period_s),
             "lists": lists,
             "chunk_count": int(chunk_count),
             "lost": list(lost),
         }:
-            can_name_parts = len(name_key) == NAME_KEY_BYTES and period_s > 0
+            can_name_parts = len(key) == NAME_KEY_BYTES and period_s > 0
             if can_name_parts and level >= levels.FIRST and all(type(digest) is bytes for digest in lost):
                 header = BackupHeader(
                     cluster_id, cluster, node, index, term, created_ns, release, rows, row_bytes
                 )
-                return Point(header, level, name_key, period_s, _entries(lists, name), chunk_count, lost)
+                return Point(header, level, key, period_s, _entries(lists, name), chunk_count, lost)
     raise _corrupt(name, "the point lacks what it should have")
 
 

@@ -1,28 +1,32 @@
 """Writes one point into a bucket: first the blocks, chunks and lists that the bucket lacks, then the point.
 
 It needs the right to add objects, and no private key. It never replaces an object. Choosing the member, the
-generation and the time, listing the bucket and expiring old data are its caller's work (`worker.py`).
+generation and the time, listing the bucket and expiring old data are its caller's work (`run.py`).
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Final, NamedTuple, Protocol
 
 import trio
 from blake3 import blake3
+from crc32c import crc32c
 
 from aspenfs import errors
 from aspenfs.backup.continuous import format as fmt
-from aspenfs.backup.continuous.blocks import NO_END, Block, KnownBlocks, cut_lists, describe, read_block
+from aspenfs.backup.continuous.blocks import NO_END, Block, KnownBlocks, describe, read_block
 from aspenfs.backup.continuous.format import PartEntry, PartNames, Point, PointName
-from aspenfs.backup.format import DIGEST_BYTES, BackupHeader
+from aspenfs.backup.continuous.rows import PERIOD_S
+from aspenfs.backup.format import BackupHeader
 from aspenfs.chunks.bucket.port import Bucket
 from aspenfs.cluster.state.read_view import ReadView
 from aspenfs.crypto.age.file import AgeRecipient
 from aspenfs.host.system import SystemEntropy
 from aspenfs.limits import BUCKET_PUTS_MAX
 
-PERIOD_S: Final = 30 * 86_400
+_LIST_ENTRIES_MEAN: Final = 64
+_LIST_ENTRIES_MAX: Final = 256  # with the longest keys, that is about 1 MiB
+_CHUNKS_AHEAD: Final = 16  # requested together with one that is not on the member's disk
 
 StartRequest = Callable[[Callable[[], Awaitable[None]]], Awaitable[None]]
 
@@ -36,8 +40,8 @@ class PointSource(Protocol):
     async def end_rows(self) -> None:
         """Is called after the last block."""
 
-    async def chunk(self, digest: bytes) -> bytes | None:
-        """Returns a chunk, or None if it can be read nowhere."""
+    async def chunk(self, digest: bytes, ahead: Sequence[bytes]) -> bytes | None:
+        """Returns a chunk, or None if it can be read nowhere. Those in `ahead` are asked for next."""
 
 
 class ViewSource(NamedTuple):
@@ -52,7 +56,7 @@ class ViewSource(NamedTuple):
     async def end_rows(self) -> None:
         pass
 
-    async def chunk(self, digest: bytes) -> bytes | None:
+    async def chunk(self, digest: bytes, ahead: Sequence[bytes]) -> bytes | None:
         return self.read_chunk(digest)
 
 
@@ -95,7 +99,7 @@ class PointWriter:
         async with parallel_requests() as start_request:
             blocks = await self._write_blocks(source, start_request)
             await source.end_rows()
-            self.chunks_total = sum(len(block.chunks) for block in blocks) // DIGEST_BYTES
+            self.chunks_total = sum(block.chunk_count for block in blocks)
             lost = await self._write_chunks(source, blocks, start_request)
             lists = await self._write_lists(blocks, start_request)
         header = plan.header._replace(
@@ -133,23 +137,23 @@ class PointWriter:
         """Returns the digests of the chunks that neither the bucket nor the source has."""
         lost = []
         for block in blocks:
-            for offset in range(0, len(block.chunks), DIGEST_BYTES):
-                digest = block.chunks[offset : offset + DIGEST_BYTES]
-                if self._lacks(digest):
-                    content = await source.chunk(digest)
-                    if content is None:
-                        lost.append(digest)
-                    elif blake3(content).digest() != digest:
-                        cause = f"{digest.hex()} became another one"
-                        raise errors.Corrupt("a chunk in memory", 0, cause, "check this host's memory")
-                    else:
-                        await self._write_part(digest, content, start_request)
+            missing = list(filter(self._lacks, block.chunk_digests()))
+            self.chunks_done += block.chunk_count - len(missing)
+            for following, digest in enumerate(missing, 1):
+                content = await source.chunk(digest, missing[following : following + _CHUNKS_AHEAD])
+                if content is None:
+                    lost.append(digest)
+                elif blake3(content).digest() != digest:
+                    cause = f"{digest.hex()} became another one"
+                    raise errors.Corrupt("a chunk in memory", 0, cause, "check this host's memory")
+                else:
+                    await self._write_part(digest, content, start_request)
                 self.chunks_done += 1
         return lost
 
     async def _write_lists(self, blocks: Sequence[Block], start_request: StartRequest) -> list[PartEntry]:
         lists = []
-        for entries in cut_lists(blocks):
+        for entries in _cut_lists(blocks):
             content = fmt.pack_list(entries)
             digest = blake3(content).digest()
             await self._write_part(digest, content, start_request)
@@ -175,6 +179,19 @@ class PointWriter:
             await self._bucket.put(name, body, exclusive=True)
         self.stored_objects += 1
         self.stored_bytes += len(body)
+
+
+def _cut_lists(blocks: Iterable[Block]) -> Iterator[list[PartEntry]]:
+    """Like blocks, lists end at places that the keys choose, so that most of them never change."""
+    entries: list[PartEntry] = []
+    for block in blocks:
+        entries.append(PartEntry(block.first_key, block.digest))
+        is_boundary = crc32c(block.end) % _LIST_ENTRIES_MEAN == 0
+        if is_boundary or len(entries) == _LIST_ENTRIES_MAX:
+            yield entries
+            entries = []
+    if entries:
+        yield entries
 
 
 @asynccontextmanager

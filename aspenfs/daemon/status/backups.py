@@ -220,8 +220,15 @@ class ClusterSchedules:
 
 class BackupStatus:
     def __init__(
-        self, state: Path, peers: PeerRequests, clock: Clock, schedules: ClusterSchedules | None = None
+        self,
+        state: Path,
+        peers: PeerRequests,
+        clock: Clock,
+        schedules: ClusterSchedules | None = None,
+        point_ns: Callable[[], int] = lambda: 0,
     ) -> None:
+        """`point_ns` returns the time of the newest complete point of continuous backups, or 0."""
+        self._point_ns = point_ns
         self._state = state
         self._file = state / "last-backup"
         self._peers = peers
@@ -286,7 +293,8 @@ class BackupStatus:
         return [*self._late(plan), *(files.warnings if files.plan == plan else ())]
 
     def _counted_ns(self) -> int:
-        return self._schedules.counted(self._last_ns) if self._schedules else self._last_ns
+        archive_ns = self._schedules.counted(self._last_ns) if self._schedules else self._last_ns
+        return max(archive_ns, self._credible(self._point_ns()))
 
     def _late(self, plan: schedule.BackupSchedule | None) -> list[conditions.Finding]:
         now_ns = self._clock.time_ns()
@@ -308,7 +316,8 @@ class BackupStatus:
         age_ns = self._last_ns and now_ns - self._last_ns
         if plan is None and self._schedules is not None and (found := self._schedules.warnings(age_ns)):
             return found
-        if (days := age_ns // (86_400 * 10**9)) >= OLD_DAYS:
+        last_ns = max(self._last_ns, self._credible(self._point_ns()))
+        if last_ns and (days := (now_ns - last_ns) // (86_400 * 10**9)) >= OLD_DAYS:
             return [
                 conditions.BACKUP_OLD(
                     f"the last backup is {days} days old", "`aspen backup schedule DIR` takes one every night"

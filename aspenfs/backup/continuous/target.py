@@ -1,0 +1,131 @@
+"""The prefix that receives a cluster's continuous backups: its marker, and the fence against copies.
+
+    target  ->  JSON {"format", "cluster", "cluster_id", "mark", "period_s"}
+
+The marker of chunks has another name, so neither kind of use accepts the other's prefix. Nothing here deletes
+or replaces an object.
+
+A copy of the state, such as the snapshot of a disk, has the cluster's id. So each point has a *generation*,
+which is first written to a row and then into the point's name. A state whose row is below a point is a copy.
+"""
+
+import json
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.backup.continuous.rows import BackupSettings
+from aspenfs.chunks.bucket import ownership
+from aspenfs.chunks.bucket.port import Bucket, BucketAddress
+from aspenfs.seams import Entropy
+
+MARKER: Final = "target"
+FORMAT: Final = 1
+NEW_PREFIX: Final = "`aspen backup continuous s3://BUCKET/NEW-PREFIX`"
+_ANOTHER: Final = "choose a prefix that is not in use"
+_RANDOM_BYTES: Final = 4  # at the end of a generation: two copies that count in step still differ
+
+
+class TargetMarker(NamedTuple):
+    cluster: str
+    cluster_id: str
+    mark: str
+    period_s: int
+
+    def encode(self) -> bytes:
+        return json.dumps({"format": FORMAT, **self._asdict()}).encode() + b"\n"
+
+
+def marker_of(settings: BackupSettings, cluster: str) -> TargetMarker:
+    return TargetMarker(cluster, settings.owner.hex(), settings.mark, settings.period_s)
+
+
+async def read_marker(bucket: Bucket) -> TargetMarker | None:
+    """Raises BucketError."""
+    try:
+        fields = json.loads(await bucket.get(MARKER))
+    except errors.NotFound:
+        return None
+    except ValueError:
+        fields = None
+    match fields:
+        case {
+            "cluster": str(cluster),
+            "cluster_id": str(owner),
+            "mark": str(mark),
+            "period_s": int(period_s),
+        }:
+            if fields.get("format") == FORMAT and period_s > 0:
+                return TargetMarker(cluster[:64], owner[:64], mark[:64], period_s)
+    raise errors.BucketRefused(
+        f"{bucket.url}/{MARKER} is not the marker that this release writes; delete it and repeat "
+        f"`aspen backup continuous {bucket.url}` if it was overwritten, or {_ANOTHER}"
+    )
+
+
+async def claim(bucket: Bucket, wanted: TargetMarker) -> TargetMarker:
+    """Assigns an unused prefix to the cluster of `wanted`, and returns its marker. Raises BucketError."""
+    marker = await read_marker(bucket)
+    names = {listed.name for listed in await bucket.list()} - {MARKER}
+    if marker is None and not names:
+        await add_marker(bucket, wanted)
+        marker = await read_marker(bucket)
+    if marker is None and names:
+        is_for_chunks = await bucket.list(ownership.MARKER)
+        contents = "the chunks of a cluster" if is_for_chunks else repr(min(names))
+        raise errors.BucketRefused(f"{bucket.url} is not empty: it has {contents}; {_ANOTHER}")
+    if marker is None:
+        raise errors.BucketRefused(f"{bucket.url} does not return what was just written; try again")
+    if marker.cluster_id != wanted.cluster_id:
+        raise errors.BucketRefused(
+            f"{bucket.url} has the backups of another cluster, {marker.cluster!r} with id "
+            f"{marker.cluster_id!r}; {_ANOTHER}"
+        )
+    if names:  # a copy of the state that had left for a new prefix must not return to that of its source
+        raise errors.BucketRefused(f"{bucket.url} has earlier backups of this cluster; {_ANOTHER}")
+    return marker
+
+
+async def add_marker(bucket: Bucket, marker: TargetMarker) -> None:
+    """Stores the marker unless there is one. Either way, that proves the right to add objects."""
+    with suppress(errors.AlreadyExists):
+        await bucket.put(MARKER, marker.encode(), exclusive=True)
+
+
+async def confirm(bucket: Bucket, settings: BackupSettings) -> None:
+    """Checks by the marker that `bucket` is still the target of `settings`. Raises BucketError."""
+    marker = await read_marker(bucket)
+    if marker is None:
+        raise errors.BucketRefused(
+            f"the marker {bucket.url}/{MARKER} is missing; check the endpoint, and who has deleted it, then "
+            f"repeat `aspen backup continuous {bucket.url}`"
+        )
+    if marker != marker_of(settings, marker.cluster):
+        raise errors.BucketRefused(
+            f"the marker {bucket.url}/{MARKER} is that of other backups, of the cluster {marker.cluster!r}; "
+            f"check the endpoint, or run {NEW_PREFIX}"
+        )
+
+
+def overlaps(address: BucketAddress, other: BucketAddress) -> bool:
+    """Whether one prefix is, or lies within, the other."""
+    paths = sorted((f"{address.url}/", f"{other.url}/"), key=len)
+    return address.endpoint == other.endpoint and paths[1].startswith(paths[0])
+
+
+def check_generation(url: str, recorded: int, stored: int) -> None:
+    """Raises BucketRefused if the bucket has a point that this state has never begun."""
+    if stored > recorded:
+        raise errors.BucketRefused(
+            f"{url} has a newer point than this state knows, so this is a copy of the cluster, or a copy or "
+            f"a stranger writes there; nothing is written or deleted until you run {NEW_PREFIX}"
+        )
+
+
+def next_generation(recorded: int, stored: int, entropy: Entropy) -> int:
+    """Returns the generation of the next point, from that in the row and the greatest in the bucket."""
+    if recorded > stored:
+        # The last run has stored no point. A copy must not overtake its source while its uploads fail.
+        return recorded
+    count = (stored >> 8 * _RANDOM_BYTES) + 1
+    return count << 8 * _RANDOM_BYTES | int.from_bytes(entropy.random_bytes(_RANDOM_BYTES))

@@ -1,0 +1,227 @@
+"""`aspen backup continuous`: turns the cluster's backups into a bucket on and off, and shows their state.
+
+The daemons do the work (`backup/continuous/`), so it goes on when this command ends.
+"""
+
+import os
+import time
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Any, Final
+
+import click
+
+from aspenfs import errors
+from aspenfs.backup.continuous.rows import EVERY_S_MAX
+from aspenfs.cli import backup, backup_recipients, bucket_login
+from aspenfs.client.connection import ControlClient
+from aspenfs.console.amounts import Duration, exact_time
+from aspenfs.console.options import GlobalOptions, json_option
+from aspenfs.console.output import (
+    EXIT_CODES_HELP,
+    Failure,
+    failures,
+    format_duration,
+    format_size,
+    print_json,
+)
+from aspenfs.console.progress import ProgressReporter
+
+_POLL_S: Final = 0.25
+_LOCK_DAYS: Final = 45  # a part is used for 30 days, by points that are kept for 14 more
+_EVERY: Final = Duration(needs_unit=True, allows_zero=False, unit_ms=1000, ms_max=EVERY_S_MAX * 1000)
+_PERIOD: Final = Duration(needs_unit=True, allows_zero=False, unit_ms=1000)
+
+
+@click.command(
+    epilog=f"""\b
+Examples:
+  aspen backup continuous s3://backups/demo       turns them on, for the whole cluster
+  aspen backup continuous --login                 on each other member
+  aspen backup continuous --encrypt-to age1…      replaces the key
+  aspen backup continuous                         shows their state
+
+\b
+With --json: null, or {{"url", "endpoint", "on", "paused", "every_s", "recipients", "member", "running",
+"failure", "point", "lost_objects", "may_delete", "unable_members"}}. "member" takes the backups. "running"
+is null or {{"stored_bytes", "chunks_done", "chunks_total"}}. "point" is null or the newest:
+{{"time", "revision", "stored_bytes", "lost_chunks"}}. "unable_members" has {{"name", "cause"}}.
+
+{EXIT_CODES_HELP}"""
+)
+@click.argument("url", metavar="[s3://BUCKET/PREFIX]", required=False)
+@click.option("--every", "every_s", type=_EVERY, help="The time between two points. Default: 5m.")
+@backup.recipient_option
+@backup.recipient_files_option
+@click.option("--login", is_flag=True, help="Save this shell's AWS credentials on this member.")
+@click.option("--run", is_flag=True, help="Look for lost objects, take a point, and expire old ones now.")
+@click.option("--no-wait", is_flag=True, help="Do not wait for the point.")
+@click.option("--forget-losses", is_flag=True, help="End the warning of objects that the bucket has lost.")
+@click.option("--off", is_flag=True, help="Take no more points, and delete none. The backups stay.")
+@click.option("--period", "period_s", type=_PERIOD, hidden=True)  # for tests; it shortens the history too
+@json_option
+@click.pass_obj
+def continuous(
+    settings: GlobalOptions,
+    /,
+    url: str | None,
+    every_s: int | None,
+    recipients: tuple[str, ...],
+    recipient_files: tuple[str, ...],
+    login: bool,
+    run: bool,
+    no_wait: bool,
+    forget_losses: bool,
+    off: bool,
+    period_s: int | None,
+    as_json: bool,
+) -> None:
+    """Back the cluster up into an S3 bucket every five minutes, at the cost of what has changed.
+
+    Each run stores a point, which is a whole backup, encrypted for the cluster's key. The points of the last
+    14 days that have one are kept. One member takes them, and another goes on when that one is lost.
+
+    The store's address and credentials come from this shell's AWS settings, such as AWS_ENDPOINT_URL and
+    AWS_ACCESS_KEY_ID. Credentials stay on each host, so run --login on the other members.
+    """
+    has_settings = url is not None or bool(every_s or recipients or recipient_files)
+    if has_settings + login + run + forget_losses + off > 1:
+        raise click.UsageError("--login, --run, --forget-losses and --off go with no other setting")
+    if no_wait and not (has_settings or run):
+        raise click.UsageError("--no-wait goes with a setting or --run")
+    if period_s and url is None:
+        raise click.UsageError("--period goes with a new prefix")
+    if url is not None and "://" not in url:
+        advice = "name s3://BUCKET/PREFIX, or use `aspen backup schedule DIR` for nightly archives"
+        raise Failure("continuous backups go into an S3 bucket, not into a directory", advice=advice)
+    with failures():
+        params = {} if url is None else {**bucket_login.access(url), "period_s": period_s}
+        if keys := backup.read_recipients(recipients, recipient_files):
+            params["recipients"] = ",".join(map(str, keys))
+        with settings.client() as client:
+            _require_support(client)
+            request = 0
+            if has_settings:
+                request = _start(client, {**params, "every_s": every_s})
+            elif run:
+                request = client.call("backup.continuous.run").result["request"]
+            elif login:
+                client.call("backup.continuous.login", **bucket_login.access(None))
+            elif forget_losses:
+                client.call("backup.continuous.forget")
+            elif off:
+                client.call("backup.continuous.stop")
+            has_waited = bool(request) and not no_wait
+            if has_waited:
+                _wait(client, request, quiet=as_json or not os.isatty(2))
+            state = client.call("backup.continuous", members=True).result
+    _show(state, as_json)
+    if has_waited and state["failure"]:
+        advice = "continuous backups are on, and try again by themselves; --off ends them"
+        raise Failure(f"the run has failed: {state['failure']}", advice=advice)
+
+
+def _require_support(client: ControlClient) -> None:
+    try:
+        client.call("backup.continuous")
+    except errors.NotSupported:
+        cause = "the daemon on this host runs a release before 0.9.0, or is a client"
+        raise Failure(cause, advice="run `aspen restart` after the upgrade, or use a member") from None
+
+
+def _start(client: ControlClient, params: Mapping[str, Any]) -> int:
+    """Turns the backups on or changes them, and returns the number of the run that this has requested."""
+    started = client.call("backup.continuous.start", **params).result
+    if started["has_new_key"]:
+        backup_recipients.announce(client, started["recipients"], uploads_all=started["is_same_target"])
+    if "lock" in started and (warning := _lock_warning(started["lock"])):
+        click.echo(f"aspen: warning: {warning}", err=True)
+    return int(started["request"])
+
+
+def _lock_warning(lock: Mapping[str, Any]) -> str:
+    if lock["unknown"]:
+        return "these credentials cannot tell whether the bucket has Object Lock; check that yourself"
+    if not lock["days"]:
+        return (
+            "the bucket has no Object Lock, so whoever steals a member's credentials can destroy the "
+            f"backups; give it a default retention of {_LOCK_DAYS} days"
+        )
+    if lock["days"] < _LOCK_DAYS:
+        return (
+            f"the bucket's Object Lock lasts {lock['days']} days, but a point needs objects that are up to "
+            f"{_LOCK_DAYS} days old; raise its default retention"
+        )
+    return ""
+
+
+def _wait(client: ControlClient, request: int, *, quiet: bool) -> None:
+    """Waits until a run has answered the request, or the backups are turned off."""
+    with ProgressReporter(quiet=quiet) as reporter:
+        while (state := client.call("backup.continuous").result)["on"] and state["request"] < request:
+            progress = state["running"] or {"stored_bytes": 0, "chunks_done": 0, "chunks_total": 0}
+            reporter.say(
+                "taking a point, which goes on after Ctrl-C:",
+                progress["chunks_done"],
+                progress["chunks_total"] or None,
+                f"{format_size(progress['stored_bytes'])} stored",
+            )
+            time.sleep(_POLL_S)
+
+
+def _show(state: dict[str, Any] | None, as_json: bool) -> None:
+    if as_json:
+        print_json(state and {name: value for name, value in state.items() if name != "request"})
+    elif state is None:
+        click.echo(
+            "continuous backups are off; turn them on with: aspen backup continuous s3://BUCKET/PREFIX"
+        )
+    elif state["paused"]:
+        click.echo(
+            f"continuous backups are {'paused' if state['on'] else 'off'}, after a restore or recovery"
+        )
+        click.echo(f"  {state['url']} has those of the former cluster, and is left alone")
+        click.echo("  turn them on with: aspen backup continuous s3://BUCKET/NEW-PREFIX")
+    elif not state["on"]:
+        click.echo(f"continuous backups are off; {state['url']} keeps its points")
+        _show_point(state["point"])
+        click.echo(f"  turn them on again with: aspen backup continuous {state['url']}")
+    else:
+        _show_active(state)
+
+
+def _show_active(state: Mapping[str, Any]) -> None:
+    every = exact_time(state["every_s"] * 1000)
+    click.echo(f"a point every {every} into {state['url']}, taken by {state['member'] or 'no member'}")
+    _show_point(state["point"])
+    if progress := state["running"]:
+        chunks = f"{progress['chunks_done']:,} of {progress['chunks_total']:,} chunks"
+        phase = chunks if progress["chunks_total"] else "the rows"
+        click.echo(f"  running: {phase}, {format_size(progress['stored_bytes'])} stored")
+    if state["failure"]:
+        click.echo(f"  the last run has failed: {state['failure']}")
+    if state["lost_objects"]:
+        click.echo(
+            f"  the bucket has lost objects ({state['lost_objects']}); aspen status has the next steps"
+        )
+    if not state["may_delete"]:
+        click.echo("  the credentials may not delete, so a lifecycle rule of the bucket must expire old data")
+    for member in state["unable_members"]:
+        click.echo(f"  {member['name']} cannot take them: {member['cause']}")
+    click.echo(
+        f"  test your private key where you keep it: aspen backup --verify --identity KEY {state['url']}"
+    )
+    click.echo(f"the cluster's key for backups: {' '.join(state['recipients'])}")
+
+
+def _show_point(point: Mapping[str, Any] | None) -> None:
+    if point is None:
+        click.echo("  there is no point yet")
+        return
+    age_s = max(0, int(time.time() - datetime.fromisoformat(point["time"]).timestamp()))
+    stored = format_size(point["stored_bytes"])
+    click.echo(f"  the newest: revision {point['revision']}, {format_duration(age_s)} ago, {stored} stored")
+    if point["lost_chunks"]:
+        click.echo(
+            f"  it is incomplete, by chunks that no member can read ({point['lost_chunks']}): aspen check"
+        )
