@@ -9,6 +9,7 @@ from aspenfs import errors
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.forge.core.ports import NO_UID, Principal
 from aspenfs.features.forge.core.refs import reflog
+from aspenfs.features.forge.core.refs.ancestry import is_ancestor
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.state_machine.attribution import Writer, storable
@@ -18,6 +19,7 @@ from aspenfs.stored.undo_commands import undo_branch
 _HEADS: Final = b"refs/heads/"
 _TAGS: Final = b"refs/tags/"
 _ID_CHARS: Final = 8
+_COMPARED_COMMITS_MAX: Final = 1_000  # for one push, since a list may have hundreds
 
 
 async def find_branches(forge: Forge, who: Principal, found: Findings) -> None:
@@ -40,8 +42,32 @@ async def _find_in(repository: Repository, found: Findings) -> None:
             return
         for entry in page:
             if entry.change.name.startswith((_HEADS, _TAGS)):
-                found.add([_change(repository.settings.name, entry)])
+                change = _change(repository.settings.name, entry)
+                if _may_be_listed(change, found):
+                    change = change._replace(is_forced=await _was_forced(repository, entry))
+                found.add([change])
         await trio.lowlevel.checkpoint()
+
+
+def _may_be_listed(change: Change, found: Findings) -> bool:
+    query = found.query
+    return query.since_ns <= change.time_ns <= query.until_ns and query.has_writer(change.writer)
+
+
+async def _was_forced(repository: Repository, entry: reflog.ReflogEntry) -> bool | None:
+    """Whether git would need --force for a push. The reflog does not record that, so the commits decide.
+
+    Returns None for a creation or deletion, and if the commits are gone or too far apart.
+    """
+    ref, old, new = entry.change
+    if not old or not new or old.startswith(b"ref:") or new.startswith(b"ref:"):
+        return None
+    if ref.startswith(_TAGS):
+        return old != new
+    try:
+        return not await is_ancestor(repository, old, new, _COMPARED_COMMITS_MAX)
+    except errors.AspenError:  # a missing or damaged commit must not cost the list of changes
+        return None
 
 
 def _change(repository: str, entry: reflog.ReflogEntry) -> Change:
