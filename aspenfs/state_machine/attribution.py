@@ -28,6 +28,7 @@ NOT_RECORDED: Final = (
 )
 _PERMISSIONS: Final = ("mode", "uid", "gid")
 _TIME: Final = struct.Struct(">q")
+_WRITE_NS: Final = 10**9  # from the write(2) that sets a file's time to the stamp of its commit
 _WRITERS_KEPT: Final = 1024  # in their encoded and their decoded form
 
 
@@ -150,6 +151,15 @@ def stamp_of(record: Record, attribute: str = BY) -> bytes:
 def time_in(stamp: bytes) -> int:
     """Returns the time of a stamp in ns, or 0."""
     return _TIME.unpack_from(stamp)[0] if stamp else 0
+
+
+def time_of_write(stamp: bytes, file_ns: int) -> int:
+    """Returns when a value was written. That is its file's time, unless `cp -p` or touch(1) has set another.
+
+    Without a stamp, only the file's time is known.
+    """
+    is_files_time_wrong = stamp and abs(time_in(stamp) - file_ns) > _WRITE_NS
+    return time_in(stamp) if is_files_time_wrong else file_ns
 
 
 def writer_in(stamp: bytes) -> Writer | None:

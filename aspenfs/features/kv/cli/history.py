@@ -7,7 +7,16 @@ import click
 
 from aspenfs.client.connection import ControlClient, KeyRecord
 from aspenfs.console.options import GlobalOptions, json_option
-from aspenfs.console.output import Failure, escape_bytes, failures, flush, local_time, print_bytes, print_json
+from aspenfs.console.output import (
+    Failure,
+    escape_bytes,
+    failures,
+    flush,
+    local_time,
+    print_bytes,
+    print_json,
+    utc,
+)
 from aspenfs.console.properties import Property, declare
 from aspenfs.features.kv.cli.completion import KeyParam
 from aspenfs.features.kv.cli.kv import (
@@ -17,9 +26,10 @@ from aspenfs.features.kv.cli.kv import (
     keys_client,
     last_values,
     member_only,
+    note_end_of_undo,
     record_json,
 )
-from aspenfs.state_machine.attribution import NOT_RECORDED, label_of, writer_in
+from aspenfs.state_machine.attribution import NOT_RECORDED, label_of, time_of_write, writer_in
 from aspenfs.state_machine.types import prefix_end
 
 _LINE: Final = "{:>10}  {:19}  {:8}  {:>7}  {:20}  {}\n"
@@ -62,6 +72,7 @@ def history(
             node.call("kv.erase", start=start, end=end)
             if as_json:
                 print_json({"erased": True})
+            note_end_of_undo(node)
             return
         if isinstance(client, ControlClient):
             found = history_items(client, start, end)
@@ -101,13 +112,17 @@ def _print_value(item: dict[str, Any], state: str, *, as_json: bool) -> None:
     record = KeyRecord(*item["record"][:8])
     writer = writer_in(item.get("by", b""))  # a daemon before 0.7.0 sends none
     deleter = writer_in(item.get("deleted_by", b""))
+    written_ns = time_of_write(item.get("by", b""), record.mtime_ns or 0)
     if as_json:
+        fields = record_json(record) | {"state": state, "end_revision": item["ended"] or None}
+        if written_ns:
+            fields["mtime"] = utc(written_ns)
         writers = {"writer": writer and writer.as_json(), "deleted_by": deleter and deleter.as_json()}
-        print_json(record_json(record) | {"state": state, "end_revision": item["ended"] or None} | writers)
+        print_json(fields | writers)
         return
     who = label_of(writer)
     if state == "deleted":
         who += f"; deleted by {label_of(deleter)}"
-    written = "-" if record.mtime_ns is None else local_time(record.mtime_ns)
+    written = local_time(written_ns) if written_ns else "-"
     shown = escape_bytes(record.value or b"", limit=_SHOWN_CHARS)
     print_bytes([_LINE.format(record.mod_revision, written, state, record.size, shown, who).encode()])

@@ -410,6 +410,8 @@ def delete(
                 advice=f"{deleted} deleted; --force makes this no error",
                 name="NotFound",
             )
+        if prefix and not as_json and sys.stderr.isatty():
+            click.echo(f"{deleted:,} {'key' if deleted == 1 else 'keys'} deleted", err=True)
 
 
 def _delete_prefix(client: ControlClient, prefix: bytes) -> int:
@@ -594,6 +596,17 @@ def compact(settings: GlobalOptions, revision: int | None, as_json: bool) -> Non
             print_json({"revision": oldest})
         else:
             click.echo(f"history begins at revision {oldest}")
+        note_end_of_undo(client)
+
+
+def note_end_of_undo(client: ControlClient) -> None:
+    """Says that a command has ended the exact undo of all keys, and from when that is possible again."""
+    flush()
+    note = "aspen: this has ended the exact undo of earlier changes, for all keys"
+    with suppress(errors.AspenError):  # the command itself has succeeded
+        if since := client.call("status").result.get("exact_undo_since"):
+            note += f". `aspen kv rollback --before` now reaches back to {since}"
+    click.echo(note, err=True)
 
 
 def _each(

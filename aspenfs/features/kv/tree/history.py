@@ -24,6 +24,7 @@ from aspenfs.features.kv.tree.key_space import KeySpace
 from aspenfs.features.kv.tree.listing import list_names
 from aspenfs.features.kv.tree.rights import KeyRights, directories_of, is_for_root
 from aspenfs.host.local_user import Ownership
+from aspenfs.state_machine.attribution import time_of_write
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.past_values import PastValue
 from aspenfs.state_machine.types import NO_ATTRIBUTES, prefix_end
@@ -118,7 +119,8 @@ class HistoryTree(Tree):
         for value in reversed(self._store.past_values(KEYS + key)):
             record = value.record
             owners = (*above.owners, self._owner_of(key, value))
-            node = _Node(_VALUE, key, owners, record.mod_revision, len(record.value), times(record)[1])
+            written_ns = time_of_write(value.stamp(KEYS + key), times(record)[1])
+            node = _Node(_VALUE, key, owners, record.mod_revision, len(record.value), written_ns)
             found[b"%d" % node.revision] = node, record.value
         return found
 

@@ -19,7 +19,7 @@ from aspenfs.features.secrets.web.addresses import address_of
 from aspenfs.features.secrets.web.places import EDITED_BYTES_MAX, KeyPlace
 from aspenfs.features.secrets.web.versions import result_of
 from aspenfs.features.site.api import Visit, WebPage, number, redirect
-from aspenfs.state_machine.attribution import label_of, writer_in
+from aspenfs.state_machine.attribution import label_of, time_of_write, writer_in
 from aspenfs.state_machine.endings import written_ns
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.past_values import PastValue
@@ -88,9 +88,10 @@ class KeyPage:
         )
 
     def _row(self, value: PastValue) -> dict[str, Any]:
-        writer = writer_in(value.stamp(self._key))
+        stamp = value.stamp(self._key)
+        writer = writer_in(stamp)
         deleter = writer_in(value.ending.by) if value.ending else None
-        return _shown(value.record, value.since_ns) | {
+        return _shown(value.record, time_of_write(stamp, value.since_ns)) | {
             "writer": label_of(writer),
             "deleter": label_of(deleter),
         }
