@@ -14,13 +14,13 @@ from aspenfs.console.output import Failure, escape_bytes, flush, local_time, pri
 from aspenfs.text import json_bytes
 
 _DRY_VERBS = {"restored": "would restore", "deleted": "would delete"}
-
+PAST_TIME = Moment(Edge.THROUGH, allows_future=False)
 
 to_option = click.option(
     "--to",
     "to_ns",
     metavar="TIME",
-    type=Moment(Edge.THROUGH, allows_future=False),
+    type=PAST_TIME,
     help="Go back to a time: 14:30, 10m, 'yesterday 9:00'.",
 )
 dry_run_option = click.option("--dry-run", "-n", is_flag=True, help="Show the effect, and change nothing.")
@@ -67,6 +67,7 @@ class RollbackReport:
         self._reopen: list[str] = []
         self._finish: list[str] = []
         self._remove = ""
+        self._discarded: dict[str, list[str]] = {}  # by writer, the commands; until they are printed
 
     @property
     def has_restored(self) -> bool:
@@ -91,6 +92,10 @@ class RollbackReport:
         self._reopen += reopen
         self._finish += finish
         self._remove = outcome.get("remove") or self._remove
+        discarded = [
+            {"writer": change["writer"], "command": change["command"] and for_this_node(change["command"])}
+            for change in outcome.get("discarded", ())  # a daemon of release 0.8.0 sends none
+        ]
         if self._as_json:
             print_json(
                 json_bytes("name", outcome["name"])
@@ -102,9 +107,14 @@ class RollbackReport:
                     self._unit: outcome["written"] or None,
                     "dry_run": self._is_dry_run,
                     "next_commands": finish + reopen,
+                    "discarded": discarded,
                 }
             )
         else:
+            for change in discarded:
+                commands = self._discarded.setdefault(change["writer"], [])
+                if not self._is_dry_run:
+                    commands.append(change["command"])
             verb = _DRY_VERBS.get(action, action) if self._is_dry_run else action
             line = f"{verb} {escape_bytes(outcome['name'])}"
             line += f" from {self._unit} {source}" if source else ""
@@ -112,6 +122,18 @@ class RollbackReport:
             line += f": {escape_bytes(outcome['note'].encode())}" if outcome["note"] else ""
             print_bytes([f"{line}\n".encode()])
         flush()
+
+    def name_discarded(self) -> None:
+        """Names the other writers whose changes were replaced so far. It must follow a failure too."""
+        for writer, commands in self._discarded.items():
+            label = escape_bytes(writer.encode())
+            if self._is_dry_run:
+                click.echo(f"aspen: this would discard changes by {label}", err=True)
+                continue
+            click.echo(f"aspen: this has discarded changes by {label}. To bring them back, run:", err=True)
+            for command in commands:
+                click.echo(f"  {command}", err=True)
+        self._discarded.clear()
 
     def finish(self, advice: str) -> None:
         """Says what is left to do. Raises Failure unless all that was asked for is back."""

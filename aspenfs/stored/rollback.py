@@ -1,7 +1,7 @@
 """What the rollbacks of keys and of secrets share: their outcomes, and which names one removal has taken."""
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypedDict
 
 from aspenfs import errors
 from aspenfs.editor_names import VIM_PROBE, Use, pattern_for
@@ -18,6 +18,13 @@ CHANGED_LATER: Final = "it was changed again later, so nothing was undone"
 NO_SUCH_CHANGE: Final = "its history has no such change"
 _SCRATCH: Final = pattern_for(Use.SCRATCH)
 _PAUSE_NS_MAX: Final = 2 * 10**9  # between two deletions of one removal
+
+
+class Discarded(TypedDict):
+    """Another writer's change that a rollback replaces, and the `command` that brings it back."""
+
+    writer: str
+    command: str | None  # None in a dry run that cannot know it yet
 
 
 class Outcome(NamedTuple):
@@ -37,6 +44,7 @@ class Outcome(NamedTuple):
     reopen: Sequence[str] = ()
     finish: str = ""
     remove: str = ""
+    discarded: Sequence[Discarded] = ()
 
 
 class Span(NamedTuple):

@@ -166,7 +166,7 @@ def test_a_renamed_secret_has_no_command_that_would_delete_its_only_name(cluster
     assert [(line["action"], line["detail"], bool(line["undo"])) for line in found] == [
         ("renamed", f"to {top}/used, version 2", False),
         ("changed", "version 2", True),
-        ("renamed", f"to {top}/taken, version 2", False),
+        ("renamed", f"to {top}/taken, version 2", True),
         ("renamed", f"to {top}/d", False),
     ]
     token = cluster.server.token("fay", rule("secret/metadata/moved/a", "read"))

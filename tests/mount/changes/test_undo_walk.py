@@ -128,7 +128,10 @@ def test_root_gets_the_exact_state_before_a_revision_and_can_undo_that(cluster):
         walk.require_state(folder, broken)
         said, _, undo = walk.run(folder, command).partition("aspen: to undo this rollback, run:")
         walk.require_state(folder, walk.start)
-        assert said == planned.replace("would restore", "restored").replace("would delete", "deleted")
+        done = planned.replace("would restore", "restored").replace("would delete", "deleted")
+        assert (
+            said.partition("aspen: this has discarded")[0] == done.partition("aspen: this would discard")[0]
+        )
         if undo:
             walk.run(folder, undo)
             undone_count += 1

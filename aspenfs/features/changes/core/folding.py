@@ -20,7 +20,7 @@ from typing import Final
 from aspenfs.access.core.policies import copy_names
 from aspenfs.editor_names import VIM_PROBE, Use, pattern_for
 from aspenfs.stored.changes import CHANGED, CREATED, DELETED, ERASED, KEY, RENAMED, SAVE_NS, SECRET, Change
-from aspenfs.stored.undo_commands import undo_key
+from aspenfs.stored.undo_commands import undo_key, undo_secret_move
 
 REPETITIONS_MIN: Final = 5  # fewer writes are more likely a person's attempts, each of which matters
 _TEMPORARY_NS: Final = 60 * 10**9  # the life of a temporary file
@@ -80,7 +80,11 @@ def _join_renames(changes: list[Change]) -> list[Change]:
                 dropped.update(life)
             elif arrival:
                 if arrival.kind == SECRET and arrival.action == CHANGED:
-                    continue  # only the arrival's line has a command that brings the replaced value back
+                    # The arrival keeps its line, whose command brings the replaced value back.
+                    dropped.add(rename)
+                    undo = undo_secret_move(rename.name, arrival.name, arrival.last, arrival.time_ns)
+                    joined.append(rename._replace(undo=undo if arrival.first else ""))
+                    continue
                 dropped.update((rename, arrival))
                 joined.append(_with_undo(rename, arrival))
     return [one for one in changes if one not in dropped] + joined

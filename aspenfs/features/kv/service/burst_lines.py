@@ -12,6 +12,7 @@ from typing import Final
 
 from aspenfs.features.kv.service.bursts import take_last_burst
 from aspenfs.features.kv.service.timeline import (
+    LEAD_NS,
     Step,
     Timeline,
     is_folder,
@@ -19,7 +20,7 @@ from aspenfs.features.kv.service.timeline import (
     is_same,
     is_transient,
     name_of,
-    oldest_revision,
+    revision_after,
 )
 from aspenfs.features.kv.tree.attributes import directory_ownership, file_ownership, rights_text
 from aspenfs.features.kv.tree.key_space import KeySpace
@@ -46,7 +47,7 @@ async def with_bursts(tree: KVTree, found: Findings, lines: list[Change]) -> lis
     if store.level < levels.FOLDER_HISTORY:
         return lines
     query = found.query
-    timeline = Timeline(store, query.name, oldest_revision(store))
+    timeline = Timeline(store, query.name, revision_after(store, query.since_ns - LEAD_NS))
     await timeline.catch_up()
     writers = defaultdict[Writer | None, _WritersBursts](lambda: _WritersBursts(tree.space, timeline))
     for step in timeline.steps:

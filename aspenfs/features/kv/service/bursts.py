@@ -8,10 +8,9 @@ still gives each name a state that it has really had.
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from aspenfs.features.kv.service.timeline import Step, Timeline, is_folder, is_transient, oldest_revision
+from aspenfs.features.kv.service.timeline import Step, Timeline, is_folder, is_transient
 from aspenfs.state_machine.attribution import stamp_of, time_in
 from aspenfs.state_machine.endings import is_backup, is_step
-from aspenfs.state_machine.store import Store
 from aspenfs.stored.changes import SAVE_NS, SLOW_SAVE_NS
 
 
@@ -35,13 +34,9 @@ async def take_last_burst(timeline: Timeline, steps: list[Step]) -> list[Step]:
     return burst.steps[::-1]
 
 
-async def start_of_burst(store: Store, name: bytes, revision: int) -> int:
-    """Returns the first revision of the burst in which `revision` has changed the key or folder `name`."""
-    timeline = Timeline(store, name, min(oldest_revision(store), revision))
-    await timeline.catch_up()
-    earlier = [step for step in timeline.steps if step.revision <= revision]
-    own = [step for step in earlier if step.writer == earlier[-1].writer]
-    burst = await take_last_burst(timeline, own)
+async def start_of_burst(timeline: Timeline, steps: list[Step]) -> int:
+    """Returns the first revision of the burst that ends with the last of one writer's steps."""
+    burst = await take_last_burst(timeline, list(steps))
     return burst[0].revision
 
 

@@ -18,7 +18,7 @@ from aspenfs.features.kv.service.timeline import (
 from aspenfs.features.kv.tree.attributes import DIRECTORY_MODE, MODE, file_ownership, int_attribute
 from aspenfs.features.kv.tree.key_space import KeySpace
 from aspenfs.features.kv.tree.rights import directories_of
-from aspenfs.state_machine.attribution import label_of
+from aspenfs.state_machine.attribution import Writer, label_of
 from aspenfs.state_machine.endings import ELSEWHERE
 from aspenfs.state_machine.keys import FOLDERS, KEYS
 from aspenfs.state_machine.types import Record
@@ -38,9 +38,10 @@ class Reset(NamedTuple):
 
 
 class RewindPlan:
-    """The way back to the start of a timeline. The *first writer* is that of the timeline's first step.
+    """The way back to the start of a timeline. The *first writer* is that of the first step that it undoes.
 
-    With `through`, it takes back only what the first writer has changed up to that revision.
+    With `through`, it takes back only what the writer of the timeline's first step has changed up to that
+    revision.
     """
 
     def __init__(
@@ -48,9 +49,11 @@ class RewindPlan:
     ) -> None:
         self._space = space
         self._store = space.store
-        self._timeline = timeline
+        self.timeline = timeline
         self._through = through
         self._kept = kept
+        self.revision = 0  # the plan has seen all changes up to this one
+        self.changed_rows: set[bytes] = set()  # those that have steps, even if they are as before
         # `make` fills these three, by row.
         self.resets: dict[bytes, Reset] = {}
         self.staying: dict[bytes, str] = {}  # why a row that has changed stays as it is
@@ -58,11 +61,18 @@ class RewindPlan:
 
     async def make(self) -> None:
         """Raises NotFound if the history does not reach back far enough."""
-        timeline = self._timeline
+        timeline = self.timeline
         await timeline.catch_up()
-        for row in {step.row for step in timeline.steps}:
+        self.revision = self._store.revision
+        self.changed_rows = timeline.changed_rows()
+        for row in self.changed_rows:
             await timeline.pace()
             self._plan_row(row)
+        if self.resets:
+            first_writer = self._first_writer()
+            for reset in self.resets.values():
+                await timeline.pace()
+                self._object_to_other_writers(reset, first_writer)
         for reset in list(self.resets.values()):
             await timeline.pace()
             if reset.then is not None:
@@ -75,7 +85,7 @@ class RewindPlan:
                 self._keep_folders_of(row)
 
     def _plan_row(self, row: bytes) -> None:
-        timeline = self._timeline
+        timeline = self.timeline
         steps = timeline.steps_of(row)
         now = self._store.get(row)
         undone = self._undone(steps)
@@ -92,33 +102,43 @@ class RewindPlan:
             self.staying[row] = _changed_by(steps[-1])
             return
         self._reset(row, change.revision)
-        first_writer = timeline.steps[0].writer
-        between = (step for step in steps if change.revision <= step.revision <= undone[-1].revision)
+        if not is_same(now, change.after):
+            self.objections[row] = _changed_by(steps[-1])
+
+    def _first_writer(self) -> Writer | None:
+        steps = self.timeline.steps
+        if self._through is not None:
+            return steps[0].writer
+        # After a chosen time, the very first step is often that of a lease, or of a heartbeat that is kept.
+        return next(step.writer for step in steps if step.row in self.resets)
+
+    def _object_to_other_writers(self, reset: Reset, first_writer: Writer | None) -> None:
+        steps = self.timeline.steps_of(reset.row)
+        last = self._undone(steps)[-1].revision
+        between = (step for step in steps if reset.revision <= step.revision <= last)
         by_others = [step for step in between if step.writer != first_writer]
         if by_others:
-            self.objections[row] = _changed_by(by_others[-1])
-        elif not is_same(now, change.after):
-            self.objections[row] = _changed_by(steps[-1])
+            self.objections[reset.row] = _changed_by(by_others[-1])
 
     def _undone(self, steps: Sequence[Step]) -> Sequence[Step]:
         """Returns the steps of a row that the caller has asked to take back."""
         if self._through is None:
             return steps
-        first_writer = self._timeline.steps[0].writer
+        first_writer = self.timeline.steps[0].writer
         return [step for step in steps if step.revision <= self._through and step.writer == first_writer]
 
     def _reset(self, row: bytes, revision: int) -> None:
         now = self._store.get(row)
         if now is not None:
             now = now._replace(value=b"")  # the plan holds all its rows in memory
-        then = self._timeline.before(row, revision)
-        deletes_name = then is None and not self._timeline.existed(row, revision)
+        then = self.timeline.before(row, revision)
+        deletes_name = then is None and not self.timeline.existed(row, revision)
         self.resets[row] = Reset(row, revision, now, then, deletes_name)
         self.staying.pop(row, None)
 
     def _plan_folders_of(self, reset: Reset) -> None:
         """Brings back the folders that a restored name needs, and objects if one would not protect it."""
-        for folder in _folders_above(reset.row):
+        for folder in folders_above(reset.row):
             namesake = KEYS + name_of(folder).removesuffix(b"/")
             keeps_namesake = namesake not in self.resets and self._space.head(namesake) is not None
             if keeps_namesake and not self._space.is_stored(name_of(folder)):
@@ -126,7 +146,7 @@ class RewindPlan:
             if folder in self.resets:
                 continue
             now = self._store.get(folder)
-            then = self._timeline.before(folder, reset.revision)
+            then = self.timeline.before(folder, reset.revision)
             if then is not None and now is None:
                 self._reset(folder, reset.revision)
             elif is_closed(then) and not is_same(now, then):
@@ -134,7 +154,7 @@ class RewindPlan:
 
     def _keep_folders_of(self, row: bytes) -> None:
         """Keeps the folders of a name that stays, and objects if one would no longer protect it."""
-        for folder in _folders_above(row):
+        for folder in folders_above(row):
             reset = self.resets.get(folder)
             if reset is None:
                 continue
@@ -158,14 +178,14 @@ class RewindPlan:
                 return True
             place = target
             departure = self._store.departure(place, departure[1].revision)
-        was_deleted_inside = departure is not None and is_in(self._timeline.name, place)
+        was_deleted_inside = departure is not None and is_in(self.timeline.name, place)
         last = departure[0] if departure else self._store.get(place)
         if last is None or was_deleted_inside or place in self.resets:
             return False
         defaults = self._space.uid, self._space.gid
         if file_ownership(then.attributes, *defaults) != file_ownership(last.attributes, *defaults):
             return True
-        other_folders = _folders_above(place) - _folders_above(reset.row)
+        other_folders = folders_above(place) - folders_above(reset.row)
         return any(is_closed(self._store.get(folder)) for folder in other_folders)
 
 
@@ -180,7 +200,7 @@ def _changed_by(step: Step) -> str:
     return f"{label_of(step.writer)} has changed it in revision {step.revision}"
 
 
-def _folders_above(row: bytes) -> set[bytes]:
+def folders_above(row: bytes) -> set[bytes]:
     """Returns the markers' rows on the way to a name. A key that is also a folder lies inside that folder."""
     name = name_of(row)
     prefixes = directories_of(name) if is_folder(row) else [*directories_of(place_of(name)[0]), name + b"/"]

@@ -2,7 +2,7 @@
 
 From feature level 9 on, a revision lists the keys and the folders' markers that it has replaced, with its
 writer and time. So a row's state before a revision is what its next change has replaced, or else its present
-state. Nothing here checks rights, so only root and the daemon's user may see the results.
+state. Nothing here checks rights: `rewind_rights.py` decides what a user may see of the results.
 """
 
 from bisect import bisect_left
@@ -13,7 +13,8 @@ from typing import Final, NamedTuple
 import trio
 
 from aspenfs import errors
-from aspenfs.state_machine import history, keys, levels
+from aspenfs.access.core.fields import show_time
+from aspenfs.state_machine import history, keys, reach
 from aspenfs.state_machine.attribution import Writer, stamp_of, writer_in
 from aspenfs.state_machine.keys import FOLDERS, KEYS
 from aspenfs.state_machine.recent_keys import last_change_ns
@@ -21,6 +22,7 @@ from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.swap_files import is_swap_file
 from aspenfs.state_machine.types import Record, prefix_end
 
+LEAD_NS: Final = 3_600 * 10**9  # by which a timeline precedes its period, for long bursts and wrong clocks
 _CHANGES_A_TURN: Final = 256  # that are read before other tasks run
 _ROWS_A_TURN: Final = 16  # that a caller examines before other tasks run; each may have a value of 1 MiB
 
@@ -46,8 +48,28 @@ class Difference(NamedTuple):
 
 def oldest_revision(store: Store) -> int:
     """Returns the first revision from which on the history has all changes. That needs feature level 9."""
-    state = store.all_rows()
-    return max(history.oldest_watchable(state), levels.folders_since(state)) + 1
+    return reach.oldest_revision(store.all_rows())
+
+
+def revision_after(store: Store, time_ns: int) -> int:
+    """Returns the first revision after a time as far as clocks agree, but none below `oldest_revision`."""
+    return max(history.first_after(store.all_rows(), time_ns, store.revision), oldest_revision(store))
+
+
+def reach_text(store: Store) -> str:
+    """Says from when an exact undo is possible, in a form that --before takes. It is empty below level 9."""
+    present_reach = reach.reach_of(store.all_rows(), now_ns=0)
+    if present_reach is None:
+        return ""
+    since = show_time(present_reach.since_s * 10**9) or "now"
+    return f"an exact undo is possible from {since} on, which is from revision {present_reach.revision} on"
+
+
+def out_of_reach(store: Store) -> errors.NotFound:
+    return errors.NotFound(
+        f"the history does not reach back that far: {reach_text(store)}. To go further back, restore a "
+        "snapshot, or use --to or --revision for the values that `aspen kv history` still lists"
+    )
 
 
 def name_of(row: bytes) -> bytes:
@@ -89,9 +111,9 @@ class Timeline:
         self.store = store
         self.name = name
         self.first = first
-        self.since_ns = 0  # the time of the first revision that was read, whichever rows it has changed
         self.steps: list[Step] = []  # the oldest first, without those of the folders above
         self._steps_by_row: dict[bytes, list[Step]] = {}  # with those of the folders above
+        self._key_prefix = KEYS + name.removesuffix(b"/")  # begins the row of each key that is inside
         self._position = keys.changed_key(first)
         self._paced_count = 0
 
@@ -99,6 +121,12 @@ class Timeline:
         """Reads up to the present. Raises NotFound if the history does not reach back to `first`."""
         while self._read_some():
             await trio.lowlevel.checkpoint()
+
+    def begin_at(self, first: int) -> None:
+        """Forgets the steps before a later revision."""
+        self.first = first
+        for steps in (self.steps, *self._steps_by_row.values()):
+            del steps[: bisect_left(steps, first, key=lambda step: step.revision)]
 
     async def pace(self) -> None:
         """Lets other tasks run now and then. A loop awaits it for each row. Raises like `catch_up`."""
@@ -111,10 +139,7 @@ class Timeline:
         """Returns whether more may be left."""
         oldest = oldest_revision(self.store)
         if self.first < oldest:
-            raise errors.NotFound(
-                f"the history is complete only from revision {oldest} on. To go further back, restore a "
-                "snapshot, or use --revision for the values that `aspen kv history` still lists"
-            )
+            raise out_of_reach(self.store)
         count = 0
         for position, revision_row in self.store.all_rows().items(self._position, history.CHANGED_END):
             self._position = position + b"\0"
@@ -125,9 +150,10 @@ class Timeline:
 
     def _add(self, revision_row: Record) -> int:
         """Returns how many changes the revision lists."""
+        if self._key_prefix not in revision_row.value and FOLDERS not in revision_row.value:
+            return 1  # most of a long history is about other keys, and decoding it would take seconds
         time_ns = last_change_ns(revision_row)
         writer = writer_in(stamp_of(revision_row))
-        self.since_ns = self.since_ns or time_ns
         changes = history.changes(revision_row)
         for row, replaced, is_deletion in changes:
             is_inside = is_in(self.name, row)
@@ -138,6 +164,10 @@ class Timeline:
                 if is_inside:
                     self.steps.append(step)
         return len(changes)
+
+    def changed_rows(self) -> set[bytes]:
+        """Returns the rows of `steps`."""
+        return {step.row for step in self.steps}
 
     def steps_of(self, row: bytes) -> Sequence[Step]:
         return self._steps_by_row.get(row, ())

@@ -229,14 +229,15 @@ class UserAccess:
         self._verdicts: dict[tuple[bytes, int], bool] = {}
         self.subject = subject or rights.subjects(user.uid, user.gid)
         if keys is not None:
-            self._decide(keys[0], _READ).require()
+            self.by_policy(keys[0], _READ).require()
 
-    def _decide(self, key: bytes, action: SecretsOperation, listed: Listed | None = None) -> Decision:
+    def by_policy(self, key: bytes, action: SecretsOperation, listed: Listed | None = None) -> Decision:
+        """Decides by the user's identity and the `deny` rules. Modes count only through `listed`."""
         return decide(self.subject, action, "keys/" + key.decode(errors="surrogateescape"), listed)
 
     def _by_modes(self, key: bytes, action: SecretsOperation, act: str, is_open: bool) -> Decision:
         rule = "the modes and owners of its path allow it" if is_open else str(self.denied(act, key))
-        return self._decide(key, action, Listed(is_open, rule))
+        return self.by_policy(key, action, Listed(is_open, rule))
 
     def decide(self, key: bytes, action: SecretsOperation) -> Decision:
         """Decides whether the user may read, delete or else write a key, which need not exist."""
@@ -275,7 +276,7 @@ class UserAccess:
             return False
         now = self._space.store.get(KEYS + key)
         is_open = now is None or self._view.allows(self._user, os.R_OK, self.file(now.attributes))
-        return is_open and self._decide(key, _READ).is_allowed and self.finds(key, revision)
+        return is_open and self.by_policy(key, _READ).is_allowed and self.finds(key, revision)
 
     def read_until(self, key: bytes, attributes: Attributes, ended: int) -> bool:
         """Whether the user could read a value of a key just before it has `ended`, and can read the key now.
@@ -288,9 +289,9 @@ class UserAccess:
 
     def reads_at(self, key: bytes, attributes: Attributes, revision: int) -> bool:
         """Like `reads`, for the value itself: the user must also be able to read it where it has gone."""
-        return self.reads(key, attributes, revision) and self._follows(key, revision)
+        return self.reads(key, attributes, revision) and self.follows(key, revision)
 
-    def _follows(self, key: bytes, revision: int) -> bool:
+    def follows(self, key: bytes, revision: int) -> bool:
         """Follows a key through its renames, and a deleted copy to its original. Judges the last place."""
         for count in range(_RENAMES_MAX):
             now = self._space.store.get(KEYS + key)
@@ -336,7 +337,7 @@ class UserAccess:
         return (
             previous is not None
             and self._view.allows(self._user, os.R_OK, self.file(previous.attributes))
-            and self._decide(key[len(KEYS) :], _READ).is_allowed
+            and self.by_policy(key[len(KEYS) :], _READ).is_allowed
             and self.finds(key[len(KEYS) :], revision - 1)
         )
 

@@ -1,6 +1,7 @@
 """`aspen secrets rollback`: brings back the former value of a secret, or the secrets of a folder."""
 
 import os
+import re
 from collections.abc import Coroutine
 from typing import Any, Final
 
@@ -53,6 +54,12 @@ Examples:
     metavar="NS[-NS]",
     help="Undo the deletions of that time, unless there was a later change. `aspen changes` can print it.",
 )
+@click.option(
+    "--undo-move",
+    type=(SecretPath(), str),
+    metavar="TARGET VERSION@NS",
+    help="Copy back the value that `mv` has made this version of TARGET. `aspen changes` can print it.",
+)
 @deleted_option
 @dry_run_option
 @json_option
@@ -67,6 +74,7 @@ def rollback(
     undo: str | None = None,
     undo_removal: str | None = None,
     deleted: bool = False,
+    undo_move: tuple[str, str] | None = None,
 ) -> None:
     """Write the former value of the secret at PATH as a new version. PATH may be removed, or a folder.
 
@@ -82,10 +90,11 @@ def rollback(
             "--version": version,
             "--undo": undo,
             "--undo-removal": undo_removal,
+            "--undo-move": undo_move,
             "--deleted": deleted or None,
         }
     )
-    if path.endswith("/") and (version or undo):
+    if path.endswith("/") and (version or undo or undo_move):
         raise click.UsageError("a folder has no versions: name one secret, or give --to")
     secret = Secret.at(settings, path)
     secret.require_versions()
@@ -118,13 +127,24 @@ def rollback(
             await show(await job.undo_write(*_parse_undo(undo)))
         elif undo_removal is not None:
             await job.undo_removal(Span(*parse_span(undo_removal, "--undo-removal")), show)
+        elif undo_move is not None:
+            await show(await job.undo_move(*_parse_move(secret.mount, *undo_move)))
         elif deleted:
             await job.undelete_all(show)
         else:
             await job.run(show)
 
     with failures():
-        _run_without_loop(run())
+        try:
+            _run_without_loop(run())
+        except errors.NotFound as error:
+            changes = command_line(
+                "aspen changes --undo --since 30d", os.fsencode(f"secrets/{path.strip('/')}")
+            )
+            advice = f"if it was renamed, this names its new place: {changes}"
+            raise Failure(str(error), advice=advice, name="NotFound", reason=error.reason) from error
+        finally:
+            report.name_discarded()
     report.finish("`aspen secrets history PATH` lists the versions of a secret")
 
 
@@ -135,6 +155,20 @@ def _run_without_loop(steps: Coroutine[None, None, None]) -> None:
     except StopIteration:
         return
     raise AssertionError("the coroutine needs an event loop")
+
+
+def _parse_move(mount: str, target: str, version: str) -> tuple[str, int, int]:
+    """Returns the target's name within the mount, and the number and time of its version."""
+    name = target.strip("/").removeprefix(f"{mount}/")
+    if name == target.strip("/"):
+        raise click.BadParameter(f"TARGET must be in the same mount, {mount}/", param_hint="--undo-move")
+    numbers = re.fullmatch(r"(\d{1,19})@(\d{1,19})", version, re.ASCII)
+    if numbers is None:
+        raise click.BadParameter(
+            f"{version!r} is not a version with its time, which `aspen changes --undo` prints",
+            param_hint="--undo-move",
+        )
+    return name, int(numbers[1]), int(numbers[2])
 
 
 def _parse_undo(text: str) -> tuple[Span, int | None]:

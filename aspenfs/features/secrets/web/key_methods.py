@@ -16,6 +16,7 @@ from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer
+from aspenfs.access.core.writers import token_writer
 from aspenfs.access.web.token_api import ApiExchange, check_fields, encode
 from aspenfs.errors import Reason
 from aspenfs.features.kv.api import UNREADABLE, Gate, KeyRollback, KVTree, Report, no_gate, value_at
@@ -25,6 +26,7 @@ from aspenfs.features.secrets.tree.key_names import as_bytes, as_text
 from aspenfs.features.secrets.web import folders
 from aspenfs.features.secrets.web.places import KeyPlace
 from aspenfs.limits import CONTROL_PAGE_BYTES, CONTROL_PAGE_KEYS, KEY_BYTES_MAX
+from aspenfs.state_machine.attribution import WritingAs
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.past_values import PastValue
 from aspenfs.state_machine.types import Record, prefix_end
@@ -189,7 +191,8 @@ class _KeyRequest:
         await self._check_rollback()
         is_dry_run = fields.boolean(self._given, "dry_run")
         try:
-            await self._roll_back(self._report, partial(self._gate, is_dry_run), is_dry_run=is_dry_run)
+            with WritingAs(token_writer(self._who.identity)):  # so that it names only the other writers
+                await self._roll_back(self._report, partial(self._gate, is_dry_run), is_dry_run=is_dry_run)
         except errors.AspenError as error:
             if not self._sent_bytes:
                 raise

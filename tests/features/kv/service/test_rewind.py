@@ -1,75 +1,18 @@
 """`kv.rewind` and the bursts, with a clock and with other writers' steps under the test's control."""
 
+import random
+import re
+
 import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.control.command import Call
-from aspenfs.features.changes.core.folding import folded
-from aspenfs.features.kv.api import KeyHistories, KVTree, with_bursts
-from aspenfs.features.kv.service.rewind import rewind
-from aspenfs.host.system import SystemEntropy
+from aspenfs.host.times import parse_time_ns
 from aspenfs.limits import VALUE_BYTES_MAX
 from aspenfs.state_machine import levels
-from aspenfs.state_machine.attribution import Writer, WritingAs
-from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import delete, put
-from aspenfs.stored.changes import ChangeQuery, Findings
+from tests.features.kv.service.rewinding import Keys
 from tests.support.cluster.nodes import in_trio
-
-
-class Keys:
-    """A store that is its own clock."""
-
-    def __init__(self):
-        self.now_ns = 10**18
-        self.store = MemoryStore(self, SystemEntropy(), trio.Event)
-        self.tree = KVTree(self.store, self)
-        self._txn = self.store.txn
-
-    def time_ns(self):
-        self.now_ns += 1
-        return self.now_ns
-
-    monotonic_ns = time_ns
-
-    async def write(self, *operations, by="ann", after_s=0):
-        self.now_ns += after_s * 10**9
-        with WritingAs(Writer(person=by)):
-            return (await self._txn([], operations)).revision
-
-    async def rewind(self, before, key=b"app", **params):
-        """Returns the note of each name that it has refused."""
-        items = []
-
-        async def keep(item):
-            items.append(item)
-
-        with WritingAs(Writer(person="root")):
-            await rewind(self.tree.space, Call({"key": key, "before": before, **params}, b"", 0, keep, list))
-        return {item["name"]: item["note"] for item in items if item.get("action") == "failed"}
-
-    def values(self):
-        return {key: record.value for key, record in self.store.range(b"k/", b"k0")}
-
-    def before_transaction(self, number, event):
-        """Lets something happen just before that transaction of a rollback."""
-        count = 0
-
-        async def txn(*arguments):
-            nonlocal count
-            count += 1
-            if count == number:
-                await event()
-            return await self._txn(*arguments)
-
-        self.store.txn = txn
-
-    async def commands(self, name=b"app"):
-        found = Findings(ChangeQuery(name, 1, 2**62, "", 200))
-        await KeyHistories(self.tree, lambda key, values: values).find(found)
-        lines = await with_bursts(self.tree, found, folded(found.changes))
-        return {line.burst.command.removeprefix("aspen kv rollback ") for line in lines if line.burst}
 
 
 @pytest.fixture
@@ -235,3 +178,63 @@ async def test_each_of_several_deployments_of_the_same_keys_has_its_command(keys
         last = await keys.write(put(b"k/app/b", b"%d" % version))
         wanted.add(f"--before {first} --through {last} app/")
     assert await keys.commands() == wanted
+
+
+# --- a time in place of a revision ---
+
+
+@in_trio
+async def test_a_time_takes_back_what_is_later_and_names_its_revision(keys):
+    await keys.write(put(b"k/app/a", b"good"), after_s=7200)
+    time_ns = keys.now_ns
+    first = await keys.write(put(b"k/app/a", b"bad"), after_s=86_400)
+    assert not await keys.rewind(None, before_ns=time_ns)
+    assert (keys.items[0], keys.values()) == ({"before": first}, {b"k/app/a": b"good"})
+
+
+@in_trio
+async def test_a_time_out_of_reach_is_refused_with_one_that_is_accepted(keys):
+    await keys.write(put(b"k/app/a", b"1"), after_s=60)
+    time_ns = keys.now_ns
+    await keys.store.compact(await keys.write(put(b"k/app/a", b"2"), after_s=60))
+    await keys.write(put(b"k/app/a", b"3"), after_s=60)
+    with pytest.raises(errors.NotFound, match="possible from") as refusal:
+        await keys.rewind(None, before_ns=time_ns)
+    since = re.search(r"possible from (\S+)", str(refusal.value))[1]
+    await keys.rewind(None, before_ns=parse_time_ns(since, keys.now_ns))
+    assert keys.values() == {b"k/app/a": b"2"}
+
+
+@pytest.mark.parametrize("seed", range(20))
+@in_trio
+async def test_with_a_wrong_clock_a_time_is_exact_or_refused(keys, seed):
+    chance = random.Random(seed)
+    behind_s = chance.choice([5, 600, 86_400])
+    keys.now_ns += 10**15
+    stamped = []  # each value of the key, with its time
+    for number in range(60):
+        lag_s = behind_s if number and chance.random() < 0.3 else 0
+        key = chance.choice([b"k/app/a", b"k/other", b"k/other"]) if number else b"k/app/a"
+        await keys.write(put(key, b"%d" % number), after_s=2 - lag_s)
+        if key == b"k/app/a":
+            stamped.append((keys.now_ns, b"%d" % number))
+        keys.now_ns += lag_s * 10**9
+    time_ns = stamped[0][0] + chance.randrange(120) * 10**9 + 10**8
+    is_later = [stamp_ns > time_ns for stamp_ns, _ in stamped]
+    revision = keys.store.revision
+    try:
+        await keys.rewind(None, before_ns=time_ns)
+    except errors.Conflict:
+        assert is_later != sorted(is_later) or behind_s > 3600
+        assert keys.store.revision == revision
+    else:
+        assert is_later == sorted(is_later)
+        assert keys.values()[b"k/app/a"] == stamped[is_later.count(False) - 1][1]
+
+
+@in_trio
+async def test_a_kept_heartbeat_is_not_the_first_writer(keys):
+    first = await keys.write(put(b"k/app/beat", b"1"), by="service")
+    await keys.write(put(b"k/app/a", b"bad"))
+    assert not await keys.rewind(first, keep=[b"app/beat"])
+    assert keys.values() == {b"k/app/beat": b"1"}
