@@ -6,6 +6,7 @@ import click
 
 from aspenfs import errors
 from aspenfs.backup import schedule
+from aspenfs.cli.bucket_login import has_continuous_backups
 from aspenfs.client.connection import ControlClient
 from aspenfs.console.options import GlobalOptions
 
@@ -28,14 +29,7 @@ def replace(settings: GlobalOptions, recipients: list[str]) -> None:
         except errors.NotSupported:  # an older daemon; its successor offers the schedule's recipients
             return
         if former not in ([], recipients):
-            announce(client, recipients, uploads_all=_has_continuous_backups(client))
-
-
-def _has_continuous_backups(client: ControlClient) -> bool:
-    with suppress(errors.NotSupported):  # the daemon still runs release 0.8.0
-        state = client.call("backup.continuous").result
-        return state is not None and state["on"] and not state["paused"]
-    return False
+            announce(client, recipients, uploads_all=has_continuous_backups(client))
 
 
 def announce(client: ControlClient, recipients: list[str], *, uploads_all: bool) -> None:

@@ -74,11 +74,18 @@ def log_in_after_join(client: ControlClient, status: Mapping[str, Any]) -> list[
     return causes
 
 
+def has_continuous_backups(client: ControlClient) -> bool:
+    """Whether the cluster takes them. False if the daemon cannot tell, as that of release 0.8.0."""
+    with suppress(errors.AspenError):
+        state = client.call("backup.continuous").result
+        return state is not None and state["on"] and not state["paused"]
+    return False
+
+
 def log_in_for_backups(client: ControlClient) -> str:
     """Saves this shell's credentials for continuous backups, if they are on. Returns why it cannot."""
     try:
-        state = client.call("backup.continuous").result
-        if state is not None and state["on"] and not state["paused"]:
+        if has_continuous_backups(client):
             client.call("backup.continuous.login", **access(None))
     except errors.AspenError as error:
         return str(error)
