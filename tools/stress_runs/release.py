@@ -32,6 +32,7 @@ STEPS: Final = {
     "hard-clients": "tools/stress hard-clients --seed 1 --minutes 3",
     "durability": "tools/stress durability --seed 1 --faults 6",
     "redundancy": "tools/stress redundancy --seed 3 --rounds 1",
+    "backups": "tools/stress backups --seed 1 --rounds 1",
     "savers": "tools/stress savers --seeds 1-800",
     "model/absolute": "tools/stress model --seeds 1001-1150",
     "model/relative": "tools/stress model --seeds 1000001001-1000001150",
