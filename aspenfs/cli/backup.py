@@ -129,6 +129,11 @@ class _BackupCommand(LazyGroup):
 @click.command(
     cls=_BackupCommand,
     table={
+        "continuous": (
+            "aspenfs.cli.backup_continuous",
+            "continuous",
+            "Back up into a bucket every 5 minutes.",
+        ),
         "points": ("aspenfs.cli.backup_points", "points", "List the points of the backups in a bucket."),
         "schedule": ("aspenfs.cli.backup_schedule", "schedule", "Take encrypted backups every night."),
     },

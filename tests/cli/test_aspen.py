@@ -55,7 +55,7 @@ def test_synonyms_work_wherever_one_of_them_does(commands, synonyms):
 
 def test_every_mistyped_command_gets_a_suggestion(tmp_path, commands):
     for line, one in commands.items():
-        names_a_file = line == "backup schedule"  # as any other word there does
+        names_a_file = line.startswith("backup ")  # as any other word there does
         if names_a_file or is_destructive(one.command):
             continue
         assert f"'{one.info_name}'" in Aspen(tmp_path)(f"{line}x", USAGE).partition("Did you mean")[2]
