@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from aspenfs import errors
 from aspenfs.backup import chunk_placement, new_cluster
 from aspenfs.backup.chunk_placement import RestoreDestination, RestoreUploader
+from aspenfs.backup.continuous.rows import read_settings
 from aspenfs.backup.format import BackupHeader, BackupTrailer
 from aspenfs.backup.verification import BackupProgress, Readable, read
 from aspenfs.chunks.bucket.port import BucketAddress
@@ -53,6 +54,7 @@ class RestoreResult(NamedTuple):
     borrowed: tuple[BucketAddress, ...]  # the old cluster's object stores, which a thin backup refers to
     is_pruning_paused: bool = False
     hooks: tuple[str, ...] = ()  # the names of those that were not paused in the backup
+    had_continuous_backups: bool = False  # which the new cluster does not continue
 
 
 def restore(
@@ -105,6 +107,7 @@ def restore(
             with contents.state.read_view() as read_view:
                 borrowed = chunk_placement.borrowed_prefixes(read_view, node.cluster_id)
             is_paused = contents.state.get(PRUNING_PAUSED_KEY) is not None
+            backups = read_settings(contents.state)
         finally:
             contents.close()
         parts = ("blobs", "wal", "state", "cluster.json")
@@ -118,7 +121,8 @@ def restore(
         raise
     state_swap.carry_out(disk)
     state_swap.finish(disk)
-    return RestoreResult(node, index, header, end, contents.lost, borrowed, is_paused, hooks)
+    had_backups = backups is not None and backups.is_on
+    return RestoreResult(node, index, header, end, contents.lost, borrowed, is_paused, hooks, had_backups)
 
 
 def _require_empty(directory: Path) -> None:
