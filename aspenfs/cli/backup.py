@@ -144,7 +144,8 @@ Examples:
   aspen backup --compress --encrypt-to age1… - | ssh vault 'cat > demo.aspen.zst.age'
   aspen backup --verify --identity backup.key demo.aspen.zst.age
   aspen backup --verify --identity backup.key s3://backups/demo --at yesterday
-  aspen backup schedule /srv/backups       every night; see aspen backup schedule --help
+  aspen backup continuous s3://backups/demo    every five minutes; see aspen backup continuous --help
+  aspen backup schedule /srv/backups           every night; see aspen backup schedule --help
 
 \b
 A backup is a consistent copy of the whole cluster, with everything that was written before the command
@@ -212,7 +213,8 @@ def backup(
     elif not verify and _REMOTE.match(file):
         click.echo(
             "aspen: warning: FILE looks like a URL or HOST:PATH, but names a file on this host; "
-            "to send a backup away, use a pipe: aspen backup - | ssh HOST 'cat > FILE'",
+            "to send a backup away, use a pipe: aspen backup - | ssh HOST 'cat > FILE'; "
+            "for a bucket, use `aspen backup continuous s3://BUCKET/PREFIX`",
             err=True,
         )
     with failures():

@@ -217,7 +217,7 @@ def _refuse_remote(given: str, old: BackupSchedule) -> None:
     looks_remote = ":" in given.partition("/")[0]
     if not looks_remote:
         return
-    recipe = 'see "Copy backups to a bucket" in docs/backups.md'
+    recipe = "back up into a bucket with `aspen backup continuous s3://BUCKET/PREFIX`"
     local = os.path.realpath(given)
     if not os.path.isdir(local) and local != old.directory:
         advice = f"name a mounted share, or {recipe}; begin a local name that has a colon with ./"

@@ -214,7 +214,7 @@
                   - "{{ joined.stderr | default('The connection to the host was lost.') }}"
                   - Correct that, and run the playbook again. It makes a new ticket.
 
-- name: Fill the cluster, and schedule its backups
+- name: Fill the cluster, and schedule its archives
   hosts: aspen[0]
   become: true
   gather_facts: false
@@ -242,7 +242,7 @@
         msg: "{{ refused | items2dict(key_name='item', value_name='stderr') }}"
       when: refused | length > 0
 
-    - name: Keep backups
+    - name: Keep nightly archives
       when: aspen_backup_disk | length > 0
       vars:
         directory: "{{ aspen_backup_disk.rstrip('/') }}/{{ aspen_cluster }}"
@@ -261,6 +261,57 @@
         - name: Schedule the backups
           ansible.builtin.command: aspen backup schedule {{ directory | quote }}
           when: (backups.stdout | from_json).schedule.directory | default('') != directory
+
+- name: Back up into a bucket
+  hosts: aspen
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Turn the continuous backups on, and give each member the credentials
+      when: aspen_backup_bucket | default('') | length > 0
+      block:
+        - name: Read their state
+          ansible.builtin.command: aspen backup continuous --json
+          register: continuous
+          changed_when: false
+          check_mode: false
+
+        # The script comes on standard input, since Ansible would put an `environment` on the command line.
+        - name: Pass the store's settings
+          vars:
+            state: "{{ continuous.stdout | from_json or {} }}"
+            is_on: "{{ state.url | default('') == aspen_backup_bucket.rstrip('/') and state['on'] and not state.paused }}"
+            turns_on: "{{ inventory_hostname == groups.aspen[0] and not is_on | bool }}"
+          ansible.builtin.command:
+            cmd: sh -e
+            stdin: |
+              {% for name, value in aspen_backup_environment.items() %}
+              export {{ name }}={{ value | quote }}
+              {% endfor %}
+              saved() { cksum /var/lib/aspenfs/logins.json 2>/dev/null || true; }
+              before=$(saved)
+              {% if turns_on | bool %}
+              aspen backup continuous {{ aspen_backup_bucket | quote }}
+              echo "changed:"
+              {% else %}
+              aspen backup continuous --login
+              [ "$(saved)" = "$before" ] || echo "changed:"
+              {% endif %}
+          throttle: 1  # so that the first host has turned them on before the others log in
+          register: passed
+          changed_when: "'changed:' in passed.stdout"
+          failed_when: false
+          no_log: true
+
+        - name: Report a refusal
+          ansible.builtin.fail:
+            msg: "{{ passed.stderr }}"
+          when: passed.rc | default(0) != 0
+
+        - name: Report a warning, such as a missing Object Lock
+          ansible.builtin.debug:
+            msg: "{{ passed.stderr }}"
+          when: passed.stderr | default('') | length > 0
 
 - name: Check the result
   hosts: aspen

@@ -13,8 +13,16 @@ aspen:
     aspen_package: "{{ playbook_dir }}/aspenfs.deb"
     aspen_keys_file: "{{ lookup('env', 'HOME') }}/{{ aspen_cluster }}-keys.txt"
 
-    # Where the first host has mounted a network share or another disk. With "", no backups are scheduled.
-    aspen_backup_disk: /srv/backups
+    # The bucket and prefix for a backup every five minutes, or "" for none.
+    aspen_backup_bucket: s3://backups/demo
+    # The store's settings. Encrypt the secret key with `ansible-vault encrypt_string`.
+    aspen_backup_environment:
+      AWS_ENDPOINT_URL: https://s3.example.net
+      AWS_ACCESS_KEY_ID: example
+      AWS_SECRET_ACCESS_KEY: example
+
+    # For nightly archives: where the first host has mounted a network share or another disk, such as /srv/backups.
+    aspen_backup_disk: ""
 
     # The snapshots of a cluster that the playbook creates, or "off". Later, use `aspen snapshot schedule`.
     aspen_snapshots: daily=7

@@ -1,7 +1,6 @@
 """`aspen backup schedule`, against a daemon that sends a real backup."""
 
 import json
-import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -16,8 +15,6 @@ from aspenfs.cli.aspen import aspen
 from aspenfs.host import identity
 from tests.support.backup.backed_up import FILES, a_backup, backup_of, damage, on_a_node, taken
 from tests.support.control.controlled import Daemon, short_directory
-from tests.support.mount.mounting import BIN, ROOT
-from tests.support.object_store.servers import ACCESS_KEY, BUCKET, SECRET_KEY, Rclone, program
 
 OLD = "demo-00000000-n1-2020010{}T030000Z.aspen.zst.age"
 
@@ -89,7 +86,7 @@ def test_a_run_prunes_only_its_own_oldest_backups_and_leftovers(host):
 @pytest.mark.parametrize("address", ["s3://bucket/backups", "root@nas:/srv/backups", "nas:backups"])
 def test_a_remote_address_is_refused_unless_it_is_a_directory_already(host, tmp_path, monkeypatch, address):
     monkeypatch.chdir(tmp_path)
-    assert "Copy backups to a bucket" in host(address, 1)
+    assert "aspen backup continuous" in host(address, 1)
     assert not [*tmp_path.glob("*:*")]
     host(f"./{address}")
     host("--off")
@@ -103,24 +100,6 @@ def test_a_single_backup_warns_that_a_remote_address_is_local(host, tmp_path, mo
     monkeypatch.chdir(tmp_path)
     done = CliRunner().invoke(aspen, f"--state-dir {host.state} backup --quiet {file}")
     assert (done.exit_code, "on this host" in done.stderr) == (0, warns)
-
-
-def test_the_manuals_recipe_copies_only_verified_backups_to_a_bucket(host, tmp_path):
-    blocks = (ROOT / "docs/backups.md").read_text().split("## Copy backups to a bucket")[1].split("```")
-    script = blocks[1].removeprefix("sh") * 2 + blocks[3].removeprefix("sh")
-    values = {"/srv/backups": host.folder, "BUCKET": BUCKET, "FILE": OLD.format(1), "KEY": host.key}
-    for word, value in values.items():
-        script = script.replace(word, str(value))
-    (host.folder / f".{OLD.format(2)}.unverified").touch()
-    with Rclone() as store:
-        (tmp_path / ".rclone.conf").write_text(
-            f"[offsite]\ntype = s3\nprovider = Other\nendpoint = {store.endpoint}\n"
-            f"access_key_id = {ACCESS_KEY}\nsecret_access_key = {SECRET_KEY}\n"
-        )
-        path = f"{Path(program('rclone')).parent}:{BIN}:{os.defpath}"
-        environment = {**store.environment, "HOME": str(tmp_path), "PATH": path}
-        subprocess.run(["sh", "-ec", script], env=environment, check=True)
-        assert os.listdir(store.directory / "data" / BUCKET / "backups") == [OLD.format(1)]
 
 
 def test_a_backup_that_the_disk_has_damaged_replaces_nothing(host):

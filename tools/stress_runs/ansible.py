@@ -15,6 +15,8 @@ from pathlib import Path
 
 from tests.support.mount.mounting import ROOT
 from tests.support.mount.networks import HostNetwork
+from tests.support.object_store.locked import store_on_bridge
+from tests.support.object_store.servers import SECRET_KEY
 from tools.harness.dispatch import CLEANUP
 from tools.stress_runs import container
 from tools.stress_runs.production import UNIT, DiskHost
@@ -49,6 +51,11 @@ class Site:
         self.control.write("/root/.ssh/config", "StrictHostKeyChecking accept-new\nConnectTimeout 10\n")
         folder = shutil.copytree(ROOT / "docs/ansible", self.control.root / "root/ansible")
         shutil.copy(package, folder / "aspenfs.deb")
+        self.store = CLEANUP.enter_context(store_on_bridge(self._network))
+        settings = {"aspen_backup_environment": self.store.environment, "aspen_backup_disk": "/srv/backups"}
+        (folder / "host_vars").mkdir()  # which take precedence over the inventory's
+        for name in "abc":
+            (folder / f"host_vars/{name}.json").write_text(json.dumps(settings))
         self.hosts = {name: self.fresh_host(name) for name in "abc"}
 
     def _boot(self, name: str) -> DiskHost:
@@ -115,6 +122,9 @@ def first_run(site: Site) -> None:
     (backup,) = Path(f"/proc/{site.hosts['a'].pid}/root/srv/backups/demo").iterdir()
     shutil.copy(backup, site.control.root / "root/backup.age")
     site.control.sh(f"aspen backup --verify --identity {KEYS} /root/backup.age")
+    variables = " ".join(f"{name}={value}" for name, value in site.store.environment.items())
+    site.control.sh(f"{variables} aspen backup --verify --identity {KEYS} s3://backups/demo")
+    assert json.loads(site.hosts["b"].sh("aspen backup continuous --json"))["unable_members"] == []
 
 
 def second_run(site: Site) -> None:
@@ -130,7 +140,7 @@ def logs(site: Site) -> None:
     """no ticket, key or password is in Ansible's output or in a journal"""
     journals = [box.sh("journalctl --no-pager --all") for box in (site.control, *site.hosts.values())]
     for text in (site.printed, *journals):
-        assert not re.findall("aspen1-|AGE-SECRET-KEY|hunter2", text)
+        assert not re.findall(f"aspen1-|AGE-SECRET-KEY|hunter2|{SECRET_KEY}", text)
 
 
 def rebuilt_host(site: Site) -> None:

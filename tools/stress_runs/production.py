@@ -3,7 +3,7 @@
 import fcntl
 import os
 import re
-import shutil
+import shlex
 import signal
 import struct
 import subprocess
@@ -14,11 +14,13 @@ from pathlib import Path
 
 from tests.support.mount.mounting import ROOT
 from tests.support.mount.networks import HostNetwork
+from tests.support.object_store.locked import store_on_bridge
 from tests.support.waiting import wait_for
 from tools.stress_runs.container import BOOT_S, Container
 
 COMMANDS_MAX = 12
 UNIT = "aspenfs@mnt-aspen.service"
+EXPORTS = "/root/store.sh"  # has the line that the page asks for in root's shell
 DISK_BYTES = 4 << 30
 EXT4_IOC_SHUTDOWN, NO_LOG_FLUSH = 0x8004587D, struct.pack("I", 2)
 
@@ -69,13 +71,16 @@ class DiskHost(Container):
 
 @contextmanager
 def hosts(pristine: Path) -> Iterator[list[DiskHost]]:
-    """Boots the hosts a to d, with aspenfs installed, on a network that has no way out."""
+    """Boots the hosts a to d, with aspenfs installed, on a network that has an S3 store and no way out."""
     with ExitStack() as stack:
         network, boxes = stack.enter_context(closing(HostNetwork(4))), []
+        store = stack.enter_context(store_on_bridge(network))
+        variables = shlex.join(f"{name}={value}" for name, value in store.environment.items())
         for name, place in zip("abcd", network.hosts.values(), strict=True):
             boxes.append(box := stack.enter_context(closing(DiskHost(name, f"/proc/{place.pid}/ns/net"))))
             box.install(pristine)
             box.write("/etc/resolv.conf", "")
+            box.write(EXPORTS, f"export {variables}\n")
             box.boot()
             box.sh("aspen install-system; useradd --create-home ann; sync --file-system /")
         yield boxes
@@ -125,7 +130,7 @@ def check(a: DiskHost, b: DiskHost, c: DiskHost, d: DiskHost) -> None:
     def last(pattern: str) -> str:
         return re.findall(pattern, "\n".join(screen))[-1]
 
-    def type_on(box: DiskHost, command: str, around: str = "cd; {}") -> str:
+    def type_on(box: DiskHost, command: str, around: str = f"cd; . {EXPORTS}; {{}}") -> str:
         if "…" in command:  # it is pasted from what an earlier command has printed
             command = last(" ".join(command.split()[:2]) + " .*")
         screen.append(box.sh(around.format(command)))
@@ -169,9 +174,7 @@ def check(a: DiskHost, b: DiskHost, c: DiskHost, d: DiskHost) -> None:
     for other in {*re.findall(r"https://[\d.:]+", "\n".join(screen))}:
         d.sh(f"curl -fsS --cacert /home/ann/.config/aspenfs/ca-*.crt {other}/v1/sys/health")
 
-    timer = a.sh("systemctl list-units --plain --no-legend --state=active 'aspenfs*.timer'").split()[0]
-    a.sh(f"systemctl start '{a.show(timer, 'Unit')}'")  # as the timer does at night
-    shutil.copy(max((a.root / "srv/backups").glob("*.age")), d.root / "root/backup.age")
+    a.sh("aspen backup continuous --run")  # the next point would come within five minutes
     d.write("/root/demo-keys.txt", last(r"(?s)# The keys of.*?AGE-SECRET-KEY-\w+") + "\n", 0o600)
     type_on(a, "aspen status")
     for box in (a, b, c):

@@ -146,10 +146,11 @@ def setup(
     click.echo(f"{cluster} is mounted at {result['mountpoint']}; this host is {result['name']}")
     print_notes(steps.notes)
     click.echo(
-        "\nNext:\n  aspen ticket create --setup    for each further host\n"
+        "\nNext:\n  aspen backup continuous s3://BUCKET/PREFIX\n"
+        "                                 without a bucket: aspen backup schedule DIR\n"
+        "  aspen ticket create --setup    for each further host\n"
         "  aspen account add NAME         for each person; --admin for an administrator\n"
-        "  aspen snapshot schedule daily=7\n"
-        "  aspen backup schedule DIR"
+        "  aspen snapshot schedule daily=7"
     )
     if result["keys_file"]:
         click.echo(f"\nMove {chosen.keys} to a safe place off this host.")

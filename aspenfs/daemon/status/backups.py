@@ -320,7 +320,9 @@ class BackupStatus:
         if last_ns and (days := (now_ns - last_ns) // (86_400 * 10**9)) >= OLD_DAYS:
             return [
                 conditions.BACKUP_OLD(
-                    f"the last backup is {days} days old", "`aspen backup schedule DIR` takes one every night"
+                    f"the last backup is {days} days old",
+                    "`aspen backup continuous s3://BUCKET/PREFIX` takes one every five minutes, and "
+                    "`aspen backup schedule DIR` one every night",
                 )
             ]
         return []

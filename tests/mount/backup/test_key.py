@@ -66,7 +66,7 @@ def test_a_replaced_key_outlasts_setup_a_ticket_a_seal_and_a_restore(hosts):
     set_up(b, "join", hosts.ticket("--setup"))
     for node in hosts:
         assert "another key" not in schedule_anew(node)
-    said = b.sh(steps("docs/backups.md", "Replace the backups' key", b))
+    said = b.sh(steps("docs/backups.md", "The key of nightly backups", b))
     assert "n1 still has another key" in said
     assert not opens(old, b)
     assert b"backup.recipients" in b.aspen("audit", "search", "--json")
