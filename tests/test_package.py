@@ -11,10 +11,40 @@ import sys
 import zipfile
 from pathlib import Path
 
+import pytest
+
 from aspenfs.cli.install_system import LINKS, copies
 from tests.support.waiting import DEADLINE_S
 
 ROOT = Path(__file__).parents[1]
+
+
+@pytest.mark.parametrize(
+    ("setting", "cause"),
+    [
+        ({"PATH": "/nonexistent"}, "pkg-config is missing"),
+        ({"CC": "no-such-cc"}, "no-such-cc is missing"),
+        ({"PKG_CONFIG_LIBDIR": "/nonexistent", "PKG_CONFIG_PATH": ""}, "the headers of libfuse"),
+        ({"CC": "cc -nostdinc"}, "does not compile"),
+    ],
+)
+def test_a_build_without_its_tools_gives_the_advice_and_no_traceback(tmp_path, setting, cause) -> None:
+    for name in ("pyproject.toml", "README.md", "LICENSE", "tools/setup/build_tap.py", "aspenfs/fuse/tap.c"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, tmp_path / name)
+    as_pip_does = [sys.executable, "-c", "import hatchling.build; hatchling.build.build_wheel('dist')"]
+    build = subprocess.run(
+        as_pip_does, cwd=tmp_path, env=os.environ | setting, capture_output=True, text=True
+    )
+    *_, cause_line, advice_line = build.stderr.splitlines()
+    assert (build.returncode, "Traceback" in build.stderr) == (1, False)
+    assert cause in cause_line
+    assert "libfuse3-dev" in advice_line
+
+
+def test_the_package_runs_as_the_command() -> None:
+    command = [sys.executable, "-m", "aspenfs", "--help"]
+    assert subprocess.check_output(command, cwd=ROOT, text=True).startswith("Usage: aspen ")
 
 
 def test_installed_from_a_wheel_everything_can_be_put_in_place(tmp_path: Path) -> None:

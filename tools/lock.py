@@ -79,7 +79,8 @@ def main() -> None:
     run, extras = project["project"]["dependencies"], project["project"]["optional-dependencies"]
     compile_lock(RUN, run, [], options)
     compile_lock(BUILD, [*project["build-system"]["requires"], *BUILD_REQUIREMENTS], [RUN], options)
-    compile_lock(DEV, extras["dev"], [RUN, BUILD], options)
+    in_other_locks = ["aspenfs[iroh]", *project["build-system"]["requires"]]
+    compile_lock(DEV, [name for name in extras["dev"] if name not in in_other_locks], [RUN, BUILD], options)
     compile_lock(ROOT / "requirements/iroh.lock", extras["iroh"], [RUN], options)
     compile_lock(ROOT / "requirements/servers.lock", SERVERS, [RUN], options)
 
