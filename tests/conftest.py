@@ -21,7 +21,7 @@ from tests.support.sizes import sized
 
 _CLONE_NEWNS: Final = 0x20000
 
-pytest_plugins = ["tests.support.machine", "tests.support.tiers"]
+pytest_plugins = ["tests.support.machine", "tests.support.programs", "tests.support.tiers"]
 
 
 @cache

@@ -18,6 +18,7 @@ from botocore.exceptions import BotoCoreError, ClientError
 from aspenfs.chunks.bucket.port import BucketAddress
 from aspenfs.chunks.bucket.s3_bucket import S3Bucket
 from aspenfs.chunks.bucket.session import make_client
+from tests.support.machine import leave_out_for
 from tests.support.object_store.isolation import isolate_from_aws
 from tests.support.waiting import wait_for
 
@@ -29,8 +30,7 @@ _START_S: Final = 120.0
 
 def program(name: str) -> str:
     found = shutil.which(name, path=f"{sys.prefix}/servers/bin:{sys.prefix}/bin")
-    assert found, f"{name} is missing: tools/test installs it"
-    return found
+    return found or leave_out_for(f"the object store {name}")
 
 
 def _held_port(host: str) -> socket.socket:

@@ -4,6 +4,8 @@ import ctypes
 import itertools
 from pathlib import Path
 
+from tests.support.machine import leave_out_for
+
 
 def by_systemd(path):
     """Calls the two functions by which the service manager reads an EnvironmentFile=."""
@@ -11,7 +13,8 @@ def by_systemd(path):
     files = [
         file for place in places for file in Path("/usr").glob(f"{place}/systemd/libsystemd-shared-*.so")
     ]
-    assert files, "systemd's shared library is not installed"
+    if not files:
+        leave_out_for("systemd's library (Debian's package libsystemd-shared)")
     library = ctypes.CDLL(str(max(files)))
     found = ctypes.POINTER(ctypes.c_char_p)()
     assert library.load_env_file(None, bytes(path), ctypes.byref(found)) >= 0
