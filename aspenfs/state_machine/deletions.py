@@ -23,6 +23,7 @@ from aspenfs.state_machine.types import prefix_end
 SPANS_MAX: Final = 256
 _KEY_BYTES_MAX: Final = 128  # a longer key counts for all that begin alike
 _STEP_KEYS: Final = 512  # that `resumption` reads before other tasks run
+_LEFT_ROWS_MAX: Final = 20_000  # of a compaction under way that it reads; any further one may be a deletion
 _ATTEMPTS_MAX: Final = 3  # each compaction makes it begin again
 
 _Span = tuple[bytes, bytes, int]  # [start, end), and the revision of its newest deletion
@@ -101,10 +102,13 @@ async def resumption(
 
 def _may_have_deleted(state: State, start: bytes, end: bytes, first: int) -> bool:
     since, spans = _read(state)
+    if first < since or any(
+        low < end and start < high and revision >= first for low, high, revision in spans
+    ):
+        return True
     # Compaction moves its mark at once, and drops the revisions below it in steps.
     left = state.items(keys.changed_key(first), keys.changed_key(history.compacted(state)))
-    return (
-        first < since
-        or any(low < end and start < high and revision >= first for low, high, revision in spans)
-        or any(start <= change.key < end for _, row in left for change in history.changes(row))
-    )
+    for count, (_, row) in enumerate(left):
+        if count == _LEFT_ROWS_MAX or any(start <= change.key < end for change in history.changes(row)):
+            return True
+    return False

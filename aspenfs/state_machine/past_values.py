@@ -20,10 +20,12 @@ from aspenfs.state_machine.endings import (
     is_traced_backup,
     written_ns,
 )
-from aspenfs.state_machine.state import State
+from aspenfs.state_machine.state import State, first
 from aspenfs.state_machine.types import Record, prefix_end
 
 _BACKUP_VERSIONS_MAX: Final = 100  # so many versions of an editor's backup are searched for a further rename
+VERSIONS_MAX: Final = 12_000  # of one key that are read, beside writes of the same bytes: some 150 ms
+_REPEATS_WALKED_MAX: Final = 100  # versions in a row with the same bytes, after which the walk leaps
 _EARLIER_MAX: Final = 100  # a lock's key may come and go thousands of times
 _PERMISSIONS: Final = ("mode", "uid", "gid")
 
@@ -70,7 +72,7 @@ def past_values(
     It walks from the newest version to the oldest. A version with the bytes of the value found last is merged
     into that. Another one with an ending is the next older value. Any other is no value, and is noted only if
     it has created the key. The walk ends after VALUES_MAX old values, but with `whole` not before the end of
-    the history.
+    the history. In any case it ends after VERSIONS_MAX changes of the key's bytes.
     """
     live = state.get(key)
     # A deletion or a move decides this for the older versions too, back to the previous deletion or move.
@@ -146,14 +148,18 @@ def _closed_in_backup(state: State, key: bytes, versions_max: int | None, backup
 
 def _versions(state: State, key: bytes, successor: Record | None) -> Iterator[tuple[Record, Ending | None]]:
     """Yields the old versions of a key, the newest first. Those that count as values have an ending."""
-    prefix = keys.versions_prefix(key)
     endings = Endings(state)
-    for _, stored in state.items(prefix, prefix_end(prefix), reverse=True):
+    change_count = 0
+    for stored in _stored_versions(state, key):
         version = stored
         if successor is not None and stored.version:
             if not history.has_own_value(stored):
                 version = stored._replace(value=successor.value)
             is_same = successor.version != 0 and successor.value == version.value
+            if not is_same:
+                change_count += 1
+            if change_count > VERSIONS_MAX:
+                return  # the spared values would follow after a gap
             counts = spared.is_value(stored, is_deleted=not successor.version) and not is_same
             yield (
                 version,
@@ -161,6 +167,42 @@ def _versions(state: State, key: bytes, successor: Record | None) -> Iterator[tu
             )
         successor = version
     yield from spared.values_of(state, key, successor)
+
+
+def _stored_versions(state: State, key: bytes) -> Iterator[Record]:
+    """Yields the versions and tombstones in the history, the newest first, except the middle of a long run
+    with the same bytes.
+
+    A write of the same bytes keeps the stamp of their first writer, and any other write gets a new one. So
+    the versions with one stamp are a run, whose start a bisection finds.
+    """
+    prefix = keys.versions_prefix(key)
+    end = prefix_end(prefix)
+    while True:
+        run_stamp = b""
+        repeat_count = 0
+        for _, version in state.items(prefix, end, reverse=True):
+            yield version
+            stamp = stamp_of(version)
+            repeat_count = repeat_count + 1 if stamp and stamp == run_stamp else 0
+            run_stamp = stamp
+            if repeat_count == _REPEATS_WALKED_MAX:
+                end = _end_after_leap(state, key, version)
+                break
+        else:
+            return
+
+
+def _end_after_leap(state: State, key: bytes, version: Record) -> bytes:
+    """Returns the end of a range whose last row is the oldest unread version with the stamp of `version`."""
+
+    def is_in_run_or_later(other: Record) -> bool:
+        return other.mod_revision >= version.mod_revision or stamp_of(other) == stamp_of(version)
+
+    run_start = keys.version_key(key, history.bisect_versions(state, key, is_in_run_or_later))
+    unread_end = keys.version_key(key, version.mod_revision)
+    oldest = first(state, run_start, unread_end)
+    return unread_end if oldest is None else oldest[0] + b"\0"
 
 
 def last_values(state: State, key: bytes) -> list[spared.KeyValue]:

@@ -30,7 +30,7 @@ def recent_keys(state: Callable[[], Listable], prefix: bytes, since_ns: int) -> 
     """
     for page in _pages(state, prefix):
         yield {key: time_ns for key, row in page if (time_ns := last_change_ns(row)) >= since_ns}
-    for page in _pages(state, keys.versions_prefix(prefix)[:-2]):
+    for page in _last_versions(state, keys.versions_prefix(prefix)[:-2]):
         tombstones = ((row_key, last_change_ns(row)) for row_key, row in page if not row.version)
         yield {keys.split_version_key(one)[0]: time_ns for one, time_ns in tombstones if time_ns >= since_ns}
     for page in _spared_since(state, since_ns):
@@ -43,6 +43,15 @@ def _pages(state: Callable[[], Listable], prefix: bytes) -> Iterator[list[tuple[
     while page := list(islice(state().heads(start, prefix_end(prefix)), _PAGE_ROWS)):
         yield page
         start = page[-1][0] + b"\0"
+
+
+def _last_versions(state: Callable[[], Listable], prefix: bytes) -> Iterator[list[tuple[bytes, Record]]]:
+    """Yields pages of versions that include the last one of each key. It leaps over those of a busy key."""
+    end = prefix_end(prefix)
+    while page := list(islice(state().heads(prefix, end, reverse=True), _PAGE_ROWS)):
+        yield page[::-1]
+        last_key, _ = keys.split_version_key(page[-1][0])
+        end = keys.versions_prefix(last_key)
 
 
 def _spared_since(state: Callable[[], Listable], since_ns: int) -> Iterator[list[tuple[bytes, Record]]]:
