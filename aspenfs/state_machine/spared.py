@@ -12,6 +12,10 @@ file are not spared, and an attribute keeps the ending (`endings.py`). `past_val
 Each queue drops its oldest values to stay within the bounds of the SPARE command. Large and leased values
 have the second queue to themselves, so that bulk data and locks cannot push out the others.
 
+A key is *brief* if its only value has lasted under a minute, like a temporary file or a job. Such keys come
+with ever new names, so ten values a key are no bound for them. From feature level 10 on they have a third,
+smaller queue, and one that was renamed is not spared, since its new name has the value.
+
 All but `AGE_S_MAX` is part of the log's format. The three commands return (1 if work is left, else 0; the
 effects).
 """
@@ -28,7 +32,16 @@ from aspenfs import errors
 from aspenfs.limits import COMPACT_EFFECTS_MAX, COMPACT_REVISIONS_MAX, MIB
 from aspenfs.state_machine import deletions, history, keys, levels, records
 from aspenfs.state_machine.attribution import BY, stamp_of, time_in, with_stamp
-from aspenfs.state_machine.endings import Ending, Endings, is_step, is_traced_backup, version_at, written_ns
+from aspenfs.state_machine.endings import (
+    ELSEWHERE,
+    Ending,
+    Endings,
+    is_step,
+    is_traced_backup,
+    may_be_traced_backup,
+    version_at,
+    written_ns,
+)
 from aspenfs.state_machine.state import Effect, Listable, State, internal
 from aspenfs.state_machine.types import Record
 
@@ -36,7 +49,12 @@ VALUES_MAX: Final = 10  # earlier values of a key
 ROWS_MAX: Final = VALUES_MAX + 1  # of a key, since the newest may equal its current value
 AGE_S_MAX: Final = 30 * 86_400  # from the compaction that has spared a value
 SMALL_BYTES_MAX: Final = 16 * 1024  # of a value in the first queue
-_QUEUES: Final = (0, 1)
+BRIEF_S_MAX: Final = 60  # for which the only value of a brief key has lasted
+_BRIEF_SHARE: Final = 8  # the queue of brief keys has an eighth of the bound of each other one
+_SMALL_QUEUE: Final = 0
+_BULK_QUEUE: Final = 1
+_BRIEF_QUEUE: Final = 2
+_QUEUES: Final = (_SMALL_QUEUE, _BULK_QUEUE, _BRIEF_QUEUE)
 QUEUE_PREFIXES: Final = tuple(keys.SPARED + bytes([queue]) for queue in _QUEUES)
 _PLACE: Final = struct.Struct(">BQQ")  # queue, ended, time
 _ENTRY: Final = struct.Struct(f">{_PLACE.size}sI16s")  # place, bytes taken, digest of the value
@@ -101,7 +119,9 @@ class _Changes:
         self._entries: dict[bytes, list[_Entry]] = {}
         self._added_bytes = [0 for _ in _QUEUES]
         self._work_bytes = 0
-        self._endings = Endings(state) if levels.in_force(state) >= levels.VALUE_ENDINGS else None
+        level = levels.in_force(state)
+        self._endings = Endings(state) if level >= levels.VALUE_ENDINGS else None
+        self._knows_brief_keys = level >= levels.LONG_HISTORY
 
     @property
     def is_full(self) -> bool:
@@ -117,11 +137,18 @@ class _Changes:
         if not is_value(version, is_deleted=is_deleted):
             return
         identity = version.value
+        is_bulk = version.lease != 0 or len(version.value) > SMALL_BYTES_MAX
+        queue = _BULK_QUEUE if is_bulk else _SMALL_QUEUE
         if self._endings is not None and (successor := version_at(self._state, key, ended)):
             is_same = successor.value == version.value and history.has_own_value(successor)
             if is_same or is_step(version, successor):
                 return
-            _, time_ns, _, moved_to, deleted_by = self._endings.of(key, version, successor)
+            ending = self._endings.of(key, version, successor)
+            _, time_ns, _, moved_to, deleted_by = ending
+            if self._knows_brief_keys and self._is_brief(key, version, ending):
+                if moved_to and moved_to != ELSEWHERE:
+                    return  # its new name has the value
+                queue = _BRIEF_QUEUE
             if moved_to and not is_traced_backup(key, moved_to):
                 identity += moved_to  # so that the same bytes, written again, do not erase the rename
             note = _NOTE.pack(min(time_ns, 2**63 - 1), is_deleted) + (moved_to or b"")
@@ -134,12 +161,25 @@ class _Changes:
             self._drop(key, *entries.pop()[:2])
         elif len(entries) == ROWS_MAX:
             self._drop(key, *entries.pop(0)[:2])
-        queue = int(version.lease != 0 or len(version.value) > SMALL_BYTES_MAX)
         place = _PLACE.pack(queue, ended, time_s)
         size = _size(key, version)
         entries.append((place, size, digest))
         self._values[keys.SPARED + place + key] = version
         self._added_bytes[queue] += size
+
+    def _is_brief(self, key: bytes, version: Record, ending: Ending) -> bool:
+        """Whether `ending` removes a brief key. Its name may have been that of other brief keys before."""
+        written_at_ns = time_in(stamp_of(version))
+        deleted_at_ns = time_in(ending.by)
+        if not (written_at_ns and deleted_at_ns):
+            return False
+        if abs(deleted_at_ns - written_at_ns) >= BRIEF_S_MAX * 10**9:
+            return False
+        if ending.moved_to and is_traced_backup(key, ending.moved_to):
+            return False  # an editor's save, which continues the key
+        if ending.moved_to and may_be_traced_backup(key):
+            return False  # this rename closes the earlier value of the edited key to users (`past_values.py`)
+        return all(place[0] == _BRIEF_QUEUE for place, _, _ in self._of(key))
 
     def _with_first_writer(self, key: bytes, version: Record, place: bytes) -> Record:
         """Returns a version that displaces the equal value at `place`. If an editor has only saved that
@@ -195,8 +235,9 @@ def excess(state: State, time_ns: int, bytes_max: int, age_s: int) -> Iterator[t
     """
     for queue in _QUEUES:
         total = _queue_bytes(state, queue)
+        queue_bytes_max = bytes_max // _BRIEF_SHARE if queue == _BRIEF_QUEUE else bytes_max
         for row_key, record in _queue(state, queue):
-            if total <= bytes_max and abs(time_ns // 10**9 - _place(row_key)[2]) <= age_s:
+            if total <= queue_bytes_max and abs(time_ns // 10**9 - _place(row_key)[2]) <= age_s:
                 break
             total -= _size(key_of(row_key), record)
             yield row_key, record
