@@ -87,7 +87,7 @@ DOWNGRADE_WINDOW_S = 86_400  # release 0.1.0 can still open a single node's stat
 # Rows of an older release that get their checksums in one transaction: some 3 ms.
 CHECKSUM_BACKFILL_ROWS = 1_024
 SYNC_INTERVAL_MS = 250  # accepted work that nobody waits for is fsynced this often
-HISTORY_REVISIONS = 10_000  # revisions of user keys kept readable before compaction
+HISTORY_REVISIONS = 10_000  # revisions of user keys that stay readable at any age
 WATCH_BUFFER_BATCHES = 1_024  # recent batches of events, buffered for all watchers together
 WATCH_BUFFER_BYTES = 16 * MIB  # of keys and values in them
 COMPACT_REVISIONS_MAX = 1_000  # revisions compacted by one log entry, so that applying it stays fast

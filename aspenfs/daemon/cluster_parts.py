@@ -111,7 +111,15 @@ class ClusterParts:
             self.mutes.mark,
         )
         self.reports = MemberReports(
-            peers, clock, self.health_checks, installed.release(), conditions=self.conditions.own
+            peers,
+            clock,
+            self.health_checks,
+            installed.release(),
+            conditions=self.conditions.own,
+            free_bytes=disk.free_bytes,
+        )
+        store.maintenance.compaction.heed_other_disks(
+            lambda: self.reports.free_bytes_of(self.members.configuration.members)
         )
         peers.detour = lambda to: self.reports.reach(store.node_id).between(store.node_id, to)
         self.roles = Roles(self.members, self.reports, store.node_id)

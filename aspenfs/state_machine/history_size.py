@@ -1,12 +1,16 @@
-"""Tracks the size of the history by revision, and chooses where to compact it to keep it within its limits.
+"""Measures the size of the history by revision, and finds where to compact it for a bound on its size.
 
 This is a cache, not part of the replicated state. Nodes may count differently, because only a proposed
 COMPACT entry has an effect. The rows are in `history.py`; `cluster/store/history_compaction.py` decides when
 to propose.
+
+The newest revisions are known one by one. Of the older ones, which may be a million, only samples are kept. A
+start measures only the newest, and the leader measures the others in the background.
 """
 
 from bisect import bisect_left
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from operator import itemgetter
 from typing import Final
@@ -17,31 +21,59 @@ from aspenfs.state_machine import history, keys
 from aspenfs.state_machine.state import State
 from aspenfs.state_machine.types import Record
 
-HISTORY_BYTES_MAX: Final = 64 * MIB  # of replaced and deleted values with their keys, on a disk with room
+HISTORY_BYTES_MAX: Final = 64 * MIB  # of replaced and deleted values with their keys, that stay at any age
 _ROW_OVERHEAD_BYTES: Final = 100  # record header, checksums and the share of a page, about
 _EXCESS_REVISIONS: Final = 1_000  # above HISTORY_REVISIONS, they make a compaction due
 _EXCESS_SHARE: Final = 8  # and so does an eighth more than the bytes allowed
+_RECENT_REVISIONS: Final = HISTORY_REVISIONS + _EXCESS_REVISIONS  # that are known one by one
+_SAMPLE_BYTES: Final = 256 * 1024  # an older revision is left out if it ends so soon after a sampled one
+_STEP_REVISIONS: Final = 1_000  # that `measure_older` reads at a time: some 10 ms
+_STEP_BYTES: Final = 8 * MIB  # likewise
+
+_Position = tuple[int, int]  # a revision with history, and the bytes counted before it
+_REVISION: Final = itemgetter(0)
+_BYTES_BEFORE: Final = itemgetter(1)
 
 
 class HistorySize:
     def __init__(self, state: State) -> None:
-        """Measures the history in `state`, newest revision first. Old versions count until it is surely too
-        large.
-        """
-        # Each revision with history, and the bytes counted before it.
-        self._revisions: deque[tuple[int, int]] = deque()
+        """Measures the newest revisions in `state`, until they are surely more than the minimum."""
+        self._revisions: deque[_Position] = deque()  # the newest ones, up to _RECENT_REVISIONS
+        self._samples: deque[_Position] = deque()  # some of the older ones
         self._counted = self._completed = 0  # bytes: of all rows noted; of all revisions noted
-        rows: list[tuple[bytes, Record]] = []
+        self._noted_count = 0  # revisions
+        self._unmeasured_end: bytes | None = history.CHANGED_END  # None once all rows are measured
+        self.measure_older(state, _RECENT_REVISIONS, 2 * HISTORY_BYTES_MAX)
+
+    def measure_older(
+        self, state: State, count: int = _STEP_REVISIONS, size_bytes: int = _STEP_BYTES
+    ) -> None:
+        """Measures up to `count` further revisions, or about `size_bytes`, from the newest to the oldest."""
+        end = self._unmeasured_end
+        if end is None:
+            return
+        self._unmeasured_end = None
+        bytes_before = self._completed - self.total_bytes
+        goal_bytes = bytes_before - size_bytes
         with suppress(errors.Corrupt):  # a damaged row: compaction comes no further than that either
-            for key, row in state.items(keys.CHANGED_AT, history.CHANGED_END):
-                rows.append((key, row))
-        before = 0
-        for key, row in reversed(rows):
-            if -before < 2 * HISTORY_BYTES_MAX:
-                before -= _versions_bytes(state, row)
-            before -= row_bytes(keys.CHANGED_AT, row)
-            if not history.is_part(key):
-                self._revisions.appendleft((row.mod_revision, before))
+            for key, row in state.items(keys.CHANGED_AT, end, reverse=True):
+                bytes_before -= _versions_bytes(state, row) + row_bytes(keys.CHANGED_AT, row)
+                if history.is_part(key):
+                    continue
+                self._prepend(row.mod_revision, bytes_before)
+                count -= 1
+                if count == 0 or bytes_before < goal_bytes:
+                    self._unmeasured_end = key
+                    return
+
+    def _prepend(self, revision: int, bytes_before: int) -> None:
+        samples = self._samples
+        if not samples and len(self._revisions) < _RECENT_REVISIONS:
+            self._revisions.appendleft((revision, bytes_before))
+            return
+        if len(samples) > 1 and samples[1][1] - bytes_before < _SAMPLE_BYTES:
+            samples.popleft()
+        samples.appendleft((revision, bytes_before))
 
     def note_version(self, key: bytes, record: Record) -> None:
         """Counts an old version, or a part of a list. `note_revision` is called for its revision next."""
@@ -51,28 +83,55 @@ class HistorySize:
         """Like `note_version`, for the sum of many `row_bytes`."""
         self._counted += size
 
-    def note_revision(self, row: Record | None) -> None:
-        """Counts the new row of a revision. None means that the oldest such row was deleted."""
-        if row is not None:
-            self._revisions.append((row.mod_revision, self._completed))
-            self._counted = self._completed = self._counted + row_bytes(keys.CHANGED_AT, row)
-        elif self._revisions:
-            self._revisions.popleft()
+    def note_revision(self, row: Record) -> None:
+        """Counts the new row of a revision."""
+        revisions = self._revisions
+        revisions.append((row.mod_revision, self._completed))
+        self._counted = self._completed = self._counted + row_bytes(keys.CHANGED_AT, row)
+        self._noted_count += 1
+        if len(revisions) > _RECENT_REVISIONS:
+            position = revisions.popleft()
+            if not self._samples or revisions[0][1] - self._samples[-1][1] >= _SAMPLE_BYTES:
+                self._samples.append(position)
+
+    def note_dropped(self, revision: int) -> None:
+        """Forgets the oldest revision, whose row a compaction has deleted."""
+        positions = self._samples or self._revisions
+        if positions and positions[0][0] <= revision:
+            positions.popleft()
 
     @property
     def total_bytes(self) -> int:
-        return self._completed - self._revisions[0][1] if self._revisions else 0
+        """The size of the measured history, less at most _SAMPLE_BYTES."""
+        positions = self._samples or self._revisions
+        return self._completed - positions[0][1] if positions else 0
 
     @property
     def fill(self) -> tuple[int, int]:
-        """The revisions and bytes of the history, in units of the excess that makes a compaction due."""
-        return len(
-            self._revisions
-        ) // _EXCESS_REVISIONS, self.total_bytes * _EXCESS_SHARE // HISTORY_BYTES_MAX
+        """The revisions and bytes noted so far, in units of the excess that makes a compaction due."""
+        return self._noted_count // _EXCESS_REVISIONS, self._completed * _EXCESS_SHARE // HISTORY_BYTES_MAX
+
+    def bytes_below(self, revision: int) -> int:
+        """Returns about how many bytes a compaction at `revision` drops."""
+        position = self._first_from(revision, _REVISION)
+        remaining_bytes = self._completed - position[1] if position else 0
+        return self.total_bytes - remaining_bytes
+
+    def fitting(self, bytes_max: int) -> int:
+        """Returns a revision from which on the history takes at most `bytes_max`. It must not be empty."""
+        position = self._first_from(self._completed - bytes_max, _BYTES_BEFORE)
+        return position[0] if position else self._revisions[-1][0] + 1
+
+    def _first_from(self, bound: int, field: Callable[[_Position], int]) -> _Position | None:
+        for positions in self._samples, self._revisions:
+            index = bisect_left(positions, bound, key=field)
+            if index < len(positions):
+                return positions[index]
+        return None
 
     def middle(self) -> int:
-        """Returns the revision from which the history fills half of its limits, or 0 if it is smaller."""
-        by_bytes = bisect_left(self._revisions, self._completed - HISTORY_BYTES_MAX // 2, key=itemgetter(1))
+        """Returns the revision from which the history fills half of its minimum, or 0 if it is smaller."""
+        by_bytes = bisect_left(self._revisions, self._completed - HISTORY_BYTES_MAX // 2, key=_BYTES_BEFORE)
         count = max(by_bytes, len(self._revisions) - HISTORY_REVISIONS // 2)
         return self._revisions[count - 1][0] if count else 0
 
@@ -86,7 +145,7 @@ class HistorySize:
         excess = len(revisions) - HISTORY_REVISIONS
         count = excess if excess >= _EXCESS_REVISIONS else 0
         if self.total_bytes > bytes_max + bytes_max // _EXCESS_SHARE:
-            fitting = bisect_left(revisions, self._completed - bytes_max, key=itemgetter(1))
+            fitting = bisect_left(revisions, self._completed - bytes_max, key=_BYTES_BEFORE)
             count = max(count, fitting if is_strict else fitting - 1)
         if not count:
             return None

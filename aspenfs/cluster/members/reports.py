@@ -11,11 +11,12 @@ problems (`daemon/status/health_checks.py`), deciding which clock is wrong (`wal
 A link's state is "connected", "hidden", or the seconds for which it is missed. Release 0.2.0 sends no links.
 Releases up to 0.5.0 send no conditions, and read only `problems`.
 From 0.6.0 on the map also has `failing`, the names of the failing checks of `host/serving.py`.
+From 0.9.0 on it has `free_bytes`, the free space of the member's disk.
 A node of release 0.1.0 does not support this request, and so has no report.
 """
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 import trio
@@ -64,6 +65,7 @@ class MemberReport(NamedTuple):
     links: LinkStates | None = None
     conditions: Sequence[Condition] | None = None
     failing: Sequence[str] | None = None
+    free_bytes: int | None = None
 
 
 class MemberReports:
@@ -76,10 +78,12 @@ class MemberReports:
         own: Callable[[], Sequence[ClusterProblem]],
         release: str = "",
         conditions: Callable[[], Sequence[Condition]] = lambda: (),
+        free_bytes: Callable[[], int | None] = lambda: None,
     ) -> None:
         """`own()` returns this node's problems; `release` is the version that it runs."""
         self._release = release
         self._conditions = conditions
+        self._free_bytes = free_bytes
         self._requests = requests
         self._clock = clock
         self._own = own
@@ -111,6 +115,11 @@ class MemberReports:
         """Returns the release of each member that has reported. `own` is this node's id."""
         return {own: self._release, **{node: report.release for node, report in self.latest.items()}}
 
+    def free_bytes_of(self, nodes: Iterable[int]) -> list[int]:
+        """Returns the free space that these members have last reported, also those that are absent now."""
+        reports = (self._last[node][1] for node in nodes if node in self._last)
+        return [report.free_bytes for report in reports if report.free_bytes is not None]
+
     def reach(self, own: int) -> Reach:
         """Returns which members reach each other. `own` is this node's id."""
         views = {node: report.links for node, report in self.latest.items() if report.links is not None}
@@ -132,6 +141,7 @@ class MemberReports:
             "reached": reached,
             "release": self._release,
             "failing": self._failing(),
+            "free_bytes": self._free_bytes(),
             "links": list(links.items()),
         }
 
@@ -166,6 +176,7 @@ class MemberReports:
                 _parse_links(told),
                 failing=_parse_failing(told),
                 conditions=_parse_conditions(told),
+                free_bytes=_parse_free_bytes(told),
             ),
         )
 
@@ -204,6 +215,11 @@ def _parse_links(told: Mapping[str, Any]) -> LinkStates | None:
 
 def _parse_failing(told: Mapping[str, Any]) -> list[str] | None:
     return [*map(str, names)] if type(names := told.get("failing")) is tuple else None
+
+
+def _parse_free_bytes(told: Mapping[str, Any]) -> int | None:
+    free_bytes = told.get("free_bytes")
+    return free_bytes if type(free_bytes) is int else None
 
 
 def _is_pair(value: Any, first: type, second: type = str) -> bool:

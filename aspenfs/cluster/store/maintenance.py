@@ -118,22 +118,24 @@ class StoreMaintenance:
                 await self._ahead.end()
 
     async def _lead(self) -> None:
-        if self._consensus.replica.alone and self._space.is_log_full:
-            await self._writer.probe_log_space()
-        await self.expire_leases()
-        if self._engine.level >= levels.DELEGATIONS:
-            await self._end_epochs()
+        """Does the chores of a leader, if this node is one."""
+        if not self._consensus.leading:
+            return
+        try:
+            if self._consensus.replica.alone and self._space.is_log_full:
+                await self._writer.probe_log_space()
+            await self.expire_leases()
+            if self._engine.level >= levels.DELEGATIONS:
+                await self._end_epochs()
+        except errors.NoSpace as error:  # compaction may be what makes room
+            logger.debug("revision=%d a chore waits: %s", self._engine.revision, error)
 
     async def _write(self) -> None:
         alone = self._consensus.replica.alone
         tolerated = _TOLERATED_ALONE if alone else (errors.AspenError,)
         try:
-            try:
-                if self._consensus.leading:
-                    await self._lead()
-            except errors.NoSpace as error:  # compaction may be what makes room
-                logger.debug("revision=%d a chore waits: %s", self._engine.revision, error)
-            await self.compaction.take_turn(is_alone=self._consensus.replica.alone)
+            await self._lead()
+            await self.compaction.take_turn(is_alone=self._consensus.replica.alone, between_steps=self._lead)
             recurring.HISTORY.succeeded("compaction")
         except tolerated as error:
             recurring.HISTORY.failed(error, "compaction")

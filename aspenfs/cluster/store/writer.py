@@ -30,9 +30,12 @@ from aspenfs.state_machine.store import Dedup
 from aspenfs.state_machine.types import Compare, Operation, TxnResult
 
 BeforePropose = Callable[[Command], Awaitable[object]]
+Chore = Callable[[], Awaitable[None]]
 
 _ENTRY: Final = int(WalFrameKind.ENTRY)
 _POLL_S: Final = 0.005  # while too many bytes are in flight
+_STEP_BACKLOG_BYTES: Final = OVERLAY_BYTES_MAX // 32  # in the overlay, above which `repeat` waits
+_STEP_WAIT_S: Final = 1.0  # at most, since other writers may keep the overlay that full
 _STALL_WAIT_S: Final = 8.0  # how long a deletion waits for compaction and the applier to free space
 
 
@@ -129,10 +132,16 @@ class CommandWriter:
         """Drops the history below `revision`, in as many entries as that takes."""
         await self.repeat(self._engine.compact_command(revision))
 
-    async def repeat(self, command: Command) -> None:
+    async def repeat(self, command: Command, between_steps: Chore | None = None) -> None:
         """Runs a command that does a bounded part of its work, until it reports that none is left."""
         while await self.execute(command):
             await trio.lowlevel.checkpoint()
+            if between_steps is not None:
+                await between_steps()
+            # Each step walks past all deletions that are not applied yet, so a long run waits for the disk.
+            with trio.move_on_after(_STEP_WAIT_S):
+                while self._overlay.bytes > _STEP_BACKLOG_BYTES and self._space.stall is None:
+                    await self._pipeline.wait_for_room()
 
     async def probe_log_space(self) -> None:
         """Appends an empty entry: a full log retries its next segment only after a sync of new entries."""

@@ -17,6 +17,7 @@ The control method `status` returns it as a map:
 - `losses` lists lost changes: `time`, `count` (null if not known), `cause` and `paths`. `wsync` is false if
   the mount option `nowsync` is in effect.
 - `listeners` has the `service` and `address` of each open network address.
+- `exact_undo_since` is the time from which `aspen kv rollback --before` is possible, or null if it is not.
 - `health` and `metrics` are for `cluster/` and Prometheus; `aspen status` shows them with `--json` only.
 """
 
@@ -39,6 +40,7 @@ from aspenfs.features.files.core.volume import Volume
 from aspenfs.fuse.notifier import Notifier
 from aspenfs.host import installation_guard, process_usage, recurring
 from aspenfs.host.conditions import Condition, fails_health
+from aspenfs.host.display import utc
 from aspenfs.vfs.filesystem import FileSystem
 
 _IDS: Final = ("node", "leader")  # node ids, which are not metrics
@@ -94,9 +96,11 @@ class NodeStatus:
         members = [{**row, "cause": worst.get(row["id"], row["cause"])} for row in others.fields["members"]]
         state = str(figures.pop("state"))
         name = str(figures["cluster"])
+        undo_since_s = _exact_undo_since_s(self._store)
         numbers: dict[str, int | float] = {
             **{key: value for key, value in figures.items() if isinstance(value, int) and key not in _IDS},
             **_state_metrics(self._volume),
+            **({} if undo_since_s is None else {"kv_exact_undo_since_timestamp_seconds": undo_since_s}),
             "inodes_known": len(filesystem.inodes.known),
             "handles": len(filesystem.handles),
             "blob_chunks": chunks.chunks,
@@ -129,6 +133,7 @@ class NodeStatus:
             **others.fields,
             "members": members,
             "revision": figures["revision"],
+            "exact_undo_since": None if undo_since_s is None else utc(undo_since_s * 10**9),
             "figures": numbers,
             "metrics": with_types(numbers),
             **self._chunks.summary(),
@@ -153,6 +158,16 @@ def _disk_metrics(state_dir: str) -> dict[str, int]:
     """Returns the size and free space of the file system that holds the state directory."""
     disk = os.statvfs(state_dir)
     return {"disk_bytes": disk.f_blocks * disk.f_frsize, "disk_free_bytes": disk.f_bavail * disk.f_frsize}
+
+
+def _exact_undo_since_s(store: NodeStore) -> int | None:
+    """Returns the start of the history's reach; None below feature level 9, or if the state is unusable."""
+    if not store.health.is_sound:
+        return None
+    with suppress(errors.Corrupt):
+        reach = store.engine.reach()
+        return None if reach is None else reach.since_s
+    return None
 
 
 def _state_metrics(volume: Volume) -> dict[str, int]:

@@ -63,6 +63,7 @@ HELP: Final = {
     # --- log and state ---
     "newest_revision": "Newest revision on this node, committed or not.",
     "committed_revision": "Newest revision that this node knows to be committed.",
+    "kv_exact_undo_since_timestamp_seconds": "The time from which keys can be rolled back to an exact state.",
     "applied_index": "Index of the last log entry in the state file. At rest it lags by up to 30 s.",
     "durable_index": "Index of the last log entry that is synced to this node's disk.",
     "state_durable": "Index of the last log entry whose effects in the state file survive a power loss.",

@@ -17,7 +17,7 @@ from aspenfs.cluster.store import history_compaction
 from aspenfs.cluster.store.disk_space import DiskReserve
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.limits import MIB
-from aspenfs.state_machine import history, keys
+from aspenfs.state_machine import history, keys, levels, retention, spared
 from aspenfs.state_machine.engine import Engine
 from aspenfs.state_machine.memory_state import MemoryState
 from aspenfs.state_machine.state import internal
@@ -187,3 +187,116 @@ def test_holes_spare_every_page_that_a_read_view_or_the_state_needs(
                 stack.close()
         assert punched > MIB
         assert not state.verify().damaged
+
+
+# --- beyond the minimum ---
+
+DAY_MS = 86_400_000
+ROOMY_BYTES = 100 * MIB
+
+
+class LongHistory:
+    """A store whose minimum is 1 MiB of history, and whose long history may take 4 MiB."""
+
+    def __init__(self, store: NodeStore) -> None:
+        self.store = store
+        self.compaction = store.maintenance.compaction
+        self.clock = store.engine._clock
+
+    async def write(self, count: int, key: bytes = b"k/a") -> None:
+        for _ in range(count):
+            self.clock.advance_ms(1_000)
+            await self.store.txn([], [put(key, os.urandom(10_000))])
+
+    async def size_after_turn(self) -> float:
+        """Returns the size of the history in MiB, after a turn of its compaction."""
+        await self.compaction.take_turn(is_alone=False)
+        return self.store.engine._history.total_bytes / MIB
+
+
+@pytest.fixture
+def long_history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LongHistory]:
+    monkeypatch.setattr(history_compaction, "HISTORY_BYTES_MAX", MIB)
+    monkeypatch.setattr(history_compaction, "LONG_HISTORY_BYTES_MAX", 4 * MIB)
+    with closing(open_store(tmp_path, segment_bytes=8 * MIB, free_bytes=lambda: ROOMY_BYTES)) as store:
+        trio.run(store.require_level, levels.FOLDER_HISTORY)
+        yield LongHistory(store)
+
+
+def about_the_minimum(size_mib: float) -> bool:
+    return 1 <= size_mib < 1.02
+
+
+def test_the_history_outgrows_its_minimum_only_at_level_10_and_within_its_bound(long_history) -> None:
+    async def main() -> None:
+        await long_history.write(300)
+        assert about_the_minimum(await long_history.size_after_turn())
+        await long_history.store.require_level(levels.LONG_HISTORY)
+        await long_history.write(200)
+        assert await long_history.size_after_turn() > 2.9
+        await long_history.write(200)
+        assert 3.9 < await long_history.size_after_turn() <= 4
+
+    trio.run(main)
+
+
+def test_a_node_alone_raises_its_level_instead_of_losing_the_week(long_history) -> None:
+    async def main() -> None:
+        await long_history.write(300)
+        await long_history.compaction.take_turn(is_alone=True)
+        assert long_history.store.level == levels.LONG_HISTORY
+        assert history.compacted(long_history.store.engine.overlay) == 0
+
+    trio.run(main)
+
+
+@pytest.mark.parametrize("cause", ["age", "setting", "disk"])
+def test_a_shorter_history_keeps_the_minimum_and_the_spared_values(long_history, cause) -> None:
+    async def main() -> None:
+        await store.require_level(levels.LONG_HISTORY)
+        await long_history.write(11, b"k/conf")
+        await long_history.write(300)
+        assert await long_history.size_after_turn() > 2.9
+        if cause == "age":
+            long_history.clock.advance_ms(8 * DAY_MS)
+        elif cause == "setting":
+            await store.txn([], [retention.setting(0)])
+        else:
+            long_history.compaction.heed_other_disks(lambda: [ROOMY_BYTES, 0])
+        for _ in range(2):
+            assert about_the_minimum(await long_history.size_after_turn())
+        assert len(store.last_values(b"k/conf")) == 11
+
+    store = long_history.store
+    trio.run(main)
+
+
+def test_the_history_takes_an_eighth_of_the_least_free_space(long_history) -> None:
+    async def main() -> None:
+        await long_history.store.require_level(levels.LONG_HISTORY)
+        await long_history.write(300)
+        long_history.compaction.heed_other_disks(lambda: [ROOMY_BYTES, 16 * MIB])
+        assert 1.9 < await long_history.size_after_turn() <= 2
+
+    trio.run(main)
+
+
+def test_leases_expire_between_the_steps_of_a_long_compaction(long_history, monkeypatch) -> None:
+    async def main() -> None:
+        await store.txn([], [retention.setting(0)])
+        await long_history.write(300)
+        await store.txn([], [put(b"k/leased", b"", await store.lease_grant(1_000))])
+        store.observe(note_rest, (keys.KEYS,))
+        store.engine.level_changed.append(lambda: long_history.clock.advance_ms(2_000))
+        async with running(store):
+            await until(lambda: rest_at_expiry)
+        assert rest_at_expiry[0] < history.compacted(store.engine.overlay)
+
+    def note_rest(*_: object) -> None:
+        _, oldest_row = next(store.engine.overlay.items(keys.CHANGED_AT, history.CHANGED_END))
+        rest_at_expiry.append(oldest_row.mod_revision)
+
+    monkeypatch.setattr(spared, "COMPACT_REVISIONS_MAX", 10)
+    store = long_history.store
+    rest_at_expiry: list[int] = []
+    trio.run(main)

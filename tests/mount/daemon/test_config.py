@@ -21,6 +21,7 @@ SECRET = "hunter2"
 # A command, and the setting of the cluster that it gives a value.
 CHANGES = [
     ("lock-timeout 90s", "locks.timeout_ms", 90_000),
+    ("kv retention 2d", "kv.retention_s", 172_800),
     ("trash keep 1h", "trash.keep_ms", 3_600_000),
     ("trash expire-early", "trash.expire_early", True),
     ("trash exempt 'files/a b'", "trash.exempt", ["files/a b"]),
