@@ -13,8 +13,9 @@ Each queue drops its oldest values to stay within the bounds of the SPARE comman
 have the second queue to themselves, so that bulk data and locks cannot push out the others.
 
 A key is *brief* if its only value has lasted under a minute, like a temporary file or a job. Such keys come
-with ever new names, so ten values a key are no bound for them. From feature level 10 on they have a third,
-smaller queue, and one that was renamed is not spared, since its new name has the value.
+with ever new names, so ten values a key are no bound for them. From feature level 10 on they have two small
+queues, one for deleted and one for renamed keys. The new name has the value of a renamed one too, but without
+its ending `aspen changes` would take that name for a new key, whose undo deletes it.
 
 All but `AGE_S_MAX` is part of the log's format. The three commands return (1 if work is left, else 0; the
 effects).
@@ -33,7 +34,6 @@ from aspenfs.limits import COMPACT_EFFECTS_MAX, COMPACT_REVISIONS_MAX, MIB
 from aspenfs.state_machine import deletions, history, keys, levels, records
 from aspenfs.state_machine.attribution import BY, stamp_of, time_in, with_stamp
 from aspenfs.state_machine.endings import (
-    ELSEWHERE,
     Ending,
     Endings,
     is_step,
@@ -50,11 +50,13 @@ ROWS_MAX: Final = VALUES_MAX + 1  # of a key, since the newest may equal its cur
 AGE_S_MAX: Final = 30 * 86_400  # from the compaction that has spared a value
 SMALL_BYTES_MAX: Final = 16 * 1024  # of a value in the first queue
 BRIEF_S_MAX: Final = 60  # for which the only value of a brief key has lasted
-_BRIEF_SHARE: Final = 8  # the queue of brief keys has an eighth of the bound of each other one
+_BRIEF_SHARE: Final = 8  # a queue of brief keys has an eighth of the bound of the others
 _SMALL_QUEUE: Final = 0
 _BULK_QUEUE: Final = 1
-_BRIEF_QUEUE: Final = 2
-_QUEUES: Final = (_SMALL_QUEUE, _BULK_QUEUE, _BRIEF_QUEUE)
+_BRIEF_DELETED_QUEUE: Final = 2
+_BRIEF_RENAMED_QUEUE: Final = 3
+_BRIEF_QUEUES: Final = (_BRIEF_DELETED_QUEUE, _BRIEF_RENAMED_QUEUE)
+_QUEUES: Final = (_SMALL_QUEUE, _BULK_QUEUE, *_BRIEF_QUEUES)
 QUEUE_PREFIXES: Final = tuple(keys.SPARED + bytes([queue]) for queue in _QUEUES)
 _PLACE: Final = struct.Struct(">BQQ")  # queue, ended, time
 _ENTRY: Final = struct.Struct(f">{_PLACE.size}sI16s")  # place, bytes taken, digest of the value
@@ -146,9 +148,7 @@ class _Changes:
             ending = self._endings.of(key, version, successor)
             _, time_ns, _, moved_to, deleted_by = ending
             if self._knows_brief_keys and self._is_brief(key, version, ending):
-                if moved_to and moved_to != ELSEWHERE:
-                    return  # its new name has the value
-                queue = _BRIEF_QUEUE
+                queue = _BRIEF_RENAMED_QUEUE if moved_to else _BRIEF_DELETED_QUEUE
             if moved_to and not is_traced_backup(key, moved_to):
                 identity += moved_to  # so that the same bytes, written again, do not erase the rename
             note = _NOTE.pack(min(time_ns, 2**63 - 1), is_deleted) + (moved_to or b"")
@@ -179,7 +179,7 @@ class _Changes:
             return False  # an editor's save, which continues the key
         if ending.moved_to and may_be_traced_backup(key):
             return False  # this rename closes the earlier value of the edited key to users (`past_values.py`)
-        return all(place[0] == _BRIEF_QUEUE for place, _, _ in self._of(key))
+        return all(place[0] in _BRIEF_QUEUES for place, _, _ in self._of(key))
 
     def _with_first_writer(self, key: bytes, version: Record, place: bytes) -> Record:
         """Returns a version that displaces the equal value at `place`. If an editor has only saved that
@@ -235,7 +235,7 @@ def excess(state: State, time_ns: int, bytes_max: int, age_s: int) -> Iterator[t
     """
     for queue in _QUEUES:
         total = _queue_bytes(state, queue)
-        queue_bytes_max = bytes_max // _BRIEF_SHARE if queue == _BRIEF_QUEUE else bytes_max
+        queue_bytes_max = bytes_max // _BRIEF_SHARE if queue in _BRIEF_QUEUES else bytes_max
         for row_key, record in _queue(state, queue):
             if total <= queue_bytes_max and abs(time_ns // 10**9 - _place(row_key)[2]) <= age_s:
                 break

@@ -272,32 +272,28 @@ def test_from_level_10_on_brief_keys_push_no_other_values_out(level, churn):
     assert spared_values == ([b"good", b"old"] if level == levels.LONG_HISTORY else [])
 
 
-def test_deleted_brief_keys_have_a_small_queue_and_renamed_ones_none(store):
+def test_deleted_brief_keys_have_a_small_queue_that_no_save_empties(store):
     for number in range(100):
         run_job(store, number)
-    save_by_rename(store, 1)
-    save_by_rename(store, 2)
+    for number in range(100):
+        save_by_rename(store, number)
     store.spare_all(bytes_max=40_000)
     spared_jobs = [number for number in range(100) if store.values(b"k/job%d" % number)]
     assert spared_jobs == list(range(100 - len(spared_jobs), 100))
     assert 0 < len(spared_jobs) * 300 < 40_000 // 8
-    assert store.values(b"k/tmp1") == []
-    assert store.values(b"k/state") == [b"2" * 100, b"1" * 100]
+    assert store.values(b"k/tmp0") == []
+    assert store.engine.past_values(b"k/tmp99")[0].ending.moved_to == b"k/state"
+    assert len(store.values(b"k/state")) == 11
 
 
 def test_a_key_with_an_earlier_value_is_not_brief(store):
     store.write(put(b"k/a", b"1"))
     store.write(put(b"k/a", b"2"))
-    store.write(delete(b"k/a"), put(b"k/b", b"2"))
-    store.spare_all()
-    assert store.values(b"k/a") == [b"2", b"1"]
-
-
-def test_a_brief_key_that_has_left_the_keys_is_spared(store):
-    store.write(put(b"k/a", b"1", 0, {endings.LEAVES: 1}))
     store.write(delete(b"k/a"))
-    store.spare_all()
-    assert store.values(b"k/a") == [b"1"]
+    for number in range(100):
+        run_job(store, number)
+    store.spare_all(bytes_max=40_000)
+    assert store.values(b"k/a") == [b"2", b"1"]
 
 
 def test_a_value_that_has_moved_on_from_a_brief_backup_stays_closed(store):
@@ -305,5 +301,7 @@ def test_a_value_that_has_moved_on_from_a_brief_backup_stays_closed(store):
     store.write(delete(b"k/conf"), put(b"k/conf~", b"private"))
     store.write(put(b"k/conf", b"public"))
     store.write(delete(b"k/conf~"), put(b"k/closed/conf", b"private"))
-    store.spare_all()
+    for number in range(100):
+        save_by_rename(store, number)
+    store.spare_all(bytes_max=40_000)
     assert [value.has_left for value in store.engine.past_values(b"k/conf")] == [False, True]
