@@ -109,7 +109,7 @@ class MountChanges:
     @staticmethod
     def _is_entry(tree: Tree, parent: int, name: bytes, child: int) -> bool:
         with suppress(errors.AspenError):
-            return tree.entry_is(parent, name, child)
+            return tree.entry_is(parent, name, child) is True
         return False
 
     def observe(self, revision: int, events: Sequence[Event], origin: object) -> None:

@@ -11,6 +11,9 @@ import trio.testing
 from aspenfs import errors
 from aspenfs.daemon import trees
 from aspenfs.features import Feature
+from aspenfs.features.client_mounts.tree.tree import RemoteTree
+from aspenfs.features.files.tree.tree import FilesTree
+from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.features.resources import Resources
 from aspenfs.vfs.tree import Tree
 from tests.support.files.volumes import Setup
@@ -137,3 +140,9 @@ def test_a_fallback_route_comes_after_the_routes_of_later_features(monkeypatch):
         )
 
     assert trio.run(main).routes() == ["git", "pages"]
+
+
+@pytest.mark.parametrize("tree", [FilesTree, KVTree, RemoteTree])
+def test_a_tree_that_checks_paths_has_its_own_answer_on_its_entries(tree: type[Tree]) -> None:
+    assert tree.entry_is is not Tree.entry_is
+    assert Named("other").entry_is(1, b"name", 2) is None

@@ -37,8 +37,7 @@ class KernelRenames:
         the threads that have found it expired must have asked by then.
         """
         names = self._names
-        locate = self._inodes.locate
-        tree = locate(next(iter(targets))[0])[0]
+        tree = self._inodes.locate(next(iter(targets))[0])[0]
         moved = {new: names.get(old) for old, new in targets.items()}
         if directories := [entry for entry in map(names.directory_at, targets) if entry is not None]:
             self._want_timeouts(tree, directories, caller)
@@ -55,10 +54,23 @@ class KernelRenames:
             for entry in directories:
                 entry.renaming = None
                 done.set()
-        for name in filter(names.is_cached, moved) if self._coherence.checks_paths(tree) else ():
-            if not tree.entry_is(locate(name[0])[1], name[1], locate(names.inode_of(name) or 0)[1]):
-                names.invalidate(name)
-                names.changed(name)
+        if self._coherence.checks_paths(tree):
+            for name in filter(names.is_cached, moved):
+                self._drop_if_replaced(tree, name)
+
+    def _drop_if_replaced(self, tree: Tree, name: Name) -> None:
+        """Takes the new name of a renamed entry from the kernel, if another host has changed it since."""
+        names = self._names
+        _, parent = self._inodes.locate(name[0])
+        _, child = self._inodes.locate(names.inode_of(name) or 0)
+        is_current = tree.entry_is(parent, name[1], child)
+        if is_current is False:
+            names.invalidate(name)
+            names.changed(name)
+        elif is_current is None and names.directory_at(name) is None:
+            # A client cannot know. A file costs only a LOOKUP, but a directory would lose the mounts in it.
+            # Either name stays recorded as cached, so the member checks each call that may have used it.
+            names.invalidate(name)
 
     async def _wait_for_revalidations(self, directories: Sequence[Entry]) -> None:
         """Waits until the entries have been valid for a while. Only subdirectories are worth that."""

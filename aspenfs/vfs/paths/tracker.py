@@ -359,7 +359,8 @@ class PathTracker:
             is_changed = numbers.get(step := (*name, inode)) and inode not in directories
             # If the state is damaged, every cache is invalidated after its repair.
             with suppress(errors.AspenError):
-                if is_changed or not tree.entry_is(parent, name[1], locate(inode)[1]):
+                # A client cannot know, and counts all its names as outdated when it connects.
+                if is_changed or tree.entry_is(parent, name[1], locate(inode)[1]) is False:
                     self._coherence.kernel.invalidate_entry(*name)
                     names.changed(name)
             if step in numbers:  # an invalidation would detach the mounts inside, so it is only outdated

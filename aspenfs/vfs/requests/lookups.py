@@ -132,6 +132,10 @@ class Lookups:
             if caller and self.paths.covers(tree):
                 self.paths.refusals.suspect_refusal(caller, place)
             return await self.lookup(parent, name, caller)  # the name may have changed meanwhile
+        if tree.is_remote and self.names.is_cached(place) and self.names.inode_of(place) != inode:
+            # Another host has replaced what this client has just made or renamed. If this LOOKUP revalidates
+            # a still earlier entry, its reply leaves the client's own one in the kernel (`replaced_save`).
+            self.names.changed(place)
         needs_getattr = False
         if caller and self.names.outdated:
             checking = self.paths.walks.check_renamed(place, inode, attr, caller)
@@ -265,10 +269,10 @@ class Lookups:
 
     def made(self, tree: Tree, parent: int, name: bytes, attr: Attr) -> tuple[int, CacheTimeouts, Attr]:
         """Returns the reply for an entry that this mount has just created; uncached if another node has
-        replaced it since.
+        replaced it since. A client cannot know that, so its member checks the name at each later call.
         """
         inode, timeouts, attr = self.entry(tree, attr)
-        if not (self.coherence.alone or tree.entry_is(parent, name, attr.ino)):
+        if not self.coherence.alone and tree.entry_is(parent, name, attr.ino) is False:
             timeouts = UNCACHED
         above = self.inodes.inode_of(tree, parent)
         if tree.checks_paths:

@@ -10,6 +10,7 @@
     hold HOST notifications         keeps the daemon's queued invalidations from its kernel
     release NAME, release HOST      ends a hold; it fails if nothing has reached that
     pause MEMBER, resume MEMBER     keeps a member from applying the log, and lets it catch up
+    leap MEMBER                     ends a pause too, and applies all entries before any task runs
     mute CLIENT                     loses what it sends on its present connection, without an error
     cut HOST, reconnect HOST        takes a host off the network, and brings it back
     outage SECONDS                  takes all members off the network for that long, and no lease ends
@@ -205,6 +206,8 @@ class Steps:
                 self._keepers[member].daemon.store.paused = True
             case ["resume", member]:
                 self._keepers[member].daemon.store.go_on()
+            case ["leap", member]:
+                self._keepers[member].daemon.store.leap()
             case ["mute", client]:
                 for stream in self._keepers[client].daemon.streams:
                     stream.is_mute = True

@@ -65,5 +65,5 @@ async def _holds(call: ClientCall, parent: int, name: bytes, child: int, inside:
             return await below.scope.root(below.path) == below.ino
         if below is not None and above is not None and above.scope is below.scope:
             is_inside = parent in inside or above.is_inside()
-            return is_inside and above.scope.tree.entry_is(above.ino, name, below.ino)
+            return is_inside and above.scope.tree.entry_is(above.ino, name, below.ino) is True
     return False
