@@ -5,13 +5,15 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any
 
 import pytest
+import trio
 
 from aspenfs import errors
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.state_machine.types import Event
+from aspenfs.vfs.values.files import O_DRAFT, KeyChange
 from tests.support.coherence.hosts import POLL_S, Hosts, HostStore, run, together
 from tests.support.files.volumes import CALLER
-from tests.support.trees.subject import Mounted, whole
+from tests.support.trees.subject import Mounted, User, whole
 from tests.support.vfs.mounts import TestMount
 from tests.support.waiting import until
 
@@ -31,6 +33,8 @@ class Place:
 
     def _observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
         own = origin is self.tree.origin
+        if not own:
+            self.tree.before_changes(events)
         for event in events:
             self.tree.on_change(event, own)
             if not own:
@@ -216,5 +220,59 @@ def test_a_rename_that_lost_takes_no_node_along() -> None:
         if b"h" in await a.keys():
             assert (await a.tree.getattr(attr.ino)).nlink == 0
         assert a.tree.space.moves == []
+
+    with_places(test)
+
+
+@pytest.mark.parametrize("flags", [os.O_APPEND, os.O_EXCL, os.O_TRUNC | O_DRAFT])
+def test_a_new_key_follows_a_rename_that_comes_before_its_creation_has_returned(flags: int) -> None:
+    async def test(hosts: Hosts, a: Place, b: Place, c: Place) -> None:
+        a.store.paused = True
+        files: list[Any] = []
+
+        async def make() -> None:
+            _, file = await a.tree.create(1, b"f", 0o644, os.O_WRONLY | flags, CALLER)
+            await file.write(0, b"one")
+            files.append(file)
+
+        hosts.nursery.start_soon(make)
+        await until(lambda: b.store.get(b"k/f") is not None, pause_max_s=POLL_S)
+        await b.mounted.rename(b"f", b"taken")
+        a.store.leap()
+        await until(lambda: bool(files), pause_max_s=POLL_S)
+        await files[0].write(3, b"two")
+        assert await a.keys() == {b"taken": b"onetwo"}
+
+    with_places(test)
+
+
+def test_a_new_key_is_removed_although_its_first_value_is_on_its_way() -> None:
+    async def test(hosts: Hosts, a: Place, b: Place, c: Place) -> None:
+        _, file = await a.tree.create(1, b"f", 0o644, os.O_WRONLY | os.O_TRUNC | O_DRAFT, CALLER)
+        a.store.paused = True
+        hosts.nursery.start_soon(file.write, 0, b"one")
+        await until(lambda: b.store.get(b"k/f") is not None, pause_max_s=POLL_S)
+
+        async def resume() -> None:
+            await trio.sleep(POLL_S)
+            a.store.go_on()
+
+        assert await together(lambda: a.tree.unlink(1, b"f"), resume) == [None, None]
+        assert await b.keys() == {}
+
+    with_places(test)
+
+
+def test_root_writes_a_key_that_another_host_has_made_in_place_of_a_users_new_one() -> None:
+    async def test(hosts: Hosts, a: Place, b: Place, c: Place) -> None:
+        flags = os.O_WRONLY | os.O_TRUNC | O_DRAFT
+        attr, of_user = await a.tree.create(1, b"f", 0o644, flags, User(1000, 1000))
+        of_root = await a.tree.open(attr.ino, flags, User())
+        await b.mounted.create(b"f", b"theirs")
+        await a.store.barrier()
+        with pytest.raises(errors.AccessDenied):
+            await of_user.store(KeyChange(0, ((0, b"user"),)))
+        await of_root.store(KeyChange(0, ((0, b"root"),)))
+        assert await b.keys() == {b"f": b"root"}
 
     with_places(test)

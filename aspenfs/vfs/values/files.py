@@ -14,6 +14,8 @@ from aspenfs.vfs.values.draft_buffer import Span
 # nor creates the key yet. For reading a secret: the caller gets the draft of its user. Linux does not use
 # this bit, and a member of release 0.3.0 ignores it.
 O_DRAFT: Final = 1 << 30
+# A member adds this flag when a client goes on with a key that it had open, which may be unlinked by now.
+O_RESUMED: Final = 1 << 29
 NO_ATTRIBUTES: Final = SetAttr()
 
 

@@ -4,12 +4,14 @@ import http.client
 import itertools
 import os
 import stat
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from aspenfs.client import leases
 from aspenfs.client.connection import ControlClient
 from tests.support.mount.clients import open_secrets
 from tests.support.mount.clusters import Cluster
@@ -137,3 +139,39 @@ def test_stat_shows_the_mode_of_a_new_key_and_its_changes(key):
     assert stat.S_IMODE(key.path.stat().st_mode) == 0o600
     key.by_policy.chmod(0o640)
     assert stat.S_IMODE(key.path.stat().st_mode) == 0o640
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+def test_a_write_after_the_end_of_a_lease_makes_a_new_key(member, key, is_held):
+    """Only the key's link count shows that end, since every answer of the daemon waits for the kernel."""
+    with ControlClient(str(member.state / "ctl.sock")) as client:
+        lease = leases.grant(client, 1500)
+    member.call("kv.txn", then=[{"op": "put", "key": key.name.encode(), "value": b"old", "lease": lease}])
+    descriptor = os.open(key.path, os.O_RDWR if is_held else os.O_PATH)
+
+    def has_ended():
+        key.path.exists()  # the kernel keeps the name
+        return os.fstat(descriptor).st_nlink == 0
+
+    try:
+        deadline_s = time.monotonic() + DEADLINE_S
+        while not has_ended():  # `wait_for` would pause for as long as the invalidation is delayed
+            assert time.monotonic() < deadline_s
+            time.sleep(0.005)
+        key.path.write_bytes(b"new")
+    finally:
+        os.close(descriptor)
+    assert key.by_policy.read_bytes() == b"new"
+
+
+@pytest.mark.parametrize("delete", [Key.delete, lambda key: key.path.unlink()])
+@pytest.mark.parametrize("mode", ["rb", "ab"])
+def test_an_unlinked_key_can_be_opened_again_for_writing(key, delete, mode):
+    with key.path.open(mode) as holder:
+        delete(key)
+        again = Path(f"/proc/self/fd/{holder.fileno()}")
+        for _ in range(2):
+            with again.open("ab") as file:
+                file.write(b"+")
+        assert again.read_bytes() == b"old++"
+    assert not key.by_policy.exists()

@@ -139,9 +139,13 @@ async def _make(
     key = KEYS + user_key
     attributes = attributes | swap_mark(key)
     change = TxnPart([absent(key), *no_directory(prefix)], [put(key, value, 0, attributes)])
-    result = await space.commit(together(change, space.arriving(directory, space.clock.time_ns())))
+    with space.inodes.creating(key) as creation:
+        result = await space.commit(together(change, space.arriving(directory, space.clock.time_ns())))
     if result is None:
         return None
+    inode = creation.inodes.get(result.revision)
+    if inode is not None and (record := space.record(inode) or inode.orphan) is not None:
+        return inode, record  # it has followed any rename since
     record = space.store.get(key)
     if record is not None and record.create_revision == result.revision:
         return space.inodes.file(key, record), record

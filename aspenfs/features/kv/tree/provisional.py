@@ -82,7 +82,8 @@ async def create(space: KeySpace, wanted: Plan, record: Record) -> int:
     change = TxnPart(
         [absent(wanted.key), *no_directory(prefix)], [put(wanted.key, record.value, 0, record.attributes)]
     )
-    result = await space.commit(together(change, space.arriving(directory, space.clock.time_ns())))
+    with space.inodes.creating(wanted.key):
+        result = await space.commit(together(change, space.arriving(directory, space.clock.time_ns())))
     space.mount.drop_attributes(directory.ino)
     return 0 if result is None else result.revision
 

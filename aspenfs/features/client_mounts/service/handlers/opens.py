@@ -24,7 +24,7 @@ from aspenfs.features.secrets.api import DraftCopy, SecretsScope, SecretWriter
 from aspenfs.vfs.kernel.coherence import retry_refusal
 from aspenfs.vfs.permissions import O_EXEC
 from aspenfs.vfs.tree import OpenFile, must_append_whole
-from aspenfs.vfs.values.files import O_DRAFT, KeyFile
+from aspenfs.vfs.values.files import O_DRAFT, O_RESUMED, KeyFile
 
 # Direct I/O, keeps pages, needs FLUSH, and the whole content or a draft.
 OpenResult = tuple[bool, bool, bool, bytes | DraftCopy | None]
@@ -76,11 +76,12 @@ async def open_known(
                 raise
             await call.check(known, attr, os.X_OK)  # as in NFS, a kernel reads what it may execute
     flags &= ~O_EXEC
+    resumed = O_RESUMED if is_again and tree.has_keys else 0
     with call.session.opening():
         if is_again and known.path.tree == FILES:
             await call.member.files.tree.orphans.hold_anew(known.ino)
         try:
-            target = await tree.open(known.ino, flags, call.user)
+            target = await tree.open(known.ino, flags | resumed, call.user)
         finally:
             if flags & os.O_TRUNC and not (flags & O_DRAFT and tree.has_keys):
                 effects.announce(call, known.path.tree, known.ino, data=True)
