@@ -114,7 +114,20 @@ class AttributeRequests:
             # A removed file is kept only for the connections and the daemon that knew it, and its path may
             # lead to another file by now (scenario `gone_file`).
             left = await self.paths.walks.check_gone(inode, caller)
+        if left is None and caller:
+            self.repeat_if_creating(tree, caller)
         return left
+
+    def repeat_if_creating(self, tree: Tree, caller: Caller, *, writes: bool = False) -> None:
+        """Raises Stale if a secret has gone between the LOOKUP and the OPEN of a call that may create it.
+
+        `echo x >> secret` must not fail with ENOENT beside `rm secret`, and the repeated call creates it. No
+        request shows O_CREAT, so this goes by the caller's system call, or by an OPEN that `writes`.
+        """
+        if not tree.has_values or tree.checks_paths:
+            return
+        if writes or (self.values.host.callers.wanted_access(caller.pid) or 0) & os.W_OK:
+            raise errors.Stale("this secret was removed after its lookup")
 
     def _suspect_refusal(self, tree: Tree, caller: Caller | None, fh: int) -> None:
         """Records ESTALE for a GETATTR. The kernel repeats a call by path, but this may be fstat(2)."""

@@ -17,6 +17,7 @@ from aspenfs import errors
 from aspenfs.access.core.request import NO_DATA, SecretsOperation
 from aspenfs.access.core.router import Authorizer
 from aspenfs.access.core.storage import VALUE_BYTES_MAX
+from aspenfs.errors import Reason
 from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.kv.rows import METADATA, SecretValue, Source
 from aspenfs.features.secrets.core.kv.unversioned import UnversionedEngine
@@ -105,19 +106,22 @@ class KvSecretsView(EngineView, WrittenView):
         *,
         sends_cas: bool = True,
         source: Source | None = None,
+        keeps_content: bool = False,
     ) -> int:
         """Writes a new version and returns its stamp. Raises Conflict unless `seen` is None or the newest."""
         fields = value.fields().only_at(seen, source, self._fence(f"{self._mount}/{secret}"))
+        fields.keeps_content = keeps_content
         fields.may_read = partial(self.may_read, who, secret)
         options = {"options": {"cas": await self._number(secret)}} if sends_cas and seen is not None else {}
         data = {"data": fields, **options} if self._is_versioned else fields
         version_with_fields = await self._lost_fields.version_replaced_by(secret, value)
         try:
             await who.request(SecretsOperation.UPDATE, self._data(secret), data)
-        except (errors.InvalidArgument, errors.AccessDenied):  # the latter if it may only be created
-            if seen in (None, await self.newest(secret)):
+        except (errors.InvalidArgument, errors.AccessDenied) as error:  # the latter if it may only be created
+            is_mismatch = error.reason == Reason.CAS_MISMATCH
+            if not is_mismatch and seen in (None, await self.newest(secret)):
                 raise
-            raise errors.Conflict(f"{secret} has got another version since it was opened") from None
+            raise errors.Conflict(f"{secret} has changed since it was opened") from None
         self._directories.note_stored(secret)
         if version_with_fields:
             await self._lost_fields.warn(secret, version_with_fields, who.identity.uid)
@@ -133,10 +137,17 @@ class KvSecretsView(EngineView, WrittenView):
         return (await self.read(who, name))[0].content
 
     async def store(
-        self, who: Authorizer, name: str, content: bytes, seen: int | None, *, sends_cas: bool = True
+        self,
+        who: Authorizer,
+        name: str,
+        content: bytes,
+        seen: int | None,
+        *,
+        sends_cas: bool = True,
+        keeps_content: bool = False,
     ) -> int:
         value, source = await self._original(who, name, content) or (SecretValue.of_file(content), None)
-        stamp = await self.write(who, name, value, seen, sends_cas=sends_cas)
+        stamp = await self.write(who, name, value, seen, sends_cas=sends_cas, keeps_content=keeps_content)
         if source is not None:
             self._copies.keep(source[0], (source, (name, stamp)))
         return stamp
@@ -432,7 +443,8 @@ class KvSecretsView(EngineView, WrittenView):
         if flags & os.O_EXCL:
             return await self._create_exclusively(who, secret, flags)
         if newest and await self.exists(secret) and not flags & os.O_TRUNC:  # it was made since the lookup
-            return await self.open(who, path, flags)
+            with suppress(errors.NotFound):  # and it may be gone again
+                return await self.open(who, path, flags)
         overwrites = who.may(SecretsOperation.UPDATE, self._data(secret))
         return SecretWriter(
             self._writers, self._writing(who, secret, None if overwrites else newest, newest, True)

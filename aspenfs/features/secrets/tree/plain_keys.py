@@ -228,6 +228,12 @@ class PlainKeysView(EngineView, WrittenView):
         """Opens a new key, which is stored on close. As in kv/, it is created at once with O_EXCL or without
         O_TRUNC, if the policies allow `update` too.
         """
+        retry = Retry()
+        while retry.attempt():
+            with suppress(errors.NotFound):  # it was made since the lookup, and is gone again
+                return await self._create(who, path, flags, mode)
+
+    async def _create(self, who: Authorizer, path: str, flags: int, mode: int) -> OpenFile:
         key = key_of(path)
         exists = self.keys.get(key) is not None
         empty = SecretValue(RAW, b"").fields()
@@ -307,10 +313,14 @@ class PlainKeysView(EngineView, WrittenView):
         seen: int | None,
         *,
         sends_cas: bool = True,
+        keeps_content: bool = False,
         source: Source | None = None,
         new: Attributes | None = None,
     ) -> int:
-        """A key that does not exist gets the attributes `new`, by default those of the user's open file."""
+        """A key that does not exist gets the attributes `new`, by default those of the user's open file.
+
+        `keeps_content` needs no check, since a deleted key no longer has the revision `seen`.
+        """
         if new is None:
             new = self._of_open_file(who, name)
         # Vim and `sed -i.bak` rename a key to its backup, and make it anew with the 0600 that they have seen.

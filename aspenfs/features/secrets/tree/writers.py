@@ -51,11 +51,19 @@ class WrittenView(ABC):
 
     @abstractmethod
     async def store(
-        self, who: Authorizer, name: str, content: bytes, seen: int | None, *, sends_cas: bool = True
+        self,
+        who: Authorizer,
+        name: str,
+        content: bytes,
+        seen: int | None,
+        *,
+        sends_cas: bool = True,
+        keeps_content: bool = False,
     ) -> int:
         """Stores a version, and returns its number. Raises Conflict unless `seen` is None or the newest.
 
-        Without `sends_cas`, neither policies nor `cas_required` see a check-and-set.
+        Without `sends_cas`, neither policies nor `cas_required` see a check-and-set. `keeps_content` means
+        that `content` was made from the version `seen`, so its deletion is a conflict too.
         """
 
     @abstractmethod
@@ -349,9 +357,9 @@ class SecretWriter(DraftFile):
                     number = await view.store(who, at.name, self.tail or b"", at.emptied_at, sends_cas=False)
                     self._note_stored(number)
             return
-        if at.seen and self.tail is None and not at.is_new and not await view.exists(at.name):
-            raise errors.Conflict("it has been deleted since it was opened")
-        self._note_stored(await view.store(who, at.name, content + (self.tail or b""), at.seen))
+        is_edit = bool(at.seen) and self.tail is None and not at.is_new
+        content += self.tail or b""
+        self._note_stored(await view.store(who, at.name, content, at.seen, keeps_content=is_edit))
 
     async def _append(self, view: WrittenView, who: Authorizer, known: bytes, added: bytes) -> None:
         """Stores `added` after the newest version. `known` precedes it in the buffer."""
@@ -366,7 +374,7 @@ class SecretWriter(DraftFile):
                 with suppress(errors.NotFound):
                     before = known if is_own else await view.content(who, name)
             with suppress(errors.Conflict):
-                number = await view.store(who, name, before + added, base)
+                number = await view.store(who, name, before + added, base, keeps_content=bool(before))
                 break
         self._note_stored(number if before == known + (self.tail or b"") else -1)
         for other in self._writers.at(mount, name):
@@ -495,7 +503,9 @@ async def truncate(
     try:
         if size != stored_size:
             file.resize(size)
-            await view.store(who, file.writing.name, file.buffer.whole(), file.writing.seen)
+            name = file.writing.name
+            seen = file.writing.seen
+            await view.store(who, name, file.buffer.whole(), seen, keeps_content=bool(seen and size))
     finally:
         file.discard()
         await file.release()

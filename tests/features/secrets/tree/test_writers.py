@@ -12,9 +12,13 @@ import trio.testing
 from aspenfs import errors
 from aspenfs.features.client_mounts.tree.kept_draft import KeptDraft
 from aspenfs.features.client_mounts.tree.link import RemoteCall
+from aspenfs.features.secrets.core.kv.versions import VersionStore
+from aspenfs.features.secrets.tree.kv import KvSecretsView
+from aspenfs.features.secrets.tree.plain_keys import PlainKeysView
+from aspenfs.features.secrets.tree.tree import SecretsTree
 from aspenfs.features.secrets.tree.writers import DraftCopy
 from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
-from tests.features.secrets.tree.user import REPLACE, as_root
+from tests.features.secrets.tree.user import AREAS, REPLACE, User, as_root
 
 APPEND = os.O_WRONLY | os.O_CREAT | os.O_APPEND
 both = pytest.mark.parametrize("path", ["secret/a", "keys/a"])
@@ -332,3 +336,76 @@ def test_a_closed_file_frees_its_plaintext_without_the_garbage_collector(path):
         as_root(main)
     finally:
         gc.enable()
+
+
+REMOVALS = {
+    "rm": lambda root: root.api("delete", "secret/data/a"),
+    "destroy": lambda root: root.api("update", "secret/destroy/a", {"versions": [2]}),
+    "mv": lambda root: _on_another_host(root).rename("secret/a", "secret/b"),
+    "mv to a backup": lambda root: _on_another_host(root).rename("secret/a", "secret/a~"),
+}
+
+
+def _on_another_host(root):
+    tree = SecretsTree(root.api.core, AREAS, root.tree._usage, new_event=trio.Event)
+    return User(root.api, tree, 0)
+
+
+def _once_before(monkeypatch, owner, name, interruption):
+    original = getattr(owner, name)
+
+    async def interrupted(*arguments, **settings):
+        monkeypatch.setattr(owner, name, original)
+        await interruption()
+        return await original(*arguments, **settings)
+
+    monkeypatch.setattr(owner, name, interrupted)
+
+
+@pytest.mark.parametrize("removal", REMOVALS)
+@pytest.mark.parametrize("flags", [APPEND, os.O_RDWR])
+def test_a_removal_just_before_a_store_is_not_undone(monkeypatch, removal, flags):
+    async def main(root):
+        await root.write("secret/a", b"first")
+        await root.write("secret/a", b"revoked")
+        file = await begin(root, "secret/a", flags, b"+")
+        _once_before(monkeypatch, KvSecretsView, "store", lambda: REMOVALS[removal](root))
+        if flags == APPEND:
+            await file.release()
+            assert await root.read("secret/a") == b"+"
+        else:
+            with pytest.raises(errors.Conflict):
+                await file.release()
+            with pytest.raises(errors.NotFound):
+                await root.read("secret/a")
+
+    as_root(main)
+
+
+def test_a_patch_does_not_bring_back_the_fields_of_a_secret_that_was_just_removed(monkeypatch):
+    async def main(root):
+        await root.write("secret/a", b'{"password": "revoked"}')
+        _once_before(monkeypatch, VersionStore, "write", lambda: REMOVALS["rm"](root))
+        with pytest.raises(errors.NotFound):
+            await root.api("patch", "secret/data/a", {"data": {"user": "app"}})
+        with pytest.raises(errors.NotFound):
+            await root.read("secret/a")
+
+    as_root(main)
+
+
+@pytest.mark.parametrize(("path", "view"), [("secret/a", KvSecretsView), ("keys/a", PlainKeysView)])
+@pytest.mark.parametrize("step", ["open", "find"])
+def test_a_create_succeeds_if_the_name_has_come_and_goes_again(monkeypatch, path, view, step):
+    async def main(root):
+        await root.write(path, b"old")
+        place = await root._entry(path)
+        other = _on_another_host(root)
+        _once_before(monkeypatch, view, step, lambda: other.unlink(path))
+        _, file = await root.tree.create(*place, 0o600, APPEND, root)
+        file.appends = True
+        await file.write(0, b"new")
+        await file.release()
+        assert await root.read(path) == b"new"
+
+    as_root(main)
