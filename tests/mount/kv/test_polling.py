@@ -1,0 +1,34 @@
+"""Polling for a reader's next request costs little if that request never comes in time."""
+
+import os
+from contextlib import closing
+
+import pytest
+
+from tests.support.mount.mounting import Mount
+from tests.support.waiting import pause
+from tools.harness.figures import cpu_s
+
+SMALL_LOG = True
+pytestmark = pytest.mark.mount
+OPENS = 300
+PAUSE_S = 0.006  # longer than any burst of the tap
+
+
+def cpu_s_for_slow_reader(options):
+    with closing(Mount(options)) as node:
+        path = node.start().mountpoint / "kv/key"
+        path.write_bytes(b"value")
+        before_s = cpu_s(node.pid)
+        for _ in range(OPENS):
+            descriptor = os.open(path, os.O_RDONLY)
+            pause(PAUSE_S)
+            assert os.read(descriptor, 99) == b"value"
+            os.close(descriptor)
+        return cpu_s(node.pid) - before_s
+
+
+def test_the_daemon_stops_polling_for_a_reader_that_pauses():
+    """Polling at each of these pauses would take 0.6 to 4.6 ms."""
+    extra_s = cpu_s_for_slow_reader("spin_us=3000") - cpu_s_for_slow_reader("spin_us=0")
+    assert extra_s < OPENS * 0.0015
