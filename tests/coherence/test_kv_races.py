@@ -276,3 +276,15 @@ def test_root_writes_a_key_that_another_host_has_made_in_place_of_a_users_new_on
         assert await b.keys() == {b"f": b"root"}
 
     with_places(test)
+
+
+def test_a_new_key_that_is_not_stored_yet_counts_as_replaced_once_a_rename_is_applied() -> None:
+    async def test(hosts: Hosts, a: Place, b: Place, c: Place) -> None:
+        await a.mounted.create(b"tmp", b"saved")
+        _, file = await a.tree.create(1, b"f", 0o644, os.O_WRONLY | os.O_TRUNC | O_DRAFT, CALLER)
+        a.meanwhile = lambda: now(file.store(KeyChange(0, ((0, b"earlier"),))))
+        await a.mounted.rename(b"tmp", b"f")
+        assert a.meanwhile is None
+        assert await b.keys() == {b"f": b"saved"}
+
+    with_places(test)

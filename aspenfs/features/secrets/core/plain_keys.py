@@ -125,7 +125,9 @@ class PlainKeys:
             except errors.Conflict:
                 were_locks_reclaimed = await fence() != fences
                 is_same_key = all(holds_for(self._store.get(key), one) for one in same_key)
-                if is_same_key and not were_locks_reclaimed:
+                # Without other conditions, the key has come and gone again since this attempt looked at it.
+                has_other_conditions = bool(unchanged or fences)
+                if is_same_key and has_other_conditions and not were_locks_reclaimed:
                     raise
 
     async def set_mode(self, path: str, mode: int, seen: int) -> int:

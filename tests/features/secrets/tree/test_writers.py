@@ -409,3 +409,23 @@ def test_a_create_succeeds_if_the_name_has_come_and_goes_again(monkeypatch, path
         assert await root.read(path) == b"new"
 
     as_root(main)
+
+
+def test_a_new_key_is_stored_although_another_has_come_and_gone_during_its_commit(monkeypatch):
+    async def main(root):
+        store = root.api.store
+        file = await begin(root, "keys/a", REPLACE, b"new")
+        commit = store.txn
+
+        async def overtaken(*arguments, **settings):
+            monkeypatch.setattr(store, "txn", commit)
+            await root.api("update", "keys/a", {"value": "brief"})
+            outcome = await commit(*arguments, **settings)
+            await root.api("delete", "keys/a")
+            return outcome
+
+        monkeypatch.setattr(store, "txn", overtaken)
+        await file.release()
+        assert await root.read("keys/a") == b"new"
+
+    as_root(main)
