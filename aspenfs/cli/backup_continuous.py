@@ -28,6 +28,7 @@ from aspenfs.console.output import (
 from aspenfs.console.progress import ProgressReporter
 
 _POLL_S: Final = 0.25
+_BEGIN_S: Final = 120  # enough for another member to take over
 _LOCK_DAYS: Final = 45  # a part is used for 30 days, by points that are kept for 14 more
 _EVERY: Final = Duration(needs_unit=True, allows_zero=False, unit_ms=1000, ms_max=EVERY_S_MAX * 1000)
 _PERIOD: Final = Duration(needs_unit=True, allows_zero=False, unit_ms=1000)
@@ -157,8 +158,14 @@ def _lock_warning(lock: Mapping[str, Any]) -> str:
 
 def _wait(client: ControlClient, request: int, *, quiet: bool) -> None:
     """Waits until a run has answered the request, or the backups are turned off."""
+    running_s = time.monotonic()
     with ProgressReporter(quiet=quiet) as reporter:
         while (state := client.call("backup.continuous").result)["on"] and state["request"] < request:
+            if state["running"]:
+                running_s = time.monotonic()
+            elif time.monotonic() - running_s > _BEGIN_S:
+                cause = f"no member has worked on the point for {_BEGIN_S} s, but it stays requested"
+                raise Failure(cause, advice="`aspen status` and `aspen backup continuous` show why")
             progress = state["running"] or {"stored_bytes": 0, "chunks_done": 0, "chunks_total": 0}
             reporter.say(
                 "taking a point, which goes on after Ctrl-C:",

@@ -125,14 +125,12 @@ class BackupControl:
         every_s = call.params.get("every_s")
         if every_s is not None and (type(every_s) is not int or not 1 <= every_s <= EVERY_S_MAX):
             raise errors.InvalidArgument("the time between two points is from a second to a day")
+        has_url = call.params.get("url") is not None
         async with self._starting:
             await self._store.barrier()
             recipients = await self._chosen_recipients(call.params.get("recipients"))
             former = self._backups.settings()
-            if call.params.get("url") is None:
-                chosen = self._required_active()
-            else:
-                chosen = await self._open_target(call.params, former)
+            chosen = await self._open_target(call.params, former) if has_url else self._required_active()
             has_new_key = self._backups.recipients.shared() not in ([], recipients)
             await self._backups.recipients.name(recipients)
 
@@ -140,7 +138,7 @@ class BackupControl:
                 was_on = settings is not None and settings.is_on and settings.mark == chosen.mark
                 if settings is None or settings.mark != chosen.mark:
                     record = RunRecord()
-                if not was_on or record.failure:  # this member has just proved that it can use the target
+                if has_url and (record.failure or not was_on):  # this member has just used the target
                     record = record._replace(node=self._store.node_id, is_running=False)
                 new_settings = chosen._replace(
                     every_s=every_s or (settings.every_s if settings else EVERY_S),
@@ -156,7 +154,7 @@ class BackupControl:
             "recipients": recipients,
             "has_new_key": has_new_key,
             "is_same_target": former is not None and former.mark == settings.mark,
-            **({"lock": await self._lock(settings.address)} if call.params.get("url") else {}),
+            **({"lock": await self._lock(settings.address)} if has_url else {}),
         }
 
     async def _lock(self, address: BucketAddress) -> dict[str, Any]:
