@@ -1,9 +1,11 @@
 """The format of continuous backups, and the writer of one point."""
 
 import random
+from pathlib import Path
 
 import msgpack
 import pytest
+import trio
 
 from aspenfs import errors
 from aspenfs.backup.continuous import format as fmt
@@ -14,6 +16,8 @@ from aspenfs.host.system import SystemEntropy
 from aspenfs.state_machine.types import delete, put
 from tests.support.backup.backed_up import FILES, damage, on_a_node
 from tests.support.backup.points import IDENTITY, NAME_KEY, TIME_S, read_point, write_point
+
+GOLDEN = Path(__file__).resolve().parents[1] / "golden" / "point-v1"
 
 
 class DictBucket(dict):
@@ -116,3 +120,10 @@ def test_a_damaged_or_foreign_object_gives_a_clear_error():
         fmt.unpack_point(msgpack.packb({"format": 2, "level": 1}), "a point")
     with pytest.raises(errors.Corrupt, match="lacks"):
         fmt.unpack_point(msgpack.packb({"format": 1, "level": 1}), "a point")
+
+
+def test_a_point_of_format_1_is_read_for_ever():
+    bucket = DictBucket({str(path.relative_to(GOLDEN)): path.read_bytes() for path in GOLDEN.glob("*/*")})
+    content = trio.run(read_point, bucket, fmt.PointName(1, TIME_S, is_complete=True))
+    assert content.state_hash.hex() == "ba30c2575e15a6138a888acb150e8317f0005fe42acbac5e268b404c26b41362"
+    assert list(content.chunks.values()) == [b"a chunk of a file, " * 1500]

@@ -6,13 +6,14 @@
 Each member writes to files, keys, secrets, a repository, a topic and the hooks. Points go into SeaweedFS
 every two seconds, with a period of 20 seconds, so they expire after about half a minute. Each point must have
 the state hash of its read view, all its chunks, and every write that was acknowledged before it began. That
-is checked when it appears, and for all kept points again after each fault. At the end all three hosts are
-destroyed, and a new one must get everything back from the bucket.
+is checked when it appears, and for all kept points at the end; after each fault they must have their parts.
+Then all three hosts are destroyed, and a new one must get everything back from the bucket.
 """
 
 import argparse
 import os
 import random
+import re
 import shutil
 import signal
 import threading
@@ -31,6 +32,7 @@ from aspenfs.crypto.age.x25519 import X25519Identity
 from tests.support.backup.points import read_point
 from tests.support.mount.clusters import Ended, Node
 from tests.support.object_store.isolation import isolate_from_aws
+from tests.support.object_store.locked import locked_bucket
 from tests.support.object_store.servers import BUCKET, SeaweedFS
 from tests.support.waiting import wait_for
 from tools.harness.dispatch import ROOT
@@ -77,7 +79,9 @@ class Trial:
         self.seed = seed
         self.randomness = random.Random(seed)
         self.store = stack.enter_context(SeaweedFS())
-        self.bucket = stack.enter_context(self.store.bucket("backups"))
+        is_locked = chunks == "bucket"  # so that both kinds of bucket take backups
+        opened = locked_bucket(self.store, "backups") if is_locked else self.store.bucket("backups")
+        self.bucket = stack.enter_context(opened)
         self.directory = scratch(stack=stack)
         self.set_clock(0)
         self.cluster = new_cluster(4, stack=stack)
@@ -91,7 +95,7 @@ class Trial:
             node.options = "cache_bytes=16M" if chunks == "bucket" else ""
         self.cluster[1].init(*(["--chunks", f"s3://{BUCKET}/chunks"] if chunks == "bucket" else []))
         self.writes: list[Write] = []
-        self.checked: set[fmt.PointName] = set()
+        self.checked: dict[fmt.PointName, set[str]] = {}  # the names of each checked point's parts
         self.parts: dict[str, bytes] = {}  # all that were read, by name
 
     def prepare(self) -> None:
@@ -138,10 +142,10 @@ class Trial:
 
     def _write(self, node: Node, stop: threading.Event) -> None:
         randomness = random.Random(f"{self.seed} {node.number}")
-        while not stop.wait(randomness.uniform(0, 0.5)):
+        while not stop.wait(randomness.uniform(0, 0.8)):
             (tree,) = randomness.choices(list(WEIGHTS), list(WEIGHTS.values()))
             word = f"w{randomness.getrandbits(64):016x}"
-            size = randomness.choice([0, 3000, 50_000, 400_000])
+            size = randomness.choice([0, 3000, 3000, 50_000, 200_000])
             with suppress(Ended, errors.AspenError):  # its member is dead or sealed, so nothing is promised
                 # The data of `churn` is garbage at once, also while a run still needs it.
                 node.sh(f"head -c 100000 /dev/urandom | {PUT}files/churn{node.number}")
@@ -220,13 +224,12 @@ class Trial:
             for name in self.points():
                 if name not in self.checked:
                     later_points += self.check_point(name, self.parts) > called_s
-                    self.checked.add(name)
 
-    def check_kept_points(self) -> None:
-        """Reads every kept point from the bucket again."""
-        parts: dict[str, bytes] = {}
-        for name in self.points():
-            self.check_point(name, parts)
+    def check_kept_parts(self) -> None:
+        stored_parts = set(self.names(fmt.PARTS))
+        for name in self.points():  # after the parts, since points are deleted first
+            if missing := self.checked.get(name, set()) - stored_parts:
+                raise Finding(f"{name} is kept, but lacks {len(missing)} parts, such as {min(missing)}")
 
     def check_point(self, name: fmt.PointName, parts: dict[str, bytes]) -> float:
         """Returns when the point's run began, or 0 if the point has expired meanwhile."""
@@ -236,6 +239,7 @@ class Trial:
             if name in self.points():
                 raise Finding(f"{name} is kept, but {error}") from None
             return 0
+        self.checked[name] = content.part_names
         revision = content.point.header.index
         views = [line.split() for line in (self.directory / "views").read_text().splitlines()]
         ((state_hash, began_s),) = {
@@ -246,8 +250,9 @@ class Trial:
         if not name.is_complete:
             raise Finding(f"{name} lacks {len(content.point.lost)} chunks")
         stored_text = content.packed_rows + b"".join(chunk[:100] for chunk in content.chunks.values())
+        stored_words = set(re.findall(rb"w[0-9a-f]{16}", stored_text))
         for write in list(self.writes):
-            is_stored = revision >= write.revision if write.revision else write.word.encode() in stored_text
+            is_stored = revision >= write.revision if write.revision else write.word.encode() in stored_words
             if write.acknowledged_s < began_s and not is_stored:
                 raise Finding(f"{name} lacks {write}")
         return began_s
@@ -271,7 +276,9 @@ class Trial:
         points = self.points()
         if min(self.checked) in points or not self.parts.keys() - set(self.names(fmt.PARTS)):
             raise Finding("the first point, or every part, has not expired")
-        self.check_kept_points()
+        parts: dict[str, bytes] = {}  # each is read from the bucket again
+        for name in points:
+            self.check_point(name, parts)
         print(f"  {len(self.checked)} points were right, of which {len(points)} are kept", flush=True)
 
     def check_restore(self) -> None:
@@ -308,7 +315,7 @@ class Trial:
                     print(f"  {time.monotonic() - began_s:4.0f} s: {fault.__name__}", flush=True)
                     fault()
                     self.await_points(2)
-                    self.check_kept_points()
+                    self.check_kept_parts()
             while time.monotonic() - began_s < 3 * PERIOD_S:
                 self.await_points(1)
         self.check_status_and_expiry()

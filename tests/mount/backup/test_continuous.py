@@ -1,8 +1,10 @@
 """Continuous backups from real mounts into SeaweedFS: the command, the working member, and the status."""
 
 import json
+import re
 import shutil
 import threading
+from contextlib import closing
 
 import pytest
 import trio
@@ -15,6 +17,7 @@ from aspenfs.limits import KIB, MIB
 from tests.support.backup.points import IDENTITY, read_point
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.networks import ProxyNetwork
+from tests.support.mount.releases import Release, upgrade
 from tests.support.mount.storing import content, write
 from tests.support.object_store.locked import LOCKED, create_locked
 from tests.support.object_store.proxy import Proxy, error, full, healthy
@@ -280,3 +283,22 @@ def test_rights_to_list_read_and_add_suffice(node, target):
     first_point = target.names(fmt.POINTS)[0]
     target.proxy.always = healthy
     assert wait_for(lambda: first_point not in target.names(fmt.POINTS), DEADLINE_S)
+
+
+@long_only
+@pytest.mark.needs("history")
+def test_members_of_the_last_release_are_named_until_they_are_upgraded(target):
+    with closing(Release("0.8.0")) as release, Cluster(2, network=ProxyNetwork(2)) as cluster:
+        old, new = cluster
+        release.used_by(old)
+        cluster.start()
+        output = target.turn_on(new)
+        assert "the newest: revision" in output
+        assert re.search(r"n1 cannot take them: .*before 0\.9\.0", output)
+        old.aspen("check")
+        upgrade(old)
+        old.restart()
+        assert "cannot take" not in continuous(old, "--login", shell=target.shell)
+        new.restart()
+        assert "taken by" in continuous(old, "--run")
+        assert "Traceback" not in old.new_log() + new.new_log()

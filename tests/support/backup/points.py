@@ -47,6 +47,7 @@ class PointContent(NamedTuple):
     point: fmt.Point
     packed_rows: bytes
     chunks: dict[bytes, bytes]
+    part_names: set[str]
 
     @property
     def state_hash(self) -> bytes:
@@ -56,9 +57,11 @@ class PointContent(NamedTuple):
 async def read_point(bucket, name, identity=IDENTITY, cache=None) -> PointContent:
     """Reads all of a point, and checks each digest. `cache` keeps the parts that were read, by name."""
     cache = {} if cache is None else cache
+    part_names = set()
 
     async def read_part(digest):
         part_name = point.names.of(digest)
+        part_names.add(part_name)
         if part_name not in cache:
             cache[part_name] = fmt.unseal(await bucket.get(part_name), [identity], part_name)
             assert blake3(cache[part_name]).digest() == digest
@@ -79,4 +82,4 @@ async def read_point(bucket, name, identity=IDENTITY, cache=None) -> PointConten
         if key.startswith(CHUNK_PREFIX) and count_in(records.unpack(record)) > 0 and digest not in point.lost:
             chunks[digest] = await read_part(digest)
     assert len(chunks) + len(point.lost) == point.chunk_count
-    return PointContent(point, packed_rows, chunks)
+    return PointContent(point, packed_rows, chunks, part_names)
