@@ -1,6 +1,8 @@
 """The portable `aspen` has each command that works by login, and these need no library that it lacks."""
 
 import json
+import select
+import socket
 import subprocess
 import sys
 import zipfile
@@ -129,17 +131,28 @@ def test_the_file_runs_by_itself_and_offers_only_what_it_has(archive, tmp_path):
     assert json.loads(laptop.refuses("aspen member list --json"))["error"] == "NotSupported"
     assert "run `aspen login ADDRESS`" in laptop.refuses("aspen secrets get secret/db")
     assert "download /aspen/aspen.pyz" in laptop.refuses("aspen self-update")
+    laptop.says(f"python3 -m zipfile -e {archive} unpacked; python3 unpacked version")
 
 
-def test_completion_on_macos_looks_for_no_daemon(archive, tmp_path):
-    script = (
-        "import sys; sys.path[:0] = sys.argv[1:]; import as_on_macos, aspenfs.cli.portable as p; p.main()"
-    )
-    for words, expected in {"secrets get s": "", "secrets ro": "plain,rollback"}.items():
-        asking = {"COMP_WORDS": f"aspen {words}", "COMP_CWORD": str(len(words.split()))}
-        environment = {"HOME": str(tmp_path), "_ASPEN_COMPLETE": "bash_complete", **asking}
-        command = [sys.executable, "-ISc", script, str(archive), SIMULATION]
-        assert subprocess.check_output(command, env=environment, text=True).strip() == expected
+@pytest.mark.parametrize(
+    ("words", "offered"), [("secrets ro", "plain,rollback"), ("secrets get secret/", "")]
+)
+def test_completion_on_macos_offers_commands_and_asks_no_daemon(archive, tmp_path_factory, words, offered):
+    state = tmp_path_factory.mktemp("s")  # short enough for a socket
+    script = "import sys; sys.path[:0] = sys.argv[1:]; import as_on_macos, aspenfs.cli.portable"
+    command = [sys.executable, "-ISc", f"{script}; aspenfs.cli.portable.main()", str(archive), SIMULATION]
+    environment = {
+        "HOME": str(state),
+        "ASPEN_STATE_DIR": str(state),
+        "_ASPEN_COMPLETE": "bash_complete",
+        "COMP_WORDS": f"aspen {words}",
+        "COMP_CWORD": str(len(words.split())),
+    }
+    with socket.socket(socket.AF_UNIX) as daemon:
+        daemon.bind(str(state / "ctl.sock"))
+        daemon.listen()
+        assert subprocess.check_output(command, env=environment, text=True).strip() == offered
+        assert select.select([daemon], [], [], 0)[0] == []
 
 
 def test_no_cluster_updates_a_full_installation():

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.forge.pijul import ROOT
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.mounting import BIN, alive, read_pid
 from tests.support.mount.sessions import pattern, read_page
@@ -121,7 +122,11 @@ def test_commands_work_on_simulated_macos(member, tmp_path):
         aspen forge create ann/app
     """)
     ann.says(f"git ls-remote {member.url}/forge/ann/app.git")
-    assert "change" in ann.refuses("aspen forge channel unrecord ann/notes main AAAA")
+    (tmp_path / "change").write_bytes(ROOT.data)
+    token = json.loads((tmp_path / ".config/aspenfs/logins.json").read_text())["logins"][member.url]["token"]
+    pushing = f"{member.url}/forge/ann/notes/.pijul?apply={ROOT.hash}"
+    ann.says(f"curl -fsS --cacert {member.authority} -u ann:{token} --data-binary @change '{pushing}'")
+    assert ROOT.hash[:6] in ann.says(f"aspen forge channel unrecord ann/notes main {ROOT.hash}")
     assert "can reach the disk" in ann.says("EDITOR='sed -i s/1/3/' aspen secrets edit secret/mac 2>&1")
     ann.says("aspen secrets rollback secret/mac")
     assert ann.says("aspen secrets get secret/mac --field a") == "1\n"
