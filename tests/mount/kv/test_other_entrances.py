@@ -16,7 +16,7 @@ from aspenfs.client.connection import ControlClient
 from tests.support.mount.clients import open_secrets
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.networks import free_port
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, pause
 from tools.harness.fixtures import Loopback
 
 SMALL_LOG = True
@@ -157,7 +157,7 @@ def test_a_write_after_the_end_of_a_lease_makes_a_new_key(member, key, is_held):
         deadline_s = time.monotonic() + DEADLINE_S
         while not has_ended():  # `wait_for` would pause for as long as the invalidation is delayed
             assert time.monotonic() < deadline_s
-            time.sleep(0.005)
+            pause(0.005)
         key.path.write_bytes(b"new")
     finally:
         os.close(descriptor)
