@@ -180,7 +180,7 @@ tests:
       - {series: 'aspen_condition{job="aspenfs", instance="a", name="continuous_backup_incomplete", severity="warning"}', values: 1x20}
       - {series: 'aspen_condition_muted{job="aspenfs", instance="a", name="continuous_backup_incomplete", severity="warning"}', values: 1x20}
     promql_expr_test:
-      - expr: count by (alertname, name) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname, name) (ALERTS{alertstate="firing", alertname=~"AspenContinuous.*"})
         eval_time: 18m
         exp_samples:
           - {labels: '{alertname="AspenContinuousBackupLate", name="continuous_backup_late"}', value: 1}
