@@ -24,12 +24,15 @@ class Child:
     def __init__(self, node, directory):
         self.node = node
         self.assignment = ASSIGNMENT
+        self.cpu_s = 0.0
+        self.requests = 0  # of the member's users
         parts = node.store, node.volume.chunks, node.chunk_store, FakeClock(), SystemEntropy(), directory
-        backed_up = BackedUpNode(*parts, "test", node.volume.delegations.ask_all, lambda _: nullcontext())
+        ask_all = node.volume.delegations.ask_all
+        backed_up = BackedUpNode(*parts, "test", ask_all, lambda _: nullcontext(), lambda: self.requests)
         self.runs = MemberRuns(backed_up, lambda: self.assignment)
 
     async def ask(self, method, *arguments):
-        await pipe.send(self.stream, method, arguments, None)
+        await pipe.send(self.stream, method, arguments, None, self.cpu_s)
         return await pipe.receive(self.stream)
 
     async def play(self, script):
@@ -88,7 +91,7 @@ def test_a_slow_upload_loses_its_read_view_and_is_continued_without_a_failure(wi
             await trio.testing.wait_all_tasks_blocked()
             kind, error = await child.ask("block", b"")
             assert kind == "error"
-            await pipe.send(child.stream, "ended", [error], None)
+            await pipe.send(child.stream, "ended", [error], None, 0)
 
         assert await child.play(script) is False
 
@@ -101,8 +104,32 @@ def test_a_member_that_was_replaced_may_not_store_or_delete(with_child):
             assert (await child.ask("record", {}))[0] == "answer"
             child.assignment = None
             _, error = await child.ask("record", {})
-            await pipe.send(child.stream, "ended", [error], None)
+            await pipe.send(child.stream, "ended", [error], None, 0)
 
         assert isinstance(await child.play(script), errors.Stale)
 
     with_child(scenario)
+
+
+def test_the_child_rests_after_a_burst_of_work_only_if_users_are_busy(tmp_path):
+    async def scenario(node):
+        async def waits_after(cpu_s, requests):
+            child.cpu_s += cpu_s
+            child.requests += requests
+            asked_s = trio.current_time()
+            await child.ask("end_rows")
+            return trio.current_time() > asked_s
+
+        async def script():
+            await child.ask("end_rows")
+            clock.autojump_threshold = 0.05
+            assert not await waits_after(cpu_s=1, requests=0)
+            assert not await waits_after(cpu_s=0.01, requests=1)
+            assert await waits_after(cpu_s=1, requests=0)
+            await pipe.send(child.stream, "ended", [None], None, 0)
+
+        child = Child(node, tmp_path)
+        assert await child.play(script) is True
+
+    clock = MockClock()
+    on_a_node(tmp_path, scenario, clock)

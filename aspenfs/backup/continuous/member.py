@@ -32,6 +32,8 @@ from aspenfs.limits import TRANSFER_AGE_MAX_S
 from aspenfs.seams import Clock, Entropy
 
 SILENCE_S_MAX: Final = 3600  # a child that asks for nothing keeps deleted files on the disk
+_BURST_S: Final = 0.1  # of the child's CPU time
+_REST_S: Final = 0.4  # so beside users, a run takes a fifth of one core
 _VARIABLES: Final = (
     "AWS_", "BOTO_", "REQUESTS_CA_BUNDLE", "SSL_CERT_",
     "http_proxy", "https_proxy", "no_proxy", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY",
@@ -50,6 +52,7 @@ class BackedUpNode(NamedTuple):
     release: str
     commit_delegated: Callable[[], Awaitable[None]]
     pin_objects: PinObjects
+    count_requests: Callable[[], int]  # all that users have made of this member
 
 
 class Assignment(NamedTuple):
@@ -130,6 +133,13 @@ class MemberRuns:
             self._node.store.state.written_keys.forget()
 
 
+class _Burst(NamedTuple):
+    """The child's CPU time, and the count of users' requests, when the child last began to work."""
+
+    cpu_s: float
+    requests: int
+
+
 class _Run:
     """Answers the child's requests during one run. It is the other end of `WorkingMember`."""
 
@@ -141,6 +151,7 @@ class _Run:
         self._view_holder = ExitStack()
         self._pins = AsyncExitStack()
         self._needed_above: bytes | None = None  # chunks with greater digests must stay; None: none must
+        self._burst: _Burst | None = None
         self.is_view_overdue = False
         self.progress = RunProgress()
 
@@ -159,10 +170,11 @@ class _Run:
         async with self._pins:
             with self._view_holder:
                 while True:
-                    method, arguments, progress = await self._next_request(stream)
+                    method, arguments, progress, cpu_s = await self._next_request(stream)
                     if method == "ended":
                         return None if arguments[0] is None else decode_error(arguments[0])
                     self.progress = RunProgress(*progress or ())
+                    await self._give_way(cpu_s)
                     try:
                         answer = await handlers[method](*arguments)
                     except errors.AspenError as error:
@@ -179,6 +191,19 @@ class _Run:
         with trio.move_on_after(SILENCE_S_MAX):
             return await pipe.receive(stream)
         raise errors.Unavailable("the run has made no progress for an hour; check the store and the network")
+
+    async def _give_way(self, cpu_s: float) -> None:
+        """Lets the child rest after each burst of work, if users have made requests meanwhile.
+
+        A low priority alone does not keep their latency down, since the chunks also pass through the loop.
+        The rests follow the child's CPU time, so they hardly slow a run that waits for the network.
+        """
+        if self._burst is not None and cpu_s - self._burst.cpu_s < _BURST_S:
+            return
+        requests = self._node.count_requests()
+        if self._burst is not None and requests != self._burst.requests:
+            await trio.sleep(_REST_S)
+        self._burst = _Burst(cpu_s, requests)
 
     async def _begin(self, stored_generation: int) -> tuple[Any, ...]:
         node = self._node

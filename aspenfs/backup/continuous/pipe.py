@@ -1,9 +1,11 @@
 """The messages between the daemon and its child process for continuous backups: msgpack, after its length.
 
-to the child    ["run", job]                    starts a run
-                ["answer", value], ["error", e]  for its last request
-to the daemon   [method, arguments, progress]   a request to `WorkingMember`; one at a time
-                ["ended", [error or nil], nil]  the run is over
+    to the child     ["run", job]                                  starts a run
+                     ["answer", value] or ["error", error]         for its last request
+    to the daemon    [method, arguments, progress, CPU seconds]    a request to `WorkingMember`
+                     ["ended", [error or nil], nil, 0]             the run is over
+
+The child makes one request at a time.
 """
 
 from typing import Any, Final, NamedTuple

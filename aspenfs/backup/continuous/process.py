@@ -7,6 +7,7 @@ exits as soon as that socket closes, also after a crash of the daemon.
 import os
 import socket
 import sys
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -41,7 +42,7 @@ class _Daemon:
         progress = writer and RunProgress(writer.stored_bytes, writer.chunks_done, writer.chunks_total)
         # A failed upload cancels its siblings. This answer must not be left over for the next request.
         with trio.CancelScope(shield=True):
-            await pipe.send(self._stream, method, arguments, progress)
+            await pipe.send(self._stream, method, arguments, progress, time.process_time())
             kind, value = await self._inbox.receive()
         if kind == "error":
             raise decode_error(value)
@@ -90,7 +91,7 @@ async def _serve(directory: Path) -> None:
             except errors.AspenError as error:
                 failure = encode_error(error)
                 bucket.close()  # the next run reads the credentials again
-            await pipe.send(stream, "ended", [failure], None)
+            await pipe.send(stream, "ended", [failure], None, 0)
 
 
 def _open_bucket(directory: Path, address: BucketAddress) -> S3Bucket:

@@ -48,6 +48,7 @@ _NAMING: Final = frozenset({"lookup", "create", "mknod", "mkdir", "symlink", "li
 _OF_KERNEL: Final = frozenset({"release", "releasedir"})  # they name no caller
 _WRITE_SIZE: Final = struct.Struct("=16xI")
 _GIT_PATHS: Final = "/info/refs", "/git-upload-pack", "/git-receive-pack"
+_KINDS_OF_USERS: Final = ("fuse", "client", "http", "ssh", "etcd")  # not commands, which may only be polling
 
 
 class _Program(NamedTuple):
@@ -128,6 +129,11 @@ class RequestMonitor:
         """Returns a copy of all timings."""
         copied = {key: Histogram(one.words) for key, one in self.timings.items()}
         return copied if self._counts is None else self._counts.timings() | copied
+
+    def count_of_users(self) -> int:
+        """Returns how many requests the mount, its clients and the servers have answered."""
+        timings = self.all_timings().items()
+        return sum(histogram.count for (kind, _, _), histogram in timings if kind in _KINDS_OF_USERS)
 
     def commands(self) -> dict[str, Command]:
         return {
