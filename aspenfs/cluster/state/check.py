@@ -78,6 +78,15 @@ def may_be_cut_off(path: str) -> bool:
         return True
 
 
+def entry_count(path: str) -> int:
+    """Returns about how many rows the database has, without a walk. It is 0 if damage hides that."""
+    try:
+        with open(path, "rb") as file:
+            return PageWalker(file.fileno()).entry_count()
+    except (DamagedPage, OSError):
+        return 0
+
+
 def is_unfinished(path: str) -> bool:
     """Whether the file was left by a process that was killed while creating the database."""
     with open(path, "rb") as file:

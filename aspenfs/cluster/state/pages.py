@@ -156,8 +156,12 @@ class PageWalker:
 
     def is_empty(self) -> bool:
         """Whether no tree has an entry. Call it first."""
+        return self.entry_count() == 0
+
+    def entry_count(self) -> int:
+        """Returns the number of entries in all trees, as LMDB has counted them. Call it first."""
         self._walk(_Walk(self._head.main, self._note_tree, numbers=False))
-        return not any(tree.entries for tree in self._trees.values())
+        return sum(tree.entries for tree in self._trees.values())
 
     def entries(self, tree: str, look: PageVisitor) -> None:
         """Walks the named tree in order, passing the entries of each leaf to `look`. Call it once

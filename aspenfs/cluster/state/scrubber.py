@@ -13,7 +13,7 @@ from typing import Final
 
 import trio
 
-from aspenfs.cluster.state.check import StateCheckSummary, may_be_cut_off, verify_file
+from aspenfs.cluster.state.check import StateCheckSummary, entry_count, may_be_cut_off, verify_file
 from aspenfs.cluster.state.damage import StateDamage
 from aspenfs.cluster.state.database import StateDb
 from aspenfs.cluster.state.pages import READABLE
@@ -24,6 +24,8 @@ from aspenfs.limits import DIGEST_GROWTH_BYTES_MAX, DIGEST_PERCENT, SCRUB_PERIOD
 logger = logging.getLogger(__name__)
 
 _PAGES_A_PAUSE: Final = 16  # some 0.5 ms of work
+_ROWS_A_SECOND_MAX: Final = 750_000  # more than a fast machine verifies
+_HOPELESS_SHARE: Final = 20  # of its budget is spent on a check that cannot finish, for the first pages
 
 
 class _GivenUp(Exception):
@@ -39,6 +41,8 @@ def before_start(path: Path, budget_s: float = START_CHECK_S) -> StateCheckSumma
     file = path / "data.mdb"
     if not file.exists() or not READABLE:
         return None
+    if entry_count(str(file)) > budget_s * _ROWS_A_SECOND_MAX:
+        budget_s /= _HOPELESS_SHARE
     deadline = math.inf if may_be_cut_off(str(file)) else time.monotonic() + budget_s
 
     def pause() -> None:

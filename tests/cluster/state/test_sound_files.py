@@ -3,11 +3,13 @@
 So many lives as ASPEN_LIVES says.
 """
 
+import itertools
 import os
 import random
 import resource
 from contextlib import ExitStack, closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import lmdb
@@ -56,6 +58,15 @@ def test_a_file_that_ends_before_its_last_free_pages_opens_unchanged(tmp_path: P
     assert verify_file(str(tmp_path / "data.mdb")).keys == rows
     assert (tmp_path / "data.mdb").read_bytes() == before
     assert scrubber.before_start(tmp_path, -1) is None  # a large one need not be walked first
+
+
+def test_a_start_soon_gives_up_a_check_of_too_many_rows(tmp_path: Path, monkeypatch) -> None:
+    with closing(StateDb(tmp_path, syncing=False)) as state:
+        state.apply([(b"k/%08d" % number, record(bytes(600))) for number in range(200)], 1, META)
+    monkeypatch.setattr(scrubber, "time", SimpleNamespace(monotonic=itertools.count().__next__))
+    assert scrubber.before_start(tmp_path, 100).keys == 200
+    monkeypatch.setattr(scrubber, "_ROWS_A_SECOND_MAX", 1)
+    assert scrubber.before_start(tmp_path, 100) is None
 
 
 def test_a_file_that_ends_before_a_page_in_use_is_damaged(tmp_path: Path) -> None:
