@@ -9,7 +9,7 @@ start, puts, and commands that read the history. At last a second member joins e
 key is erased, or with --compact that of all keys.
 
 Times are the daemon's CPU time, which a busy machine disturbs little. The exception is the longest step of
-the event loop, which means something only on an idle machine.
+the event loop, which means something only on an idle machine. The daemons' notes on long steps are printed.
 """
 
 import argparse
@@ -163,6 +163,8 @@ def run(arguments: argparse.Namespace) -> None:
         record(name, {"longest step so far, s": longest_step_s(node)})
     for name, cluster in clusters.items():
         record(name, measure_second_member(cluster, compacts=arguments.compact))
+    for node in clusters[WEEK]:
+        print(*(line for line in node.new_log().splitlines() if "loop_steps" in line), sep="\n")
     rows = {
         row: {name: median(figures[name]) for name in nodes}
         | {"ratio": median_ratio(figures[WEEK], figures[MINIMUM])}
