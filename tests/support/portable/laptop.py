@@ -18,8 +18,8 @@ class Laptop:
         programs = home / "programs"
         programs.mkdir(parents=True)
         (programs / "python3").symlink_to(os.path.realpath(sys.executable))  # outside the environment
-        for program in (*Path("/usr/bin").iterdir(), *Path("/bin").iterdir()):
-            is_left_out = program.name in ("aspen", "git-remote-aspen")  # of a package on this machine
+        for program in (path for folder in os.get_exec_path() for path in Path(folder).glob("*")):
+            is_left_out = program.name in ("aspen", "git-remote-aspen")  # of a full installation
             if not is_left_out and not (programs / program.name).is_symlink():
                 (programs / program.name).symlink_to(program)
         self.environment = {"HOME": str(home), "PATH": f"{self.launcher.parent}:{programs}"}
