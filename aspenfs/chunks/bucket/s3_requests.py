@@ -11,15 +11,19 @@ import json
 import os
 import re
 import subprocess
+import threading
 import time
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, TypeVar
+from urllib.parse import quote
 
 import urllib3.exceptions
 from botocore import exceptions as boto
+from botocore.auth import S3SigV4Auth
+from botocore.awsrequest import AWSRequest
 from botocore.credentials import RefreshableCredentials
 from botocore.parsers import ResponseParserError
 from botocore.utils import parse_timestamp
@@ -118,7 +122,11 @@ class S3Requests:
         with self._supplied():
             self._made = make_client(address, login, stall_s)
         self._client = self._made.s3
+        self._gets_directly = True  # until the store has answered one such request with an error
+        self._prefix_url = ""  # where the client has last found a version; the bucket is in its host or path
+        self._last_get = threading.local()
         events = self._client.meta.events
+        events.register("request-created.s3.GetObject", self._note_url)
         events.register("before-parse.s3.ListObjectsV2", partial(_require_listing, b"ListBucketResult"))
         events.register("before-parse.s3.ListObjectVersions", partial(_require_listing, b"VersionsResult"))
 
@@ -272,13 +280,39 @@ class S3Requests:
         """Reads like `S3Bucket.get_version`. Calls `begun` when the store starts sending."""
         more = {"VersionId": version_id} if version_id else {}
         with self._translated(name, (404,)):
+            if self._gets_directly and self._prefix_url and not version_id:
+                content = self._get_directly(name, bytes_max, begun)
+                if content is not None:
+                    return content
             answer = self._get_object(name, more)
+            self._prefix_url = self._last_get.url.partition("?")[0].removesuffix(quote(name))
             with answer["Body"]:
                 size = answer.get("ContentLength")
                 if (size or 0) > bytes_max:
                     raise errors.TooLarge(f"{self._address.url}/{name} has over {bytes_max} bytes")
                 begun()
                 return bytes(answer["Body"].read(bytes_max if size is None else None))
+
+    def _get_directly(self, name: str, bytes_max: int, begun: Callable[[], None]) -> bytes | None:
+        """Sends a GET past botocore's client, which takes half of the CPU time of a small download.
+
+        Returns None for any unusual answer, such as a redirect to another region. The client must handle it.
+        """
+        request = AWSRequest("GET", self._prefix_url + quote(name), stream_output=True)
+        S3SigV4Auth(self.credentials(), "s3", self._client.meta.region_name).add_auth(request)
+        response = self._made.transport.send(request.prepare())
+        length = response.headers.get("Content-Length", "")
+        if response.status_code != 200 or not length.isdecimal() or int(length) > bytes_max:
+            response.raw.close()
+            response.raw.release_conn()
+            self._gets_directly &= response.status_code in (200, 404)
+            return None
+        begun()
+        content: bytes = response.raw.read()
+        return content if len(content) == int(length) else None
+
+    def _note_url(self, request: Any, **_: object) -> None:
+        self._last_get.url = request.url
 
     def versions(
         self, prefix: str, marker: Mapping[str, str]

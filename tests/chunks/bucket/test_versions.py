@@ -1,5 +1,7 @@
 """Versions, delete markers and Object Lock, on SeaweedFS."""
 
+from unittest.mock import Mock
+
 import pytest
 import trio
 
@@ -44,3 +46,18 @@ def test_a_bucket_reports_whether_it_locks_new_objects(store):
         trio.run(plain.put, "a", b"x")
         (version,) = trio.run(plain.versions, "")
         assert trio.run(plain.get_version, "a", version.version_id, 1) == b"x"
+
+
+def test_versions_are_read_past_botocores_client_until_the_store_refuses_that(store, monkeypatch):
+    with store.bucket("p=1/q") as bucket:
+        trio.run(bucket.put, "a", b"x")
+        calls = []
+        events = bucket._client._client.meta.events
+        events.register("before-call.s3.GetObject", lambda **_: calls.append("client"))
+        assert [trio.run(bucket.get_version, "a", "", 1) for _ in range(3)] == [b"x"] * 3
+        with pytest.raises(errors.NotFound):
+            trio.run(bucket.get_version, "b", "", 1)
+        assert (trio.run(bucket.get_version, "a", "", 1), len(calls)) == (b"x", 2)
+        monkeypatch.setattr(s3_requests, "S3SigV4Auth", signer := Mock())
+        assert [trio.run(bucket.get_version, "a", "", 1) for _ in range(2)] == [b"x"] * 2
+        assert (signer.call_count, len(calls)) == (1, 4)
