@@ -10,7 +10,8 @@ CPU time is that of the command and of the daemon with its children, without the
 after the first are those of the daemon's own schedule, so they include up to --every seconds of a daemon at
 rest. The archive is compressed and encrypted, as a scheduled one is. The restores take turns. Latency is that
 of writing a key and reading a small file through the mount, before, during and after the first run; it means
-something only on an idle machine. The disk needs four times --gb.
+something only on an idle machine. Meanwhile the store has idle priority, but it shares the disk, which needs
+four times --gb. --rounds 0 leaves out the scheduled runs and the restores.
 """
 
 import argparse
@@ -142,6 +143,7 @@ class Site:
         self.directory = scratch()
         self.key = self.directory / "key"
         self._bucket = CLEANUP.enter_context(store.bucket(PREFIX))
+        self._store = store
         self._names: set[str] = set()  # in the bucket, after the last measurement
         self._client = CLEANUP.enter_context(connect(node))
         self._environment = os.environ | store.environment | {"ASPEN_STATE_DIR": str(node.state)}
@@ -188,6 +190,10 @@ class Site:
         row["stored kB"] = sum(sizes) / 1000
         row["objects"] = len(sizes)
 
+    def schedule_store(self, policy: int) -> None:
+        for thread in os.listdir(f"/proc/{self._store.pid}/task"):
+            os.sched_setscheduler(int(thread), policy, os.sched_param(0))
+
     def latencies_ms(self, goes_on: Callable[[], bool]) -> dict[str, float]:
         """Returns the median times of two calls through the mount, which it repeats while `goes_on`."""
         root = self.node.mountpoint
@@ -218,9 +224,11 @@ def measure_runs(site: Site, data: Data, recipient: str, rounds: int, every_s: i
             runs[name][column].append(value)
 
     with site.measured(row := {"written kB": data.written_bytes / 1000}):
+        site.schedule_store(os.SCHED_IDLE)  # it stands for another machine
         first_run = site.start("backup", "continuous", URL, "--encrypt-to", recipient, "--every", "24h")
         latencies["during the first run"] = site.latencies_ms(lambda: first_run.poll() is None)
         site.finish(first_run)
+        site.schedule_store(os.SCHED_OTHER)
     record("first run, with the probes", row)
     latencies["after"] = site.latencies_at_rest_ms()
     with site.measured({}):  # which takes the probes' changes
