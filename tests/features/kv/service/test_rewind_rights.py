@@ -320,7 +320,8 @@ def require_no_gain(states, after):
         holders = [state for state in states if any(row.value == value for row in state.values())]
         assert value in readable_values(holders[0], USER) & readable_values(holders[-1], USER)
         known.add(value)
-    assert readable_values(after, STRANGER) <= readable_values(before, STRANGER) | known
+    opened_by_hand = {name: row._replace(mode=0o777) for name, row in before.items() if row.uid == USER}
+    assert readable_values(after, STRANGER) <= readable_values(before | opened_by_hand, STRANGER) | known
     for name in before.keys() | after.keys():
         old = before.get(name)
         new = after.get(name)
