@@ -227,6 +227,17 @@ def call(method, /, **params):
     return lambda person: partial(succeeds, users_socket(person).call, method, **params)
 
 
+def _rewind(person):
+    """A dry run to the oldest revision that the history has."""
+    client = users_socket(person)
+
+    def rewind():
+        before = client.call("kv.retention").result["revision"]
+        client.call("kv.rewind", key=b"open/", before=before, dry_run=True)
+
+    return partial(succeeds, rewind)
+
+
 def watch(method, **params):
     def open_(person):
         items = users_socket(person).stream(method, **params)
@@ -386,6 +397,7 @@ ENTRANCES = [
             lambda person: partial(succeeds, users_socket(person).txn, [], [_PUT]),
         ),
         ("earlier values", "uid", "kv/service/history", call("kv.history", start=b"open/", end=b"open0")),
+        ("a rollback to a state", "uid", "kv/feature", _rewind),
         ("a watch by socket", "uid", "", watch("kv.watch", start=b"changes/", end=b"changes0")),
         (
             "events by socket",

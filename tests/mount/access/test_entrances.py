@@ -54,12 +54,13 @@ _ADMITS = re.compile(
 # Nobody calls a renewal of a certificate: test_renewal.py has the events that end those.
 # A restart reopens the file of the update hook, which changes no ref.
 # A link gives no session, and test_invitations.py has the events that end it.
+# `kv.retention` gives a local user only the reach of the history, which is also in the status.
 # `setup.places` gives a local user only the addresses of the cluster, and no stored data.
 NO_ENTRANCES = """
     access/core/router access/core/logins/cert/method client_mounts/service/rpc
     forge/service/import_rpc forge/service/rpc hooks/service/handlers secrets/tree/system
     forge/web/rights hooks/tree/files secrets/core/pki/renewal setup/service/requests forge/tree/unfinished
-    access/service/config site/web/invitation setup/service/rpc
+    access/service/config site/web/invitation setup/service/rpc kv/service/retention
 """
 
 
