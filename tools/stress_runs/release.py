@@ -30,6 +30,8 @@ STEPS: Final = {
     "package": "tools/stress package",
     "containers": "tools/stress containers",
     "hard-clients": "tools/stress hard-clients --seed 1 --minutes 3",
+    "entrances/calm": "tools/stress entrances --seed 1 --minutes 2",
+    "entrances/faults": "tools/stress entrances --seed 2 --minutes 2 --faults all",
     "durability": "tools/stress durability --seed 1 --faults 6",
     "redundancy": "tools/stress redundancy --seed 3 --rounds 1",
     "backups": "tools/stress backups --seed 1 --rounds 1",

@@ -43,6 +43,8 @@ def stress_runs(seed: int) -> dict[str, str]:
         "simulate/keys": f"--seeds {seed}-{seed + 299}",
         "simulate/features": f"--seeds {seed}-{seed + 199} --topics --locks --snapshots",
         "life": "--minutes 30",
+        "entrances/calm": "--minutes 10",
+        "entrances/faults": "--minutes 10 --faults all",
         "durability": "--faults 20",
         "redundancy": "--rounds 4",
         "forge": f"--first {seed} --seeds 5",
