@@ -10,6 +10,7 @@ import trio
 from aspenfs import errors
 from aspenfs.features.kv.tree.tree import KVTree
 from aspenfs.state_machine.types import Event
+from aspenfs.vfs.tree import SetAttr
 from aspenfs.vfs.values.files import O_DRAFT, KeyChange
 from tests.support.coherence.hosts import POLL_S, Hosts, HostStore, run, together
 from tests.support.files.volumes import CALLER
@@ -286,5 +287,23 @@ def test_a_new_key_that_is_not_stored_yet_counts_as_replaced_once_a_rename_is_ap
         await a.mounted.rename(b"tmp", b"f")
         assert a.meanwhile is None
         assert await b.keys() == {b"f": b"saved"}
+
+    with_places(test)
+
+
+@pytest.mark.parametrize("folder", [b"d", b"d/one", b"d/two"])
+def test_a_new_key_that_is_not_stored_yet_follows_a_rename_of_its_folder(folder: bytes) -> None:
+    async def test(hosts: Hosts, a: Place, b: Place, c: Place) -> None:
+        for path in (b"first", b"first/one", b"first/two"):
+            await a.mounted.mkdir(path)
+            await a.mounted.set(path, SetAttr(atime_ns=1, mtime_ns=1))
+        await a.mounted.rename(b"first", b"d")  # now only their order tells the markers apart
+        parent = (await a.mounted.stat(folder)).ino
+        _, file = await a.tree.create(parent, b"f", 0o644, os.O_WRONLY | os.O_TRUNC | O_DRAFT, CALLER)
+        await b.store.barrier()
+        await b.mounted.rename(b"d", b"e")
+        await a.store.barrier()
+        await file.store(KeyChange(0, ((0, b"output"),)))
+        assert await b.keys() == {b"e" + folder[1:] + b"/f": b"output"}
 
     with_places(test)

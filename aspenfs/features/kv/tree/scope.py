@@ -79,8 +79,11 @@ class KvScope:
         prefix = self._prefix(path)
         if isinstance(inode, DirectoryInode):
             return inode.prefix.startswith(prefix)
+        if inode is None:
+            return False
+        key = inode.key if inode.plan is None else inode.plan.key
         # The key `a` is the file %value in the directory a/.
-        return inode is not None and (inode.key is None or (inode.key + b"/").startswith(KEYS + prefix))
+        return key is None or (key + b"/").startswith(KEYS + prefix)
 
     def is_removed(self, ino: int) -> bool:
         inode = self._space.inodes.by_ino.get(ino)
