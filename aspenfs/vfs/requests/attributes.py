@@ -115,16 +115,17 @@ class AttributeRequests:
             # lead to another file by now (scenario `gone_file`).
             left = await self.paths.walks.check_gone(inode, caller)
         if left is None and caller:
-            self.repeat_if_creating(tree, caller)
+            self.repeat_if_creating(inode, caller)
         return left
 
-    def repeat_if_creating(self, tree: Tree, caller: Caller, *, writes: bool = False) -> None:
+    def repeat_if_creating(self, inode: int, caller: Caller, *, writes: bool = False) -> None:
         """Raises Stale if a secret has gone between the LOOKUP and the OPEN of a call that may create it.
 
         `echo x >> secret` must not fail with ENOENT beside `rm secret`, and the repeated call creates it. No
         request shows O_CREAT, so this goes by the caller's system call, or by an OPEN that `writes`.
         """
-        if not tree.has_values or tree.checks_paths:
+        tree, ino = self.inodes.locate(inode)
+        if not tree.stands_for_path(ino):
             return
         if writes or (self.values.host.callers.wanted_access(caller.pid) or 0) & os.W_OK:
             raise errors.Stale("this secret was removed after its lookup")
