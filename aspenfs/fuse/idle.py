@@ -15,7 +15,7 @@ import trio
 from aspenfs.host import polling
 
 SPIN_US: Final = 50  # by default, the spin before a blocking wait takes at most this long
-TAP_SPIN_US: Final = 100  # the same in a burst of `tap.c`, which polls without the interpreter lock
+TAP_SPIN_FACTOR: Final = 2  # a burst of `tap.c`, which polls without the interpreter lock, spins longer
 
 _SLICE_S: Final = 0.000_25  # requests are served this long between visits while trio has something to run
 _VISIT_S: Final = 0.004  # trio is visited at least this often while requests keep coming
@@ -23,11 +23,11 @@ _BLOCK_S_MAX: Final = 5.0  # a wait ends after this time, should anything have e
 _SPIN_BACKOFF_MAX: Final = 255  # after a row of spins in vain, at most this many waits skip theirs
 
 
-def usable_spin_us(spin_us: int | None, default_us: int) -> int:
+def usable_spin_us(spin_us: int | None) -> int:
     """Returns how long to poll, given the mount option. With one CPU, polling would only delay the caller."""
     if (os.cpu_count() or 1) == 1:
         return 0
-    return default_us if spin_us is None else spin_us
+    return SPIN_US if spin_us is None else spin_us
 
 
 class RunnableTasks(trio.abc.Instrument):
@@ -60,7 +60,7 @@ class IdleWaiter:
         self._poller = poller
         self._sleep_s = poller.sleep_s
         self._dispatch = poller.dispatch
-        self._spin_s = usable_spin_us(spin_us, SPIN_US) / 1e6
+        self._spin_s = usable_spin_us(spin_us) / 1e6
         self._no_spin = no_spin
         self._spins_to_skip = 0
         self._spin_backoff = 0

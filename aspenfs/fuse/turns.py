@@ -20,7 +20,13 @@ from typing import Any, Final, cast
 import trio
 
 from aspenfs.fuse import tap, waiting
-from aspenfs.fuse.idle import TAP_SPIN_US, IdleWaiter, RunnableTasks, private_parts_missing, usable_spin_us
+from aspenfs.fuse.idle import (
+    TAP_SPIN_FACTOR,
+    IdleWaiter,
+    RunnableTasks,
+    private_parts_missing,
+    usable_spin_us,
+)
 
 SessionLoop = Callable[..., Coroutine[Any, Any, None]]
 DOZE_S: Final = 0.01
@@ -215,7 +221,7 @@ class WorkerTurns:
         if self.direct:
             self._waiter = IdleWaiter(fd, self._runnable.tasks, self.spin_us, self.no_spin)
             tap.hooks.loop_fd = self._waiter.loop_fd
-            tap.hooks.spin_ns = 1000 * usable_spin_us(self.spin_us, TAP_SPIN_US)
+            tap.hooks.spin_ns = 1000 * TAP_SPIN_FACTOR * usable_spin_us(self.spin_us)
             self._watch(watching=True)
 
     def _watch(self, *, watching: bool) -> None:

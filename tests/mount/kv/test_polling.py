@@ -30,5 +30,5 @@ def cpu_s_for_slow_reader(options):
 
 def test_the_daemon_stops_polling_for_a_reader_that_pauses():
     """Polling at each of these pauses would take 0.6 to 4.6 ms."""
-    extra_s = cpu_s_for_slow_reader("spin_us=3000") - cpu_s_for_slow_reader("spin_us=0")
+    extra_s = cpu_s_for_slow_reader("spin_us=2500") - cpu_s_for_slow_reader("spin_us=0")
     assert extra_s < OPENS * 0.0015
