@@ -88,8 +88,8 @@ async def resumption(
         count = 0
         while rest is not None and history.compacted(state) == mark:
             # The events at the mark keep their previous values, so the revision before it can still be read.
-            items = ranges.items_at(state, rest, end, mark - 1, keys_only=True, reverse=False)
-            rows, rest = ranges.page(items, _STEP_KEYS, keys_only=True)
+            names = ranges.names_at(state, rest, end, mark - 1, keys_only=True)
+            rows, rest = ranges.page(names, _STEP_KEYS, keys_only=True)
             if any(record.mod_revision >= first for _, record, _ in rows):
                 return None
             count += len(rows)

@@ -13,15 +13,17 @@ from aspenfs.state_machine.swap_files import has_swap_name, is_swap_file
 from aspenfs.state_machine.types import Record
 
 _PASSED_BYTES_MAX: Final = 16 * MIB  # of the values that a page leaves out: py-lmdb touches their pages
+ABSENT_KEYS_MAX: Final = 1_024  # that a page at an old revision passes: some 10 ms
 _COUNTED_KEYS_MAX: Final = 4_096  # in one step: about a millisecond
 _CHANGES_MAX: Final = 512  # that one step reads from the history
 
 Items = Iterator[tuple[bytes, Record]]
+Names = Iterator[tuple[bytes, Record | None]]  # None for a key that was absent at the revision
 
 
 class RangePage(NamedTuple):
     """The first rows of a range, each with the size of its value. `rest` is the start of the next page, which
-    may be empty, or None if the range has ended.
+    may be empty, or None if the range has ended. A page of the past may have no rows, and yet a `rest`.
     """
 
     rows: list[tuple[bytes, Record, int]]
@@ -42,17 +44,31 @@ def items_at(
     state: Listable, start: bytes, end: bytes, revision: int, *, keys_only: bool, reverse: bool
 ) -> Items:
     """Iterates like `history.items_at`, without loading the versions that it skips."""
-    for key, record in history.items_at(_Heads(state), start, end, revision, reverse=reverse):
-        is_wanted = not keys_only and type(record.value) is Unloaded
+    names = names_at(state, start, end, revision, keys_only=keys_only, reverse=reverse)
+    return ((key, record) for key, record in names if record is not None)
+
+
+def names_at(
+    state: Listable, start: bytes, end: bytes, revision: int, *, keys_only: bool, reverse: bool = False
+) -> Names:
+    """Iterates like `history.names_at`, without loading the versions that it skips."""
+    for key, record in history.names_at(_Heads(state), start, end, revision, reverse=reverse):
+        is_wanted = not keys_only and record is not None and type(record.value) is Unloaded
         yield key, (is_wanted and history.get_at(state, key, revision)) or record
 
 
-def page(items: Iterable[tuple[bytes, Record]], limit: int, *, keys_only: bool) -> RangePage:
+def page(items: Iterable[tuple[bytes, Record | None]], limit: int, *, keys_only: bool) -> RangePage:
     """Takes one page from `items`. See `Store.page`."""
-    rows = []
+    rows: list[tuple[bytes, Record, int]] = []
     kept = 0
     passed = 0
+    absent_count = 0
     for key, record in items:
+        if record is None:
+            absent_count += 1
+            if absent_count == ABSENT_KEYS_MAX:
+                return RangePage(rows, key + b"\0")
+            continue
         size = size_of(record.value)
         rows.append((key, Record(b"", *record[1:]) if keys_only else record, size))
         kept += len(key) if keys_only else len(key) + size

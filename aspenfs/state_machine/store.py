@@ -126,6 +126,9 @@ class Store(Protocol):
     ) -> RangePage:
         """Returns the first rows of a range like `range`, as a step of a listing: at most `limit`, and fewer
         if their values are large. They fit a frame of the control socket.
+
+        Unlike `range`, it passes only a bounded number of keys that were absent at `revision`. So a page may
+        be empty, and only its `rest` tells whether the range has ended.
         """
 
     def heads(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, Record]]:

@@ -1,6 +1,7 @@
 """What expires from a long history, how it is measured, and what is read of a busy key in it."""
 
 import random
+from functools import partial
 
 import pytest
 import trio
@@ -14,6 +15,7 @@ from aspenfs.state_machine import (
     keys,
     levels,
     past_values,
+    ranges,
     retention,
 )
 from aspenfs.state_machine.attribution import Writer, WritingAs
@@ -305,3 +307,23 @@ def test_a_value_that_has_moved_on_from_a_brief_backup_stays_closed(store):
         save_by_rename(store, number)
     store.spare_all(bytes_max=40_000)
     assert [value.has_left for value in store.engine.past_values(b"k/conf")] == [False, True]
+
+
+@pytest.mark.parametrize("limit", [1, 3, 100])
+def test_a_page_of_the_past_passes_few_absent_keys_and_misses_none(store, monkeypatch, limit):
+    monkeypatch.setattr(ranges, "ABSENT_KEYS_MAX", 5)
+    names = [b"k/%03d" % number for number in range(200)]
+    former_keys = [names[0], names[70], names[70] + b"\0", names[150]]
+    store.write(*(put(name, b"gone before") for name in names[:100]))
+    store.write(*map(delete, names[:100]))
+    revision = store.write(*(put(key, b"then") for key in former_keys))
+    store.write(*(put(name, b"later") for name in names[100:]))
+    store.write(*map(delete, names[100:180]))
+    listed = []
+    rest = b"k/"
+    while rest is not None:
+        read_page = partial(store.engine.page, rest, b"k0", limit, revision=revision)
+        (rows, rest), read_count = store.rows_read_by(read_page)
+        assert read_count < 30
+        listed += [(key, record.value) for key, record, _ in rows]
+    assert listed == [(key, b"then") for key in former_keys]

@@ -102,7 +102,8 @@ class _WritersBursts:
             self._bursts.update((step.time_ns, burst) for step in taken)
             if len(changed) > 1:
                 self._deployed.update(row for row in changed if _overlaps(series.get(row), changed[row]))
-            candidates.append((self._line(name, taken[-1], changed)._replace(burst=burst), set(changed)))
+            line = await self._line(name, taken[-1], changed)
+            candidates.append((line._replace(burst=burst), set(changed)))
         unfolded = {row for row in self._deployed if series[row].times <= _DEPLOYMENTS_LISTED_MAX}
         folded = series.keys() - unfolded
         own_lines = [line for line, rows in candidates if not rows <= folded]
@@ -145,7 +146,7 @@ class _WritersBursts:
         created = []
         for row, own in sorted(changed.items()):
             await self._timeline.pace()
-            if not self._timeline.existed(row, own[0].revision):
+            if not await self._timeline.existed(row, own[0].revision):
                 created.append(name_of(row))
         kept = await self._heartbeats_within(name, revisions[0], revisions[-1])
         command = rewind_command(name, revisions[0], revisions[-1], kept)
@@ -158,7 +159,7 @@ class _WritersBursts:
         beats = [step for step in self._beats[start:end] if is_in(name, step.row)]
         return sorted(map(name_of, await self._changed_rows(beats)))
 
-    def _line(self, name: bytes, last: Step, changed: dict[bytes, list[Step]]) -> Change:
+    async def _line(self, name: bytes, last: Step, changed: dict[bytes, list[Step]]) -> Change:
         line = Change(KEY, name, CHANGED, last.time_ns, last.writer)
         if len(changed) > 1:
             kind = "folders" if all(map(is_folder, changed)) else "names"
@@ -166,9 +167,9 @@ class _WritersBursts:
         ((row, steps),) = changed.items()
         revision, before, after = self._timeline.difference(steps)
         if after is None:
-            is_gone = not self._timeline.existed(row, steps[-1].revision + 1)
+            is_gone = not await self._timeline.existed(row, steps[-1].revision + 1)
             return line._replace(action=DELETED if is_gone else PERMISSIONS)
-        if not self._timeline.existed(row, revision):
+        if not await self._timeline.existed(row, revision):
             return line._replace(action=CREATED)
         if before is not None and before.value != after.value:
             return line

@@ -67,7 +67,7 @@ class RewindPlan:
         self.changed_rows = timeline.changed_rows()
         for row in self.changed_rows:
             await timeline.pace()
-            self._plan_row(row)
+            await self._plan_row(row)
         if self.resets:
             first_writer = self._first_writer()
             for reset in self.resets.values():
@@ -76,7 +76,7 @@ class RewindPlan:
         for reset in list(self.resets.values()):
             await timeline.pace()
             if reset.then is not None:
-                self._plan_folders_of(reset)
+                await self._plan_folders_of(reset)
                 if self._was_withdrawn(reset, reset.then):
                     self.objections[reset.row] = "its value was moved to a place that may have fewer readers"
         for row in list(self.staying):
@@ -84,7 +84,7 @@ class RewindPlan:
             if self._store.get(row) is not None:
                 self._keep_folders_of(row)
 
-    def _plan_row(self, row: bytes) -> None:
+    async def _plan_row(self, row: bytes) -> None:
         timeline = self.timeline
         steps = timeline.steps_of(row)
         now = self._store.get(row)
@@ -101,7 +101,7 @@ class RewindPlan:
         if not undone or is_same(change.before, change.after):
             self.staying[row] = _changed_by(steps[-1])
             return
-        self._reset(row, change.revision)
+        await self._reset(row, change.revision)
         if not is_same(now, change.after):
             self.objections[row] = _changed_by(steps[-1])
 
@@ -127,16 +127,16 @@ class RewindPlan:
         first_writer = self.timeline.steps[0].writer
         return [step for step in steps if step.revision <= self._through and step.writer == first_writer]
 
-    def _reset(self, row: bytes, revision: int) -> None:
+    async def _reset(self, row: bytes, revision: int) -> None:
         now = self._store.get(row)
         if now is not None:
             now = now._replace(value=b"")  # the plan holds all its rows in memory
         then = self.timeline.before(row, revision)
-        deletes_name = then is None and not self.timeline.existed(row, revision)
+        deletes_name = then is None and not await self.timeline.existed(row, revision)
         self.resets[row] = Reset(row, revision, now, then, deletes_name)
         self.staying.pop(row, None)
 
-    def _plan_folders_of(self, reset: Reset) -> None:
+    async def _plan_folders_of(self, reset: Reset) -> None:
         """Brings back the folders that a restored name needs, and objects if one would not protect it."""
         for folder in folders_above(reset.row):
             namesake = KEYS + name_of(folder).removesuffix(b"/")
@@ -148,7 +148,7 @@ class RewindPlan:
             now = self._store.get(folder)
             then = self.timeline.before(folder, reset.revision)
             if then is not None and now is None:
-                self._reset(folder, reset.revision)
+                await self._reset(folder, reset.revision)
             elif is_closed(then) and not is_same(now, then):
                 self.objections[folder] = "it was closed at that time, and may have other readers now"
 

@@ -265,23 +265,25 @@ class KeyMethods:
             await call.wait_room()
             try:
                 at = revision if is_one_revision else None
-                rows = self._store.page(start, end, room, revision=at, keys_only=is_bare).rows
+                rows, rest = self._store.page(start, end, room, revision=at, keys_only=is_bare)
             except errors.Compacted:
-                if asked or not count:
+                if asked:
                     raise
                 is_one_revision = False
                 continue
-            if not rows:
-                more = False
-                break
             count += len(rows)
-            start = rows[-1][0] + b"\0"
             page = [_wire(key, record, keys_only=is_bare) for key, record, _ in rows]
             if sizes_only and not keys_only:
                 for wire, row in zip(page, rows, strict=True):
                     wire[2] = row[2]
-            await call.item({"revision": revision, "records": page})
+            if page:
+                await call.item({"revision": revision, "records": page})
             del rows, page  # the wait for the next one may be long
+            if rest is None:
+                more = False
+                break
+            start = rest
+            await trio.lowlevel.checkpoint()
         return {"revision": revision, "count": count, "more": more, "snapshot": is_one_revision}
 
     async def txn(self, call: Call) -> Any:

@@ -7,20 +7,20 @@ state. Nothing here checks rights: `rewind_rights.py` decides what a user may se
 
 from bisect import bisect_left
 from collections.abc import Sequence
-from itertools import islice
 from typing import Final, NamedTuple
 
 import trio
 
 from aspenfs import errors
 from aspenfs.access.core.fields import show_time
+from aspenfs.features.kv.service.past_keys import had_keys
 from aspenfs.state_machine import history, keys, reach
 from aspenfs.state_machine.attribution import Writer, stamp_of, writer_in
 from aspenfs.state_machine.keys import FOLDERS, KEYS
 from aspenfs.state_machine.recent_keys import last_change_ns
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.swap_files import is_swap_file
-from aspenfs.state_machine.types import Record, prefix_end
+from aspenfs.state_machine.types import Record
 
 LEAD_NS: Final = 3_600 * 10**9  # by which a timeline precedes its period, for long bursts and wrong clocks
 _CHANGES_A_TURN: Final = 256  # that are read before other tasks run
@@ -103,7 +103,7 @@ def is_transient(row: bytes, *states: Record | None) -> bool:
 class Timeline:
     """The changes of the key or folder `name`, and of the folders above it, from the revision `first` on.
 
-    Its answers are right only while it has caught up. So await nothing but `catch_up` and `pace` between
+    Its answers are right only while it has caught up. So await nothing but its own methods between
     them.
     """
 
@@ -192,11 +192,15 @@ class Timeline:
         after = self.before(first.row, steps[-1].revision + 1)
         return Difference(first.revision, before, after)
 
-    def existed(self, row: bytes, revision: int) -> bool:
+    async def existed(self, row: bytes, revision: int) -> bool:
         """Whether a name existed just before a revision. A folder that has keys needs no marker for that."""
         if self.before(row, revision) is not None or row == FOLDERS:
             return True
         if not is_folder(row):
             return False
-        start = KEYS + name_of(row)
-        return any(islice(history.items_at(self.store.all_rows(), start, prefix_end(start), revision - 1), 1))
+        try:
+            has_existed = await had_keys(self.store, name_of(row), revision - 1)
+        except errors.Compacted:
+            raise out_of_reach(self.store) from None
+        await self.catch_up()
+        return has_existed

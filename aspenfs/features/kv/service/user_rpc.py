@@ -22,6 +22,7 @@ from aspenfs.control.protocol import CLIENT_ID_BYTES
 from aspenfs.events.core.envelope import StreamEvent
 from aspenfs.events.core.kv_events import key_prefix
 from aspenfs.features.kv.service import rpc
+from aspenfs.features.kv.service.past_keys import had_keys
 from aspenfs.features.kv.service.user_leases import NO_LEASE, UserLeases
 from aspenfs.features.kv.service.user_txn import READ_BYTES_MAX, UserTransaction
 from aspenfs.features.kv.tree.rights import KeyRights, UserAccess
@@ -139,11 +140,10 @@ class _UserKeys:
         access().require_range(keys[0])
         return access
 
-    def _check_past(self, judge: UserAccess, revision: int) -> None:
+    async def _check_past(self, judge: UserAccess, revision: int) -> None:
         """Raises Compacted if a range covers a part of a directory, and would raise it for the whole one."""
-        for prefix in judge.unknown_directories(revision):
-            base = KEYS + prefix
-            if self._store.page(base, types.prefix_end(base), 1, revision=revision, keys_only=True).rows:
+        for prefix in list(judge.unknown_directories(revision)):
+            if await had_keys(self._store, prefix, revision):
                 raise errors.Compacted(self._rights.known_from + 1)
 
     async def range(self, call: Call) -> Any:
@@ -152,9 +152,9 @@ class _UserKeys:
         result = {"revision": 0, "count": 0, "more": True, "snapshot": True}
 
         async def send(item: Any) -> None:
-            judge = access()
             revision = item["revision"]
-            self._check_past(judge, revision)
+            await self._check_past(access(), revision)
+            judge = access()  # a new one, since modes may have changed during that wait
             shown = [one for one in item["records"] if judge.reads_at(one[0], one[7], max(revision, one[4]))]
             page = shown[: limit - result["count"]] if limit else shown
             result.update(revision=revision, count=result["count"] + len(page))
@@ -165,7 +165,7 @@ class _UserKeys:
 
         with suppress(_Enough):
             whole = await self._keys.range(call.changed({**call.params, "limit": 0}, send))
-            self._check_past(access(), whole["revision"])
+            await self._check_past(access(), whole["revision"])
             return whole | {"count": result["count"]}
         return result
 

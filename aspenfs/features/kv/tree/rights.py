@@ -165,9 +165,11 @@ class KeyRights:
         if self.marker_at(prefix, revision) or removed_at(prefix, store) > revision:
             return True
         try:
-            return bool(store.page(base, prefix_end(base), 1, revision=revision, keys_only=True).rows)
+            page = store.page(base, prefix_end(base), 1, revision=revision, keys_only=True)
         except errors.Compacted:
             return if_compacted
+        # The keys beyond a page of absent ones count as a trace, which can only narrow a user's rights.
+        return bool(page.rows) or page.rest is not None
 
     def directories_at(self, key: bytes, revision: int) -> dict[bytes, Ownership] | None:
         """Returns the directories that a key was in at a revision, which may be compacted, by prefix. Returns

@@ -10,6 +10,7 @@ from aspenfs.control import protocol
 from aspenfs.control.command import Call
 from aspenfs.features.kv.service.rpc import kv_commands
 from aspenfs.limits import CONTROL_PAGE_BYTES, TXN_OPS_MAX
+from aspenfs.state_machine import ranges
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import put
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
@@ -66,3 +67,35 @@ def test_a_listing_outlasts_compaction_unless_it_names_a_revision(store: MemoryS
             await call(store, "kv.range", {"revision": store.revision}, compact)
 
     trio.run(main)
+
+
+@pytest.mark.parametrize(("limit", "wanted", "more"), [(0, [b"a", b"z"], False), (1, [b"a"], True)])
+def test_a_listing_of_the_past_lets_others_run_among_absent_keys(
+    store: MemoryStore, monkeypatch, limit: int, wanted: list[bytes], more: bool
+) -> None:
+    monkeypatch.setattr(ranges, "ABSENT_KEYS_MAX", 2)
+    pages = []
+    turns = []
+
+    async def collect(item: Any) -> None:
+        pages.append([record[0] for record in item["records"]])
+
+    async def take_turns() -> None:
+        while True:
+            turns.append(len(pages))
+            await trio.lowlevel.checkpoint()
+
+    async def main() -> Any:
+        revision = (await store.txn([], [put(b"k/a", b""), put(b"k/z", b"")])).revision
+        for number in range(20):
+            await store.txn([], [put(b"k/%d" % number, b""), put(b"k/tmp%d" % number, b"")])
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(take_turns)
+            summary = await call(store, "kv.range", {"revision": revision, "limit": limit}, collect)
+            nursery.cancel_scope.cancel()
+        return summary
+
+    summary = trio.run(main)
+    assert pages == [[key] for key in wanted]
+    assert (summary["count"], summary["more"], summary["snapshot"]) == (len(wanted), more, True)
+    assert turns.count(0) >= 8
