@@ -109,6 +109,15 @@ def test_the_page_of_an_invitation_has_the_line_too(member):
     assert line.replace("--user max", "--user eva") in added.stderr.decode()
 
 
+def test_a_view_of_the_line_is_not_audited_as_an_act_of_root(member):
+    member.node.aspen("account", "add", "ida", "--password-file", "-", stdin=PASSWORD.encode())
+    member.browse("/sign-in", mount="userpass", username="ida", password=PASSWORD)
+    assert "--ca-fingerprint" in line_on(member.browse("/account"))
+    trail = member.node.aspen("audit", "search", "--json")
+    assert b"forge-account" in trail
+    assert b"aspen-https/cert/ca" not in trail
+
+
 def test_commands_work_on_simulated_macos(member, tmp_path):
     ann = member.admit("ann", tmp_path)
     ann.simulate_macos()

@@ -21,7 +21,6 @@ from aspenfs.access.core.router import AccessCore
 from aspenfs.cluster.peers.addresses import PeerAddress
 from aspenfs.features.resources import Resources, ServedCertificate
 from aspenfs.features.setup.service import choices
-from aspenfs.features.setup.service.requests import as_root
 from aspenfs.host.loopback import is_loopback
 
 _KIND: Final = "setup.addresses"
@@ -98,7 +97,7 @@ class LoginAddresses:
     async def of_setup(self, chosen: choices.Choices) -> LoginAddress:
         """Returns the address for the certificate that `aspen setup` issues, which need not be served yet."""
         core = self._resources.part(AccessCore)
-        authority = (await as_root(core, "read", f"{HTTPS_CA}/cert/ca"))["certificate"]
+        authority = (await core.read_public(f"{HTTPS_CA}/cert/ca"))["certificate"]
         host = (*(chosen.https_names or ()), *self._advertised(), chosen.host_name)[0]
         return LoginAddress(
             f"https://{PeerAddress(host, chosen.https_port or 0)}",
