@@ -12,7 +12,9 @@ INSTALLER_PATH: Final = "/aspen/install.py"
 # `u`, `a` and `g` are a released interface, which `features/setup/web/installer.py` describes.
 _INSTALLING_STEPS: Final = (
     "import hashlib,os,ssl,sys,urllib.request as r",
-    'sys.excepthook=lambda t,e,b:sys.exit(f"aspen is not installed: {e}")',
+    'sys.excepthook=lambda t,e,b:sys.exit("aspen is not installed: %s"%'
+    '{503:"the member may be sealed or restarting",404:"the member may be older than 0.9.0"}'
+    '.get(getattr(e,"code",0),e))',
     # Neither the typed address nor a redirection may lead to plain HTTP.
     'u="https://"+sys.argv[1].split("//")[-1].strip("/")',
     "r.HTTPRedirectHandler.redirect_request=lambda*_:None",

@@ -132,6 +132,14 @@ def test_the_line_follows_no_redirection_and_never_uses_plain_http(member, lapto
     assert laptop.refuses(member.line()) == "aspen is not installed: HTTP Error 302: Found\n"
 
 
+@pytest.mark.parametrize(
+    ("path", "status", "advice"), [(CA, 503, "sealed or restarting"), (INSTALLER, 404, "older than 0.9.0")]
+)
+def test_the_line_says_why_a_member_may_refuse_it(member, laptop, path, status, advice):
+    member.files[path] = status
+    assert advice in laptop.refuses(member.line())
+
+
 def test_the_line_takes_the_proxy_that_aspen_takes(member, laptop):
     laptop.environment["HTTPS_PROXY"] = f"http://127.0.0.1:{member.server_port}"  # it serves as no proxy
     laptop.says(member.line())
