@@ -19,6 +19,15 @@ from tests.support.waiting import DEADLINE_S
 ROOT = Path(__file__).parents[1]
 
 
+def build_as_pip_does(folder, setting, preparation=""):
+    for name in ("pyproject.toml", "README.md", "LICENSE", "tools/setup/build_tap.py", "aspenfs/fuse/tap.c"):
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, folder / name)
+    program = f"import hatchling.build\n{preparation}\nhatchling.build.build_wheel('dist')"
+    command = [sys.executable, "-c", program]
+    return subprocess.run(command, cwd=folder, env=os.environ | setting, capture_output=True, text=True)
+
+
 @pytest.mark.parametrize(
     ("setting", "cause"),
     [
@@ -29,17 +38,20 @@ ROOT = Path(__file__).parents[1]
     ],
 )
 def test_a_build_without_its_tools_gives_the_advice_and_no_traceback(tmp_path, setting, cause) -> None:
-    for name in ("pyproject.toml", "README.md", "LICENSE", "tools/setup/build_tap.py", "aspenfs/fuse/tap.c"):
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(ROOT / name, tmp_path / name)
-    as_pip_does = [sys.executable, "-c", "import hatchling.build; hatchling.build.build_wheel('dist')"]
-    build = subprocess.run(
-        as_pip_does, cwd=tmp_path, env=os.environ | setting, capture_output=True, text=True
-    )
+    build = build_as_pip_does(tmp_path, setting)
     *_, cause_line, advice_line = build.stderr.splitlines()
     assert (build.returncode, "Traceback" in build.stderr) == (1, False)
     assert cause in cause_line
     assert "libfuse3-dev" in advice_line
+
+
+def test_a_wheel_is_built_without_the_headers_of_python(tmp_path) -> None:
+    """The host may have pyfuse3 already, which an isolated build cannot see."""
+    hide_pyfuse3 = "import sys; sys.modules['pyfuse3'] = None"
+    hide_headers = "import sysconfig; sysconfig.get_config_vars()['installed_base'] = '/nonexistent'"
+    build = build_as_pip_does(tmp_path, {}, f"{hide_pyfuse3}; {hide_headers}")
+    assert build.returncode == 0, build.stderr
+    assert list(tmp_path.glob("dist/*.whl"))
 
 
 def test_the_package_runs_as_the_command() -> None:

@@ -5,8 +5,6 @@ import shlex
 import shutil
 import subprocess
 import sysconfig
-from importlib.util import find_spec
-from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
@@ -14,6 +12,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 SOURCE: Final = "aspenfs/fuse/tap.c"
 LIBRARY: Final = "aspenfs/fuse/libtap.so"
 LIBFUSE: Final = "fuse3 >= 3.13"  # the first with fuse_session_custom_io
+# Only pyfuse3 needs python3-dev. An isolated build cannot see whether that library is still to be compiled.
 ADVICE: Final = (
     "next step: on Debian 12 or newer, apt-get install gcc libc6-dev pkg-config libfuse3-dev python3-dev; "
     "in a checkout, tools/up --install does that, and tools/up --conda serves a system with an older libfuse"
@@ -43,9 +42,6 @@ class TapBuildHook(BuildHookInterface):  # type: ignore[type-arg]
         flags = ["-std=gnu11", "-O2", "-Wall", "-Wextra", "-fPIC", "-shared"]
         compilation = [*compiler, *flags, "-o", LIBRARY, SOURCE, *libfuse_flags]
         _run(compilation, f"{SOURCE} does not compile, and the messages above say why", self.root)
-        # An installer compiles pyfuse3 next, whose failure would name no remedy.
-        if not find_spec("pyfuse3") and not Path(sysconfig.get_path("include"), "Python.h").exists():
-            _refuse("its library pyfuse3 needs the headers of Python")
         build_data["artifacts"].append(LIBRARY)
         build_data["pure_python"] = False
         platform = sysconfig.get_platform().replace("-", "_").replace(".", "_")
