@@ -9,6 +9,7 @@ import argparse
 import itertools
 import os
 import random
+import shlex
 import shutil
 import subprocess
 import sys
@@ -29,7 +30,7 @@ EVENTS = ("kill", "freeze", "isolate", "cut", "crash")
 WAIT_S = 600
 LINE_S = 0.02
 JOBS = {
-    "venv": f"{sys.executable} -m venv env && env/bin/python -c 'import pip'",
+    "venv": f"{shlex.quote(sys.executable)} -m venv env && env/bin/python -c 'import pip'",
     "tar": "tar xf $ARCHIVE",
     "git": """git init -q . && for n in 1 2 3 4 5 6 7 8; do
         mkdir d$n && seq $((n * 3000)) > d$n/f && echo $n >> all && git add -A && git commit -qm $n || exit

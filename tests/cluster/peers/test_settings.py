@@ -1,6 +1,7 @@
 """`peer.json`, and what is guessed where nobody said."""
 
 import json
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -94,7 +95,7 @@ def found_with(*commands: str) -> list[str]:
     """What a host advertises whose network these commands have made."""
     require("networks")
     script = "from aspenfs.cluster.peers import settings; print(*settings.decide('a').advertise)"
-    lines = "; ".join(["ip link set lo up", *commands, f'{sys.executable} -c "{script}"'])
+    lines = "; ".join(["ip link set lo up", *commands, f'{shlex.quote(sys.executable)} -c "{script}"'])
     command = ["unshare", "--net", "--map-root-user", "sh", "-ec", lines]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=DEADLINE_S)
     return done.stdout.split()

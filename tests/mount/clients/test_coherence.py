@@ -7,6 +7,7 @@ A usual run has the tests of USUAL. With --long every test runs in every layout,
 
 import os
 import re
+import shlex
 import shutil
 import signal
 import stat
@@ -124,8 +125,8 @@ CHANGES: Final = (
     "truncate -s 9000 g",
     "chmod 600 g; chmod 700 d",
     "touch -d @1000000000 g d",
-    f"{sys.executable} -Sc 'import os; os.setxattr(4, \"user.a\", bytes(1))' 4< g",
-    f"{sys.executable} -Sc 'import mmap; m = mmap.mmap(4, 4); m[0] = 33; m.flush()' 4<> g",
+    f"{shlex.quote(sys.executable)} -Sc 'import os; os.setxattr(4, \"user.a\", bytes(1))' 4< g",
+    f"{shlex.quote(sys.executable)} -Sc 'import mmap; m = mmap.mmap(4, 4); m[0] = 33; m.flush()' 4<> g",
     "cp g d/f",
     "mv g d/e/h",
     "mv d/f d/e/h",

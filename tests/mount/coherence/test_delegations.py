@@ -1,5 +1,6 @@
 """Delegations on real mounts: recalls, and holders that hang, die, are cut off or have a full disk."""
 
+import shlex
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -150,7 +151,7 @@ def test_a_tree_is_unpacked_built_and_pushed_and_its_host_is_killed_in_the_next_
     holder.sh(f"tar c -C {tmp_path} tree | tar x -C {path}")
     other.sh(f"diff -r {tmp_path}/tree {path}/tree")
     head = holder.sh(f"""
-        cd {path}/tree; {sys.executable} -m compileall -qb .
+        cd {path}/tree; {shlex.quote(sys.executable)} -m compileall -qb .
         git init -qb main; git add -A; {GIT} commit -qm built
         git init -qb main --bare ../origin; git push -q ../origin main; sync .; git rev-parse HEAD""")
     with building(cluster, holder, f"{path}/series") as finish:

@@ -4,6 +4,7 @@ import errno
 import json
 import os
 import re
+import shlex
 import subprocess
 import sys
 import time
@@ -120,7 +121,8 @@ def test_a_key_that_is_a_directory_or_a_revision_has_its_own_values(pair):
 
 
 EXCHANGE = (
-    f"""{sys.executable} -c 'import ctypes; ctypes.CDLL(None).renameat2(-100, b"k", -100, b"new", 2)'"""
+    f"{shlex.quote(sys.executable)} -c "
+    """'import ctypes; ctypes.CDLL(None).renameat2(-100, b"k", -100, b"new", 2)'"""
 )
 # What root does in a directory of its own, and the values of its key k that a member of GROUP may read.
 CASES = {

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -427,7 +428,7 @@ def test_removing_and_renaming_ask_the_policy_of_the_caller(mount: Mount, here: 
             "import os; os.setresgid(40, 40, 41); os.setuid(1234); os.chdir('secret/inherited'); "
             f"os.setresgid(41, 41, 41); print(open('key').read()); {change}"
         )
-        said = sh(here, f'{sys.executable} -c "{script}"')
+        said = sh(here, f'{shlex.quote(sys.executable)} -c "{script}"')
         assert said.stdout == "v\n"
         assert "PermissionError" in said.stderr
 

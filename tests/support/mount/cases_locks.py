@@ -2,6 +2,7 @@
 
 import errno
 import os
+import shlex
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -87,7 +88,7 @@ def test_three_hosts_count_under_each_kind_of_lock(cluster: Cluster) -> None:
 def test_three_hosts_write_to_one_sqlite_database(cluster: Cluster) -> None:
     tables = "create table counter (n); insert into counter values (0); create table log (x)"
     make = f"import sqlite3; sqlite3.connect('files/db').executescript('{tables}')"
-    cluster[1].sh(f'{sys.executable} -c "{make}"')
+    cluster[1].sh(f'{shlex.quote(sys.executable)} -c "{make}"')
     parts, transactions = sized(1, long=5), sized(6, long=10)  # of each host in each part
     for _ in range(parts):
         cluster.extend()
@@ -97,7 +98,7 @@ def test_three_hosts_write_to_one_sqlite_database(cluster: Cluster) -> None:
     look = f"import sqlite3; c = sqlite3.connect('files/db'); print({shown})"
     total = len(cluster) * parts * transactions
     for node in cluster:
-        assert node.sh(f'{sys.executable} -c "{look}"') == f"{total} {total} ok\n"
+        assert node.sh(f'{shlex.quote(sys.executable)} -c "{look}"') == f"{total} {total} ok\n"
 
 
 def test_of_three_cron_jobs_one_runs(cluster: Cluster) -> None:
