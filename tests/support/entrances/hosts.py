@@ -97,6 +97,7 @@ class Hosts:
         for folder in folders:
             first.sh(f"mkdir -p {folder}/{DUELS}")
         first.sh(f"chmod 777 kv/{FOLDER}")
+        first.sh(f"touch kv/{FOLDER}/key")  # secrets/keys/ lacks a folder of kv/ that has no key
         make_export(first, FOLDER, *folders)
         # The client begins at the first leader, whose changes follow each other most closely.
         self.client.attach(add_client(first, FOLDER, "laptop", *self.cluster))
