@@ -35,7 +35,10 @@ _ASK_S = 30.0
 _ANSWER_S = 2.0
 _SHOWN: Final = ("member", "directory", "every", "at", "keep", "recipients")
 _LIST_S: Final = 20.0  # a disk may have to spin up
-_ADVICE: Final = "run `aspen backup schedule DIR` on a member, or `aspen backup schedule --off` to do without"
+_ADVICE: Final = (
+    "run `aspen backup continuous s3://BUCKET/PREFIX` or `aspen backup schedule DIR` on a member, or "
+    "`aspen backup schedule --off` to do without"
+)
 _AHEAD_NS: Final = 3600 * 10**9  # a later time comes from a wrong clock, and would hide all real backups
 
 
@@ -92,11 +95,13 @@ class ClusterSchedules:
         cluster_id: bytes,
         name: Callable[[], str],
         is_member: Callable[[int], bool],
+        has_continuous_backups: Callable[[], bool] = lambda: False,
     ) -> None:
         self._state = state
         self._store = store
         self._name = name
         self._is_member = is_member
+        self._has_continuous_backups = has_continuous_backups
         self._prefix = _ROWS + cluster_id
         self.recipients = ClusterRecipients(state, store)
         self.files = BackupFiles()
@@ -192,7 +197,12 @@ class ClusterSchedules:
         active, _ = self._read()
         if (ending := active.pop(self._key(node), None)) is None:
             return []
-        rest = "other members still take some" if active else f"no other member does: {_ADVICE}"
+        if active:
+            rest = "other members still take some"
+        elif self._has_continuous_backups():
+            rest = "no other member does, but the continuous backups go on"
+        else:
+            rest = f"no other member does: {_ADVICE}"
         took = f"{ending.member} took a backup every {ending.every} into {ending.directory}"
         return [f"{took}, and {rest}. Its backups stay until you delete them"]
 
@@ -208,7 +218,7 @@ class ClusterSchedules:
                         members=[one.member],
                     )
                 ]
-        if orphaned and not active:
+        if orphaned and not active and not self._has_continuous_backups():
             hosts = ", ".join(sorted({one.member for one in orphaned.values()}))
             return [
                 conditions.BACKUP_UNSCHEDULED(

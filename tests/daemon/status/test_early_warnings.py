@@ -91,10 +91,12 @@ async def test_a_member_remembers_the_backup_of_another_and_warns_when_it_is_old
 async def test_every_member_warns_when_a_schedule_is_late_or_has_lost_its_host(tmp_path):
     store, members, clock = MemoryStore(SystemClock(), SystemEntropy(), trio.Event), {1, 2}, Mock()
 
-    def host(node, cluster_id=bytes(16)):
+    def host(node, cluster_id=bytes(16), is_continuous=False):
         (state := tmp_path / str(node)).mkdir(exist_ok=True)
         own = Mock(wraps=store, node_id=node)
-        schedules = ClusterSchedules(state, own, cluster_id, lambda: f"n{node}", members.__contains__)
+        schedules = ClusterSchedules(
+            state, own, cluster_id, lambda: f"n{node}", members.__contains__, lambda: is_continuous
+        )
         return schedules, BackupStatus(state, Mock(connected=set), clock, schedules)
 
     (schedules, status), (of_other, _) = host(1), host(2)
@@ -108,6 +110,7 @@ async def test_every_member_warns_when_a_schedule_is_late_or_has_lost_its_host(t
     clock.time_ns.return_value = 101 * DAY_NS
     assert "of n2 is overdue" in str(status.warnings())
     assert "/srv/backups, and no other member does" in str(schedules.removal_warnings(2))
+    assert "continuous backups go on" in str(host(1, is_continuous=True)[0].removal_warnings(2))
     members.remove(2)
     await schedules.publish()
     assert "no member takes backups" in str(status.warnings())
