@@ -191,6 +191,11 @@ class BackupControl:
         has_same_url = former is not None and former.address.url == address.url
         if former is not None and has_same_url and not address.endpoint and not logins.has_credentials(login):
             address = former.address  # the command is repeated in a shell without the variables
+        if former is not None and target.lies_within(address, former.address):
+            raise errors.InvalidArgument(
+                f"{address.url} lies within the earlier backups in {former.address.url}, and would be "
+                f"deleted with them; name a prefix beside it, such as {former.address.url}-2"
+            )
         for place in chunk_settings.read(self._store).places.values():
             if target.overlaps(address, place.address):
                 raise errors.InvalidArgument(

@@ -109,8 +109,12 @@ async def confirm(bucket: Bucket, settings: BackupSettings) -> None:
 
 def overlaps(address: BucketAddress, other: BucketAddress) -> bool:
     """Whether one prefix is, or lies within, the other."""
-    paths = sorted((f"{address.url}/", f"{other.url}/"), key=len)
-    return address.endpoint == other.endpoint and paths[1].startswith(paths[0])
+    is_same = (address.endpoint, address.url) == (other.endpoint, other.url)
+    return is_same or lies_within(address, other) or lies_within(other, address)
+
+
+def lies_within(inner: BucketAddress, outer: BucketAddress) -> bool:
+    return inner.endpoint == outer.endpoint and inner.url.startswith(f"{outer.url}/")
 
 
 def check_generation(url: str, recorded: int, stored: int) -> None:

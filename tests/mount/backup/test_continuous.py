@@ -228,6 +228,26 @@ def test_a_damaged_chunk_stops_no_backup_and_a_new_key_leaves_old_points_whole(n
     assert trio.run(read_point, target.bucket, first_point).chunks
 
 
+def test_a_lost_nightly_schedule_is_no_warning_while_continuous_backups_are_on(node, target):
+    def is_unscheduled():
+        return "backup_unscheduled" in str(node.call("status")["conditions"])
+
+    node.aspen("backup", "schedule", str(node.base / "nightly"), "--no-timer", "--encrypt-to", KEY)
+    target.turn_on(node)
+    archive = str(node.base / "archive")
+    node.aspen("backup", archive)
+    node.stop()
+    shutil.rmtree(node.state)
+    node.aspen("restore", archive)
+    node.start()
+    assert is_unscheduled()
+    continuous(node, f"{target.url}-new", shell=target.shell)
+    assert not is_unscheduled()
+    assert node.figure("backup_overdue") == 0
+    continuous(node, "--off")
+    assert is_unscheduled()
+
+
 def test_a_copy_of_the_cluster_leaves_the_backups_of_its_source_alone(node, target):
     target.turn_on(node)
     archive = str(node.base / "archive")
@@ -253,6 +273,7 @@ def test_a_copy_of_the_cluster_leaves_the_backups_of_its_source_alone(node, targ
         assert "NEW-PREFIX" in wait_for_warnings(node, ("paused", None))
         assert "former cluster" in continuous(node, "--run", exit_code=1)
         assert "another cluster" in continuous(node, target.url, shell=target.shell, exit_code=1)
+        assert "lies within" in continuous(node, f"{target.url}/new", shell=target.shell, exit_code=1)
         return node.figure("continuous_backup_paused")
 
     node.aspen("recover", "--force-new-cluster", "--yes")
