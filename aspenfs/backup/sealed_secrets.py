@@ -20,7 +20,7 @@ from aspenfs.access.core.seal.state import KEYRING
 from aspenfs.access.core.storage import ENTRIES, SealedStorage
 from aspenfs.access.core.unsealed import SYSTEM
 from aspenfs.backup.entries import StateStore
-from aspenfs.features.secrets.api import METADATA, VersionStore
+from aspenfs.features.secrets.api import FIELDS_END, METADATA, VersionStore
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.state_machine.state import Listable
 
@@ -105,6 +105,7 @@ class SealedSecrets:
         versions, below = self._route(path)
         secret = trio.run(versions.read, below) if below else None
         if secret is None:
+            self._refuse_field(path)
             directory = path if self._names_in(versions, below) else os.path.dirname(path)
             advice = f"--list --path secrets/{directory} shows what is there"
             raise errors.NotFound(f"the backup has no secret {path}; {advice}")
@@ -113,6 +114,19 @@ class SealedSecrets:
                 f"{path} was already deleted or expired at that time: use an earlier backup"
             )
         return secret.value.content
+
+    def _refuse_field(self, path: str) -> None:
+        """Raises InvalidArgument for a path under which the mount shows the fields of a secret."""
+        for folder in path, os.path.dirname(path):
+            if not folder.endswith(FIELDS_END):
+                continue
+            secret_path = folder.removesuffix(FIELDS_END)
+            versions, below = self._route(secret_path)
+            if below and versions.has(below):
+                raise errors.InvalidArgument(
+                    f"only a whole secret can be taken out; name --path secrets/{secret_path}, "
+                    "which has all its fields"
+                )
 
     def names(self, path: str) -> list[str]:
         """Returns the names in a directory, or the KV mounts for "". Directories end with a slash."""

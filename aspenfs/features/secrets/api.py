@@ -18,6 +18,7 @@ from aspenfs.features.secrets.core.ssh.keys import PublicKey, wire_form
 from aspenfs.features.secrets.core.ssh.keys import public_text as public_text
 from aspenfs.features.secrets.service.changes import find_secrets as find_secrets
 from aspenfs.features.secrets.tree.key_names import as_text
+from aspenfs.features.secrets.tree.kv import FIELDS_END as FIELDS_END
 from aspenfs.features.secrets.tree.pki import PUBLIC
 from aspenfs.features.secrets.tree.scope import SecretsScope as SecretsScope
 from aspenfs.features.secrets.tree.tree import SecretsTree as SecretsTree
