@@ -402,7 +402,8 @@ def _print_result(
             print_json(summary)
         return
     name = "backup" if file == "-" else file
-    verb = "is whole" if verified else f"written{form}"
+    verdict = "is incomplete" if lost else "is whole"
+    verb = verdict if verified else f"written{form}"
     for line in (
         f"{name} {verb}: {header.cluster}, revision {header.index}, {local_time(header.created_ns)}",
         f"  {end.rows:,} rows, {end.blobs:,} chunks, {format_size(end.row_bytes + end.blob_bytes)}",

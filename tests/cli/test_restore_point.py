@@ -246,7 +246,9 @@ def test_a_missing_chunk_costs_only_its_file_and_missing_rows_the_point(target, 
     with store.bucket("incomplete") as target.bucket:  # which keeps no versions
         target.put(history.incomplete)
         assert [point["complete"] for point in target.points()] == [False]
-        assert "no member could read it" in target.verify(code=1).stderr
+        verification = target.verify(code=1)
+        assert f"{target.url} is incomplete" in verification.stdout
+        assert "no member could read it" in verification.stderr
         with open_point(target.bucket, [IDENTITY], PointChoice(), pytest.fail) as reader:
             (chunk_of_two,) = map(reader.point.names.of, reader.point.lost)
         assert "LEFT OUT: files/two" in target.restore("--path", "files", code=1).stderr

@@ -101,8 +101,9 @@ class BackupMonitor:
         return conditions.CONTINUOUS_BACKUP_LOST(
             f"{url} has lost objects ({record.lost_objects}), so older points may be damaged; what the "
             f"cluster still has is uploaded again",
-            f"find out who or which rule deletes there, test points with `aspen backup --verify {url}`, and "
-            f"end this warning with `aspen backup continuous --forget-losses`",
+            f"find out who or which rule deletes there, test points with "
+            f"`aspen backup --verify --identity KEY {url}`, and end this warning with "
+            f"`aspen backup continuous --forget-losses`",
             subject=HOST,
         )
 
