@@ -307,3 +307,15 @@ def test_a_new_key_that_is_not_stored_yet_follows_a_rename_of_its_folder(folder:
         assert await b.keys() == {b"e" + folder[1:] + b"/f": b"output"}
 
     with_places(test)
+
+
+def test_a_rename_replaces_a_key_that_has_taken_the_place_of_a_users_new_one() -> None:
+    async def test(hosts: Hosts, a: Place, b: Place, c: Place) -> None:
+        await a.mounted.create(b"tmp", b"saved")
+        await a.tree.create(1, b"f", 0o644, os.O_WRONLY | os.O_TRUNC | O_DRAFT, User(1000, 1000))
+        await b.mounted.create(b"f", b"theirs")
+        await a.store.barrier()
+        await a.mounted.rename(b"tmp", b"f")
+        assert await b.keys() == {b"f": b"saved"}
+
+    with_places(test)
