@@ -73,16 +73,13 @@ class RewindPlan:
             for reset in self.resets.values():
                 await timeline.pace()
                 self._object_to_other_writers(reset, first_writer)
+        await self._keep_folders()
         for reset in list(self.resets.values()):
             await timeline.pace()
             if reset.then is not None:
                 await self._plan_folders_of(reset)
                 if self._was_withdrawn(reset, reset.then):
                     self.objections[reset.row] = "its value was moved to a place that may have fewer readers"
-        for row in list(self.staying):
-            await timeline.pace()
-            if self._store.get(row) is not None:
-                self._keep_folders_of(row)
 
     async def _plan_row(self, row: bytes) -> None:
         timeline = self.timeline
@@ -143,27 +140,54 @@ class RewindPlan:
             keeps_namesake = namesake not in self.resets and self._space.head(namesake) is not None
             if keeps_namesake and not self._space.is_stored(name_of(folder)):
                 self.objections[namesake] = "it is a key now, which the restored folder would hide"
-            if folder in self.resets:
-                continue
-            now = self._store.get(folder)
+            folder_reset = self.resets.get(folder)
+            if (
+                folder_reset
+                and folder_reset.revision <= reset.revision
+                and not self._gets_newer_value(reset.row, folder_reset.revision)
+            ):
+                continue  # the value has also lain in the folder as it is restored
+            planned = folder_reset.then if folder_reset else self._store.get(folder)
             then = self.timeline.before(folder, reset.revision)
-            if then is not None and now is None:
+            if then is not None and planned is None and not folder_reset:
                 await self._reset(folder, reset.revision)
-            elif is_closed(then) and not is_same(now, then):
-                self.objections[folder] = "it was closed at that time, and may have other readers now"
+            elif is_closed(then) and not is_same(planned, then):
+                when = "after the rollback" if folder_reset else "now"
+                self.objections[folder] = f"it was closed at that time, and may have other readers {when}"
 
-    def _keep_folders_of(self, row: bytes) -> None:
-        """Keeps the folders of a name that stays, and objects if one would no longer protect it."""
-        for folder in folders_above(row):
-            reset = self.resets.get(folder)
-            if reset is None:
-                continue
-            if reset.deletes_name:
-                del self.resets[folder]
-                self.objections.pop(folder, None)
-                self.staying[folder] = "a newer name stays in it"
-            elif is_closed(reset.now):
-                self.objections[folder] = "it is closed now, and a newer value stays in it"
+    async def _keep_folders(self) -> None:
+        """Keeps the folders of newer values, and objects if one would no longer protect such a value."""
+        timeline = self.timeline
+        staying = {row for row in self.staying if self._store.get(row) is not None}
+        # A key with the folder's name lies inside it, although a path that ends with a slash leaves it out.
+        namesake = KEYS + timeline.name.removesuffix(b"/")
+        record = None if is_in(timeline.name, namesake) else self._space.head(namesake)
+        if record is not None and record.mod_revision >= timeline.first:
+            staying.add(namesake)
+        for row in staying | self.changed_rows:
+            await timeline.pace()
+            for folder in folders_above(row):
+                reset = self.resets.get(folder)
+                if reset and (row in staying or self._gets_newer_value(row, reset.revision)):
+                    self._keep_folder(reset)
+
+    def _keep_folder(self, reset: Reset) -> None:
+        if reset.deletes_name:
+            del self.resets[reset.row]
+            self.objections.pop(reset.row, None)
+            self.staying[reset.row] = "a newer name stays in it"
+        elif is_closed(reset.now):
+            self.objections[reset.row] = "it is closed now, and a newer value stays in it"
+
+    def _gets_newer_value(self, row: bytes, revision: int) -> bool:
+        """Whether the plan leaves a row with a state that another writer has given it after a revision."""
+        if self._through is None:
+            return False
+        undone = self._undone(self.timeline.steps_of(row))
+        if undone and undone[0].revision <= revision:
+            return False
+        planned = self.resets[row].then if row in self.resets else self._store.get(row)
+        return planned is not None and not is_same(planned, self.timeline.before(row, revision))
 
     def _was_withdrawn(self, reset: Reset, then: Record) -> bool:
         """Whether renames that stay in force have taken a key's value out of its readers' reach."""

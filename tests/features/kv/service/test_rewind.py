@@ -98,6 +98,64 @@ async def test_no_value_is_exposed_or_hidden_unasked(keys, mode, act, later, rea
     assert keys.store.revision == last
 
 
+@pytest.mark.parametrize("later", [put(b"k/app/a", b"edited"), put(b"k/app/a", b"his"), delete(b"k/app/a")])
+@in_trio
+async def test_a_new_folder_stays_around_another_writers_value_that_the_first_has_changed(keys, later):
+    first = await keys.write(folder(b"app/", 0o700))
+    await keys.write(put(b"k/app/a", b"his"), by="bob")
+    last = await keys.write(later)
+    assert await keys.rewind(first, through=last) == {}
+    assert keys.values() == {b"k/app/a": b"his"}
+    assert keys.store.get(b"d/app/").attributes["mode"] == 0o700
+
+
+@pytest.mark.parametrize(
+    ("former", "later"),
+    [
+        (put(b"k/app/old", b"1"), []),
+        (folder(b"app/", 0o755), []),
+        (folder(b"app/", 0o755), [folder(b"app/", 0o775)]),
+        (put(b"k/other", b"1"), [folder(b"app/", 0o775)]),
+    ],
+)
+@in_trio
+async def test_a_value_from_a_closed_folder_does_not_return_to_an_open_one(keys, former, later):
+    await keys.write(former)
+    first = await keys.write(folder(b"app/", 0o700))
+    await keys.write(put(b"k/app/a", b"his"), by="bob")
+    last = await keys.write(delete(b"k/app/a"), *later)
+    assert "closed" in (await keys.rewind(first, through=last))[b"app/"]
+    assert keys.store.revision == last
+
+
+@in_trio
+async def test_a_folder_opens_again_if_the_other_writers_change_in_it_is_undone(keys):
+    await keys.write(folder(b"app/", 0o755), put(b"k/app/a", b"1"))
+    first = await keys.write(folder(b"app/", 0o700))
+    await keys.rewind(await keys.write(put(b"k/app/a", b"his"), by="bob"))
+    last = await keys.write(put(b"k/app/a", b"2"))
+    assert await keys.rewind(first, through=last) == {}
+    assert keys.values() == {b"k/app/a": b"1"}
+    assert keys.store.get(b"d/app/").attributes["mode"] == 0o755
+
+
+@in_trio
+async def test_a_new_folder_stays_around_a_key_with_its_name(keys):
+    first = await keys.write(folder(b"app/", 0o700))
+    await keys.write(put(b"k/app", b"his"), by="bob")
+    await keys.rewind(first, b"app/")
+    assert keys.store.get(b"d/app/")
+
+
+@in_trio
+async def test_a_closed_folder_stays_around_a_key_that_arrives_after_the_plan(keys):
+    first = await keys.write(folder(b"app/", 0o700), put(b"k/app/a", b"bad"))
+    keys.before_transaction(1, lambda: keys.write(put(b"k/app/b", b"his"), by="bob"))
+    assert await keys.rewind(first, through=first) == {}
+    assert keys.values() == {b"k/app/b": b"his"}
+    assert keys.store.get(b"d/app/")
+
+
 @in_trio
 async def test_a_compaction_drops_the_history_of_folders_and_the_refusal_names_what_is_left(keys):
     first = await keys.write(folder(b"app/", 0o700))

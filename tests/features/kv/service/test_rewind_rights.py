@@ -166,7 +166,9 @@ async def test_a_closed_folder_is_not_removed_around_a_key_that_stays():
     await keys.write(folder(b"app/d/", 0o750, 0, SHARED_GROUP))
     await keys.write(key(b"app/d/a", b"1", 0o666, 0), by="bob")
     last = await keys.write(key(b"app/d/a", b"2", 0o666, 0))
-    assert "by hand" in await keys.as_user(first, through=last)
+    assert await keys.as_user(first, through=last) == ""
+    assert keys.values()[b"k/app/d/a"] == b"1"
+    assert keys.store.get(b"d/app/d/")
 
 
 @in_trio
