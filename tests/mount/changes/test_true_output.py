@@ -98,14 +98,17 @@ def test_a_rollback_of_a_secret_names_each_other_writer_with_the_way_back(node):
     assert [change["command"] for change in outcome["discarded"]] == [command.strip()]
 
 
-@pytest.mark.parametrize("tree", ["kv", "secrets"])
-def test_the_undo_of_another_writers_creation_names_the_way_back(node, tree):
-    path = "kv/made" if tree == "kv" else "secrets/secret/made"
-    node.sh(f"(echo 1 > /proc/self/loginuid; echo 1 > {path})")
-    undo = json.loads(node.sh(f"aspen changes {path} --json"))["undo"]
-    remark, command = stderr_of(node, undo)
-    assert "as root on n1" in remark
-    assert node.sh(f"{command} >&2; cat {path}") == "1\n"
+@pytest.mark.parametrize("tree", ["kv", "secrets/secret"])
+def test_an_undo_does_not_report_the_chosen_change_as_discarded(node, tree):
+    path = f"{tree}/made"
+    undos = []
+    for writer, act in enumerate([f"echo 1 > {path}", f"echo 2 > {path}", f"rm {path}"], 1):
+        node.sh(f"(echo {writer} > /proc/self/loginuid; {act})")
+        undos.append(json.loads(node.sh(f"aspen changes {path} --json | tail -n 1"))["undo"])
+    for undo in reversed(undos):
+        assert stderr_of(node, undo) == []
+    node.catch_up()
+    node.sh(f"test ! -e {path}")
 
 
 def test_a_deny_rule_binds_the_owners_rollback(node):
