@@ -3,10 +3,11 @@
     tools/bench history
     tools/bench history --form renamed --days 3
 
-It writes one heartbeat for each second of the past days into a stopped node's state, which takes about two
-minutes for a week. The other release gets as many as it would have kept. The two nodes then take turns: a
-start, puts, and commands that read the history. At last a second member joins each, and the history of one
-key is erased, or with --compact that of all keys.
+It writes one heartbeat for each second of the past days into a stopped node's state, which takes about a
+minute for a week. The other release gets as many, because a start reads the log that they leave, but its
+history is compacted as it would be. The two nodes then take turns: a start, puts, and commands that read the
+history. At last a second member joins each, and the history of one key is erased, or with --compact that of
+all keys.
 
 Times are the daemon's CPU time, which a busy machine disturbs little. The exception is the longest step of
 the event loop, which means something only on an idle machine. The daemons' notes on long steps are printed.
@@ -65,7 +66,7 @@ def heartbeat(form: str, time_ns: int) -> list[list[Operation]]:
     return [[put(temporary_key, value, 0, stamp(time_ns))], [delete(temporary_key), write]]
 
 
-async def fill(node: Node, form: str, beats: int) -> None:
+async def fill(node: Node, form: str, beats: int, compacts: bool) -> None:
     """Writes the heartbeats of the last `beats` seconds into the state of a stopped node."""
     clock = FakeClock()
     clock.now_ns = time.time_ns() - beats * 10**9
@@ -74,7 +75,9 @@ async def fill(node: Node, form: str, beats: int) -> None:
             clock.advance_ms(1_000)
             for operations in heartbeat(form, clock.now_ns):
                 await store.txn([], operations)
-            if number % APPLIED_BEATS == 0:
+            if (beats - 1 - number) % APPLIED_BEATS == 0:  # also after the last one
+                if compacts and store.revision > HISTORY_REVISIONS:
+                    await store.compact(store.revision - HISTORY_REVISIONS)
                 await store.pipeline.wait_for_room()
 
 
@@ -135,7 +138,6 @@ def measure_second_member(cluster: Cluster, *, compacts: bool) -> dict[str, floa
 
 def run(arguments: argparse.Namespace) -> None:
     beats = int(arguments.days * 86_400)
-    kept_beats = min(beats, HISTORY_REVISIONS // len(heartbeat(arguments.form, 0)))
     clusters = {WEEK: new_cluster(2, source=ROOT), MINIMUM: new_cluster(2, source=arguments.against)}
     nodes = {name: cluster[1] for name, cluster in clusters.items()}
     samples = new_samples()
@@ -147,7 +149,7 @@ def run(arguments: argparse.Namespace) -> None:
     for name, node in nodes.items():
         node.init()
         node.stop()
-        trio.run(fill, node, arguments.form, beats if name == WEEK else kept_beats)
+        trio.run(fill, node, arguments.form, beats, name == MINIMUM)
         record(name, {"state, MiB": (node.state / "state/data.mdb").stat().st_blocks / 2048})
     for _, name in interleaved(nodes, arguments.rounds):
         record(name, measure_start(nodes[name]))
