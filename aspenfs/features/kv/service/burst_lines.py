@@ -10,6 +10,8 @@ from collections import defaultdict
 from itertools import groupby
 from typing import Final
 
+import trio
+
 from aspenfs.features.kv.service.bursts import take_last_burst
 from aspenfs.features.kv.service.timeline import (
     LEAD_NS,
@@ -35,6 +37,7 @@ from aspenfs.stored.undo_commands import rewind_command
 # A series is a heartbeat if it is longer and faster than a person's attempts.
 _HEARTBEAT_CHANGES_MIN: Final = 10
 _HEARTBEAT_PERIOD_NS_MAX: Final = 90 * 10**9
+_STEPS_A_TURN: Final = 10_000  # that are sorted before other tasks run; days of heartbeats have 500,000
 _DEPLOYMENTS_LISTED_MAX: Final = 20  # of one series; a timer's hourly job would otherwise fill a day's list
 
 
@@ -50,7 +53,8 @@ async def with_bursts(tree: KVTree, found: Findings, lines: list[Change]) -> lis
     timeline = Timeline(store, query.name, revision_after(store, query.since_ns - LEAD_NS))
     await timeline.catch_up()
     writers = defaultdict[Writer | None, _WritersBursts](lambda: _WritersBursts(tree.space, timeline))
-    for step in timeline.steps:
+    for count, step in enumerate(timeline.steps, 1):
+        await _pace(timeline, count)
         if query.since_ns <= step.time_ns <= query.until_ns and query.has_writer(step.writer):
             writers[step.writer].steps.append(step)
     wanted = [line for line in lines if query.has_writer(line.writer)]
@@ -64,6 +68,13 @@ async def with_bursts(tree: KVTree, found: Findings, lines: list[Change]) -> lis
     for bursts in writers.values():
         added += await bursts.find(shown_since_ns)
     return [line._replace(burst=writers[line.writer].burst_of(line)) for line in wanted] + added
+
+
+async def _pace(timeline: Timeline, count: int) -> None:
+    """Like `Timeline.pace`, for a loop that reads no rows, and has passed `count` steps."""
+    if count % _STEPS_A_TURN == 0:
+        await trio.lowlevel.checkpoint()
+        await timeline.catch_up()
 
 
 class _WritersBursts:
@@ -87,9 +98,14 @@ class _WritersBursts:
 
     async def find(self, since_ns: int) -> list[Change]:
         """Finds the bursts that end at this time or later. Returns a line for each that has none."""
-        left_out = self._heartbeat_rows()
-        steps = [step for step in self.steps if step.row not in left_out]
-        self._beats = [step for step in self.steps if step.row in left_out]
+        left_out = await self._heartbeat_rows()
+        steps = []
+        for count, step in enumerate(self.steps, 1):
+            await _pace(self._timeline, count)
+            if step.row not in left_out:
+                steps.append(step)
+            else:
+                self._beats.append(step)
         series = {KEYS + line.name: line for line in self.lines if line.times > 1}
         candidates: list[tuple[Change, set[bytes]]] = []  # a line for each burst, and its rows
         while steps and steps[-1].time_ns >= since_ns:
@@ -110,11 +126,13 @@ class _WritersBursts:
         listed = {one.command for one in map(self.burst_of, self.lines) if one}
         return [line for line in own_lines if line.burst and line.burst.command not in listed]
 
-    def _heartbeat_rows(self) -> set[bytes]:
+    async def _heartbeat_rows(self) -> set[bytes]:
         """Returns the rows of heartbeats and of their temporary files."""
         heartbeats = {KEYS + line.name for line in self.lines if _is_heartbeat(line)}
         left_out = set(heartbeats)
-        for _, transaction in groupby(self.steps, lambda step: step.revision):
+        transactions = groupby(self.steps, lambda step: step.revision)
+        for count, (_, transaction) in enumerate(transactions, 1):
+            await _pace(self._timeline, count)
             first, *others = sorted(transaction, key=lambda step: step.is_deletion)
             is_beat_by_rename = first.row in heartbeats and not first.is_deletion and len(others) == 1
             if is_beat_by_rename and others[0].is_deletion:
