@@ -139,8 +139,8 @@ class LoginRefusal(errors.InvalidArgument):
 
     The text is the cause, for the audit record only. It must hold nothing that the caller has sent. Any other
     error of a login reaches the caller as it is. `login` is set if the caller has named a user or role
-    that exists. `answer` replaces the `refusal` once the password is proved. Its `reason` is that of the
-    `answer`, and reaches the caller too.
+    that exists. `answer` replaces the `refusal` once the password is proved, or if the provider is down.
+    Its `reason` is that of the `answer`, and reaches the caller too.
     """
 
     def __init__(self, cause: str, login: Login | None = None, answer: str = "") -> None:

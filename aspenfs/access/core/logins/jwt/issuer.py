@@ -24,6 +24,8 @@ FRESH_NS: Final = 300 * 10**9  # for so long a key counts after its issuer has w
 PAUSE_NS: Final = 10 * 10**9  # between two fetches of a document; a new key may be refused for so long
 KEPT_NS: Final = 24 * 3600 * 10**9  # for so long a copy is used while the issuer is down
 
+UNREACHABLE: Final = "the provider cannot be reached: try again later; the cause is in the audit trail"
+
 Value = TypeVar("Value")
 Keys = Sequence[signatures.VerificationKey]
 
@@ -107,13 +109,16 @@ class Issuer:
             if claims is not None:
                 return claims
         faults = [f"; the keys could not be fetched: {keys.fault}" for keys in self._key_sets if keys.fault]
-        raise LoginRefusal("no key of the issuer verifies the signature" + "".join(faults))
+        # With any key at hand, the token may as well be forged, and then its sender must learn no cause.
+        answer = UNREACHABLE if faults and not keys else ""
+        raise LoginRefusal("no key of the issuer verifies the signature" + "".join(faults), answer=answer)
 
     async def provider(self) -> Provider:
         """Returns the discovery document. Raises LoginRefusal if there is no copy, and none can be had."""
         provider = await self._provider.get()
         if provider is None:
-            raise LoginRefusal(f"the discovery document could not be fetched: {self._provider.fault}")
+            cause = f"the discovery document could not be fetched: {self._provider.fault}"
+            raise LoginRefusal(cause, answer=UNREACHABLE)
         return provider
 
     async def _discover(self) -> Provider:

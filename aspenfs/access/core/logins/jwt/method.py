@@ -182,11 +182,32 @@ class JwtMethod:
             entry = await self._storage.get(path)
             former = JwtRole() if entry is None else JwtRole(**json.loads(entry.value))
             role = roles.changed(former, data)
-            warnings = role.check(self._context.tuned(), former)
+            warnings = [*role.check(self._context.tuned(), former), *await self._unbounded(role)]
             with suppress(errors.Conflict):  # another request has changed the role meanwhile
                 row = json.dumps(asdict(role)).encode()
                 await self._storage.commit({path: row}, {path: 0 if entry is None else entry.revision})
                 return SecretsResponse(warnings=warnings) if warnings else DONE
+
+    async def _unbounded(self, role: JwtRole) -> list[str]:
+        """Returns a warning for each way in which a browser role outlasts a removal at the provider."""
+        if role.role_type != "oidc":
+            return []
+        warnings = []
+        tuning = self._context.tuned()
+        has_maximum = (role.token_max_ttl or tuning.bound_s) and not role.token_period
+        is_never_renewed = "batch" in role.token_type and role.token_ttl
+        if not (role.token_explicit_max_ttl or has_maximum or is_never_renewed):
+            field = "token_explicit_max_ttl" if role.token_period else "token_max_ttl"
+            warnings.append(
+                f"a login renews itself without asking the provider, so it outlasts a removal there: "
+                f"set {field}, such as 8h"
+            )
+        if role.groups_claim and not await self.groups_ttl_s():
+            warnings.append(
+                "the groups of a person's last login stay for ever, also for their SSH keys and personal "
+                f"tokens: set groups_ttl in {self._context.mount().path}/config, such as 24h"
+            )
+        return warnings
 
 
 def _texts(data: JSON, wanted: str) -> list[str]:

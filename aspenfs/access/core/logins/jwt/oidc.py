@@ -21,6 +21,7 @@ import hashlib
 import hmac
 import json
 from contextlib import suppress
+from functools import partial
 from itertools import islice, takewhile
 from typing import Final, NamedTuple
 from urllib.parse import quote_plus, urlencode, urlsplit
@@ -31,9 +32,9 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from aspenfs import errors, limits
 from aspenfs.access.core.logins.jwt import claims
 from aspenfs.access.core.logins.jwt.config import JwtConfig, is_safe_url
-from aspenfs.access.core.logins.jwt.issuer import Issuer, Provider, json_of
+from aspenfs.access.core.logins.jwt.issuer import UNREACHABLE, Issuer, Provider, json_of
 from aspenfs.access.core.logins.jwt.roles import JwtRole, as_list
-from aspenfs.access.core.logins.method import LoginRefusal, MethodContext
+from aspenfs.access.core.logins.method import Fetched, LoginRefusal, MethodContext
 from aspenfs.access.core.request import JSON
 from aspenfs.access.core.tokens.digests import StoredRandomKey
 from aspenfs.host.loopback import is_loopback
@@ -43,6 +44,7 @@ EXCHANGES_MAX: Final = 32  # callbacks of one mount that wait for the provider a
 _TEXT_CHARS_MAX: Final = 8192  # of a state and of a code
 _SEED_BYTES: Final = 24
 _USED: Final = "used/"
+_GATEWAY_ERRORS: Final = (502, 503, 504)  # what a proxy answers for a provider that is down
 
 
 class BegunLogin(NamedTuple):
@@ -152,20 +154,26 @@ class OidcFlow:
         }
         client = issuer.config.oidc_client_id
         secret = issuer.config.oidc_client_secret
-        headers = {}
-        if secret and not provider.wants_secret_in_form:  # RFC 6749 §2.3.1
-            login = f"{quote_plus(client)}:{quote_plus(secret)}"
-            headers["authorization"] = f"Basic {base64.b64encode(login.encode()).decode()}"
-        else:
-            form |= {"client_id": client, **({"client_secret": secret} if secret else {})}
         url = provider.token_endpoint
-        ca_pem = issuer.config.oidc_discovery_ca_pem
-        basic = headers.get("authorization", "").removeprefix("Basic ")
-        hidden = secret, quote_plus(secret), basic, form["code_verifier"], code
+        post = partial(issuer.fetch, url, ca_pem=issuer.config.oidc_discovery_ca_pem)
+        basic = base64.b64encode(f"{quote_plus(client)}:{quote_plus(secret)}".encode()).decode()
+        form_with_client = form | {"client_id": client, **({"client_secret": secret} if secret else {})}
         try:
-            return json_of(url, await issuer.fetch(url, ca_pem=ca_pem, form=form, headers=headers), hidden)
+            if secret and not provider.wants_secret_in_form:  # RFC 6749 §2.3.1
+                answer = await post(form=form, headers={"authorization": f"Basic {basic}"})
+                if _may_refuse_client(answer):
+                    # A provider can offer both ways, and hold each client to the one that it has registered.
+                    second_answer = await post(form=form_with_client)
+                    answer = answer if _may_refuse_client(second_answer) else second_answer
+            else:
+                answer = await post(form=form_with_client)
         except errors.Unavailable as error:
-            raise LoginRefusal(f"the code could not be exchanged: {error}") from None
+            raise LoginRefusal(f"the code could not be exchanged: {error}", answer=UNREACHABLE) from None
+        try:
+            return json_of(url, answer, (secret, quote_plus(secret), basic, form["code_verifier"], code))
+        except errors.Unavailable as error:
+            told = UNREACHABLE if answer.status in _GATEWAY_ERRORS else ""
+            raise LoginRefusal(f"the code could not be exchanged: {error}", answer=told) from None
 
     async def _check_id_token(self, config: JwtConfig, role: JwtRole, begun: BegunLogin, found: JSON) -> None:
         """Applies OpenID Connect Core §3.1.3.7."""
@@ -213,6 +221,11 @@ def allows_redirect(role: JwtRole, uri: str) -> bool:
     return role.role_type == "oidc" and any(
         wanted == _without_port(one) for one in role.allowed_redirect_uris
     )
+
+
+def _may_refuse_client(answer: Fetched) -> bool:
+    """Whether a token endpoint has refused a request for anything but its code (RFC 6749 §5.2)."""
+    return answer.status in (400, 401, 403) and b"invalid_grant" not in answer.body
 
 
 def _without_port(uri: str) -> object:

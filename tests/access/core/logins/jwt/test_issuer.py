@@ -5,7 +5,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.access.core.logins.jwt.config import is_safe_url
-from tests.access.core.logins.jwt.nodes import Node, configured
+from tests.access.core.logins.jwt.nodes import UNREACHABLE, Node, configured
 from tests.support.forge.hosted import in_trio
 from tests.support.secrets.issuer import Issuer, SigningKey
 from tests.support.waiting import until
@@ -55,7 +55,7 @@ async def test_cached_keys_serve_for_a_day_while_the_issuer_is_down(caplog):
         assert await node.login(issuer.token())
         assert f"{DISCOVERY}: HTTP 503" in caplog.text
         node.wait(1)
-        assert "answers no object in JSON" in await node.refuses(issuer.token())
+        assert "answers no object in JSON" in await node.refuses(issuer.token(), answer=UNREACHABLE)
         issuer.answers = {}
         node.wait(10)
         assert await node.login(issuer.token())
@@ -102,7 +102,7 @@ async def test_a_source_that_is_slow_large_moved_or_of_another_issuer_is_refused
         await hasty("update", "sys/unseal", {"key": node.shares[0]})
         issuer.running.clear()
         with trio.fail_after(30):
-            assert "no whole answer in 0.05 s" in await hasty.refuses(issuer.token())
+            assert "no whole answer in 0.05 s" in await hasty.refuses(issuer.token(), answer=UNREACHABLE)
 
 
 @in_trio

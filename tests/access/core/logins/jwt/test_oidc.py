@@ -1,6 +1,7 @@
 """The login in a browser, with the issuer playing the browser too."""
 
 import json
+import re
 from urllib.parse import parse_qsl, urlsplit
 
 import pytest
@@ -162,6 +163,46 @@ async def test_the_client_authenticates_as_the_provider_wants():
         for issuer.client_secret in ("in the form", ""):
             await node.configure(**issuer.browser_config())
             assert await sign_in(node, issuer)
+
+
+@in_trio
+async def test_a_client_that_is_held_to_the_form_logs_in_although_the_provider_offers_both_ways():
+    async with configured() as (node, issuer):
+        await node.role(**ROLE)
+        issuer.discovery = {
+            "token_endpoint_auth_methods_supported": ["client_secret_basic", "client_secret_post"]
+        }
+        await node.configure(**issuer.browser_config())
+        assert await sign_in(node, issuer)
+        assert issuer.requests["/token"] == 2
+
+
+@in_trio
+async def test_a_provider_that_is_down_is_called_that():
+    async with configured() as (node, issuer):
+        await node.role(**ROLE)
+        back = issuer.authorize(await auth_url(node))
+        issuer.answers["/token"] = 503, {}
+        with pytest.raises(errors.InvalidArgument, match="the provider cannot be reached"):
+            await callback(node, back)
+    with pytest.raises(errors.InvalidArgument, match="the provider cannot be reached"):
+        await callback(node, back)
+
+
+@pytest.mark.parametrize(
+    ("bounds", "missing"),
+    [
+        ({"token_ttl": "8h"}, ["token_max_ttl"]),
+        ({"token_max_ttl": "8h"}, []),
+        ({"token_max_ttl": "8h", "token_period": "1h"}, ["token_explicit_max_ttl"]),
+        ({"token_explicit_max_ttl": "8h", "groups_claim": "groups"}, ["groups_ttl"]),
+    ],
+)
+@in_trio
+async def test_a_browser_role_warns_of_each_bound_that_it_lacks(bounds, missing):
+    async with configured() as (node, _):
+        answer = await node("update", "auth/jwt/role/staff", {"user_claim": "sub", **ROLE, **bounds})
+        assert [re.search(r"set (\w+)", warning)[1] for warning in answer.warnings] == missing
 
 
 @in_trio
