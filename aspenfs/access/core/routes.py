@@ -194,7 +194,7 @@ ROUTES: Final = RouteTable(
     ApiRoute("auth/token/lookup", read=_TOKEN, update=_TOKEN),
     ApiRoute("auth/token/lookup/{token}", read=NONE, update=NONE),
     ApiRoute("auth/token/lookup-accessor", update=Fields("accessor")),
-    ApiRoute("auth/token/lookup-self", read=_SELF, update=_SELF),
+    ApiRoute("auth/token/lookup-self", read=_SELF | Fields("with_max_ttl"), update=_SELF),
     ApiRoute("auth/token/renew", update=Fields("token increment")),
     ApiRoute("auth/token/renew/{token}", update=Fields("increment")),
     ApiRoute("auth/token/renew-accessor", update=Fields("accessor increment")),
