@@ -108,7 +108,6 @@ HABITS: Final = {
         near("make-mirror", "kv import ADDRESS"),
         same("user", "account"),
         same("user get", "identity show"),
-        near("account rm", "identity disable NAME", "identity revoke NAME"),
         near("account passwd, passwd", "account invite NAME --reset"),
         near("user grant-role", "identity group GROUP --add NAME"),
         near("user revoke-role", "identity group GROUP --remove NAME"),

@@ -63,7 +63,7 @@ def test_every_mistyped_command_gets_a_suggestion(tmp_path, commands):
 
 def test_a_job_that_has_another_name_leads_to_its_command(tmp_path):
     assert "aspen secrets allow" in Aspen(tmp_path)("secrets share", USAGE)
-    assert "aspen identity revoke" in Aspen(tmp_path)("account rm ann", USAGE)
+    assert "aspen account invite NAME --reset" in Aspen(tmp_path)("account passwd", USAGE)
 
 
 def test_every_command_that_reports_takes_json(commands):

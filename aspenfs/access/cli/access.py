@@ -7,6 +7,7 @@ from typing import Any, Final
 import click
 
 from aspenfs.access.cli.requests import report
+from aspenfs.access.core.identity.labels import people_labels
 from aspenfs.access.core.policies.folders import extent
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, EXIT_REFUSED, escape_bytes, print_json
@@ -64,8 +65,8 @@ def _table(head: str, rows: Iterable[Sequence[str]], empty: str) -> None:
 
 
 def _called(answer: Mapping[str, Any], name: str) -> str:
-    """Returns a login in place of an entity's generated name. Daemons up to release 0.4.0 send none."""
-    return str(answer.get("known_as", {}).get(name, name))
+    """Returns a login in place of an entity's generated name."""
+    return people_labels(answer).get(name, name)
 
 
 def _print_rights(rights: Iterable[Mapping[str, Any]], first: str, empty: str) -> None:
@@ -93,7 +94,8 @@ def who(settings: GlobalOptions, path: str, as_json: bool) -> None:
     """
     answer = _ask(settings, "who", as_json, path=_resolved(path))
     if not as_json:
-        rights = ({**one, "name": _called(answer, one["name"])} for one in answer["rights"])
+        labels = people_labels(answer)
+        rights = ({**one, "name": labels.get(one["name"], one["name"])} for one in answer["rights"])
         _print_rights(rights, "name", "nobody")
 
 

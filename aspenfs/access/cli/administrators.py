@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from aspenfs import errors
 from aspenfs.access.cli.identity import find_entity, shown_name
 from aspenfs.access.cli.requests import ask
 from aspenfs.access.core.identity import built_in
@@ -37,6 +38,7 @@ def admin(settings: GlobalOptions, name: str | None, remove: bool, as_json: bool
 
     An administrator may do everything on the pages and by a login that no policy denies them, and is an admin
     of every repository. The role is the membership in the group `aspen-admins`, and applies at once.
+    The list also has whoever gets the policy of that name otherwise, such as through a provider's group.
     """
     if name is None:
         if remove:
@@ -108,16 +110,44 @@ def _unmake(settings: GlobalOptions, name: str) -> None:
 
 
 def _print_members(settings: GlobalOptions, as_json: bool) -> None:
-    """Prints the people in the group, and the groups in it as @NAME."""
-    group = _checked_group(settings)
-    people = [_lookup(settings, "entity", id=id_) for id_ in group.get("member_entity_ids") or ()]
-    groups = [_lookup(settings, "group", id=id_) for id_ in group.get("member_group_ids") or ()]
-    names = sorted([*map(shown_name, people), *(f"@{one['name']}" for one in groups)])
+    """Prints the people who have the administrators' policy, and each other group that gives it as @NAME."""
+    own_group = _checked_group(settings)
+    groups = _every(settings, "group")
+    giving = {
+        group["id"]: group for group in (own_group, *groups) if ADMINISTRATORS in group.get("policies", ())
+    }
+    waiting = list(giving.values())
+    while waiting:  # a group inside another gets its policies
+        for id_ in waiting.pop().get("member_group_ids") or ():
+            if id_ not in giving:
+                giving[id_] = _lookup(settings, "group", id=id_)
+                waiting.append(giving[id_])
+    people = {
+        person["id"]: person for person in _every(settings, "entity") if ADMINISTRATORS in person["policies"]
+    }
+    for group in giving.values():
+        for id_ in group.get("member_entity_ids") or ():
+            people[id_] = _lookup(settings, "entity", id=id_)
+    other_groups = [group for group in giving.values() if group["name"] != own_group.get("name")]
+    names = sorted([*map(shown_name, people.values()), *(f"@{group['name']}" for group in other_groups)])
     if as_json:
         print_json(names)
         return
     for name in names:
         click.echo(escape_bytes(name.encode()))
+
+
+def _every(settings: GlobalOptions, kind: str) -> list[Mapping[str, Any]]:
+    """Returns all entities or groups, as far as the caller may list them."""
+    try:
+        ids = ask(settings, "list", f"identity/{kind}/id")["data"]["keys"]
+    except Failure as failure:
+        if failure.name == errors.AccessDenied.__name__:
+            click.echo(f"aspen: there may be more, since you may not list identity/{kind}/id", err=True)
+        elif failure.name != errors.NotFound.__name__:
+            raise
+        return []
+    return [subject for id_ in ids if (subject := _lookup(settings, kind, id=id_))]
 
 
 def _lookup(settings: GlobalOptions, kind: str, **wanted: str) -> Mapping[str, Any]:

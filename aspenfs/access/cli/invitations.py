@@ -1,16 +1,18 @@
 """`aspen account invite`: prints a link by which a person chooses a password and enrols a second factor."""
 
 import re
+import sys
 from collections.abc import Mapping
 from typing import Any
 
 import click
 
 from aspenfs.access.cli import administrators, sign_out
-from aspenfs.access.cli.identity import shown_end_date, typed_end_date
+from aspenfs.access.cli.identity import print_link_preview, shown_end_date, typed_end_date
 from aspenfs.access.cli.people import login_address, offer_installation
 from aspenfs.access.cli.requests import follow
 from aspenfs.access.core.identity.built_in import ADMINISTRATORS
+from aspenfs.access.core.identity.newcomer import groups_to_join
 from aspenfs.access.core.logins.login_address import LoginAddress
 from aspenfs.console.amounts import Duration
 from aspenfs.console.options import GlobalOptions, json_option
@@ -24,6 +26,7 @@ from aspenfs.errors import Reason
     epilog=f"""\b
 Examples:
   aspen account invite ann --group developers
+  aspen account invite kim --link-account     her Unix account gets her rights too
   aspen account invite max --until 2w     his access ends by itself
   aspen account invite ann --reset        she has forgotten her password, or her link has expired
   aspen account invite ann --reset --sign-out     she has lost a device
@@ -46,6 +49,12 @@ For a new person, "install" is the line that installs `aspen`, or null with --ur
     help="End their access after a last day such as 2030-01-31, or a duration such as 2w.",
 )
 @click.option("--same-person", is_flag=True, help="Let them have the repository roles that NAME has already.")
+@click.option(
+    "--link-account",
+    "links_account",
+    is_flag=True,
+    help="The Unix account NAME is theirs: link it, so that it has all their rights. Implies --same-person.",
+)
 @click.option("--reset", is_flag=True, help="Make a link for an existing user, who may be METHOD:NAME.")
 @click.option(
     "--sign-out",
@@ -76,6 +85,7 @@ def invite(
     as_json: bool,
     until: str = "",
     signs_out: bool = False,
+    links_account: bool = False,
 ) -> None:
     """Add a person, and print a link at which they choose their password. For administrators.
 
@@ -84,6 +94,8 @@ def invite(
     """
     if same_person and (reset or withdraw):
         raise click.UsageError("--same-person is only for a new person")
+    if links_account and (reset or withdraw):
+        raise click.UsageError("--link-account is only for a new person: use `aspen identity link`")
     if signs_out and not reset:
         raise click.UsageError("--sign-out needs --reset")
     if until and (reset or withdraw):
@@ -101,11 +113,18 @@ def invite(
     if reset:
         _reset(settings, name, address.url, ttl_s, signs_out=signs_out, as_json=as_json)
         return
+    if links_account:
+        joined = groups_to_join([*groups, ADMINISTRATORS] if admin else groups)
+        print_link_preview(settings, name, f"unix:{name}", joined, err=True)
+        if sys.stdin.isatty():
+            click.confirm("Link it?", abort=True, err=True)
     if admin:
         administrators.create_group(settings)
         groups = (*groups, ADMINISTRATORS)
     dated = {"until": until} if until else {}  # release 0.7.0 refuses the field
     wanted = {"name": name, "groups": list(groups), "ttl": ttl_s, "same_person": same_person}
+    if links_account:  # release 0.8.0 refuses the field
+        wanted["link_account"] = True
     made = {**_send(settings, "identity.invite", **wanted, **dated), **dated}
     # Behind --url there may be a proxy with another CA, whose fingerprint is unknown.
     install = None if url else address.installing_command("--user", name)
@@ -170,7 +189,9 @@ def _send(settings: GlobalOptions, method: str, **params: Any) -> Mapping[str, A
         if failure.reason == Reason.USER_EXISTS:
             failure.advice = f"`aspen account invite {params['name']} --reset` makes that link"
         elif failure.reason == Reason.MAY_BE_SAME_PERSON:
-            failure.advice = "--same-person confirms that"
+            failure.advice = (
+                "--same-person confirms that; --link-account also links a Unix account of that name"
+            )
         elif failure.reason == Reason.UNKNOWN_FIELD:
             failure.advice = "that member has an older release: upgrade it"
         raise

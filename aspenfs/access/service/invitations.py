@@ -1,7 +1,8 @@
 """The methods that issue and withdraw invitations (`core/logins/invitations.py`), for commands and pages.
 
 identity.invite
-    params  name; groups; ttl; until; same_person, which accepts the roles that the name has already
+    params  name; groups; ttl; until; same_person, which accepts the roles that the name has already;
+            link_account, which also links the Unix account of that name
     result  {name, id, groups, common_rights, link, expires_ns, notes}. `link` follows the URL of any
             member's pages
 identity.invite-again
@@ -28,7 +29,7 @@ from aspenfs.access.core.audit.names import ADMIN
 from aspenfs.access.core.decision import Act
 from aspenfs.access.core.identity import built_in, end_dates, newcomer
 from aspenfs.access.core.identity.built_in import ADMINISTRATORS, EVERYBODY
-from aspenfs.access.core.identity.names import ENTITY, GROUP
+from aspenfs.access.core.identity.names import ENTITY, GROUP, UNIX
 from aspenfs.access.core.identity.rows import Invitation
 from aspenfs.access.core.logins import names
 from aspenfs.access.core.logins.account_names import AccountName
@@ -95,7 +96,7 @@ def read_link(link: str) -> tuple[PasswordLogin, str]:
 
 async def invite(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
     """Adds a person without a password, and issues their link."""
-    _check_fields(params, "name", "groups", "ttl", "until", "same_person")
+    _check_fields(params, "name", "groups", "ttl", "until", "same_person", "link_account")
     name = fields.text(params, "name")
     if not newcomer.is_name(name):
         raise errors.InvalidArgument(newcomer.NAME_RULE)
@@ -113,12 +114,18 @@ async def invite(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
     for group in groups:
         check_group(core, group)
     notes: list[str] = []
-    if params.get("same_person") is not True:
+    links_account = fields.boolean(params, "link_account", False)
+    if links_account:
+        await _check_linkable(core, name)
+    elif params.get("same_person") is not True:
         notes += await _check_no_namesake(core, name)
     notes += await _add(core, by, name, groups, until)
     notes += await _note_other_groups(core, name, groups)
     _, users = await _existing(core, login)
     await users.revoke_password(name)
+    if links_account:
+        await core.request(by, _UPDATE, "identity/entity/edit", {"name": name, "aliases": [f"{UNIX}:{name}"]})
+        notes.append(f"the Unix account {name} is linked")
     joined = {"groups": groups, "common_rights": await common_rights(core), "notes": notes}
     return {**await _issue(core, by, login, ttl_s), **joined}
 
@@ -172,24 +179,57 @@ async def withdraw(core: AccessCore, by: CallerCredentials, params: JSON) -> JSO
     return {"name": login.user, "withdrawn": True}
 
 
+class AccountSearch(NamedTuple):
+    """The `uids` of the Unix accounts with one name, by member, and the members that have not answered."""
+
+    uids: dict[str, int]
+    silent_hosts: list[str]
+
+
+async def find_accounts(core: AccessCore, name: str) -> AccountSearch:
+    wanted = AccountName(is_group=False, name=name, number=0)  # only the answer to the name matters
+    search = AccountSearch({}, [])
+    for host, answers in sorted((await core.node.ask_members([wanted])).items()):
+        if not answers:
+            search.silent_hosts.append(host)
+            continue
+        _, uid = answers[0]
+        if uid is not None:
+            search.uids[host] = uid
+    return search
+
+
+async def _check_linkable(core: AccessCore, name: str) -> None:
+    """Raises unless a member has the Unix account `name`, and no other identity is linked to it."""
+    uids = (await find_accounts(core, name)).uids.values()
+    if not uids:
+        raise errors.InvalidArgument(
+            f"nobody was added, since no member that answers has a Unix account {name}"
+        )
+    index = core.opened().identities.index
+    for uid in uids:
+        if uid == 0:
+            raise errors.InvalidArgument(f"nobody was added, since the Unix account {name} is root")
+        owner_id = index.of_account(uid, name)
+        if owner_id and owner_id != index.named(ENTITY, name):
+            raise errors.AlreadyExists(
+                f"nobody was added, since the Unix account {name} belongs to {index.name_of(owner_id)}"
+            )
+
+
 async def _check_no_namesake(core: AccessCore, name: str) -> list[str]:
     """Raises AlreadyExists if the name alone could give a new person roles in repositories.
 
     A Unix account on any member also passes on the roles of its uid and groups. Returns a note for each
     member that could not be asked, since one that is down must not stop an invitation.
     """
-    wanted = AccountName(is_group=False, name=name, number=0)  # only the answer to the name matters
-    hosts = []
-    notes = []
-    for host, answers in sorted((await core.node.ask_members([wanted])).items()):
-        if not answers:
-            notes.append(f"{host} has not answered: a Unix account {name} there would pass on its roles")
-            continue
-        _, uid = answers[0]
-        if uid is not None:
-            hosts.append(host)
-    if hosts:
-        where = ", ".join(hosts)
+    accounts = await find_accounts(core, name)
+    notes = [
+        f"{host} has not answered: a Unix account {name} there would pass on its roles"
+        for host in accounts.silent_hosts
+    ]
+    if accounts.uids:
+        where = ", ".join(accounts.uids)
         cause = f"there is a Unix account {name} on {where}, whose repository roles this person would get"
     elif await core.has_repository_role(name):
         cause = f"a repository gives a role to the name {name} already, and this person would get it"

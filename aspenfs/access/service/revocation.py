@@ -17,7 +17,7 @@ identity.sign-out, identity.preview-sign-out
     result  {name, ended, ended_with, stays, notes}: see `sign_out.py`
 
 Each form is a method of its own, since an older daemon would ignore a parameter and end everything.
-`METHODS` also has those of `invitations.py`.
+`METHODS` also has those of `invitations.py`, `link_preview.py` and `removal.py`.
 """
 
 import shlex
@@ -34,8 +34,9 @@ from aspenfs.access.core.identity.names import UNIX
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.access.core.tokens.token_rows import OWN
-from aspenfs.access.service import inventory, invitations
+from aspenfs.access.service import inventory, invitations, link_preview, removal
 from aspenfs.access.service.acting import acting_subject
+from aspenfs.access.service.duplicates import Duplicates
 from aspenfs.access.service.holders import Holder, Resolved, known_as, resolve, unknown_name
 from aspenfs.access.service.sign_out import sign_out
 from aspenfs.control.command import Call, Command
@@ -76,7 +77,8 @@ async def by_page(
 ) -> JSON:
     """Revokes for the page of people, which gives its own advice. The result has the items as `ended`.
 
-    To offboard is to suspend, and then to revoke while sparing machines.
+    To offboard is to suspend, and then to revoke while sparing machines. `duplicates` has the identities with
+    the same address, which the page links to.
     """
     ended: list[str] = []
 
@@ -93,7 +95,16 @@ async def by_page(
         suspends=offboards,
         is_for_page=True,
     )
-    return {**result, "ended": ended}
+    duplicates = [
+        {
+            "id": duplicate.entity.id,
+            "login": duplicate.login,
+            "address": duplicate.address,
+            "disabled": duplicate.entity.is_disabled,
+        }
+        for duplicate in await Duplicates(core).of(entity)
+    ]
+    return {**result, "ended": ended, "duplicates": duplicates}
 
 
 def may_revoke(who: Authorizer) -> bool:
@@ -230,6 +241,8 @@ METHODS: Final[Mapping[str, Callable[[AccessCore, CallerCredentials, JSON, _Item
     "identity.invite": lambda core, by, params, item: invitations.invite(core, by, params),
     "identity.invite-again": lambda core, by, params, item: invitations.invite_again(core, by, params),
     "identity.withdraw": lambda core, by, params, item: invitations.withdraw(core, by, params),
+    "identity.preview-link": lambda core, by, params, item: link_preview.preview(core, by, params),
+    "identity.remove": lambda core, by, params, item: removal.remove(core, by, params),
 }
 
 
@@ -262,7 +275,15 @@ class _Revocation:
         if not (self._holder.ids or self._holder.names):
             await self._name_the_rest_of_a_token()  # while its row exists
         held = await inventory.held_by(self._core, self._holder) if is_preview else await self._end_all()
+        for kind in self._core.revoked_kinds:  # last, since a credential could add one until it has ended
+            remains = await kind(self._core, self._holder)
+            if is_preview:
+                held += remains
+            else:
+                await self._end(remains)
         for one in held:
+            if self._is_for_page and one.kind == inventory.SEPARATE_IDENTITY:
+                continue  # see `by_page`
             if one.relation == "outside":
                 self.left.append(one.label)
             elif is_preview and one.relation in self._ending:

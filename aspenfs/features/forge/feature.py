@@ -31,6 +31,7 @@ def _make(resources: Resources) -> ForgeTree:
     from aspenfs.access.core.router import AccessCore
     from aspenfs.features.forge.core.name_rights import NameRights
     from aspenfs.features.forge.core.repositories import Forge
+    from aspenfs.features.forge.service import people_records
     from aspenfs.features.forge.service.connectivity import GitProver
     from aspenfs.features.forge.service.host import GitHost
     from aspenfs.features.forge.service.merge import GitMerger
@@ -65,6 +66,8 @@ def _make(resources: Resources) -> ForgeTree:
     store.observe(forge.apply, (KEYSPACE,))
     resources.part(AccessCore).is_folder_of_others = forge.is_folder_of_others
     resources.part(AccessCore).has_repository_role = forge.has_role
+    resources.part(AccessCore).has_forge_record = partial(people_records.has_record, forge)
+    resources.part(AccessCore).revoked_kinds.append(partial(people_records.approvals_held, forge))
     permit = partial(permit_caller, resources.part(AccessCore))
     return ForgeTree(forge, host, people, resources.usage, resources.mount, permit)
 

@@ -1,7 +1,8 @@
-"""The fixture `team`, whose mount the tests of one file share."""
+"""The fixture `team`, whose mount the tests of one file share, and its `provider`."""
 
 import pytest
 
+from tests.mount.site.single_sign_on import providing
 from tests.mount.site.team import Team
 from tests.support.mount.mounting import Mount
 from tests.support.mount.networks import free_port
@@ -15,6 +16,12 @@ def shared_team():
         yield Team(mount.start(), f"http://{address}")
     finally:
         mount.close()
+
+
+@pytest.fixture(scope="module")
+def provider(shared_team):
+    with providing(shared_team) as started:
+        yield started
 
 
 @pytest.fixture

@@ -1,6 +1,7 @@
 """Shares by command and by page, and the reports on them, judged by reading with a login and in the mount."""
 
 import json
+import pwd
 import random
 import re
 import subprocess
@@ -17,6 +18,7 @@ SMALL_LOG = True
 PASSWORD = "a long password"
 SECRETS = ["db", "prod/db", "prod/web", "prod/pay/key", "prod/pay/db", "production/db"]
 FOLDERS = ["", "prod/", "prod/pay/"]
+SYSTEM_ACCOUNTS = ["lp", "mail", "news", "uucp", "proxy", "list"]  # one for each seed; Debian has them
 
 
 class Colleague:
@@ -29,6 +31,11 @@ class Colleague:
         auth = team.write(f"auth/userpass/login/{name}", password=PASSWORD)["auth"]
         self.login = Person(team.url, name, auth["client_token"])
         self.is_linked = False
+        self.is_namesake = False  # whether the account has the person's name
+
+    @property
+    def has_known_account(self):
+        return self.is_linked or self.is_namesake
 
     def link(self):
         self.aspen(f"identity link {self.name} unix:{self.uid}")
@@ -143,9 +150,12 @@ def contains(place, name):
 
 
 class Office:
-    """Random administration of three people and two groups, of which the first is inside the second."""
+    """Random administration of three people and two groups, of which the first is inside the second.
 
-    def __init__(self, team, seed):
+    The last person has a Unix account of their name, and a separate identity at the provider.
+    """
+
+    def __init__(self, team, provider, seed):
         self.team = team
         self.aspen = Aspen(team.mount.state)
         self.chance = random.Random(seed)
@@ -153,7 +163,15 @@ class Office:
         fill(team, top)
         self.secrets = [f"{top}/{name}" for name in SECRETS]
         self.folders = [f"{top}/{name}" for name in FOLDERS]
-        self.people = [Colleague(team, f"{top}-{at}", 5700 + 3 * seed + at) for at in range(3)]
+        self.people = [Colleague(team, f"{top}-{at}", 5700 + 3 * seed + at) for at in range(2)]
+        account = pwd.getpwnam(SYSTEM_ACCOUNTS[seed - 1])
+        self.namesake = Colleague(team, account.pw_name, account.pw_uid)
+        self.namesake.is_namesake = True
+        self.people.append(self.namesake)
+        self.address = f"{account.pw_name}@example.org"
+        assert self.namesake.login.api("POST", "/api/v1/account/set", {"email": self.address}).ok
+        self.subject = f"oidc:{top}"
+        self.signed_on = provider.sign_in(top, self.address)
         self.groups = [f"{top}-inner", f"{top}-outer"]
         inner = team.write("identity/group", name=self.groups[0])["data"]["id"]
         team.write("identity/group", name=self.groups[1], member_group_ids=[inner])
@@ -168,16 +186,22 @@ class Office:
             self.chance.choice([one.name, str(one.uid), f"@{self.chance.choice(self.groups)}"]), self.place()
         )
 
+    def share_with_provider_login(self):
+        self.allow(self.subject, self.place())
+
     def allow(self, holder, place):
-        if holder.isdecimal() or self.chance.random() < 0.6:
-            said = self.team.sh(f"aspen secrets allow {holder} secret/{place} 2>&1 || true")
+        if holder == str(self.namesake.uid) and not self.namesake.is_linked:
+            self.team.sh(f"aspen secrets allow {self.namesake.name} secret/{place} 2>&1 || true")
+        elif holder.isdecimal() or self.chance.random() < 0.6:
+            option = "--identity" if holder == self.namesake.name else ""
+            said = self.team.sh(f"aspen secrets allow {option} {holder} secret/{place} 2>&1 || true")
             assert f"{holder} may " in said  # the exit code is 1 under a deny
         else:
             on_page(self.team, "allow", holder, place)
         self.changed.append(place)
 
     def link(self):
-        self.chance.choice([one for one in self.people if not one.is_linked]).link()
+        self.chance.choice([one for one in self.people if not one.has_known_account]).link()
 
     def join(self):
         self.aspen(
@@ -195,16 +219,21 @@ class Office:
         else:
             self.aspen(f"identity group {name} --add {one.name} --policies {name}")
 
-    def end(self):
+    def end_beside_namesake(self):
+        place = self.place()
+        self.allow(str(self.namesake.uid), place)
+        self.end(self.namesake, place)
+
+    def end(self, one=None, place=None):
         """Ends a share of either kind. The answer names all that is left, and nothing if nothing is."""
-        one = self.chance.choice(self.people)
-        place = self.chance.choice([self.place(), *self.folders])
+        one = one or self.chance.choice(self.people)
+        place = place or self.chance.choice([self.place(), *self.folders])
         self.allow(self.chance.choice([one.name, str(one.uid)]) if one.is_linked else one.name, place)
         if self.chance.random() < 0.5:
             said = on_page(self.team, "disallow", one.name, place)
             named = re.findall(r"(?:still read|;) secret/(\S+) \(shared with", said)
         else:
-            said = self.aspen(f"secrets disallow {one.name} secret/{place}")
+            said = self.aspen(f"secrets disallow --identity {one.name} secret/{place}")
             named = re.findall(r"can still read secret/(\S+) with .*\(policy", said)
         self.changed.append(place)
         left = [secret for secret in self.secrets if contains(place, secret) and self.can_read(one, secret)]
@@ -216,7 +245,7 @@ class Office:
 
     def can_read(self, one, secret):
         by_login, by_account = one.reads(secret)
-        return by_login or (one.is_linked and by_account)
+        return by_login or (one.has_known_account and by_account)
 
     def compare(self):
         """Compares the reports on each secret and folder with real reads, and returns their outcomes."""
@@ -226,7 +255,14 @@ class Office:
             rights = report(self.aspen, f"access who {typed}")["rights"]
             page = self.team.admin.get(f"/secrets/secret/{place}?tab=access")
             readers = {row["name"] for row in rights if row["action"] == "read"}
-            assert set(page.texts("#readers//span[@class='subject']")) == readers
+            labels = {self.signed_on.name: f"{self.subject} <{self.address}>"}
+            subjects = set(page.texts("#readers//span[@class='subject']"))
+            assert subjects == {labels.get(name, name) for name in readers}
+            of_provider = [
+                row for row in rights if (row["name"], row["kind"]) == (self.signed_on.name, "login")
+            ]
+            for secret in (secret for secret in self.secrets if contains(place, secret)):
+                assert covered(of_provider, secret) == self.reads_by_provider(secret), (typed, secret)
             for one in self.people:
                 of_login = [row for row in rights if (row["name"], row["kind"]) == (one.name, "login")]
                 of_account = [row for row in rights if row["credential"] == f"uid {one.uid}"]
@@ -239,8 +275,22 @@ class Office:
                         by_account,
                     ), case
                     checked = check["allowed"] if place == secret else covered(check["inside"], secret)
-                    assert checked == (by_login or (one.is_linked and by_account)), case
+                    assert checked == (by_login or (one.has_known_account and by_account)), case
         return set(real.values())
+
+    def reads_by_provider(self, secret):
+        return self.signed_on.api("GET", f"/v1/secret/data/{secret}").ok
+
+    def offboard(self):
+        """Does what the page says, after which no part of the person reads."""
+        admin = self.team.admin
+        person_id = self.team.read(f"identity/entity/name/{self.namesake.name}")["id"]
+        page = admin.post(f"/people/{person_id}", {"action": "revoke-own"})
+        assert any(map(self.reads_by_provider, self.secrets))
+        assert self.subject in page.text("#duplicates")
+        admin.submit(admin.submit(page, "preview-own"), "revoke-own")
+        assert not any(map(self.reads_by_provider, self.secrets))
+        assert not any(self.can_read(self.namesake, secret) for secret in self.secrets)
 
     def compare_trail(self):
         for place in self.secrets + self.folders:
@@ -250,16 +300,18 @@ class Office:
 
 
 @pytest.mark.parametrize("seed", cases(1, long=[2, 3, 4, 5, 6]))
-def test_the_reports_on_random_shares_groups_links_and_denials_agree_with_real_reads(team, seed):
-    office = Office(team, seed)
+def test_the_reports_on_random_shares_groups_links_and_denials_agree_with_real_reads(team, provider, seed):
+    office = Office(team, provider, seed)
     outcomes = set()
     for _ in range(2):
         steps = [office.share] * 5 + [office.join, office.deny, office.end] * 2 + [office.link]
+        steps += [office.share_with_provider_login, office.end_beside_namesake]
         office.chance.shuffle(steps)
         for step in steps:
             step()
         outcomes |= office.compare()
     office.compare_trail()
+    office.offboard()
     assert len(outcomes) > 1
 
 

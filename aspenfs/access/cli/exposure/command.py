@@ -56,6 +56,7 @@ def exposed(settings: GlobalOptions, who: str, copies: bool, as_json: bool) -> N
     credentials.find_exported_keys(evidence, findings)
     credentials.find_orphans(evidence, holder, findings)
     credentials.find_spared(holder, findings)
+    credentials.find_separate_identities(holder, findings)
     credentials.find_passwords(evidence, holder, findings)
     find_gaps(evidence, holder, findings)
     for listed in _sections(findings).values():

@@ -73,6 +73,13 @@ def find_spared(holder: JSON, findings: Findings) -> None:
             findings.credentials.append(Exposed(one["kind"], why))
 
 
+def find_separate_identities(holder: JSON, findings: Findings) -> None:
+    """Lists the identities that have the person's address, since what those have read is left out."""
+    for credential in holder.get("inventory", ()):
+        if credential["kind"] == "identity":
+            findings.unknown.append(Exposed("identity", credential["credential"]))
+
+
 def find_passwords(evidence: Evidence, holder: JSON, findings: Findings) -> None:
     """Lists the users that the person has written, until they get another password.
 

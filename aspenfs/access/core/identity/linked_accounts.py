@@ -2,6 +2,9 @@
 
 A person's grant serves their logins and that account. A service keeps the two apart, since a grant to its
 account must not reach whoever has its AppRole or its certificate.
+
+A *namesake* is an account that has a person's name and is not linked. It can be a service's, so its grant
+changes only on request. It can also be the person's, so the end of a share reports what it still reads.
 """
 
 from dataclasses import dataclass
@@ -44,7 +47,30 @@ class LinkedAccounts:
         uid = await self._uid(holder)
         if not uid or not await self._is_person(holder):
             return None
-        linked = self.rows.index.account_of(holder.id)
+        return await self._granted_account(uid, self.rows.index.account_of(holder.id))
+
+    async def has_namesake(self, holder: IdentitySubject) -> bool:
+        return await self._namesake_uid(holder) is not None
+
+    async def namesake_with_grants(self, holder: IdentitySubject) -> UnixUser | None:
+        """Returns a rule that stands for a person's namesake, if that has grants."""
+        uid = await self._namesake_uid(holder)
+        return await self._granted_account(uid, holder.name.lower()) if uid else None
+
+    async def namesake_processes(self, holder: IdentitySubject) -> list[NamedCaller]:
+        """Returns what `processes` does, for a person's namesake."""
+        uid = await self._namesake_uid(holder)
+        return await self._processes(uid, holder.name.lower()) if uid else []
+
+    async def _namesake_uid(self, holder: IdentitySubject) -> int | None:
+        if holder.kind != ENTITY or holder.alias_in(UNIX):
+            return None
+        name = holder.name.lower()
+        uid = await self._uid_of_account(name)
+        is_namesake = uid and self.rows.index.of_account(uid, name) == holder.id
+        return uid if is_namesake and await self._is_person(holder) else None
+
+    async def _granted_account(self, uid: int, linked: str) -> UnixUser | None:
         grants = await self._grants(uid)
         # On another member the uid can be somebody else's, whose grants are bound to their name.
         own = [rule for rule in grants if linked.isdecimal() or rule.account in ("", linked)]
@@ -55,12 +81,13 @@ class LinkedAccounts:
     async def processes(self, holder: IdentitySubject) -> list[NamedCaller]:
         """Returns a process of an entity's account for each set of policies that it has on some host."""
         uid = await self._uid(holder)
-        if not uid:
-            return []
+        return await self._processes(uid, self.rows.index.account_of(holder.id)) if uid else []
+
+    async def _processes(self, uid: int, account: str) -> list[NamedCaller]:
         rules = await self.users.all()
         [ids] = await self.judge.ids_served(UnixUser(name="", uid=uid))
         usual = await self.judge.process(ids, rules, "*")
-        name = f"the Unix account {self.rows.index.account_of(holder.id)}"
+        name = f"the Unix account {account}"
         found = [NamedCaller(name, usual)]
         for host in self.judge.hosts_of(ids, rules):
             process = await self.judge.process(ids, rules, host)
@@ -80,9 +107,12 @@ class LinkedAccounts:
             return None
         if alias.name.isdecimal():
             return int(alias.name) if int(alias.name) <= ID_MAX else None
+        return await self._uid_of_account(alias.name)
+
+    async def _uid_of_account(self, name: str) -> int | None:
         # A member that lacks the account knows its uid from a grant that was made on another.
-        granted = (rule.uid for rule in await self.users.all() if rule.holder == f"user-{alias.name.lower()}")
-        return self.rows.uid_of(alias.name) or next(granted, None)
+        granted = (rule.uid for rule in await self.users.all() if rule.holder == f"user-{name.lower()}")
+        return self.rows.uid_of(name) or next(granted, None)
 
     async def _grants(self, uid: int) -> list[UnixUser]:
         return [rule for rule in await self.users.all() if rule.uid == uid and rule.name.startswith("user-")]

@@ -2,18 +2,21 @@
 
     provider-email/ACCESSOR/KEY     JSON of `ProviderEmail`, for the alias with that key
 
-It is only ever displayed. It has a row of its own, and is not among the alias's metadata, so that no policy's
-template and no look-up of a name can reach it. Earlier releases ignore these rows.
+It is only displayed, and compared to point out likely duplicates. It has a row of its own, and is not
+among the alias's metadata, so that no policy's template and no look-up of a name can reach it. Earlier
+releases ignore these rows.
 """
 
 import json
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from itertools import islice
 from typing import Final
+from urllib.parse import unquote
 
 from aspenfs import errors
 from aspenfs.access.core.identity.index import segment
-from aspenfs.access.core.identity.rows import IdentityAlias, IdentityRows
+from aspenfs.access.core.identity.rows import IdentityAlias, IdentityRows, IdentitySubject
 from aspenfs.access.core.logins.method import ProviderEmail
 
 _ROWS: Final = "provider-email/"
@@ -22,6 +25,22 @@ _TIDIED_MAX: Final = 100  # rows that one run deletes, in one commit
 
 async def read(rows: IdentityRows, alias: IdentityAlias) -> ProviderEmail | None:
     return await _read(rows, _row(alias.accessor, alias.key))
+
+
+async def verified_of(rows: IdentityRows, entity: IdentitySubject) -> list[str]:
+    """Returns the addresses that providers have verified for an entity."""
+    emails = [await read(rows, alias) for alias in entity.aliases]
+    return [email.address for email in emails if email and email.is_verified]
+
+
+async def all_verified(rows: IdentityRows) -> AsyncIterator[tuple[str, str, str]]:
+    """Yields each verified address, with the id of its entity and the accessor of its auth method."""
+    for row in list(rows.storage.walk(_ROWS)):
+        accessor, key = map(unquote, row.removeprefix(_ROWS).split("/"))
+        owner_id = rows.index.one("entity-alias", accessor, key)
+        email = await _read(rows, row)
+        if owner_id and email and email.is_verified:
+            yield email.address, owner_id, accessor
 
 
 async def record(rows: IdentityRows, accessor: str, alias: str, email: ProviderEmail | None) -> None:

@@ -10,11 +10,14 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from aspenfs.access.core.decision import Subject, decide
+from aspenfs.access.core.identity.login_roles import login_roles
 from aspenfs.access.core.identity.names import ENTITY, GROUP, UNIX
 from aspenfs.access.core.identity.people import Accounts, People
+from aspenfs.access.core.identity.rows import IdentitySubject
 from aspenfs.access.core.logins.account_names import AccountName, HostAnswer
-from aspenfs.access.core.logins.grant_texts import GrantLine, undelete_paths, value_paths
+from aspenfs.access.core.logins.grant_texts import GrantLine, capabilities, undelete_paths, value_paths
 from aspenfs.access.core.logins.users import ID_MAX, UnixUser, identity_by_rules
+from aspenfs.access.core.mounts import MountTable
 from aspenfs.access.core.policies.folders import overlaps, places_in
 from aspenfs.access.core.policies.policy_store import PolicyStore
 from aspenfs.access.core.request import JSON, CallerIdentity, SecretsOperation
@@ -63,6 +66,45 @@ class GrantJudge:
         if other is None or (kind == ENTITY and not other.aliases_outside(UNIX)):
             return []
         return [f"{other.listed_name} is taken as a Unix name; for logins and the pages, add --identity"]
+
+    async def logins(self, mounts: MountTable, entity: IdentitySubject) -> list[NamedCaller]:
+        """Returns an entity as the caller with each of its logins."""
+        person = await self._people.named(entity.name)
+        callers = []
+        for mount, role in await login_roles(mounts, entity):
+            policies = ("default", *(role.get("token_policies") or ()))
+            identity = CallerIdentity(name=entity.name, entity=person.name, person=person, policies=policies)
+            callers.append(NamedCaller(f"the login at {mount.path}", identity))
+        return callers
+
+    async def left_to_namesake(
+        self, name: str, callers: Iterable[NamedCaller], grants: Iterable[str], paths: Sequence[str]
+    ) -> JSON | None:
+        """Describes what somebody with the holder's name reads of `paths`, or returns None if nothing.
+
+        `is_shared` says that one of their own `grants` has such a path, so that `disallow` would end it.
+        """
+        readable = await self.still_readable(callers, paths)
+        if not readable:
+            return None
+        texts = [await self._policies.text(grant) or "" for grant in grants]
+        granted = capabilities("\n".join(texts))
+        is_shared = any("read" in granted.get(path, ()) for path in paths)
+        return {"name": name, "still_readable": readable, "is_shared": is_shared}
+
+    async def left_to_person(self, mounts: MountTable, wanted: UnixUser, paths: Sequence[str]) -> JSON | None:
+        """Returns `left_to_namesake` for the identity that has an account's name and is not linked to it."""
+        if wanted.uid is None:
+            return None
+        rows = self._people.rows
+        account = self._accounts(str(wanted.uid))
+        name = wanted.account or (account.name if account else "")
+        entity = await rows.get(ENTITY, rows.index.of_account(wanted.uid, name))
+        if entity is None or entity.alias_in(UNIX):
+            return None
+        return await self.left_to_namesake(
+            entity.name, await self.logins(mounts, entity), entity.grants, paths
+        )
 
     async def compare_names(self, grants: Sequence[UnixUser]) -> tuple[MemberNames, list[str]]:
         """Returns what the members call the accounts of grants, and a warning for each mismatch."""

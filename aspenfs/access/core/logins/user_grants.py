@@ -113,7 +113,10 @@ class UserGrants:
             kept_out = await self._judge.kept_out(await self._served(draft), draft.lines)
         if draft.wanted.gid is not None:  # for a user, the effects show it
             warnings += kept_out_warnings(kept_out)
-        answer = {"rules": shown, "effects": effects, "kept_out": kept_out}
+        answer: dict[str, object] = {"rules": shown, "effects": effects, "kept_out": kept_out}
+        ends_reading = taken and not fields.boolean(data, "write")
+        if ends_reading and (person := await self._judge.left_to_person(self._mounts, draft.wanted, taken)):
+            answer["namesake_person"] = person
         return SecretsResponse(data=answer, warnings=[*warnings, *mismatches])
 
     async def _form(self, subject: Subject, path: str, data: JSON) -> GrantForm:

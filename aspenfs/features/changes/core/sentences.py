@@ -21,6 +21,7 @@ _ID: Final = re.compile(r"[0-9a-f-]{36}")
 _ACTS: Final = {
     "identity.invite": "made a password link for {name}",
     "identity.withdraw": "withdrew the password link of {name}",
+    "identity.remove": "removed {name}, who had never signed in",
     "identity.revoke": "revoked the credentials of {name}",
     "identity.expire": "suspended {name} at the end date",
     "identity.sign-out": "signed out {name}",

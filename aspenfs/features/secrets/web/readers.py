@@ -15,6 +15,7 @@ from aspenfs import errors
 from aspenfs.access.core.audit.names import OK
 from aspenfs.access.core.audit.summary import looks_back
 from aspenfs.access.core.identity.index import IdentityIndex
+from aspenfs.access.core.identity.labels import people_labels
 from aspenfs.access.core.policies.folders import extent
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore
@@ -82,7 +83,8 @@ async def _readers(site: Site, visit: Visit, place: SecretPlace, index: Identity
             if is_partial:
                 rule = f"{extent(row['path'], row['except'])}: {rule}"
             reasons.setdefault(row["name"], {}).setdefault(rule, []).append(row["credential"])
-    rows = [(result["known_as"].get(name, name), name in writers, reasons[name]) for name in sorted(reasons)]
+    labels = people_labels(result)
+    rows = [(labels.get(name, name), name in writers, reasons[name]) for name in sorted(reasons)]
     return visit.paged(rows) | {"notes": result["notes"]}
 
 

@@ -43,17 +43,30 @@ async def share(visit: Visit, place: SecretPlace, index: IdentityIndex) -> str:
         "write": writes,
         "only_add": True,
     }
+    if stops and visit.form.get("with_namesake"):
+        data["with_namesake"] = True
     answer = await _send(place.who, data)
     allowed = next(one["capabilities"] for one in answer["effects"] if one["path"] == place.path(name))
     if stops:
-        left = answer["still_readable"]
-        return urlencode({"still": _still_readable(left, place, index)}) if left else "done=disallow"
+        return _after_ending(answer, place, index)
     if kept_out := answer["kept_out"]:
         more = f" and {len(kept_out) - _NAMES_SHOWN} more" if kept_out[_NAMES_SHOWN:] else ""
         return urlencode({"kept_out": ", ".join(kept_out[:_NAMES_SHOWN]) + more})
     if "read" not in allowed:  # and no deny is the cause
         return "done=suspended"
     return "done=writes" if "update" in allowed and not writes else "done=allow"
+
+
+def _after_ending(answer: JSON, place: SecretPlace, index: IdentityIndex) -> str:
+    """Returns the query that shows what a person, and the Unix account of their name, can still read."""
+    query = {}
+    if answer["still_readable"]:
+        query["still"] = _still_readable(answer["still_readable"], place, index)
+    if account := answer.get("namesake_account"):
+        query["account"] = account["name"]
+        query["account_reads"] = _still_readable(account["still_readable"], place, index)
+        query["account_is_shared"] = "yes" if account["is_shared"] else ""
+    return urlencode(query) or "done=disallow"
 
 
 def _still_readable(left: Sequence[JSON], place: SecretPlace, index: IdentityIndex) -> str:

@@ -6,6 +6,7 @@ from functools import partial
 
 from aspenfs import errors
 from aspenfs.access.core.audit.summary import looks_back, summary
+from aspenfs.access.core.identity.labels import people_labels
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import Authorizer
 from aspenfs.access.service.audit.paths import RECORDS_PATH
@@ -38,8 +39,9 @@ async def _answer(site: Site, visit: Visit) -> WebPage:
     found.sort(key=lambda one: (one["time"], one["record"]), reverse=True)
     after = found[ROWS - 1]["time"] if len(found) > ROWS else ""
     accounts = await site.account_names(found)
+    labels = people_labels(result)
     rows = [
-        summary(one, result["known_as"], accounts.get((one["member"], one["uid"]), ""))._asdict()
+        summary(one, labels, accounts.get((one["member"], one["uid"]), ""))._asdict()
         for one in found
         if one["time"] >= after
     ]

@@ -1,6 +1,7 @@
 """Labels people whom no administrator has named as METHOD:NAME, where the filter `person` has marked them.
 
-Forms and links keep the entity's name, since a login's name is only a label.
+Forms and links keep the entity's name, since a login's name is only a label. The verified address stands
+beside it, if the viewer may see that.
 """
 
 import html
@@ -10,19 +11,26 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.access.core.identity.index import IdentityIndex
-from aspenfs.access.core.router import AccessCore
-from aspenfs.access.service.holders import known_as
+from aspenfs.access.core.identity.labels import people_labels
+from aspenfs.access.core.router import AccessCore, CallerCredentials
+from aspenfs.access.service.holders import names_for
 
 _MARKED: Final = re.compile(rb'<bdi class="person">([\w.-]{1,50})</bdi>')
 
 
-async def with_labels(core: AccessCore, page: bytes) -> bytes:
+async def with_labels(core: AccessCore, page: bytes, token: str | None = None, remote: str = "") -> bytes:
+    """Labels a page for the visitor who has `token`."""
     index = IdentityIndex(core.store)
     labels = dict[str, str]()
     if not (names := {name.decode() for name in _MARKED.findall(page)}):
         return page
+    viewer = None
+    if token:
+        with suppress(errors.AspenError):  # the page may be the one that has ended the token
+            viewer = (await core.authorizer(CallerCredentials(token, remote=remote))).subject
     with suppress(errors.AspenError):  # it was sealed meanwhile
-        labels = await known_as(core, ((name, index.named("entity", name)) for name in names))
+        entities = [(name, index.named("entity", name)) for name in names]
+        labels = people_labels(await names_for(core, viewer, entities))
 
     def labelled(found: re.Match[bytes]) -> bytes:
         name = found[1].decode()

@@ -223,7 +223,8 @@ class ItemEvent(NamedTuple):
     separated by ", "); revised: revision, commit; reviewed: verdict, commit; merged: commit;
     comment-edited: comment; thread-opened: thread, path, side, line; thread-resolved, thread-reopened:
     thread; linked: source; drafted, ready; retargeted: old, new; review-requested, review-unrequested:
-    reviewers; review-dismissed: reviewer. If a commit has closed an issue, closed has: commit.
+    reviewers; review-dismissed: reviewer, and verdict if a revocation has withdrawn an approval. If a commit
+    has closed an issue, closed has: commit.
     """
 
     action: str
