@@ -18,16 +18,16 @@ from aspenfs.access.service.holders import names_for
 _MARKED: Final = re.compile(rb'<bdi class="person">([\w.-]{1,50})</bdi>')
 
 
-async def with_labels(core: AccessCore, page: bytes, token: str | None = None, remote: str = "") -> bytes:
-    """Labels a page for the visitor who has `token`."""
+async def with_labels(core: AccessCore, page: bytes, visitor: CallerCredentials | None = None) -> bytes:
+    """Labels a page for its visitor."""
     index = IdentityIndex(core.store)
     labels = dict[str, str]()
     if not (names := {name.decode() for name in _MARKED.findall(page)}):
         return page
     viewer = None
-    if token:
+    if visitor and visitor.token:
         with suppress(errors.AspenError):  # the page may be the one that has ended the token
-            viewer = (await core.authorizer(CallerCredentials(token, remote=remote))).subject
+            viewer = (await core.authorizer(visitor)).subject
     with suppress(errors.AspenError):  # it was sealed meanwhile
         entities = [(name, index.named("entity", name)) for name in names]
         labels = people_labels(await names_for(core, viewer, entities))
