@@ -51,6 +51,7 @@ class SecretsMaintenance:
         await self._core.seal.refresh()
         for engine in await self._core.opened().engines():
             await engine.tidy(now_ns)
+        await self._core.opened().logins.sign_ins.tidy()
 
     async def reseal(self) -> int:
         """Re-encrypts the rows of older terms with the current one, then drops those terms. Returns the

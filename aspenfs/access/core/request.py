@@ -94,6 +94,7 @@ class CallerIdentity:
     created_ns: int = 0  # of its token
     makers: Sequence[str] = ()
     made_by: str = ""
+    user_agent: str = ""  # see `CallerCredentials`
 
     @property
     def marks(self) -> list[str]:

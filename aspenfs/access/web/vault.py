@@ -254,6 +254,7 @@ def credentials(scope: Scope, headers: Mapping[str, str]) -> CallerCredentials:
         pid=peer.pid,
         remote=peer.remote,
         certificates=peer.certificates,
+        user_agent=headers.get("user-agent", ""),
     )
 
 

@@ -26,6 +26,7 @@ from aspenfs.access.core.logins.invitation_issuers import HasRight, no_right
 from aspenfs.access.core.logins.invitations import Invitations
 from aspenfs.access.core.logins.method import AuthMethod, Login, LoginRefusal, TokenParameters
 from aspenfs.access.core.logins.methods import METHODS
+from aspenfs.access.core.logins.sign_ins import SignIns
 from aspenfs.access.core.logins.userpass import PasswordUsers
 from aspenfs.access.core.mounts import EngineMount, MountTable
 from aspenfs.access.core.request import (
@@ -65,6 +66,7 @@ class Logins:
         self._mounts = mounts
         self._tokens = tokens
         self._failures = FailedLogins(clock)
+        self.sign_ins = SignIns(people.rows, tokens.rows)
         self.invitations = Invitations(mounts, people, tokens.rows, issuer_has_right, self._issuer)
 
     async def attempt(
@@ -86,7 +88,7 @@ class Logins:
             if wait_s:
                 await self._sleep(wait_s)
             try:
-                return await answer()
+                response = await answer()
             except LoginRefusal as refusal:
                 entry.add(reason=str(refusal))
                 if login := refusal.login:
@@ -95,6 +97,10 @@ class Logins:
                         entry.add(entity=entity.name, entity_id=entity.id)
                 text = refusal.answer or METHODS[mount.type].refusal
                 raise errors.InvalidArgument(text).because(refusal.reason) from None
+        is_of_person = mount.type == "userpass" or path.endswith("/oidc/callback")
+        if response.auth and is_of_person:  # machines log in too often for a second commit
+            await self.sign_ins.record(response.auth, caller.user_agent)
+        return response
 
     async def recorded_path(self, path: str) -> str:
         """Returns a request's path for its audit record. An unknown user's name may be a password."""
