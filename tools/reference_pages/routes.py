@@ -43,7 +43,7 @@ _SITE = {
     "/waiting": "the patches and issues that wait for you",
     "/account": "your sessions, SSH keys and tokens",
     "/changes": "the changes of keys, secrets and branches, with their writers",
-    "/people /people/{id} /audit": "identities with their credentials, and the audit trail",
+    "/people /people/{id} /groups /audit": "identities with their credentials, groups, and the audit trail",
     "/secrets /secrets/{path*} /keys /keys/{key*}": "[secrets and keys](secrets.md#web-pages)",
     "/invitation /invitation/accept": "where the holder of a link chooses a password",
     "/second-factor": "your second factor",

@@ -87,7 +87,7 @@ def test_an_administrator_suspends_previews_and_revokes_and_finds_that_in_the_tr
     browser.follow("Audit")
     with browser.next_page():
         browser.type("[name=q]", "admin" + ENTER)
-    assert "identity.revoke cluster\nname=ann" in browser.text(".records")
+    assert "revoked the credentials of ann" in browser.text(".records")
 
 
 def test_a_colleague_is_invited_joins_a_group_and_is_offboarded_in_the_browser(team, browser):
@@ -193,7 +193,7 @@ def test_somebody_who_may_only_look_gets_no_credentials_buttons_or_trail(team, b
     browser.follow("People")
     with browser.next_page():
         browser.type("[name=q]", "USERPASS:b" + ENTER)
-    assert browser.text(".rows").split() == ["bob", "userpass:bob"]
+    assert browser.text("#people tbody").split() == ["bob", "userpass:bob", "just", "now", "active"]
     browser.follow("bob")
     assert "you need read and sudo on sys/access" in browser.text()
     assert not [word for word in ("Suspend", "Revoke", "Audit", "password") if word in browser.text()]
@@ -206,8 +206,8 @@ def test_the_pages_of_the_trail_have_each_record_once_and_bad_input_keeps_the_fo
         team.write(f"secret/data/many/{number}", data={"value": "v"})
     first = team.admin.get("/audit?q=secret/many/")
     team.write("secret/data/many/later", data={"value": "v"})
-    paths = first.texts("li/div/code") + team.admin.get(first.link("Next")).texts("li/div/code")
-    assert paths == [f"secret/data/many/{number}" for number in reversed(range(60))]
+    paths = first.texts("summary/code") + team.admin.get(first.link("Next")).texts("summary/code")
+    assert paths == [f"secret/many/{number}" for number in reversed(range(60))]
     assert set(first.texts("li/strong")) == {"root"}
     day = first.texts("time")[0][:10]
     assert team.admin.get(f"/audit?q=secret/many/59&since={day}&until={day}").all("time")
@@ -396,7 +396,7 @@ def test_the_guest_of_the_manual_sees_only_his_work_until_his_end_date(team):
     team.admin.submit(page, "set-end", 400, until="")
     team.mount.aspen("account", "admin", "guy")
     row = team.admin.get("/people?q=guy").text()
-    assert "guy administrator no second factor until 2130-01-31 23:59:59 UTC" in row
+    assert "guy administrator userpass:guy off just now active until 2130-01-31 23:59:59 UTC" in row
     team.mount.aspen("identity", "until", "guy", "3s")
     assert wait_for(lambda: team.read("identity/entity/name/guy")["disabled"])
     assert valid(guy) == [False]

@@ -40,6 +40,7 @@ ROUTES = [
     Route("/cluster", "LIST /v1/pki/certs", {"pki/certs": "list"}, refusal=200),
     Route("/cluster", "GET /v1/sys/clients", {"sys/clients": "read sudo"}, "Clients", refusal=200),
     Route("/people?q=leak", "LIST /v1/identity/entity/id", {"identity/entity/id/": "list"}),
+    Route("/groups", "LIST /v1/identity/group/id", {"identity/group/id/": "list"}, "@guests"),
     Route(PERSON, f"GET /v1/{ENTITY}", {ENTITY: "read"}),
     Route(
         PERSON,

@@ -107,7 +107,6 @@ def test_a_secret_is_made_changed_rolled_back_and_deleted_in_a_browser(team, bro
         enter(browser, "[name=name]", "guest")
         assert re.search(r"guest\s+shared with them", browser.text("#readers"))
         assert guest.api("GET", f"/v1/secret/data/{name}").ok
-        browser.type("[name=name]", "guest")
         browser.follow("Stop sharing")
         assert ("guest" in browser.text("#readers"), "guest once" in browser.text("#reads")) == (
             False,

@@ -9,17 +9,22 @@ from xml.etree.ElementTree import Element, SubElement
 
 import requests
 
+from aspenfs.features.secrets.web import copying
+
 # The secret's editor sends this with a refused save, so that Back leads to no error page.
 _FORGET_POST = 'history.replaceState(null, "", location.href);'
 
 
-def _without_editor_script(response: requests.Response) -> str:
-    """Takes that exact script out of a refused POST's page, once, if the CSP admits it and no other."""
-    digest = base64.b64encode(hashlib.sha256(_FORGET_POST.encode()).digest()).decode()
+def _without_own_script(response: requests.Response) -> str:
+    """Takes that exact script, or that of *Copy*, out of its page, once, if the CSP admits only it."""
+    scripts = [copying.SCRIPT] if 'id="fields"' in response.text else []
+    if response.request.method == "POST" and not response.ok:
+        scripts.append(_FORGET_POST)
     directives = response.headers.get("content-security-policy", "").split("; ")
-    is_pinned = f"script-src 'sha256-{digest}'" in directives
-    if is_pinned and response.request.method == "POST" and not response.ok:
-        return response.text.replace(f"<script>{_FORGET_POST}</script>", "", 1)
+    for script in scripts:
+        digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
+        if f"script-src 'sha256-{digest}'" in directives:
+            return response.text.replace(f"<script>{script}</script>", "", 1)
     return response.text
 
 
@@ -30,7 +35,7 @@ class Document(HTMLParser):
         super().__init__()
         self.response, self.status, self._open = response, response.status_code, [Element("root")]
         if response.headers.get("content-type", "").startswith("text/html"):
-            self.feed(_without_editor_script(response))
+            self.feed(_without_own_script(response))
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         assert tag != "script"

@@ -108,6 +108,11 @@ class Browser:
         for command, params in (("setDeviceMetricsOverride", screen), ("setEmulatedMedia", media)):
             _call(f"{self._session}/goog/cdp/execute", {"cmd": f"Emulation.{command}", "params": params})
 
+    def allow_clipboard(self) -> None:
+        """Lets `evaluate` read and write the clipboard."""
+        params = {"permissions": ["clipboardReadWrite", "clipboardSanitizedWrite"]}
+        _call(f"{self._session}/goog/cdp/execute", {"cmd": "Browser.grantPermissions", "params": params})
+
     def screenshot(self, path: Path) -> None:
         path.write_bytes(base64.b64decode(_call(f"{self._session}/screenshot", method="GET")))
 

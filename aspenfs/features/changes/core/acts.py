@@ -44,11 +44,7 @@ def is_relevant(record: Record) -> bool:
 
 def acts_in(records: Iterable[Record], name_of: NameOf, *, is_unfolded: bool) -> Iterator[ListedAct]:
     """Yields the acts in no particular order. If `is_unfolded`, each request is one, and has no summary."""
-    by_caller = defaultdict[Hashable, list[Record]](list)
-    for record in sorted(records, key=lambda one: one["time"]):
-        caller = tuple(map(record.get, ("member", "uid", "pid", "token", "entity_id", "holder")))
-        by_caller[caller].append(record)
-    for earlier in by_caller.values():
+    for earlier in _by_caller(records):
         while earlier:
             record = earlier.pop()
             if earlier and _is_check_for(earlier[-1], record):
@@ -59,6 +55,31 @@ def acts_in(records: Iterable[Record], name_of: NameOf, *, is_unfolded: bool) ->
                 yield ListedAct(record, "")
             else:
                 yield ListedAct(record, _take_newcomer(record, earlier, name_of) or sentence(record, name_of))
+
+
+def worded_steps(records: Iterable[Record], name_of: NameOf) -> Iterator[tuple[str, list[Record]]]:
+    """Yields the summary of each common act with all its records, the oldest first, for the page /audit.
+
+    `records` must be those of changes that have succeeded.
+    """
+    for steps in _by_caller(filter(is_relevant, records)):
+        earlier = steps.copy()
+        while earlier:
+            end = len(earlier)
+            record = earlier.pop()
+            if _changes_nothing(record):
+                continue
+            if summary := _take_newcomer(record, earlier, name_of) or sentence(record, name_of):
+                yield summary, steps[len(earlier) : end]
+
+
+def _by_caller(records: Iterable[Record]) -> list[list[Record]]:
+    """Returns the records of each caller, the oldest first."""
+    by_caller = defaultdict[Hashable, list[Record]](list)
+    for record in sorted(records, key=lambda one: one["time"]):
+        caller = tuple(map(record.get, ("member", "uid", "pid", "token", "entity_id", "holder")))
+        by_caller[caller].append(record)
+    return list(by_caller.values())
 
 
 def _changes_nothing(record: Record) -> bool:

@@ -1,4 +1,4 @@
-"""The page of a secret's fields: reveals and downloads them, and deletes or erases the secret.
+"""The page of a secret's fields: reveals, copies and downloads them, and deletes or erases the secret.
 
 A button's `action` is a verb, perhaps with a colon and a field's name as JSON. Values reach the template only
 as placeholders (`Visit.concealed`). `editor.py` changes them.
@@ -13,10 +13,10 @@ from starlette.responses import Response
 from aspenfs import errors
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.features.secrets.core.kv.versions import SecretVersion
-from aspenfs.features.secrets.web import revealing
+from aspenfs.features.secrets.web import copying, revealing
 from aspenfs.features.secrets.web.field_rows import field_name
 from aspenfs.features.secrets.web.pasted_env import pasted_warnings
-from aspenfs.features.secrets.web.places import SecretPlace, mark_of, require_recent
+from aspenfs.features.secrets.web.places import SecretPlace, mark_of
 from aspenfs.features.secrets.web.revealing import fields_of
 from aspenfs.features.site.api import Visit, WebPage, number, redirect
 
@@ -64,7 +64,10 @@ class FieldsPage:
             "may_undelete": place.may(SecretsOperation.UPDATE, "undelete"),
         }
         status = 200 if found or values["may_write"] or "done" in visit.query else 404
-        return WebPage("secret_fields.html", place.heading(visit) | page | values, status)
+        script = copying.SCRIPT if values["seen"] else ""
+        return WebPage(
+            "secret_fields.html", place.heading(visit) | page | values, status, script, fetches=True
+        )
 
     def _shown(self, value: Any) -> JSON:
         text, is_json = revealing.as_text(value)
@@ -76,7 +79,6 @@ class FieldsPage:
         }
 
     async def _act(self) -> Response:
-        require_recent(self._visit)
         place = self._place
         verb, _, field = self._visit.form.get("action", "").partition(":")
         match verb:

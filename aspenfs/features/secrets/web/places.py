@@ -231,6 +231,6 @@ def mark_of(found: SecretVersion | None) -> str:
 
 
 def require_recent(visit: Visit) -> None:
-    """Guards every form of a secret, since a week-old cookie could otherwise share it or replace it."""
+    """Guards the editor. `section.py` leads the other forms of a secret through the sign-in."""
     if not visit.is_recent:
         raise errors.NotPermitted("nothing was revealed or changed, because that needs a recent sign-in")

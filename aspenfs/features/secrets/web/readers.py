@@ -22,7 +22,7 @@ from aspenfs.access.core.router import AccessCore
 from aspenfs.access.service.audit.paths import RECORDS_PATH
 from aspenfs.access.service.rights.rpc import POLICY_PATH
 from aspenfs.features.secrets.core.kv.rows import RAW
-from aspenfs.features.secrets.web import sharing
+from aspenfs.features.secrets.web import shares, sharing
 from aspenfs.features.secrets.web.places import SecretPlace
 from aspenfs.features.site.api import Site, Visit, WebPage, redirect
 
@@ -36,7 +36,10 @@ async def answer(
     if not visit.is_post:
         return await _page(site, visit, place, mountpoint, core)
     try:
-        effect = await sharing.share(visit, place, IdentityIndex(core.store))
+        if "rule" in visit.form:
+            effect = await sharing.end_for_unix(place, core.opened().users, visit.form["rule"])
+        else:
+            effect = await sharing.share(visit, place, IdentityIndex(core.store))
         return redirect(f"{place.address}?tab=access&{effect}")
     except errors.AspenError as error:
         return (await _page(site, visit, place, mountpoint, core)).refused(error)
@@ -46,6 +49,7 @@ async def _page(site: Site, visit: Visit, place: SecretPlace, mountpoint: str, c
     who = place.who
     may_ask = who.may_sudo(SecretsOperation.READ, POLICY_PATH)
     may_audit = who.may_sudo(SecretsOperation.READ, RECORDS_PATH) and not place.is_folder
+    may_share = sharing.may_share(who)
     file = place.top + place.name
     if not place.is_folder:  # a folder's page does not even show whether the folder exists
         if not (may_ask or may_audit):
@@ -56,7 +60,9 @@ async def _page(site: Site, visit: Visit, place: SecretPlace, mountpoint: str, c
         "file": mountpoint and f"{mountpoint}/secrets/{file}",
         "readers": await _readers(site, visit, place, IdentityIndex(core.store)) if may_ask else None,
         "reads": await _reads(site, visit, place) if may_audit else None,
-        "may_share": sharing.may_share(who),
+        "may_share": may_share,
+        "shares": await shares.shares_of(core, place) if may_ask and may_share else None,
+        "suggested_names": await shares.suggested_names(core, who) if may_share else [],
         "has_versions": place.has_versions,
         "is_bare": await _is_bare(place),
         "typed": visit.concealed.add(visit.form.get("name", visit.query.get("name", ""))),

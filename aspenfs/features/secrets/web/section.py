@@ -53,6 +53,11 @@ async def _secrets(
             return redirect(address_of(below[0], "secrets"))
         return WebPage("secret_mounts.html", visit.paged(below))
     place = SecretPlace(who, found[0].path, found[1], mounts.engine(found[0]))
+    # A week-old cookie must not reveal, share or replace a secret. The editor refuses it by itself, since it
+    # must show the typed text again.
+    is_editor = not place.is_folder and visit.query.get("tab") in ("edit", "paste")
+    if visit.is_post and not visit.is_recent and not is_editor:
+        return await site.sign_in_again(visit)
     if visit.query.get("tab") == "access":
         return await readers.answer(site, visit, place, mountpoint(), core)
     if place.is_folder:

@@ -9,12 +9,13 @@ from aspenfs import errors
 from aspenfs.access.core.identity.built_in import ADMINISTRATORS
 from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.identity.names import GROUP
+from aspenfs.access.core.logins.users import UnixUsers
 from aspenfs.access.core.policies.folders import as_typed
 from aspenfs.access.core.policies.policy_store import first_grant
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import Authorizer
 from aspenfs.errors import Reason
-from aspenfs.features.secrets.web.places import SecretPlace, require_recent
+from aspenfs.features.secrets.web.places import SecretPlace
 from aspenfs.features.site.api import Visit
 
 _PATTERN: Final = re.compile(r"\*|/\+(/|\Z)|\{\{")  # in a policy, such a path means other secrets too
@@ -29,7 +30,6 @@ def may_share(who: Authorizer) -> bool:
 
 async def share(visit: Visit, place: SecretPlace, index: IdentityIndex) -> str:
     """Shares or stops sharing, as the form says. Returns the query that shows the effect."""
-    require_recent(visit)
     if _PATTERN.search(place.path(place.name)):
         raise errors.InvalidArgument("a policy would take this name for a pattern: rename it first")
     if place.name != place.name.rstrip():  # the API trims each path, and would share another secret
@@ -67,6 +67,22 @@ def _after_ending(answer: JSON, place: SecretPlace, index: IdentityIndex) -> str
         query["account_reads"] = _still_readable(account["still_readable"], place, index)
         query["account_is_shared"] = "yes" if account["is_shared"] else ""
     return urlencode(query) or "done=disallow"
+
+
+async def end_for_unix(place: SecretPlace, users: UnixUsers, rule_name: str) -> str:
+    """Ends the share of the account or group that has this rule of auth/unix. Returns the next query."""
+    route = f"auth/unix/users/{first_grant(rule_name)}"
+    place.who.require(SecretsOperation.UPDATE, route)  # first, so that no answer shows which rules exist
+    rule = next((rule for rule in await users.all() if rule.name == rule_name), None)
+    if rule is None:
+        raise errors.NotFound("that share has ended meanwhile, so nothing was changed")
+    name = f"{place.name}*" if place.is_folder else place.name
+    data: dict[str, object] = {"disallow": sorted({place.path(name), place.listing(name)})}
+    data |= {"gid": rule.gid} if rule.uid is None else {"uid": rule.uid}
+    if rule.account:
+        data["account"] = rule.account
+    await place.who.request(SecretsOperation.UPDATE, route, data)
+    return "done=unix"
 
 
 def _still_readable(left: Sequence[JSON], place: SecretPlace, index: IdentityIndex) -> str:

@@ -10,7 +10,7 @@ from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.features.secrets.core.kv.field_changes import FieldChanges
 from aspenfs.features.secrets.core.kv.rollback import SecretRollback
 from aspenfs.features.secrets.core.kv.rows import SecretValue
-from aspenfs.features.secrets.web.places import SecretPlace, mark_of, require_recent
+from aspenfs.features.secrets.web.places import SecretPlace, mark_of
 from aspenfs.features.site.api import Visit, WebPage, number, redirect
 from aspenfs.stored.actions import RESTORED, UNCHANGED
 from aspenfs.stored.rollback import Outcome
@@ -36,7 +36,6 @@ async def _roll_back(visit: Visit, place: SecretPlace) -> str:
     async def request(operation: SecretsOperation, path: str, data: JSON) -> Any:
         return (await place.who.request(operation, path, data)).data
 
-    require_recent(visit)
     place.who.require(SecretsOperation.UPDATE, place.path(place.name))
     newest = mark_of(await place.versions.read(place.name))
     if visit.form.get("seen", newest) != newest:

@@ -1,4 +1,4 @@
-"""The page /audit: `aspen audit search` with the visitor's token, the newest record first."""
+"""The page /audit: `aspen audit search` with the visitor's token, the newest act first."""
 
 import json
 from datetime import date
@@ -10,6 +10,7 @@ from aspenfs.access.core.identity.labels import people_labels
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import Authorizer
 from aspenfs.access.service.audit.paths import RECORDS_PATH
+from aspenfs.features.site.web.audit_rows import rows_of
 from aspenfs.features.site.web.site import Site, SiteSection
 from aspenfs.features.site.web.visit import ROWS, Visit, WebPage, no_page
 
@@ -40,11 +41,16 @@ async def _answer(site: Site, visit: Visit) -> WebPage:
     after = found[ROWS - 1]["time"] if len(found) > ROWS else ""
     accounts = await site.account_names(found)
     labels = people_labels(result)
-    rows = [
-        summary(one, labels, accounts.get((one["member"], one["uid"]), ""))._asdict()
-        for one in found
-        if one["time"] >= after
-    ]
+    opened = site.opened()
+    shown = [record for record in found if record["time"] >= after]
+    rows = []
+    for row in rows_of(shown, site.act_wordings, opened.identities.index.name_of, list(opened.mounts.known)):
+        last = row.records[0]
+        columns = summary(last, labels, accounts.get((last["member"], last["uid"]), ""))._asdict()
+        raw = [json.dumps(record, ensure_ascii=False) for record in row.records]
+        rows.append(
+            {**columns, "words": row.words, "secret": row.secret, "count": last.get("count"), "raw": raw}
+        )
     return WebPage(
         "audit.html", {"result": result, "rows": rows, "after": after, "looks_back": looks_back(result)}
     )

@@ -105,7 +105,7 @@ class PageLogins:
             await self._secrets.request(caller, SecretsOperation.UPDATE, "auth/token/revoke-self", {})
 
     async def _request(self, visit: Visit, verb: SecretsOperation, below: str, data: JSON) -> SecretsResponse:
-        caller = CallerCredentials(remote=visit.peer.remote)
+        caller = CallerCredentials(remote=visit.peer.remote, user_agent=visit.user_agent)
         try:
             return await self._secrets.request(caller, verb, f"auth/{below}", data)
         except (errors.InvalidArgument, errors.Overloaded) as error:

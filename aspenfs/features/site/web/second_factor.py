@@ -92,7 +92,7 @@ class SecondFactorPages:
         return token, WebPage("recovery_codes.html", values) if codes or response.warnings else None
 
     async def _request(self, visit: Visit, path: str, data: JSON) -> SecretsResponse:
-        caller = CallerCredentials(remote=visit.peer.remote)
+        caller = CallerCredentials(remote=visit.peer.remote, user_agent=visit.user_agent)
         return await self._secrets.request(caller, SecretsOperation.UPDATE, path, data)
 
 

@@ -36,13 +36,15 @@ _STATUS: Final = (
 @dataclass(frozen=True, slots=True)
 class WebPage:
     """A template with its values and an HTTP status. The values go to another process, so they must be plain
-    data. `script` is the text of the one inline script that the page may run, and must be a constant.
+    data. `script` is the text of the one inline script that the page may run, and must be a constant. If it
+    `fetches`, it may send requests to this site.
     """
 
     template: str
     values: Mapping[str, Any]
     status: int = 200
     script: str = ""
+    fetches: bool = False
 
     def refused(self, error: errors.AspenError) -> "WebPage":
         """Returns the same page with an error message and status. Its template refills the form with the
@@ -118,11 +120,15 @@ class Visit:
         return self.request.method == "POST"
 
     @property
+    def user_agent(self) -> str:
+        return self.request.headers.get("user-agent", "")
+
+    @property
     def is_from_browser(self) -> bool:
         """Whether a browser has sent it. Java also asks for HTML, and PowerShell also poses as Mozilla."""
         headers = self.request.headers
         wants_html = "text/html" in headers.get("accept", "")
-        is_mozilla = headers.get("user-agent", "").startswith("Mozilla/")
+        is_mozilla = self.user_agent.startswith("Mozilla/")
         return "sec-fetch-dest" in headers or (wants_html and is_mozilla)
 
     @property

@@ -25,6 +25,7 @@ def test_only_a_recent_sign_in_suspends_somebody(is_recent):
             "type": "http",
             "method": "POST",
             "raw_path": f"/people/{id_}".encode(),
+            "query_string": b"",
             "headers": [],
             "state": {"client": SimpleNamespace(peer=HttpPeer())},
         }

@@ -88,6 +88,7 @@ async def _page(visit: Visit, requester: Requester, new_token: str = "") -> WebP
     held = await accounts.sessions(requester, {}) if "tokens" in account["may_change"] else []
     sessions = [one for one in held if one["kind"] != "personal-token"]
     values = {"account": account, "new_token": new_token, "ttls_s": sorted(ttls_s), **visit.paged(sessions)}
+    values["devices"] = await requester.service.secrets.opened().logins.sign_ins.devices(values["rows"])
     address = await requester.service.secrets.login_address(visit.origin)
     values["install"] = address.installing_command(*_login_options(account["password_logins"]))
     return WebPage("account.html", {**values, "password_chars_min": accounts.PASSWORD_CHARS_MIN})

@@ -1,0 +1,113 @@
+"""The pages /groups and /groups?name=NAME: all groups, and one with its members, shares and policies.
+
+They send the requests of `aspen identity group`, with the visitor's token.
+"""
+
+from contextlib import suppress
+from typing import Final
+from urllib.parse import urlencode
+
+from starlette.responses import Response
+
+from aspenfs import errors
+from aspenfs.access.core.identity.built_in import ADMINISTRATORS
+from aspenfs.access.core.identity.names import ENTITY, GROUP, NAME_BYTES_MAX
+from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.access.core.router import AccessCore, Authorizer
+from aspenfs.access.service import invitations
+from aspenfs.access.service.holders import known_as
+from aspenfs.access.service.rights.rpc import POLICY_PATH
+from aspenfs.features.site.web import person_rights
+from aspenfs.features.site.web.site import Site, SiteSection
+from aspenfs.features.site.web.visit import Visit, WebPage, no_page, redirect
+
+_ENTITIES: Final = "identity/entity/id/"
+_GROUPS: Final = "identity/group/id/"
+_EDITS: Final = ("identity/group", "identity/lookup/group")  # what identity/group/edit checks
+_IN_MENU: Final = {"section": "people"}  # they have no entry of their own
+_REFUSALS: Final = (errors.InvalidArgument, errors.NotPermitted, errors.UpgradeNeeded)
+
+
+class GroupPages:
+    def __init__(self, site: Site, core: AccessCore) -> None:
+        self._site = site
+        self._core = core
+
+    def section(self) -> SiteSection:
+        return SiteSection("groups", "", __package__, self._answer, rank=61)
+
+    async def _answer(self, visit: Visit) -> WebPage | Response:
+        if visit.path != b"groups":
+            raise no_page()
+        who = await self._site.admit(visit)
+        name = visit.query.get("name", "")
+        if not name:
+            return await self._list(visit, who)
+        group = await self._group(who, name)
+        if not visit.is_post:
+            return await self._show(visit, who, group)
+        if not visit.is_recent:
+            return await self._site.sign_in_again(visit)
+        try:
+            await self._change_members(visit, who, group)
+        except _REFUSALS as error:
+            return (await self._show(visit, who, group)).refused(error)
+        return redirect(f"/groups?{urlencode({'name': group['name']})}")
+
+    async def _list(self, visit: Visit, who: Authorizer) -> WebPage:
+        groups: list[JSON] = []
+        with suppress(errors.NotFound):  # there are none
+            answer = await who.request(SecretsOperation.LIST, _GROUPS)
+            groups += (answer.data or {})["key_info"].values()
+        wanted = visit.query.get("q", "").strip().removeprefix("@").lower()
+        groups = [group for group in groups if wanted in group["name"].lower()]
+        groups.sort(key=lambda group: group["name"].lower())
+        return WebPage("people_groups.html", visit.paged(groups) | _IN_MENU)
+
+    async def _group(self, who: Authorizer, name: str) -> JSON:
+        id_ = self._core.opened().identities.index.named(GROUP, name[: NAME_BYTES_MAX + 1])
+        who.require(SecretsOperation.LIST, _GROUPS)  # else a refusal would show which names exist
+        if not id_:
+            raise errors.NotFound("there is no such group: it may be deleted or renamed")
+        return (await who.request(SecretsOperation.READ, _GROUPS + id_)).data or {}
+
+    async def _show(self, visit: Visit, who: Authorizer, group: JSON) -> WebPage:
+        opened = self._core.opened()
+        index = opened.identities.index
+        may_see_names = who.may(SecretsOperation.LIST, _ENTITIES)
+        members = [(index.name_of(id_) if may_see_names else id_, id_) for id_ in group["member_entity_ids"]]
+        page = visit.paged(sorted(members))
+        may_edit = all(who.may(SecretsOperation.UPDATE, path) for path in _EDITS)
+        values = {
+            "group": group,
+            "labels": await known_as(self._core, page["rows"]) if may_see_names else {},
+            "inner_groups": sorted(map(index.name_of, group["member_group_ids"] or ())),
+            "outer_groups": sorted(map(index.name_of, group["parent_group_ids"] or ())),
+            "may_edit": may_edit and may_see_names and group["type"] == "internal",
+            "is_recent": visit.is_recent,
+            "kept_id": who.identity.person.id if group["name"] == ADMINISTRATORS else "",
+            "others": [],
+            "rights": None,
+        }
+        if values["may_edit"]:
+            other_ids = set(index.below(ENTITY)) - set(group["member_entity_ids"])
+            values["others"] = sorted(map(index.name_of, other_ids))
+        if who.may_sudo(SecretsOperation.READ, POLICY_PATH):
+            values["rights"] = await person_rights.explained(opened, {"credentials": [group]})
+        return WebPage("people_group.html", page | values | _IN_MENU)
+
+    async def _change_members(self, visit: Visit, who: Authorizer, group: JSON) -> None:
+        invitations.check_group(self._core, group["name"])
+        match visit.form.get("action"):
+            case "add":
+                who.require(SecretsOperation.LIST, _ENTITIES)
+                name = visit.form.get("member", "").strip()[: NAME_BYTES_MAX + 1]
+                id_ = name and self._core.opened().identities.index.named(ENTITY, name)
+                if not id_:
+                    raise errors.InvalidArgument("nobody has that name: give one from the page People")
+                change = {"add_ids": [id_]}
+            case "remove":
+                change = {"remove_ids": [visit.form.get("id", "")]}
+            case _:
+                raise errors.InvalidArgument("this page has no such form: reload it")
+        await who.request(SecretsOperation.UPDATE, "identity/group/edit", {"name": group["name"], **change})
