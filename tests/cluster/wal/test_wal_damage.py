@@ -55,7 +55,7 @@ def test_a_flipped_bit_anywhere_in_a_synced_log_is_refused_with_file_and_offset(
             bit = rng.randrange(8)
             disk.flip(f"wal/{name}", offset, bit)
             with pytest.raises(
-                Corrupt, match=rf"^{name}: corrupt at offset \d+: .*; restore .* or rejoin"
+                Corrupt, match=rf"^{name}: corrupt at offset \d+: .*; remove .* join it again"
             ) as caught:
                 open_wal(disk, segment_bytes=SMALL)
             assert caught.value.file == name
