@@ -73,8 +73,11 @@ def test_an_ordinary_private_ca_is_trusted_under_the_defaults_of_python_3_13(tmp
 
 
 def test_no_other_module_takes_the_defaults_of_python_for_tls():
+    """The line that installs `aspen` runs before there is a `tls.py`, so it must repeat that module."""
     sources = Path(aspenfs.__file__).parent.rglob("*.py")
-    assert [one.name for one in sources if b"create_default_context" in one.read_bytes()] == ["tls.py"]
+    users = [source for source in sources if b"create_default_context" in source.read_bytes()]
+    assert sorted(source.name for source in users) == ["login_address.py", "tls.py"]
+    assert all(b"~ssl.VERIFY_X509_STRICT" in source.read_bytes() for source in users)
 
 
 def test_only_our_variable_names_a_proxy_and_loopback_is_reached_directly(tmp_path, monkeypatch):
