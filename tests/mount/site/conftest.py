@@ -9,9 +9,12 @@ from tests.support.mount.networks import free_port
 
 
 @pytest.fixture(scope="module")
-def shared_team():
+def shared_team(request):
     address = f"127.0.0.1:{free_port()}"
-    mount = Mount(f"http={address}", deadline_s=230)
+    options = f"http={address}"
+    if getattr(request.module, "HAS_EXPORTS", False):  # an export would otherwise take the one default port
+        options += f",listen=127.0.0.1:{free_port()}"
+    mount = Mount(options, deadline_s=230)
     try:
         yield Team(mount.start(), f"http://{address}")
     finally:

@@ -17,6 +17,7 @@ from tests.support.waiting import wait_for
 from tests.support.web.browser import ENTER, chromium
 
 SMALL_LOG = True
+HAS_EXPORTS = True
 PASSWORD = "a long password"
 
 

@@ -15,6 +15,7 @@ from tests.support.secrets.people import rule
 from tests.support.sizes import cases
 
 SMALL_LOG = True
+HAS_EXPORTS = True
 PASSWORD = "a long password"
 SECRETS = ["db", "prod/db", "prod/web", "prod/pay/key", "prod/pay/db", "production/db"]
 FOLDERS = ["", "prod/", "prod/pay/"]
