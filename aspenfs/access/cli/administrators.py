@@ -11,6 +11,7 @@ from aspenfs.access.cli.identity import find_entity, shown_name
 from aspenfs.access.cli.requests import ask
 from aspenfs.access.core.identity import built_in
 from aspenfs.access.core.identity.built_in import ADMINISTRATORS, EVERYBODY
+from aspenfs.access.core.identity.login_roles import ROLES
 from aspenfs.access.core.policies import rules
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, escape_bytes, print_json
@@ -38,7 +39,8 @@ def admin(settings: GlobalOptions, name: str | None, remove: bool, as_json: bool
 
     An administrator may do everything on the pages and by a login that no policy denies them, and is an admin
     of every repository. The role is the membership in the group `aspen-admins`, and applies at once.
-    The list also has whoever gets the policy of that name otherwise, such as through a provider's group.
+    The list also has whoever gets the policy of that name otherwise, such as through a provider's group,
+    and the path of each role whose logins get it.
     """
     if name is None:
         if remove:
@@ -98,6 +100,7 @@ def _unmake(settings: GlobalOptions, name: str) -> None:
     # All is read first, since a person who gives up their own role can read nothing afterwards.
     group = _lookup(settings, "group", name=ADMINISTRATORS)
     others = [_lookup(settings, "group", id=id_) for id_ in person["group_ids"] if id_ != group.get("id")]
+    roles = _roles_of(person) & _giving_roles(settings)
     if group:
         ask(settings, "update", "identity/group/edit", {"name": ADMINISTRATORS, "remove_ids": [person["id"]]})
     subgroups = group.get("member_group_ids") or ()
@@ -107,6 +110,11 @@ def _unmake(settings: GlobalOptions, name: str) -> None:
                 f"{name} is still an administrator, since {holder['name']} has the policy {ADMINISTRATORS}",
                 advice=f"`aspen access show {shlex.quote(name)}` lists their groups and policies",
             )
+    if roles:
+        raise Failure(
+            f"{name} is still an administrator, since {min(roles)} gives the policy {ADMINISTRATORS}",
+            advice="take it out of token_policies there, and sign them out",
+        )
 
 
 def _print_members(settings: GlobalOptions, as_json: bool) -> None:
@@ -122,14 +130,20 @@ def _print_members(settings: GlobalOptions, as_json: bool) -> None:
             if id_ not in giving:
                 giving[id_] = _lookup(settings, "group", id=id_)
                 waiting.append(giving[id_])
+    roles = _giving_roles(settings)
     people = {
-        person["id"]: person for person in _every(settings, "entity") if ADMINISTRATORS in person["policies"]
+        person["id"]: person
+        for person in _every(settings, "entity")
+        if ADMINISTRATORS in person["policies"] or _roles_of(person) & roles
     }
     for group in giving.values():
         for id_ in group.get("member_entity_ids") or ():
             people[id_] = _lookup(settings, "entity", id=id_)
     other_groups = [group for group in giving.values() if group["name"] != own_group.get("name")]
     names = sorted([*map(shown_name, people.values()), *(f"@{group['name']}" for group in other_groups)])
+    # A user is one person, whereas others can log in by the same role.
+    named_users = {path for person in people.values() for path in _roles_of(person) if "/users/" in path}
+    names += sorted(roles - named_users)
     if as_json:
         print_json(names)
         return
@@ -137,16 +151,46 @@ def _print_members(settings: GlobalOptions, as_json: bool) -> None:
         click.echo(escape_bytes(name.encode()))
 
 
-def _every(settings: GlobalOptions, kind: str) -> list[Mapping[str, Any]]:
-    """Returns all entities or groups, as far as the caller may list them."""
+def _giving_roles(settings: GlobalOptions) -> set[str]:
+    """Returns the paths of the users and roles whose logins get the policy, if the caller may read them."""
+    paths = set()
+    for mount, method in _visible(settings, "read", "sys/auth").items():
+        if method["type"] not in ROLES:
+            continue
+        folder, _ = ROLES[method["type"]]
+        for name in _visible(settings, "list", f"auth/{mount}{folder}").get("keys", ()):
+            path = f"auth/{mount}{folder}/{name}"
+            if ADMINISTRATORS in (_visible(settings, "read", path).get("token_policies") or ()):
+                paths.add(path)
+    return paths
+
+
+def _roles_of(person: Mapping[str, Any]) -> set[str]:
+    """Returns the paths of the users and roles by which a person logs in."""
+    paths = set()
+    for alias in person["aliases"] or ():
+        if alias["mount_type"] in ROLES:
+            folder, key = ROLES[alias["mount_type"]]
+            name = (alias["metadata"] or {}).get(key, alias["name"])
+            paths.add(f"{alias['mount_path']}{folder}/{name}")
+    return paths
+
+
+def _visible(settings: GlobalOptions, operation: str, path: str) -> Mapping[str, Any]:
+    """Returns the data at a path, or nothing if it is missing or closed to the caller."""
     try:
-        ids = ask(settings, "list", f"identity/{kind}/id")["data"]["keys"]
+        return ask(settings, operation, path)["data"] or {}
     except Failure as failure:
         if failure.name == errors.AccessDenied.__name__:
-            click.echo(f"aspen: there may be more, since you may not list identity/{kind}/id", err=True)
+            click.echo(f"aspen: there may be more, since you may not {operation} {path}", err=True)
         elif failure.name != errors.NotFound.__name__:
             raise
-        return []
+        return {}
+
+
+def _every(settings: GlobalOptions, kind: str) -> list[Mapping[str, Any]]:
+    """Returns all entities or groups, as far as the caller may list them."""
+    ids = _visible(settings, "list", f"identity/{kind}/id").get("keys", ())
     return [subject for id_ in ids if (subject := _lookup(settings, kind, id=id_))]
 
 

@@ -30,13 +30,13 @@ from aspenfs.access.core import fields
 from aspenfs.access.core.audit.acts import recorded
 from aspenfs.access.core.audit.names import ADMIN
 from aspenfs.access.core.decision import Act
+from aspenfs.access.core.identity.duplicates import Duplicates
 from aspenfs.access.core.identity.names import UNIX
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.access.core.tokens.token_rows import OWN
 from aspenfs.access.service import inventory, invitations, link_preview, removal
 from aspenfs.access.service.acting import acting_subject
-from aspenfs.access.service.duplicates import Duplicates
 from aspenfs.access.service.holders import Holder, Resolved, known_as, resolve, unknown_name
 from aspenfs.access.service.sign_out import sign_out
 from aspenfs.control.command import Call, Command
@@ -95,6 +95,7 @@ async def by_page(
         suspends=offboards,
         is_for_page=True,
     )
+    opened = core.opened()
     duplicates = [
         {
             "id": duplicate.entity.id,
@@ -102,7 +103,7 @@ async def by_page(
             "address": duplicate.address,
             "disabled": duplicate.entity.is_disabled,
         }
-        for duplicate in await Duplicates(core).of(entity)
+        for duplicate in await Duplicates(opened.identities, opened.mounts).of(entity)
     ]
     return {**result, "ended": ended, "duplicates": duplicates}
 
@@ -291,6 +292,7 @@ class _Revocation:
         spared = [one.label for one in held if self._spares and one.relation == "made"]
         if self._holder.ids or self._holder.names:
             await self._name_the_rest()
+            await self._name_unlinked_providers()
         elif not (self._holder.is_known or self._ended or self._failed or spared):
             raise unknown_name(self._core, self._holder.name)
         failed = [f"{credential}: {error}" for credential, error in self._failed.items()]
@@ -352,6 +354,20 @@ class _Revocation:
                 "the credential with which it has logged in, its orphan tokens, and the secrets that it has "
                 "read: `aspen audit search` shows these requests",
             ]
+
+    async def _name_unlinked_providers(self) -> None:
+        """Lists each provider at which a person may have an identity that no address gives away."""
+        logins = self._holder.logins
+        if not any(login.mount.type == "userpass" for login in logins):
+            return
+        linked = {login.mount.path for login in logins}
+        for mount in (await self._opened.mounts.table()).values():
+            if mount.type == "oidc" and mount.path not in linked:
+                listing = "the page People" if self._is_for_page else "`aspen identity list`"
+                self.left.append(
+                    f"any single sign-on at {mount.path.removeprefix('auth/')}, which is not linked to them: "
+                    f"close their account at the provider, and offboard each identity of theirs in {listing}"
+                )
 
     async def _name_the_rest(self) -> None:
         """Reports what ends without a row of its own, and what has left no trace of its maker."""

@@ -165,6 +165,11 @@ def test_a_verified_address_is_shown_to_its_owner_and_to_readers_of_identities(t
         assert label in team.admin.get(address).text()
         assert "oidc:opaque" in auditor.get(address).text()
         assert "reader@" not in auditor.get(address).text()
+    access_tab = team.admin.get(f"/secrets/secret/{db}?tab=access")
+    for part in ("#shares", "#names", "#reads"):
+        assert label in access_tab.text(part), part
+    team.write("identity/group", name="named", member_entity_ids=[reader.id])
+    assert label in team.admin.get("/groups?name=named").text("#members")
 
 
 def test_a_login_promises_only_a_renewal_that_moves_its_end(team, provider, tmp_path):
@@ -259,3 +264,62 @@ def test_a_revocation_withdraws_approvals_and_keeps_requests_for_changes(team, a
         accept(team, "reviewer", team.call("identity.invite-again", name="reviewer")["link"]), 1, "approve"
     )
     assert len(verdicts(1)) == 2
+
+
+def test_an_approval_does_not_return_when_its_closed_patch_is_reopened(team, aspen, tmp_path):
+    reviewer = invite(team, "robbed")
+    aspen("forge create reopened --writer robbed")
+    team.sh(f"""cd {tmp_path}; git init -qb main; remote={team.mount.mountpoint}/forge/reopened.git
+        commit() {{ git -c user.name=t -c user.email=t@example.org commit -q --allow-empty -m $1; }}
+        commit base; git checkout -qb one; commit one; git push -q $remote main one""")
+    team.call("tracker.open_patch", name="reopened", source="one", target="main")
+    reviewer.submit(reviewer.get("/forge/reopened/-/patches/1"), "approve", body="seen")
+    aspen("patch close reopened 1")
+    output = aspen("identity revoke robbed")
+    aspen("patch reopen reopened 1")
+    assert not team.call("tracker.show", name="reopened", number=1)["reviews"]
+    assert "the approval of closed patch 1 of reopened" in output
+
+
+def test_the_end_of_a_share_names_a_single_sign_on_that_still_reads(team, aspen, provider):
+    invite(team, "double", "double@example.org")
+    signed_on = provider.sign_in(f"double{MARKUP}", "double@example.org")
+    provider.sign_in("stranger", "double@example.net")
+    db = secret(team, "doubled")
+    for name in ("double", signed_on.name, "oidc:stranger"):
+        aspen(f"secrets allow {name} secret/{db}")
+    page = team.admin.post(f"/secrets/secret/{db}?tab=access", {"action": "disallow", "name": "double"})
+    assert "no longer shared" not in page.text()
+    assert f"oidc:double{MARKUP} can still read secret/{db}" in page.text("#duplicate")
+    assert "stranger" not in page.text("#duplicate")
+    assert not page.all("#leak")
+
+    aspen(f"secrets allow double secret/{db}")
+    output = aspen(f"secrets disallow double secret/{db}")
+    assert reads(signed_on, db)
+    [offer] = (line for line in output.splitlines() if line.startswith("if that is the same person"))
+    aspen(offer.partition(": aspen ")[2])
+    assert not reads(signed_on, db)
+    aspen(f"secrets allow double secret/{db}")
+    assert "can still" not in aspen(f"secrets disallow double secret/{db}")
+
+
+def test_offboarding_says_that_it_cannot_rule_out_an_unlinked_single_sign_on(team, aspen, provider):
+    invite(team, "addressless")
+    provider.sign_in("of-addressless", "addressless@example.org")
+    page = team.admin.post(address_of(team, "addressless"), {"action": "preview-own"})
+    assert "not even by single sign-on" not in page.text()
+    warning = "single sign-on at oidc, which is not linked"
+    assert warning in page.text("#left")
+    assert warning in aspen("identity revoke addressless")
+    aspen("identity link addressless oidc:of-addressless")
+    assert warning not in aspen("identity revoke addressless")
+
+
+def test_the_administrators_include_those_by_the_policies_of_a_login(team, aspen):
+    invite(team, "tokened")
+    team.write("auth/userpass/users/tokened", token_policies="aspen-admins")
+    team.write("auth/userpass/users/unused", password=PASSWORD, token_policies="aspen-admins")
+    assert {"tokened", "auth/userpass/users/unused"} <= set(aspen("account admin").split())
+    assert "administrator" in team.admin.get("/people?q=tokened").text("#people")
+    assert "auth/userpass/users/tokened" in aspen("account admin tokened --remove", REFUSED)

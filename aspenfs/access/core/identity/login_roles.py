@@ -9,7 +9,7 @@ from aspenfs.access.core.mounts import EngineMount, MountTable
 from aspenfs.access.core.request import JSON, SecretsOperation, SecretsRequest
 
 # By type of method: the folder of its roles, and the key of an alias's metadata that names the last one used.
-_ROLES: Final = {
+ROLES: Final = {
     "userpass": ("users", ""),
     "approle": ("role", "role_name"),
     "cert": ("certs", "cert_name"),
@@ -23,8 +23,8 @@ async def login_roles(mounts: MountTable, entity: IdentitySubject) -> list[tuple
     found = []
     for mount in list((await mounts.table()).values()):
         alias = entity.alias_in(mount.accessor)
-        if alias and mount.type in _ROLES:
-            folder, key = _ROLES[mount.type]
+        if alias and mount.type in ROLES:
+            folder, key = ROLES[mount.type]
             read = SecretsRequest(SecretsOperation.READ, f"{folder}/{alias.metadata.get(key, alias.name)}")
             role: JSON = {}
             with suppress(errors.NotFound, errors.InvalidArgument):

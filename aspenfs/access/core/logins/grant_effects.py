@@ -80,7 +80,7 @@ class GrantJudge:
     async def left_to_namesake(
         self, name: str, callers: Iterable[NamedCaller], grants: Iterable[str], paths: Sequence[str]
     ) -> JSON | None:
-        """Describes what somebody with the holder's name reads of `paths`, or returns None if nothing.
+        """Describes what somebody with the holder's name or address reads of `paths`; None if nothing.
 
         `is_shared` says that one of their own `grants` has such a path, so that `disallow` would end it.
         """

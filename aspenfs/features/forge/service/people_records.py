@@ -14,6 +14,7 @@ from aspenfs.features.forge.core.tracker.issue_store import IssueStore
 from aspenfs.features.forge.core.tracker.items import (
     APPROVE,
     KINDS,
+    MERGED,
     OPEN,
     PATCH,
     ItemEvent,
@@ -24,12 +25,16 @@ from aspenfs.features.forge.core.txn_builder import TxnBuilder, retry_of
 
 
 async def approvals_held(forge: Forge, core: AccessCore, holder: Holder) -> list[Held]:
-    """Returns a holder's approvals of open patches. A thief may have given them, and they allow a merge."""
+    """Returns a holder's approvals of unmerged patches. A thief may have given them, and they allow a merge.
+
+    Those of closed patches are among them, since they would count again once such a patch is reopened.
+    """
     names = FormerNames(core.opened().identities.index)
     approvals = []
-    async for issues, patch in _items(forge, PATCH, OPEN):
-        if _approvals_by(holder, patch, names):
-            label = f"the approval of patch {patch.number} of {issues.repository.settings.name}"
+    async for issues, patch in _items(forge, PATCH, None):
+        if patch.state != MERGED and _approvals_by(holder, patch, names):
+            noun = "patch" if patch.state == OPEN else "closed patch"
+            label = f"the approval of {noun} {patch.number} of {issues.repository.settings.name}"
             approvals.append(Held("approval", label, partial(_withdraw, core, issues, patch.number, holder)))
     return approvals
 
@@ -91,7 +96,7 @@ async def _withdraw(
         while retry.attempt():
             patch = issues.item(number)
             approvals = _approvals_by(holder, patch, names)
-            if not approvals or patch.state != OPEN:
+            if not approvals or patch.state == MERGED:
                 return
             events = [
                 ItemEvent(

@@ -111,12 +111,13 @@ async def _reads(site: Site, visit: Visit, place: SecretPlace) -> JSON:
         await trio.lowlevel.checkpoint()
     wanted = [("read", place.path(place.name), one) for one in (OK, errors.AccessDenied.__name__)]
     accounts = await site.account_names(records)
+    labels = people_labels(result)
     for one in sorted(records, key=lambda one: one["time"], reverse=True):
         if (one["operation"], one["path"], one["result"]) in wanted:
             name = one.get("entity") or one.get("holder") or one.get("client") or one["token"]
             name = name or accounts.get((one["member"], one["uid"]), "")
             name = name or ("anonymous" if one["uid"] is None else f"uid {one['uid']}")
-            first = one | {"name": result["known_as"].get(name, name), "count": 0}
+            first = one | {"name": labels.get(name, name), "count": 0}
             last.setdefault((name, one["result"] == OK), first)["count"] += one.get("count", 1)
     notes = [f"the records of {member} are missing: {cause}" for member, cause in result["missing"].items()]
     if len(records) >= _RECORDS:

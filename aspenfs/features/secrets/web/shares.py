@@ -8,13 +8,13 @@ from contextlib import suppress
 import trio
 
 from aspenfs import errors
+from aspenfs.access.core.identity.labels import people_labels
 from aspenfs.access.core.identity.names import ENTITY, GROUP
 from aspenfs.access.core.policies.policy_store import first_grant
 from aspenfs.access.core.policies.rules import CAPABILITIES
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer
-from aspenfs.access.core.unsealed import UnsealedCore
-from aspenfs.access.service.holders import known_as
+from aspenfs.access.service.holders import names_for
 from aspenfs.features.secrets.web.places import SecretPlace
 
 
@@ -35,7 +35,7 @@ async def shares_of(core: AccessCore, place: SecretPlace) -> list[JSON]:
         allowed = [rule.allows for rule in await opened.policies.rules_of(policy) if rule.path == path]
         if not any(allows & CAPABILITIES["read"] for allows in allowed):
             continue
-        share = _of_unix(policy) if is_of_unix else await _of_identity(core, opened, policy)
+        share = _of_unix(policy) if is_of_unix else await _of_identity(core, place.who, policy)
         if share is None:
             continue
         key = share["field"], share["value"]
@@ -50,14 +50,16 @@ def _of_unix(policy: str) -> JSON:
     return {"label": label, "field": "rule", "value": policy}
 
 
-async def _of_identity(core: AccessCore, opened: UnsealedCore, policy: str) -> JSON | None:
+async def _of_identity(core: AccessCore, who: Authorizer, policy: str) -> JSON | None:
     """Returns None if nobody holds that grant any more."""
+    opened = core.opened()
     id_ = policy.removeprefix("grant-")
     id_ = opened.identities.index.one("merged", id_) or id_
     holder = await opened.identities.get(ENTITY, id_) or await opened.identities.get(GROUP, id_)
     if holder is None or policy not in holder.grants:
         return None
-    labels = await known_as(core, [(holder.name, holder.id)]) if holder.kind == ENTITY else {}
+    people = [(holder.name, holder.id)] if holder.kind == ENTITY else []
+    labels = people_labels(await names_for(core, who.subject, people))
     return {
         "label": labels.get(holder.name, holder.listed_name),
         "field": "name",
@@ -68,7 +70,7 @@ async def _of_identity(core: AccessCore, opened: UnsealedCore, policy: str) -> J
 async def suggested_names(core: AccessCore, who: Authorizer) -> list[tuple[str, str]]:
     """Returns the people and @groups that the visitor may list, with a login for each generated name."""
     people = await _names(who, ENTITY)
-    labels = await known_as(core, people)
+    labels = people_labels(await names_for(core, who.subject, people))
     groups = [(f"@{name}", "") for name, _ in await _names(who, GROUP)]
     return [*((name, labels.get(name, "")) for name, _ in people), *groups]
 

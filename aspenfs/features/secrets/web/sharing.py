@@ -58,7 +58,7 @@ async def share(visit: Visit, place: SecretPlace, index: IdentityIndex) -> str:
 
 
 def _after_ending(answer: JSON, place: SecretPlace, index: IdentityIndex) -> str:
-    """Returns the query that shows what a person, and the Unix account of their name, can still read."""
+    """Returns the query that shows what a person, their namesake and their duplicates can still read."""
     query = {}
     if answer["still_readable"]:
         query["still"] = _still_readable(answer["still_readable"], place, index)
@@ -66,6 +66,11 @@ def _after_ending(answer: JSON, place: SecretPlace, index: IdentityIndex) -> str
         query["account"] = account["name"]
         query["account_reads"] = _still_readable(account["still_readable"], place, index)
         query["account_is_shared"] = "yes" if account["is_shared"] else ""
+    if duplicates := answer.get("duplicates"):
+        query["duplicate"] = ", and ".join(
+            f"{duplicate['name']} can still read {_still_readable(duplicate['still_readable'], place, index)}"
+            for duplicate in duplicates[:_NAMES_SHOWN]
+        )
     return urlencode(query) or "done=disallow"
 
 

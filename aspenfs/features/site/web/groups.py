@@ -11,11 +11,12 @@ from starlette.responses import Response
 
 from aspenfs import errors
 from aspenfs.access.core.identity.built_in import ADMINISTRATORS
+from aspenfs.access.core.identity.labels import people_labels
 from aspenfs.access.core.identity.names import ENTITY, GROUP, NAME_BYTES_MAX
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer
 from aspenfs.access.service import invitations
-from aspenfs.access.service.holders import known_as
+from aspenfs.access.service.holders import names_for
 from aspenfs.access.service.rights.rpc import POLICY_PATH
 from aspenfs.features.site.web import person_rights
 from aspenfs.features.site.web.site import Site, SiteSection
@@ -78,9 +79,10 @@ class GroupPages:
         members = [(index.name_of(id_) if may_see_names else id_, id_) for id_ in group["member_entity_ids"]]
         page = visit.paged(sorted(members))
         may_edit = all(who.may(SecretsOperation.UPDATE, path) for path in _EDITS)
+        names = await names_for(self._core, who.subject, page["rows"]) if may_see_names else {}
         values = {
             "group": group,
-            "labels": await known_as(self._core, page["rows"]) if may_see_names else {},
+            "labels": people_labels(names),
             "inner_groups": sorted(map(index.name_of, group["member_group_ids"] or ())),
             "outer_groups": sorted(map(index.name_of, group["parent_group_ids"] or ())),
             "may_edit": may_edit and may_see_names and group["type"] == "internal",

@@ -12,11 +12,11 @@ from starlette.responses import Response
 from aspenfs import errors
 from aspenfs.access.core.identity import newcomer
 from aspenfs.access.core.identity.built_in import EVERYBODY
+from aspenfs.access.core.identity.duplicates import Duplicates
 from aspenfs.access.core.identity.names import ENTITY, UNIX, is_generated
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.access.service import invitations, link_preview
-from aspenfs.access.service.duplicates import Duplicates
 from aspenfs.features.site.web.visit import Visit, WebPage, redirect
 
 ACTIONS: Final = ("preview-link", "link")
@@ -33,7 +33,7 @@ def own_addresses(core: AccessCore, who: Authorizer, person_id: str) -> list[JSO
 async def likely_duplicates(core: AccessCore, who: Authorizer, people: Iterable[JSON]) -> list[JSON]:
     """Returns the logins and Unix accounts that are probably those of these people, and are not linked."""
     opened = core.opened()
-    duplicates = Duplicates(core)
+    duplicates = Duplicates(opened.identities, opened.mounts)
     candidates: list[JSON] = []
     for person in people:
         entity = await opened.identities.get(ENTITY, person["id"])

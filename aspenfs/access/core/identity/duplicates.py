@@ -1,7 +1,7 @@
 """Finds the identities that are probably one person, by the addresses that providers have verified.
 
-A match gives no right and ends none: offboarding and the page of people only name it. Whole addresses are
-compared, since ann@example.org and ann@example.net are often two people.
+A match gives no right and ends none: offboarding, the end of a share and the page of people only name it.
+Whole addresses are compared, since ann@example.org and ann@example.net are often two people.
 """
 
 from collections import defaultdict
@@ -11,8 +11,8 @@ import trio
 
 from aspenfs.access.core.identity import provider_emails
 from aspenfs.access.core.identity.names import ENTITY
-from aspenfs.access.core.identity.rows import IdentitySubject
-from aspenfs.access.core.router import AccessCore
+from aspenfs.access.core.identity.rows import IdentityRows, IdentitySubject
+from aspenfs.access.core.mounts import MountTable
 
 
 class Duplicate(NamedTuple):
@@ -34,11 +34,11 @@ class _Claim(NamedTuple):
 
 
 class Duplicates:
-    """Serves one request, for which it reads the addresses once. Raises Sealed."""
+    """Serves one request, for which it reads the addresses once."""
 
-    def __init__(self, core: AccessCore) -> None:
-        self._rows = core.opened().identities
-        self._mounts = core.opened().mounts
+    def __init__(self, rows: IdentityRows, mounts: MountTable) -> None:
+        self._rows = rows
+        self._mounts = mounts
         self._claims: dict[bytes, list[_Claim]] | None = None  # by folded address, from the first use
 
     async def of(self, entity_id: str) -> list[Duplicate]:
