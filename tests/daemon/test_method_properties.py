@@ -24,12 +24,12 @@ UNAUDITED_FAMILIES = {
     "tracker",
 }
 UNAUDITED = {
-    "backup": "done schedules",
+    "backup": "continuous done schedules",
     "changes": "record_writers",
     "export": "line",
     "forge": "fsck import_entries import_item import_refs import_stored mountpoint",
     "hook": "dead dry_run get history",
-    "kv": "delete_range history range rewind rollback txn undo watch",
+    "kv": "delete_range history range retention rewind rollback txn undo watch",
     "locks": "timeout",
     "snapshot": "diff",
     "topic": "ack download extend groups heartbeat join leave nack publish read receive report_gap upload",
