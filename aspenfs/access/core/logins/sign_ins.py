@@ -88,7 +88,7 @@ class SignIns:
 def device_of(user_agent: str) -> str:
     """Returns a few words for a header User-Agent, such as "Firefox on Linux" or "curl". They may be ""."""
     if command := _COMMAND.fullmatch(user_agent):
-        return f"aspen on {command[1]}" if command[1] else "aspen"
+        return " on ".join(filter(None, ["aspen", command[1]]))
     browser = next((name for mark, name in _BROWSERS.items() if mark in user_agent), "")
     system = next((name for mark, name in _SYSTEMS.items() if mark in user_agent), "")
     if browser:
