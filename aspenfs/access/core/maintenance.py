@@ -5,10 +5,12 @@ unchanged since it was read. The row `s/c/upkeep` holds the start time of the la
 runs in each period.
 """
 
+from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Final
 
 from aspenfs import errors
 from aspenfs.access.core.logins import lockout
+from aspenfs.access.core.mounts import EngineMount
 from aspenfs.access.core.storage import ENTRIES, ENTRIES_END, SealedStorage, split_row_key, term_of
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.types import EQUAL, compare_mod_revision, put
@@ -31,8 +33,8 @@ class SecretsMaintenance:
         if not core.seal.is_open:
             return False
         await core.seal.sets.catch_up()
-        for _, lockouts in await lockout.of_mounts(core.opened().mounts):  # each node publishes its own
-            await lockouts.save()
+        for mount, lockouts in await lockout.of_mounts(core.opened().mounts):  # each node publishes its own
+            await self._unless_removed(mount, lockouts.save())
         await core.opened().logins.owners.expire(core.clock.time_ns())
         row = core.store.get(TURN)
         now_ns = core.clock.time_ns()
@@ -49,9 +51,19 @@ class SecretsMaintenance:
 
     async def tidy(self, now_ns: int) -> None:
         await self._core.seal.refresh()
-        for engine in await self._core.opened().engines():
-            await engine.tidy(now_ns)
+        opened = self._core.opened()
+        engines = [(mount, opened.mounts.engine(mount)) for mount in (await opened.mounts.table()).values()]
+        for mount, engine in engines:
+            await self._unless_removed(mount, engine.tidy(now_ns))
         await self._core.opened().logins.sign_ins.tidy()
+
+    async def _unless_removed(self, mount: EngineMount, work: Awaitable[None]) -> None:
+        """Runs work on a mount's rows. If somebody removes the mount meanwhile, nothing is left to do."""
+        try:
+            await work
+        except errors.NotFound:
+            if await self._core.opened().mounts.has(mount):
+                raise
 
     async def reseal(self) -> int:
         """Re-encrypts the rows of older terms with the current one, then drops those terms. Returns the
