@@ -7,8 +7,6 @@ Whole addresses are compared, since ann@example.org and ann@example.net are ofte
 from collections import defaultdict
 from typing import NamedTuple
 
-import trio
-
 from aspenfs.access.core.identity import provider_emails
 from aspenfs.access.core.identity.names import ENTITY
 from aspenfs.access.core.identity.rows import IdentityRows, IdentitySubject
@@ -59,7 +57,6 @@ class Duplicates:
         if self._claims is None:
             self._claims = defaultdict(list)
             async for claimed, entity_id, accessor in provider_emails.all_verified(self._rows):
-                await trio.lowlevel.checkpoint()
                 self._claims[_folded(claimed)].append(_Claim(entity_id, accessor, claimed))
         return self._claims[address]
 
