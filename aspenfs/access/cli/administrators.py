@@ -11,7 +11,7 @@ from aspenfs.access.cli.identity import find_entity, shown_name
 from aspenfs.access.cli.requests import ask
 from aspenfs.access.core.identity import built_in
 from aspenfs.access.core.identity.built_in import ADMINISTRATORS, EVERYBODY
-from aspenfs.access.core.identity.login_roles import ROLES
+from aspenfs.access.core.identity.role_folders import ROLES
 from aspenfs.access.core.policies import rules
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, escape_bytes, print_json

@@ -1,21 +1,12 @@
 """Reads the user or role behind each login of an entity, which gives that login policies of its own."""
 
 from contextlib import suppress
-from typing import Final
 
 from aspenfs import errors
+from aspenfs.access.core.identity.role_folders import ROLES
 from aspenfs.access.core.identity.rows import IdentitySubject
 from aspenfs.access.core.mounts import EngineMount, MountTable
 from aspenfs.access.core.request import JSON, SecretsOperation, SecretsRequest
-
-# By type of method: the folder of its roles, and the key of an alias's metadata that names the last one used.
-ROLES: Final = {
-    "userpass": ("users", ""),
-    "approle": ("role", "role_name"),
-    "cert": ("certs", "cert_name"),
-    "jwt": ("role", "role"),
-    "oidc": ("role", "role"),
-}
 
 
 async def login_roles(mounts: MountTable, entity: IdentitySubject) -> list[tuple[EngineMount, JSON]]:
