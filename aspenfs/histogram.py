@@ -27,10 +27,14 @@ class Histogram:
         words[2 + bisect_left(BOUNDS_NS, duration_ns)] += 1
 
     def __add__(self, other: "Histogram") -> "Histogram":
-        return Histogram([one + two for one, two in zip(self.words, other.words, strict=True)])
+        return Histogram(
+            [own_word + other_word for own_word, other_word in zip(self.words, other.words, strict=True)]
+        )
 
     def __sub__(self, other: "Histogram") -> "Histogram":
-        return Histogram([one - two for one, two in zip(self.words, other.words, strict=True)])
+        return Histogram(
+            [own_word - other_word for own_word, other_word in zip(self.words, other.words, strict=True)]
+        )
 
     @property
     def errors(self) -> int:

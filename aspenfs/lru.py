@@ -30,11 +30,11 @@ class Lru(Generic[Key, Value]):
         return key in self._entries
 
     def get(self, key: Key) -> Value | None:
-        found = self._entries.get(key)
-        if found is None:
+        entry = self._entries.get(key)
+        if entry is None:
             return None
         self._entries.move_to_end(key)
-        return found[0]
+        return entry[0]
 
     def keep(self, key: Key, value: Value, size: int = 1) -> Value:
         """Stores `value` under `key`, evicts old entries as needed, and returns `value`. An oversized value
@@ -54,8 +54,8 @@ class Lru(Generic[Key, Value]):
         return [(key, value) for key, (value, _) in self._entries.items()]
 
     def drop(self, key: Key) -> None:
-        if (found := self._entries.pop(key, None)) is not None:
-            self._size -= found[1]
+        if (entry := self._entries.pop(key, None)) is not None:
+            self._size -= entry[1]
 
     def clear(self) -> None:
         self._entries.clear()

@@ -36,19 +36,21 @@ MODULES: Final = (
 @functools.cache
 def records() -> Sequence[Feature]:
     """Returns the records of all features. Raises ValueError if one comes before one that it requires."""
-    found: dict[str, Feature] = {}
+    features: dict[str, Feature] = {}
     for module in map(importlib.import_module, MODULES):
         record = getattr(module, "FEATURE", None) or module.TREE  # its name in release 0.2.0
-        if missing := [name for name in record.requires if name not in found]:
+        if missing := [name for name in record.requires if name not in features]:
             raise ValueError(f"{record.name} requires {missing[0]}, which must come before it in MODULES")
-        found[record.name] = record
+        features[record.name] = record
         if (
             record.events
-            and "events" in found
-            and not any("events" in one.requires for one in found.values())
+            and "events" in features
+            and not any("events" in feature.requires for feature in features.values())
         ):
-            found["events"] = found.pop("events")  # the stream is made with the decoders of all features
-    return tuple(found.values())
+            features["events"] = features.pop(
+                "events"
+            )  # the stream is made with the decoders of all features
+    return tuple(features.values())
 
 
 __all__ = ["Feature", "records"]

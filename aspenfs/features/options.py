@@ -16,8 +16,8 @@ def absolute_path(key: str, text: str) -> str:
 
 def size_bytes(text: str) -> int:
     """Returns the bytes of a size such as 500M or 20G, or 0 for any other text."""
-    found = re.fullmatch(r"([0-9]{1,18})(?:([KMGT])(?:iB)?)?", text)
-    return int(found[1]) << 10 * " KMGT".index(found[2] or " ") if found else 0
+    match = re.fullmatch(r"([0-9]{1,18})(?:([KMGT])(?:iB)?)?", text)
+    return int(match[1]) << 10 * " KMGT".index(match[2] or " ") if match else 0
 
 
 def address(key: str, text: str) -> str:

@@ -57,14 +57,14 @@ async def request(
     """Sends a GET, or a POST of `body`. Raises PeerUnreachable, also for a failed read within the block."""
     url = route.url
     target = route.url.target
-    own = {
+    default_headers = {
         "host": url.authority,
         "user-agent": "aspenfs",
         "connection": "close",
         **url.basic("authorization"),
     }
     if body is not None:
-        own["content-length"] = str(len(body))
+        default_headers["content-length"] = str(len(body))
     try:
         with await _connect(proxy or route) as connected:
             stream: trio.abc.Stream = trio.SocketStream(connected)
@@ -77,9 +77,9 @@ async def request(
                 )
             elif proxy:  # RFC 9112 §3.2.2
                 target = f"http://{url.authority}{target}"
-                own |= proxy.url.basic("proxy-authorization")
+                default_headers |= proxy.url.basic("proxy-authorization")
             yield await _send(
-                stream, "GET" if body is None else "POST", target, {**own, **headers}, body or b""
+                stream, "GET" if body is None else "POST", target, {**default_headers, **headers}, body or b""
             )
     except trio.BrokenResourceError as error:
         raise errors.PeerUnreachable(f"{url.authority}: {error.__cause__ or error}") from None
@@ -104,7 +104,7 @@ async def _connect(route: Route) -> trio.socket.SocketType:
 
 async def _tunnel(stream: trio.abc.Stream, route: Route, proxy: Url) -> None:
     """Sends CONNECT to a proxy (RFC 9110 §9.3.6)."""
-    host = min(route.addresses, key=lambda one: ":" in one)  # not every proxy has IPv6
+    host = min(route.addresses, key=lambda address: ":" in address)  # not every proxy has IPv6
     place = f"[{host}]:{route.url.port}" if ":" in host else f"{host}:{route.url.port}"
     answer = await _send(stream, "CONNECT", place, {"host": place, **proxy.basic("proxy-authorization")}, b"")
     if answer.status >= 300:

@@ -15,8 +15,8 @@ def error_text(body: bytes, secrets: Iterable[str] = ()) -> str:
         values = list(map(json.loads(body).get, _FIELDS))
     except (ValueError, RecursionError, AttributeError):
         return ""
-    texts = (one for value in values for one in (value if isinstance(value, list) else [value]))
-    return quoted("; ".join(dict.fromkeys(one for one in texts if one and isinstance(one, str))), secrets)
+    texts = (text for value in values for text in (value if isinstance(value, list) else [value]))
+    return quoted("; ".join(dict.fromkeys(text for text in texts if text and isinstance(text, str))), secrets)
 
 
 def quoted(text: str, secrets: Iterable[str] = ()) -> str:
