@@ -30,10 +30,10 @@ from aspenfs.features.secrets.core.pki import engine as pki
 from aspenfs.features.secrets.core.ssh import engine as ssh
 from aspenfs.features.secrets.core.transit import routes as transit
 from tests.support.daemon.unmounted_node import opened
-from tests.support.forge.hosted import in_trio
 from tests.support.mount.mounting import ROOT
 from tests.support.mount.networks import free_port
 from tests.support.mount.releases import surface
+from tests.support.trio_loop import in_trio
 
 ENGINES = {"secret": kv, "KV1": unversioned, "keys": plain_keys, "pki": pki, "ssh": ssh, "transit": transit}
 FLAG = re.compile(r"(?<![\w[-])--?\w[\w-]*")

@@ -18,7 +18,7 @@ from aspenfs.control.keepalive import with_keepalive
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX, CONTROL_REQUESTS_MAX, KIB
 from tests.support.control.controlled import CLIENT, short_directory
 from tests.support.control.ends import Client, Numbers
-from tests.support.forge.hosted import in_trio
+from tests.support.trio_loop import in_trio
 
 
 def request(number: int, method: str = "m") -> Any:

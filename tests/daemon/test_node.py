@@ -16,7 +16,7 @@ from aspenfs.daemon.chunk_parts import ChunkParts
 from aspenfs.daemon.node import Node
 from aspenfs.daemon.status.cluster import ChunkFacts
 from tests.support.daemon.unmounted_node import opened
-from tests.support.forge.hosted import in_trio
+from tests.support.trio_loop import in_trio
 
 
 def causes(node: Node) -> str:

@@ -11,10 +11,10 @@ from aspenfs.features.forge.service import events as forge_events
 from aspenfs.features.secrets.service import events as secrets_events
 from tests.support.events.event_world import types_of
 from tests.support.files.volumes import Setup, run
-from tests.support.forge.hosted import in_trio
 from tests.support.forge.teams import ANN, Team, in_team
 from tests.support.secrets.cores import Secrets
 from tests.support.state_machine.subject import FakeClock
+from tests.support.trio_loop import in_trio
 
 
 @in_trio

@@ -22,10 +22,10 @@ from aspenfs.features.warnings import RECENT_NS
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import put
 from tests.support.cluster.member_store import Member
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
 from tests.support.topics.lone_node import Node, alone
+from tests.support.trio_loop import in_trio
 
 
 def causes(monitor: Any) -> list[str]:

@@ -17,10 +17,10 @@ from aspenfs.access.core.seal.state import KEYRING
 from aspenfs.crypto.age.keys import read_identities, secret_text
 from aspenfs.crypto.age.x25519 import X25519Identity
 from aspenfs.host.system import SystemEntropy
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.faults import FAULTS, FaultyStore, Killed, give, node_of, opened_by, rekey
 from tests.support.sizes import sized
+from tests.support.trio_loop import in_trio
 
 STEPS = 40
 FAILURES = (errors.NoQuorum, errors.Conflict, errors.Sealed)

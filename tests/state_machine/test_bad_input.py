@@ -8,8 +8,8 @@ import trio
 from aspenfs import errors
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import merge
-from tests.support.forge.hosted import in_trio
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
+from tests.support.trio_loop import in_trio
 
 
 @in_trio

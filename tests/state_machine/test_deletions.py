@@ -8,7 +8,7 @@ from trio.lowlevel import checkpoint
 from aspenfs.limits import MIB
 from aspenfs.state_machine import commands, deletions, history, keys, levels, spared
 from aspenfs.state_machine.types import delete, prefix_end, put
-from tests.support.cluster.nodes import in_trio
+from tests.support.cluster.nodes import in_trio_without_leaks
 from tests.support.sizes import sized
 from tests.support.state_machine.entries import Log
 
@@ -37,7 +37,7 @@ async def resumes(log, first, start, end=None, pause=checkpoint):
 
 @pytest.mark.parametrize("spans_max", [2, 256])
 @pytest.mark.parametrize("seed", range(sized(3, long=40)))
-@in_trio
+@in_trio_without_leaks
 async def test_it_resumes_only_without_a_missed_event_and_then_always_if_the_spans_suffice(
     log, monkeypatch, seed, spans_max
 ):
@@ -69,7 +69,7 @@ async def test_it_resumes_only_without_a_missed_event_and_then_always_if_the_spa
     assert outcomes == {True, False}
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_many_deletions_in_one_folder_take_one_small_row_and_concern_no_other(log):
     first = log.txn(put(b"k/app/config/a", b"1"), put(b"k/app/locks/500x", b"1")).result.revision + 1
     names = [b"k/app/a", b"k/app/z" + b"z" * 500, *(b"k/app/locks/%d" % number for number in range(1000))]
@@ -83,7 +83,7 @@ async def test_many_deletions_in_one_folder_take_one_small_row_and_concern_no_ot
         assert not await resumes(log, first, name, name + b"\0")
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_change_that_is_compacted_during_the_proof_is_not_missed(log):
     async def pause():
         if log.state.get(b"k/0000").version == 1:

@@ -21,8 +21,8 @@ from aspenfs.state_machine.types import (
     put,
     range_,
 )
-from tests.support.forge.hosted import in_trio
 from tests.support.state_machine.entries import Log, run
+from tests.support.trio_loop import in_trio
 
 ONCE = b"c" * 16, 1
 

@@ -13,7 +13,7 @@ from aspenfs.web.certificate import ReloadingCertificate
 from aspenfs.web.connection import HttpConnection, HttpPeer
 from aspenfs.web.connection_limits import ConnectionLimiter
 from aspenfs.web.server import HttpServer, _next_client
-from tests.support.forge.hosted import in_trio
+from tests.support.trio_loop import in_trio
 
 
 @in_trio

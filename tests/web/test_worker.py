@@ -14,7 +14,7 @@ from starlette.routing import Route
 from aspenfs.web.connection import HttpConnection, HttpPeer
 from aspenfs.web.connection_limits import ConnectionLimiter
 from aspenfs.web.worker import Worker
-from tests.support.forge.hosted import in_trio
+from tests.support.trio_loop import in_trio
 from tests.support.waiting import DEADLINE_S, until
 from tests.support.web.serving import drain, served
 

@@ -7,9 +7,9 @@ from aspenfs.access.core.maintenance import SecretsMaintenance
 from aspenfs.access.core.seal.state import KEYRING
 from aspenfs.access.core.storage import ENTRIES
 from aspenfs.state_machine.types import put
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.interruptions import MOUNT, after, restarted
+from tests.support.trio_loop import in_trio
 
 
 async def findings(secrets: Secrets) -> dict[str, str]:

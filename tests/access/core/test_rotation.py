@@ -7,9 +7,9 @@ from aspenfs.access.core.maintenance import SecretsMaintenance
 from aspenfs.access.core.storage import ENTRIES
 from aspenfs.state_machine.levels import SAFE_PASSES
 from aspenfs.state_machine.types import put
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.interruptions import MOUNT, after, restarted
+from tests.support.trio_loop import in_trio
 
 
 async def values(secrets: Secrets, paths: str) -> list[bytes | None]:

@@ -6,7 +6,7 @@ import pytest
 
 from aspenfs import errors
 from tests.support.files.volumes import Setup
-from tests.support.forge.hosted import in_trio
+from tests.support.trio_loop import in_trio
 
 
 def test_a_chunk_of_two_pushes_is_pinned_until_both_release_it() -> None:

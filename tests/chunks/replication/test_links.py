@@ -14,7 +14,7 @@ from aspenfs.host.disk import RealDisk
 from aspenfs.limits import KIB, MIB
 from aspenfs.state_machine.memory_store import MemoryStore
 from tests.support.cluster.chunk_cluster import chunk, on_disk
-from tests.support.cluster.nodes import CLOCK, ENTROPY, Node, in_trio, make_nodes, running
+from tests.support.cluster.nodes import CLOCK, ENTROPY, Node, in_trio_without_leaks, make_nodes, running
 from tests.support.waiting import until
 
 
@@ -38,7 +38,7 @@ class Host:
         return self.chunk_store.has(digest_of(data))
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_chunks_of_all_sizes_are_pushed_and_fetched_over_tls(tmp_path: Path) -> None:
     nodes = make_nodes(tmp_path, 3)
     hosts = [Host(tmp_path / f"b{node.id}", node) for node in nodes]

@@ -12,7 +12,7 @@ from aspenfs.cluster.peers import addresses
 from aspenfs.cluster.peers.addresses import PeerAddress
 from aspenfs.errors import InvalidArgument, NotSupported, PeerUnreachable
 from aspenfs.limits import PEER_ADDRESSES_MAX, PEER_PORT
-from tests.support.cluster.nodes import in_trio
+from tests.support.cluster.nodes import in_trio_without_leaks
 
 
 @pytest.mark.parametrize(("text", "host", "port"), [
@@ -61,7 +61,7 @@ def test_a_node_has_some_addresses_but_not_many() -> None:
             addresses.parse_all(bad)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_the_cause_of_a_failure_to_connect_is_named() -> None:
     with pytest.raises(PeerUnreachable, match=r"127\.0\.0\.1:1: Connection refused"):
         await addresses.connect(PeerAddress("127.0.0.1", 1))
@@ -114,7 +114,7 @@ def test_an_address_of_iroh_has_a_key_unless_it_is_the_own_one() -> None:
         addresses.parse_tcp("iroh:127.0.0.1:8200", listen=True)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_without_the_extra_an_address_of_iroh_gets_the_next_step(monkeypatch) -> None:
     monkeypatch.setitem(sys.modules, "iroh", None)
     text = f"iroh:{KEY}@127.0.0.1:7420"

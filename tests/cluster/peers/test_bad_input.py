@@ -12,7 +12,7 @@ from aspenfs import errors
 from aspenfs.cluster.peers import ca, frames, join, settings, tickets
 from aspenfs.cluster.peers.addresses import PeerAddress
 from tests.cluster.peers.clusters import running_cluster
-from tests.support.cluster.nodes import in_trio
+from tests.support.cluster.nodes import in_trio_without_leaks
 
 KEY: Any = Ed25519PrivateKey.from_private_bytes(bytes(32))
 
@@ -50,7 +50,7 @@ def test_a_listener_on_ipv4_advertises_no_ipv6_address(
         ({"log_id": b"short"}, errors.InvalidArgument),
     ],
 )
-@in_trio
+@in_trio_without_leaks
 async def test_a_malformed_join_does_not_use_up_its_ticket(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, changed: Any, error: type[Exception]
 ) -> None:
@@ -65,7 +65,7 @@ async def test_a_malformed_join_does_not_use_up_its_ticket(
         await running.join(ticket, "second")
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_join_gives_up_on_a_listener_that_never_answers() -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as silent,

@@ -17,7 +17,7 @@ from aspenfs.host import identity
 from aspenfs.limits import CERTIFICATE_S
 from aspenfs.state_machine.types import delete, put
 from tests.cluster.peers.clusters import Member, Running, ShiftedClock, running_cluster
-from tests.support.cluster.nodes import in_trio
+from tests.support.cluster.nodes import in_trio_without_leaks
 from tests.support.sizes import long_only
 from tests.support.waiting import DEADLINE_S, trio_pause, until
 
@@ -39,7 +39,7 @@ async def settled(running: Running) -> None:
         await until(lambda m=member, n=node: m.network.connected() == everybody - {n}, what="connected")  # type: ignore[misc]
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_the_cluster_knows_its_ca_from_the_start(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()
@@ -52,7 +52,7 @@ async def test_the_cluster_knows_its_ca_from_the_start(tmp_path: Path) -> None:
         assert read_row(running.cluster.store) == found
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_certificate_is_renewed_when_two_thirds_of_its_time_are_over(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()
@@ -77,7 +77,7 @@ async def test_a_certificate_is_renewed_when_two_thirds_of_its_time_are_over(tmp
         await settled(running)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_nobody_gets_a_certificate_for_another(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()
@@ -95,7 +95,7 @@ async def test_nobody_gets_a_certificate_for_another(tmp_path: Path) -> None:
             )
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_voters_get_the_key_of_the_ca_and_nobody_else(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()
@@ -121,7 +121,7 @@ async def test_voters_get_the_key_of_the_ca_and_nobody_else(tmp_path: Path) -> N
             second.certificates.check_signs()
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_the_last_key_is_not_given_up(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()
@@ -138,7 +138,7 @@ async def test_the_last_key_is_not_given_up(tmp_path: Path) -> None:
         assert keys_of(first)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_an_expired_cluster_of_voters_heals_itself(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         await running.found()
@@ -162,7 +162,7 @@ async def test_an_expired_cluster_of_voters_heals_itself(tmp_path: Path) -> None
         await settled(running)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_voter_whose_clock_was_ahead_is_back_as_soon_as_it_is_right(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()
@@ -203,7 +203,7 @@ def of_an_earlier_release(shown: NodeCredentials, authority: ClusterCa, begins_n
     return builder.sign(authority.key, hashes.SHA256())
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_certificate_that_has_not_begun_is_taken_and_made_anew(tmp_path: Path) -> None:
     """As release 0.1.0 made them while a clock was ahead: nodes of that release refuse such a one."""
     async with running_cluster(tmp_path) as running:
@@ -221,7 +221,7 @@ async def test_a_certificate_that_has_not_begun_is_taken_and_made_anew(tmp_path:
         await until(lambda: second.network.credentials.certificate.not_valid_before_utc.timestamp() == 0)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_learner_takes_no_certificate_that_a_clock_far_behind_made(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()
@@ -244,7 +244,7 @@ async def test_a_learner_takes_no_certificate_that_a_clock_far_behind_made(tmp_p
 # --- rotation ---
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_rotation_replaces_the_ca_under_running_links(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()
@@ -272,7 +272,7 @@ async def test_a_rotation_replaces_the_ca_under_running_links(tmp_path: Path) ->
         await settled(running)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_rotation_waits_for_a_member_that_is_away_and_goes_on(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()
@@ -296,7 +296,7 @@ async def test_a_rotation_waits_for_a_member_that_is_away_and_goes_on(tmp_path: 
         assert first.certificates.state().trusted == second.certificates.state().trusted == (new,)
 
 
-@in_trio
+@in_trio_without_leaks
 @long_only
 async def test_a_rotation_whose_new_key_was_lost_begins_anew(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
@@ -318,7 +318,7 @@ async def test_a_rotation_whose_new_key_was_lost_begins_anew(tmp_path: Path) -> 
         assert first.certificates.state().trusted == second.certificates.state().trusted == (new,)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_of_two_rotations_at_once_one_gives_way(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()
@@ -344,7 +344,7 @@ async def test_of_two_rotations_at_once_one_gives_way(tmp_path: Path) -> None:
         await settled(running)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_member_answers_about_its_state_and_nonsense_is_no_state(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()
@@ -360,7 +360,7 @@ async def test_a_member_answers_about_its_state_and_nonsense_is_no_state(tmp_pat
         assert not await first.certificates._fulfils(second.id, lambda state, voter: True)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_founder_signs_but_does_not_rotate_before_its_ca_is_in_the_store(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()
@@ -370,7 +370,7 @@ async def test_a_founder_signs_but_does_not_rotate_before_its_ca_is_in_the_store
             await first.certificates.rotate(lambda line: None)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_learner_has_no_keys_to_give_and_gets_no_certificate_once_removed(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         first, second = await running.found(), await running.add("second")
@@ -382,7 +382,7 @@ async def test_a_learner_has_no_keys_to_give_and_gets_no_certificate_once_remove
             await first.network.handlers[RENEW](second.id, request)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_renewed_certificate_that_names_another_node_is_not_installed(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -397,7 +397,7 @@ async def test_a_renewed_certificate_that_names_another_node_is_not_installed(
         assert serial(second) == before
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_rotation_that_another_overtakes_gives_way_and_is_resumed_with_the_same_ca(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,7 +14,7 @@ import trio
 from aspenfs import errors
 from aspenfs.cluster.peers.links import PeerLink
 from aspenfs.limits import PEER_IDLE_MS
-from tests.support.cluster.nodes import Node, Row, in_trio, make_nodes, message, running
+from tests.support.cluster.nodes import Node, Row, in_trio_without_leaks, make_nodes, message, running
 from tests.support.faults.faultproxy import FaultProxy, running_proxy
 from tests.support.waiting import DEADLINE_S, NEVER_S, trio_pause, until
 
@@ -44,7 +44,7 @@ async def apart(directory: Path) -> AsyncIterator[tuple[Node, Node, FaultProxy]]
         yield one, two, proxy
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_peer_that_vanishes_without_a_word_is_noticed_and_found_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -63,7 +63,7 @@ async def test_a_peer_that_vanishes_without_a_word_is_noticed_and_found_again(
 
 
 @pytest.mark.parametrize("way", ["there", "back"])
-@in_trio
+@in_trio_without_leaks
 async def test_a_partition_of_one_way_ends_the_link_at_both_ends(tmp_path: Path, way: str) -> None:
     async with apart(tmp_path) as (one, two, proxy):
         getattr(proxy, way).hold()
@@ -74,7 +74,7 @@ async def test_a_partition_of_one_way_ends_the_link_at_both_ends(tmp_path: Path,
         await until(lambda: one.network.connected() == {2})
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_messages_survive_a_short_partition(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("aspenfs.cluster.peers.channel.PEER_IDLE_MS", 1000 * NEVER_S)  # so it is short
     async with apart(tmp_path) as (one, two, proxy):
@@ -91,7 +91,7 @@ async def test_messages_survive_a_short_partition(tmp_path: Path, monkeypatch: p
         assert one.lost == []
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_reset_loses_messages_but_not_their_order(tmp_path: Path) -> None:
     async with apart(tmp_path) as (one, two, proxy):
         for number in range(400):
@@ -107,7 +107,7 @@ async def test_a_reset_loses_messages_but_not_their_order(tmp_path: Path) -> Non
         assert set(one.lost) == {2}
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_requests_are_answered_or_fail_on_a_network_that_resets(tmp_path: Path) -> None:
     async with apart(tmp_path) as (one, _, proxy):
         outcomes = {"answered": 0, "failed": 0}
@@ -135,7 +135,7 @@ async def test_requests_are_answered_or_fail_on_a_network_that_resets(tmp_path: 
         assert outcomes["failed"] > 0
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_slow_and_distant_peer_is_no_dead_one(tmp_path: Path) -> None:
     async with apart(tmp_path) as (one, _, proxy):
         proxy.there.delay_s = proxy.back.delay_s = 0.1
@@ -149,7 +149,7 @@ async def test_a_slow_and_distant_peer_is_no_dead_one(tmp_path: Path) -> None:
         assert one.network.round_trip_ns(2) > 150_000_000
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_peer_that_refuses_connections_is_tried_again_and_again(tmp_path: Path) -> None:
     async with apart(tmp_path) as (one, _, proxy):
         proxy.refusing = True

@@ -15,12 +15,12 @@ from aspenfs.cluster.peers.frames import PeerFrameType
 from aspenfs.host import identity
 from aspenfs.limits import JOIN_FAILURES_MAX, MEMBERS_MAX
 from tests.cluster.peers.clusters import Row, running_cluster
-from tests.support.cluster.nodes import ENTROPY, in_trio
+from tests.support.cluster.nodes import ENTROPY, in_trio_without_leaks
 from tests.support.state_machine.subject import FakeClock
 from tests.support.waiting import DEADLINE_S, until
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_node_with_a_ticket_becomes_a_learner_with_a_certificate(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()
@@ -42,7 +42,7 @@ async def test_a_node_with_a_ticket_becomes_a_learner_with_a_certificate(tmp_pat
         await until(lambda: first.network.connected() == {node} and second.network.connected() == {1})
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_member_that_is_not_the_leader_passes_the_candidate_on(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()
@@ -54,7 +54,7 @@ async def test_a_member_that_is_not_the_leader_passes_the_candidate_on(tmp_path:
         assert first.id == 1
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_the_address_of_a_member_is_refused_while_that_is_absent_and_not_removed(
     tmp_path: Path,
 ) -> None:
@@ -69,7 +69,7 @@ async def test_the_address_of_a_member_is_refused_while_that_is_absent_and_not_r
         await running.join(ticket, "reinstalled", "127.0.0.1:7")
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_ticket_is_good_once(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         await running.found()
@@ -82,7 +82,7 @@ async def test_a_ticket_is_good_once(tmp_path: Path) -> None:
         assert running.cluster.admissions == 1
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_of_many_that_try_one_ticket_at_once_one_gets_in(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         await running.found()
@@ -102,7 +102,7 @@ async def test_of_many_that_try_one_ticket_at_once_one_gets_in(tmp_path: Path) -
         assert running.cluster.admissions == 1
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_ticket_that_is_over_or_was_withdrawn_is_refused(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         await running.found()
@@ -123,7 +123,7 @@ async def test_a_ticket_that_is_over_or_was_withdrawn_is_refused(tmp_path: Path)
         assert running.cluster.admissions == 0
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_lost_answer_is_given_again_to_the_same_node_only(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         await running.found()
@@ -141,7 +141,7 @@ async def test_a_lost_answer_is_given_again_to_the_same_node_only(tmp_path: Path
         assert running.cluster.admissions == 1
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_leader_that_is_lost_after_the_commit_loses_nobody(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         await running.found()
@@ -151,7 +151,7 @@ async def test_a_leader_that_is_lost_after_the_commit_loses_nobody(tmp_path: Pat
         assert running.cluster.learners == {joined.identity.node_id}
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_without_a_leader_the_cause_is_named(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         await running.found()
@@ -164,7 +164,7 @@ async def test_without_a_leader_the_cause_is_named(tmp_path: Path) -> None:
             await running.join(ticket, "second")
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_leader_that_cannot_sign_admits_nobody(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         await running.found()
@@ -180,7 +180,7 @@ async def test_a_leader_that_cannot_sign_admits_nobody(tmp_path: Path) -> None:
 # --- who answers is not who should ---
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_the_secret_is_not_told_to_who_does_not_have_the_cas_key(tmp_path: Path) -> None:
     async with running_cluster(tmp_path / "a") as ours, running_cluster(tmp_path / "b") as theirs:
         await ours.found()
@@ -214,7 +214,7 @@ async def test_the_secret_is_not_told_to_who_does_not_have_the_cas_key(tmp_path:
         assert asked == [PeerFrameType.AUTHORITIES]
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_ticket_of_another_cluster_with_the_same_ca_is_refused(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         await running.found()
@@ -223,7 +223,7 @@ async def test_a_ticket_of_another_cluster_with_the_same_ca_is_refused(tmp_path:
             await running.join(ticket._replace(cluster_id=b"o" * 16), "second")
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_addresses_that_do_not_answer_are_passed_over_and_named(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()
@@ -235,7 +235,7 @@ async def test_addresses_that_do_not_answer_are_passed_over_and_named(tmp_path: 
         await running.join(await running.make_ticket("127.0.0.1:1", good), "second")
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_something_else_at_the_address_is_named(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         await running.found()
@@ -259,7 +259,7 @@ async def test_something_else_at_the_address_is_named(tmp_path: Path) -> None:
 # --- what is asked for ---
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_directory_that_is_a_node_already_is_left_alone(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         await running.found()
@@ -273,7 +273,7 @@ async def test_a_directory_that_is_a_node_already_is_left_alone(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("name", ["", "x" * 65, "a b", "a/b", "a\n", "a,b"])
-@in_trio
+@in_trio_without_leaks
 async def test_a_name_or_an_address_that_cannot_be_is_refused_at_both_ends(tmp_path: Path, name: str) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()
@@ -295,7 +295,7 @@ async def test_a_name_or_an_address_that_cannot_be_is_refused_at_both_ends(tmp_p
         assert running.cluster.admissions == 0
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_full_cluster_takes_nobody(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         await running.found()
@@ -311,7 +311,7 @@ async def test_a_full_cluster_takes_nobody(tmp_path: Path) -> None:
 # --- wrong secrets ---
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_wrong_tickets_in_a_row_have_to_wait(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()
@@ -351,7 +351,7 @@ def test_failures_are_forgiven_in_time_and_bounded_in_memory() -> None:
     assert len(failures._until) <= 1024
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_what_else_strangers_say_is_refused(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()
@@ -363,7 +363,7 @@ async def test_what_else_strangers_say_is_refused(tmp_path: Path) -> None:
                     await first.reception.answer(kind, payload, "host")
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_member_cannot_pass_on_what_is_no_candidate(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         await running.found()
@@ -384,7 +384,7 @@ def test_the_joiner_does_not_trust_just_anybody() -> None:
 # --- races, and wrong answers ---
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_join_beyond_the_limit_is_refused_and_keeps_its_ticket(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -405,7 +405,7 @@ async def test_a_join_beyond_the_limit_is_refused_and_keeps_its_ticket(
         assert running.cluster.admissions == 2
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_an_admission_that_conflicts_is_tried_three_times(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -417,7 +417,7 @@ async def test_an_admission_that_conflicts_is_tried_three_times(
         assert admit.await_count == 3
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_former_leader_admits_no_candidate_that_is_passed_on(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()
@@ -428,7 +428,7 @@ async def test_a_former_leader_admits_no_candidate_that_is_passed_on(tmp_path: P
         assert caught.value.leader == 2
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_wrong_answer_makes_no_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()

@@ -12,7 +12,14 @@ from aspenfs.cluster.peers.frames import LinkKind, PeerFrameType, PeerHello, Pee
 from aspenfs.host.refusals import OUTDATED
 from aspenfs.state_machine import levels
 from tests.cluster.peers.clusters import running_cluster
-from tests.support.cluster.nodes import CLUSTER_ID, Node, in_trio, make_authority, make_credentials, running
+from tests.support.cluster.nodes import (
+    CLUSTER_ID,
+    Node,
+    in_trio_without_leaks,
+    make_authority,
+    make_credentials,
+    running,
+)
 from tests.support.waiting import until
 
 OLD, NEW = levels.FIRST, levels.KNOWN
@@ -34,7 +41,7 @@ def test_levels_go_with_greetings() -> None:
             frames.decode_welcome(memoryview(frames.pack([frames.VERSION, 5, 1, [], level])))
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_level_that_rises_ends_the_connections_of_who_does_not_know_it(tmp_path: Path) -> None:
     authority = make_authority()
     shown = [make_credentials(tmp_path / f"n{number}", authority, number) for number in (1, 2, 3)]
@@ -56,7 +63,7 @@ async def test_a_level_that_rises_ends_the_connections_of_who_does_not_know_it(t
         assert new.network.connected() == {3}
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_who_joins_with_an_older_release_is_refused_and_keeps_its_ticket(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()
@@ -74,7 +81,7 @@ async def test_who_joins_with_an_older_release_is_refused_and_keeps_its_ticket(t
 
 
 @pytest.mark.parametrize(("level", "size"), [(OLD, 6), (NEW, 7)])  # release 0.1.0 takes six values
-@in_trio
+@in_trio_without_leaks
 async def test_a_candidate_is_passed_on_as_the_leader_takes_it(tmp_path: Path, level: int, size: int) -> None:
     async with running_cluster(tmp_path) as running:
         first = await running.found()

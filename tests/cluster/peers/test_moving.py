@@ -17,7 +17,7 @@ from tests.support.cluster.nodes import (
     CLUSTER_ID,
     Node,
     Row,
-    in_trio,
+    in_trio_without_leaks,
     make_authority,
     make_credentials,
     message,
@@ -59,7 +59,7 @@ def _shown(directory: Path, count: int) -> dict[int, NodeCredentials]:
     return {number: make_credentials(directory / f"n{number}", authority, number) for number in numbers}
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_who_was_away_while_all_others_moved_finds_them_again(
     tmp_path: Path, places: list[str]
 ) -> None:
@@ -86,7 +86,7 @@ async def test_who_was_away_while_all_others_moved_finds_them_again(
         nursery.cancel_scope.cancel()
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_two_that_move_at_once_find_each_other_by_way_of_nobody_but_themselves(
     tmp_path: Path, places: list[str]
 ) -> None:
@@ -109,7 +109,7 @@ async def test_two_that_move_at_once_find_each_other_by_way_of_nobody_but_themse
         nursery.cancel_scope.cancel()
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_members_are_looked_for_where_somebody_says_that_they_are(
     tmp_path: Path, places: list[str]
 ) -> None:
@@ -126,7 +126,7 @@ async def test_members_are_looked_for_where_somebody_says_that_they_are(
         nursery.cancel_scope.cancel()
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_the_table_counts_when_it_knows_of_a_later_move(tmp_path: Path, places: list[str]) -> None:
     shown = _shown(tmp_path, 2)
     found = dict(zip(shown, places, strict=False))
@@ -146,7 +146,7 @@ async def test_the_table_counts_when_it_knows_of_a_later_move(tmp_path: Path, pl
         nursery.cancel_scope.cancel()
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_what_is_no_address_is_passed_over(tmp_path: Path, places: list[str]) -> None:
     shown = _shown(tmp_path, 2)
     found = dict(zip(shown, places, strict=False))

@@ -27,7 +27,7 @@ from aspenfs.limits import (
 from tests.support.cluster.nodes import (
     Node,
     Row,
-    in_trio,
+    in_trio_without_leaks,
     make_authority,
     make_credentials,
     make_nodes,
@@ -45,7 +45,7 @@ async def echo(peer: int, body: Any) -> Any:
 # --- messages ---
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_messages_arrive_in_order_and_many_in_one_frame(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
     async with running(one, two):
@@ -60,7 +60,7 @@ async def test_messages_arrive_in_order_and_many_in_one_frame(tmp_path: Path) ->
         assert one.lost == []
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_both_directions_work_between_three_nodes(tmp_path: Path) -> None:
     nodes = make_nodes(tmp_path, 3)
     async with running(*nodes):
@@ -74,7 +74,7 @@ async def test_both_directions_work_between_three_nodes(tmp_path: Path) -> None:
             assert node.network.connected() == {1, 2, 3} - {node.id}
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_message_larger_than_a_batch_and_those_around_it_arrive(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
     async with running(one, two):
@@ -86,7 +86,7 @@ async def test_a_message_larger_than_a_batch_and_those_around_it_arrive(tmp_path
         assert two.received[3][1].entries[0].data == b"e" * (3 << 20)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_message_to_who_is_not_connected_is_lost_and_reported(tmp_path: Path) -> None:
     (one,) = make_nodes(tmp_path, 1)
     async with running(one, connect=False):
@@ -102,7 +102,7 @@ async def test_a_message_to_who_is_not_connected_is_lost_and_reported(tmp_path: 
         assert one.network.connected() == set()
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_the_queue_of_a_peer_that_does_not_read_is_bounded_and_what_is_dropped_is_reported(
     tmp_path: Path,
 ) -> None:
@@ -122,7 +122,7 @@ async def test_the_queue_of_a_peer_that_does_not_read_is_bounded_and_what_is_dro
         assert len(two.received) < count
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_what_the_core_raises_ends_the_network(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
 
@@ -136,7 +136,7 @@ async def test_what_the_core_raises_ends_the_network(tmp_path: Path) -> None:
             await trio.sleep_forever()
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_bug_in_reading_a_frame_ends_its_connection_only(
     tmp_path: Path, expected_errors: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -162,7 +162,7 @@ async def test_a_bug_in_reading_a_frame_ends_its_connection_only(
 # --- requests ---
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_request_is_answered_with_what_its_handler_returns(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
     two.network.handle("echo", echo)
@@ -173,7 +173,7 @@ async def test_a_request_is_answered_with_what_its_handler_returns(tmp_path: Pat
 
 
 @pytest.mark.parametrize("kind", ["blob.echo", "echo"])
-@in_trio
+@in_trio_without_leaks
 async def test_requests_of_any_allowed_size_are_answered(tmp_path: Path, kind: str) -> None:
     one, two = make_nodes(tmp_path, 2)
     two.network.handle(kind, echo)
@@ -185,7 +185,7 @@ async def test_requests_of_any_allowed_size_are_answered(tmp_path: Path, kind: s
             await one.network.request(2, kind, b"x" * (PEER_REQUEST_BYTES_MAX + 200), timeout_s=DEADLINE_S)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_many_requests_at_once_get_each_its_own_answer(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
     most = under_way = 0
@@ -212,7 +212,7 @@ async def test_many_requests_at_once_get_each_its_own_answer(tmp_path: Path) -> 
         assert most <= PEER_REQUESTS_MAX
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_the_bytes_of_requests_under_way_are_bounded(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
     release = trio.Event()
@@ -242,7 +242,7 @@ async def test_the_bytes_of_requests_under_way_are_bounded(tmp_path: Path) -> No
         await until(lambda: answered == 20)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_the_error_of_a_handler_is_raised_where_it_was_asked(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
 
@@ -258,7 +258,7 @@ async def test_the_error_of_a_handler_is_raised_where_it_was_asked(tmp_path: Pat
             await one.network.request(2, "nothing", None, timeout_s=DEADLINE_S)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_bug_in_a_handler_is_logged_and_answered(tmp_path: Path, expected_errors: list[str]) -> None:
     one, two = make_nodes(tmp_path, 2)
 
@@ -280,7 +280,7 @@ async def test_a_bug_in_a_handler_is_logged_and_answered(tmp_path: Path, expecte
         assert await one.network.request(2, "echo", 1, timeout_s=DEADLINE_S) == 1
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_request_that_is_not_answered_in_time_is_given_up_at_both_ends(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
     ended = trio.Event()
@@ -300,7 +300,7 @@ async def test_a_request_that_is_not_answered_in_time_is_given_up_at_both_ends(t
         assert await one.network.request(2, "echo", 1, timeout_s=DEADLINE_S) == 1
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_request_whose_peer_goes_away_fails_at_once(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
     asked = trio.Event()
@@ -326,7 +326,7 @@ async def test_a_request_whose_peer_goes_away_fails_at_once(tmp_path: Path) -> N
     assert one.lost == [2]
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_small_request_does_not_wait_behind_bulk_data(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
     asked, hold = trio.Event(), trio.Event()
@@ -349,7 +349,7 @@ async def test_a_small_request_does_not_wait_behind_bulk_data(tmp_path: Path) ->
         hold.set()
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_request_waits_for_the_bulk_link_of_a_peer_that_lives(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
     two.network.handle("blob.echo", echo)
@@ -362,7 +362,7 @@ async def test_a_request_waits_for_the_bulk_link_of_a_peer_that_lives(tmp_path: 
         assert await one.network.request(2, "blob.echo", 7, timeout_s=DEADLINE_S) == 7
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_patient_request_does_not_wait_long_for_a_link_that_stays_down(
     tmp_path: Path, monkeypatch
 ) -> None:
@@ -378,7 +378,7 @@ async def test_a_patient_request_does_not_wait_long_for_a_link_that_stays_down(
 # --- members ---
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_node_that_is_not_in_the_table_is_refused_and_let_in_when_it_is(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
     async with running(one, two, connect=False):
@@ -392,7 +392,7 @@ async def test_a_node_that_is_not_in_the_table_is_refused_and_let_in_when_it_is(
         assert one.network.peer_error(2) is None
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_removed_member_is_thrown_out_and_refused(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
     async with running(one, two):
@@ -404,7 +404,7 @@ async def test_a_removed_member_is_thrown_out_and_refused(tmp_path: Path) -> Non
         assert not one.network._incoming
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_member_that_lost_its_log_is_refused(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
     async with running(one, two, connect=False):
@@ -416,7 +416,7 @@ async def test_a_member_that_lost_its_log_is_refused(tmp_path: Path) -> None:
             assert "its disk was replaced" in error.cause
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_who_answers_under_another_members_address_is_not_taken_for_it(tmp_path: Path) -> None:
     one, two, three = make_nodes(tmp_path, 3)
     async with running(one, two, three, connect=False):
@@ -430,7 +430,7 @@ async def test_who_answers_under_another_members_address_is_not_taken_for_it(tmp
 
 
 @pytest.mark.parametrize("count", [2, 4])
-@in_trio
+@in_trio_without_leaks
 async def test_members_that_have_swapped_addresses_find_each_other(tmp_path: Path, count: int) -> None:
     nodes = make_nodes(tmp_path, count)
     async with running(*nodes, connect=False):
@@ -441,7 +441,7 @@ async def test_members_that_have_swapped_addresses_find_each_other(tmp_path: Pat
         await until(lambda: all(len(node.network.connected()) == count - 1 for node in nodes))
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_changed_address_is_followed_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("PEER_BACKOFF_MS_MIN", "PEER_BACKOFF_MS_MAX"):
         monkeypatch.setattr(links, name, 1_000_000)
@@ -458,7 +458,7 @@ async def test_a_changed_address_is_followed_at_once(tmp_path: Path, monkeypatch
         await until(lambda: one.network.connected() == {2})
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_of_several_addresses_the_one_that_works_is_found(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
     async with running(one, two, connect=False):
@@ -469,7 +469,7 @@ async def test_of_several_addresses_the_one_that_works_is_found(tmp_path: Path) 
         await until(lambda: one.network.connected() == {2})
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_node_that_was_away_is_connected_again(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -515,7 +515,7 @@ async def see(one: Node, member: Node, *, promises: bool = True) -> None:
             await one.arrived.wait()
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_copy_that_is_started_beside_the_original_is_refused_and_the_original_stays(
     tmp_path: Path,
 ) -> None:
@@ -558,7 +558,7 @@ def test_a_member_that_stalls_while_it_listens_for_the_original_still_refuses_th
     trio.run(main, clock=clock)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_copy_leaves_members_that_do_not_know_the_original(tmp_path: Path) -> None:
     """One that has just been started may hear the copy before the original."""
     authority = make_authority()
@@ -579,7 +579,7 @@ async def test_a_copy_leaves_members_that_do_not_know_the_original(tmp_path: Pat
         assert "is a copy, as node 1 says" in cause_at(copy, 3)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_an_old_copy_of_a_node_is_refused(tmp_path: Path) -> None:
     authority = make_authority()
     one = Node(make_credentials(tmp_path / "n1", authority, 1))
@@ -592,7 +592,7 @@ async def test_an_old_copy_of_a_node_is_refused(tmp_path: Path) -> None:
             await until(lambda: "is an old copy" in cause_at(old, 1))
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_copy_that_ends_before_it_has_promised_anything_keeps_the_original_out_of_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -611,7 +611,7 @@ async def test_a_copy_that_ends_before_it_has_promised_anything_keeps_the_origin
             await until(lambda: again.network.connected() == {1}, what="the original is back")
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_an_old_copy_is_refused_however_often_it_is_started(tmp_path: Path) -> None:
     authority = make_authority()
     one = Node(make_credentials(tmp_path / "n1", authority, 1))
@@ -631,7 +631,7 @@ async def test_an_old_copy_is_refused_however_often_it_is_started(tmp_path: Path
                 assert cause_at(copy, 1) == f"{says}: its state directory is an old copy"
 
 
-@in_trio
+@in_trio_without_leaks
 @pytest.mark.parametrize(
     ("incarnation", "former"),
     [(7, (60, 50)), (9, (80, 70, 60)), (40, tuple(range(390, 70, -10))), (9, ()), (9, (80, 70))],
@@ -650,7 +650,7 @@ async def test_a_later_start_is_let_in(tmp_path: Path, incarnation: int, former:
             await until(lambda: later.network.connected() == {1})
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_start_whose_machine_died_without_a_word_gives_way_to_the_next(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -673,7 +673,7 @@ async def test_a_start_whose_machine_died_without_a_word_gives_way_to_the_next(
         await until(lambda: {channel.incarnation for channel in one.network._channels(2)} == {2})
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_node_does_not_talk_to_itself(tmp_path: Path) -> None:
     authority = make_authority()
     shown = make_credentials(tmp_path / "n1", authority, 1)
@@ -688,7 +688,7 @@ async def test_a_node_does_not_talk_to_itself(tmp_path: Path) -> None:
 # --- renewal, ends ---
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_connection_is_renewed_without_a_request_or_a_message_lost(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
     asked, hold = trio.Event(), trio.Event()
@@ -721,7 +721,7 @@ async def test_a_connection_is_renewed_without_a_request_or_a_message_lost(tmp_p
     assert one.lost == []
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_nothing_is_left_when_the_network_is_cancelled_in_the_middle_of_it(tmp_path: Path) -> None:
     nodes = make_nodes(tmp_path, 3)
 
@@ -746,7 +746,7 @@ async def test_nothing_is_left_when_the_network_is_cancelled_in_the_middle_of_it
         await trio_pause(0.1)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_port_that_is_taken_is_named(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
     async with running(one):
@@ -756,7 +756,7 @@ async def test_a_port_that_is_taken_is_named(tmp_path: Path) -> None:
             await two.network.run(["192.0.2.1:7420"])
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_node_listens_and_connects_over_ipv6(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
     async with trio.open_nursery() as nursery:
@@ -769,7 +769,7 @@ async def test_a_node_listens_and_connects_over_ipv6(tmp_path: Path) -> None:
         nursery.cancel_scope.cancel()
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_pings_measure_the_way(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
     async with running(one, two):
@@ -777,7 +777,7 @@ async def test_pings_measure_the_way(tmp_path: Path) -> None:
 
 
 def test_the_log_names_node_and_address(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    @in_trio
+    @in_trio_without_leaks
     async def connect() -> None:
         one, two = make_nodes(tmp_path, 2)
         async with running(one, two):
@@ -788,7 +788,7 @@ def test_the_log_names_node_and_address(tmp_path: Path, caplog: pytest.LogCaptur
     assert any("node=1 link=messages address=127.0.0.1:" in record.message for record in caplog.records)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_request_without_a_task_starts_only_if_it_is_small_and_connected(tmp_path: Path) -> None:
     one, two = make_nodes(tmp_path, 2)
     asking, answering, answers = DeferredPeers(), DeferredPeers(), list[object]()

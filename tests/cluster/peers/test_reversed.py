@@ -8,7 +8,7 @@ import trio
 from aspenfs.cluster.peers import channel, frames
 from aspenfs.cluster.peers.frames import Direction, LinkKind
 from aspenfs.cluster.peers.network import LinkStates
-from tests.support.cluster.nodes import Row, in_trio, make_nodes, message, running
+from tests.support.cluster.nodes import Row, in_trio_without_leaks, make_nodes, message, running
 from tests.support.waiting import DEADLINE_S, trio_pause, until
 
 NOWHERE = ("127.0.0.1:9",)
@@ -29,7 +29,7 @@ async def one_hidden(directory):
         yield public, hidden
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_both_directions_work_and_survive_a_renewal(tmp_path):
     async with one_hidden(tmp_path) as (public, hidden):
         asked, release = trio.Event(), trio.Event()
@@ -61,7 +61,7 @@ async def test_both_directions_work_and_survive_a_renewal(tmp_path):
             assert await public.network.request(2, "blob.echo", body, timeout_s=DEADLINE_S) == (1, body)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_member_is_dialled_again_once_that_works(tmp_path):
     async with one_hidden(tmp_path) as (public, hidden):
         await until(lambda: public.network.link_states().hidden)
@@ -73,7 +73,7 @@ async def test_a_member_is_dialled_again_once_that_works(tmp_path):
         assert not public.lost
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_hidden_member_that_is_removed_loses_all_connections(tmp_path):
     async with one_hidden(tmp_path) as (public, hidden):
         await until(lambda: len(hidden.network._incoming) == len(LinkKind))
@@ -82,7 +82,7 @@ async def test_a_hidden_member_that_is_removed_loses_all_connections(tmp_path):
         await until(lambda: "removed" in hidden.network.peer_error(1).cause)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_an_older_release_is_not_asked_to_dial_back(tmp_path, monkeypatch):
     encode = frames.encode_hello
     monkeypatch.setattr(

@@ -16,7 +16,7 @@ from aspenfs.cluster.peers.server import open_listeners
 from tests.support.cluster.nodes import (
     Node,
     Row,
-    in_trio,
+    in_trio_without_leaks,
     make_authority,
     make_credentials,
     make_nodes,
@@ -25,13 +25,13 @@ from tests.support.cluster.nodes import (
 from tests.support.waiting import until
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_no_port_stays_open_when_one_is_taken() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(errors.Busy, match="another port"):
         await open_listeners([PeerAddress("127.0.0.1", 0), PeerAddress(*taken.getsockname())], Path())
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_certificate_without_a_node_or_with_this_node_is_refused(tmp_path: Path) -> None:
     [node] = make_nodes(tmp_path, 1)
     for name, cause in ((None, "not a node's"), (node.credentials.name, "calls itself")):
@@ -49,7 +49,7 @@ async def connect(client: Node, server: Node) -> links.OutgoingChannel:
     return channel
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_greeting_that_goes_wrong_costs_one_attempt(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, expected_errors: list[str]
 ) -> None:
@@ -65,7 +65,7 @@ async def test_a_greeting_that_goes_wrong_costs_one_attempt(
         (await connect(client, server)).stream.close()
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_listener_that_never_greets_is_unreachable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -78,7 +78,7 @@ async def test_a_listener_that_never_greets_is_unreachable(
         await link._connect_to(PeerAddress(*silent.getsockname()))
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_connection_that_is_reset_before_it_is_accepted_is_only_logged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -93,7 +93,7 @@ async def test_a_connection_that_is_reset_before_it_is_accepted_is_only_logged(
     assert "address=? refused" in caplog.text
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_the_fifth_connection_of_a_peer_ends_its_oldest(tmp_path: Path) -> None:
     client, server = make_nodes(tmp_path, 2)
     async with running(server) as nursery:
@@ -105,7 +105,7 @@ async def test_the_fifth_connection_of_a_peer_ends_its_oldest(tmp_path: Path) ->
         assert not any(channel.cause for channel in channels[1:])
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_connection_ends_when_the_ca_of_its_peer_is_dropped(tmp_path: Path) -> None:
     client, server = make_nodes(tmp_path, 2)
     rotated = make_credentials(tmp_path / "rotated", make_authority(), server.id)

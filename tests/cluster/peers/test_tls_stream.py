@@ -13,7 +13,7 @@ from aspenfs.cluster.peers.tls_stream import Broken, TlsStream
 from aspenfs.errors import ProtocolError
 from aspenfs.limits import PEER_FRAME_BYTES_MAX
 from tests.cluster.peers.tls_pair import frame, pair
-from tests.support.cluster.nodes import in_trio, make_authority, make_credentials
+from tests.support.cluster.nodes import in_trio_without_leaks, make_authority, make_credentials
 
 
 @pytest.fixture
@@ -24,7 +24,7 @@ def shown(tmp_path: Path) -> NodeCredentials:
 SIZES = [1, 2, 3, 100, 65_530, 65_531, 65_532, 65_533, 70_000, 5, 16_384, 1 << 20, 7, PEER_FRAME_BYTES_MAX, 1]
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_frames_of_all_sizes_arrive_whole_and_in_order(shown: NodeCredentials) -> None:
     sent = [random.Random(size).randbytes(size) for size in SIZES * 2]
     received: list[bytes] = []
@@ -39,7 +39,7 @@ async def test_frames_of_all_sizes_arrive_whole_and_in_order(shown: NodeCredenti
     assert received == sent
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_pieces_of_any_size_make_the_same_frames(shown: NodeCredentials) -> None:
     chance = random.Random(7)
     sent = [chance.randbytes(chance.choice([1, 30, 5000, 65_000, 90_000])) for _ in range(40)]
@@ -62,7 +62,7 @@ async def test_pieces_of_any_size_make_the_same_frames(shown: NodeCredentials) -
     assert received == sent
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_what_a_full_socket_does_not_take_at_once_goes_with_the_next(shown: NodeCredentials) -> None:
     async with pair(shown) as (client, server):
         sent = [b"%06d" % number * 2_000 for number in range(1_000)]
@@ -83,7 +83,7 @@ async def test_what_a_full_socket_does_not_take_at_once_goes_with_the_next(shown
         assert received == sent
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_what_was_sent_before_the_end_is_received_before_the_end(shown: NodeCredentials) -> None:
     async with pair(shown) as (client, server):
         await client.send([frame(b"last words")])
@@ -93,7 +93,7 @@ async def test_what_was_sent_before_the_end_is_received_before_the_end(shown: No
             await server.receive(100)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_an_end_in_the_middle_of_a_frame_is_no_frame(shown: NodeCredentials) -> None:
     for size in (2, 10, 100_000):
         async with pair(shown) as (client, server):
@@ -103,7 +103,7 @@ async def test_an_end_in_the_middle_of_a_frame_is_no_frame(shown: NodeCredential
                 await server.receive(PEER_FRAME_BYTES_MAX)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_connection_that_is_cut_without_a_word_is_broken(shown: NodeCredentials) -> None:
     async with pair(shown) as (client, server):
         client.socket.shutdown(socket.SHUT_RDWR)
@@ -115,7 +115,7 @@ async def test_a_connection_that_is_cut_without_a_word_is_broken(shown: NodeCred
             await client.send([b"x"])
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_frames_before_a_bad_length_are_received_first(shown: NodeCredentials) -> None:
     async with pair(shown) as (client, server):
         await client.send([frame(b"good") + frame(bytes(101))])
@@ -124,7 +124,7 @@ async def test_frames_before_a_bad_length_are_received_first(shown: NodeCredenti
             await server.receive(100)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_closing_wakes_who_waits(shown: NodeCredentials) -> None:
     async with pair(shown) as (client, _), trio.open_nursery() as nursery:
 
@@ -137,7 +137,7 @@ async def test_closing_wakes_who_waits(shown: NodeCredentials) -> None:
         client.close()
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_both_directions_carry_much_at_once(shown: NodeCredentials) -> None:
     data = frame(bytes(1 << 20))
 
@@ -156,7 +156,7 @@ async def test_both_directions_carry_much_at_once(shown: NodeCredentials) -> Non
         nursery.start_soon(exchange, server)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_closed_stream_neither_sends_nor_receives(shown: NodeCredentials) -> None:
     async with pair(shown) as (client, _):
         client.close()
@@ -166,7 +166,7 @@ async def test_a_closed_stream_neither_sends_nor_receives(shown: NodeCredentials
             await client.receive(100)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_wakeup_without_data_is_no_end(
     shown: NodeCredentials, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,8 +14,8 @@ from aspenfs.limits import MIB
 from aspenfs.state_machine import ranges
 from aspenfs.state_machine.engine import Engine
 from aspenfs.state_machine.types import delete, put
-from tests.support.forge.hosted import in_trio
 from tests.support.state_machine.entries import run
+from tests.support.trio_loop import in_trio
 
 
 @pytest.fixture

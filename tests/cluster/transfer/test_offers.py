@@ -8,7 +8,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.cluster.transfer import client
 from aspenfs.cluster.transfer.server import StateTransferServer
-from tests.support.forge.hosted import in_trio
+from tests.support.trio_loop import in_trio
 
 OFFER = {
     "id": b"a",

@@ -16,7 +16,7 @@ from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.state_machine import journal
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import put
-from tests.support.forge.hosted import in_trio
+from tests.support.trio_loop import in_trio
 
 
 def test_a_problem_of_an_older_member_stays_a_problem_and_keeps_its_start():

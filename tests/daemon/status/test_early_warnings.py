@@ -20,8 +20,8 @@ from aspenfs.host.paths import StateDirectory
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.web.certificate import ReloadingCertificate
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
+from tests.support.trio_loop import in_trio
 from tests.support.web.self_signed import make
 
 DAY_NS = 86_400 * 10**9

@@ -11,7 +11,7 @@ from aspenfs.host.conditions import Condition
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.state_machine import levels
 from aspenfs.state_machine.memory_store import MemoryStore
-from tests.support.forge.hosted import in_trio
+from tests.support.trio_loop import in_trio
 
 
 class SealedCluster:

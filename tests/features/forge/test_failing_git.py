@@ -12,8 +12,9 @@ from aspenfs.features.forge.service import mirrors
 from aspenfs.features.forge.service.git_process import capture_git, run_with_rlimits
 from aspenfs.features.forge.service.repository_cache import run_git
 from aspenfs.features.forge.service.scratch import ScratchRepository
-from tests.support.forge.hosted import Hosted, in_trio
+from tests.support.forge.hosted import Hosted
 from tests.support.forge.packs import commit_of, pack_of
+from tests.support.trio_loop import in_trio
 
 FULL = "echo 'fatal: No space left on device' >&2; exit 128"
 

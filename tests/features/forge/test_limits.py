@@ -18,9 +18,10 @@ from aspenfs.features.forge.core.tracker.tracker import LABELS_MAX, REVIEWS_MAX
 from aspenfs.features.forge.service import pack_reader
 from aspenfs.features.forge.service.pack_verification import DiskSource, index_pack
 from tests.support.forge.forges import Bytes
-from tests.support.forge.hosted import Hosted, in_trio
+from tests.support.forge.hosted import Hosted
 from tests.support.forge.packs import commit_of, entry, number, pack_of
 from tests.support.forge.teams import ADMIN, ANN, BOB, CI, FOR_MAIN, MAIN, Team, in_team
+from tests.support.trio_loop import in_trio
 
 
 @in_team

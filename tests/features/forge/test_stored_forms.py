@@ -19,13 +19,13 @@ from tests.support.backup.backed_up import backup_of, restored, taken
 from tests.support.cluster.node_on_disk import opened
 from tests.support.forge.accounts import PEOPLE, Office
 from tests.support.forge.forges import ChunksHere
-from tests.support.forge.hosted import in_trio
 from tests.support.forge.teams import ADMIN, ANN, BOB, Team
 from tests.support.secrets.people import (
     believing,  # noqa: F401 – a fixture
     new_key,
 )
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
+from tests.support.trio_loop import in_trio
 
 
 def team_on(store, chunks):

@@ -20,6 +20,7 @@ from aspenfs.host import identity
 from aspenfs.host.identity import Incarnation, NodeIdentity
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.state_machine import levels
+from tests.support.trio_loop import in_trio
 from tests.support.waiting import DEADLINE_S, until, wait_for
 
 CLOCK, ENTROPY = SystemClock(), SystemEntropy()
@@ -166,19 +167,15 @@ class Background:
         return trio.from_thread.run(function, *arguments, trio_token=self._token)
 
 
-def in_trio(test: Callable[P, Awaitable[None]]) -> Callable[P, None]:
-    """Runs the test in a loop of its own; every descriptor that it opened must be closed at its end."""
+def in_trio_without_leaks(test: Callable[P, Awaitable[None]]) -> Callable[P, None]:
+    """Runs the test with `in_trio`, and fails it if it leaves a file descriptor open."""
 
     @wraps(test)
     def run(*arguments: P.args, **named: P.kwargs) -> None:
-        async def main() -> None:
-            with trio.fail_after(4 * DEADLINE_S):
-                await test(*arguments, **named)
-
         gc.collect()  # what others left behind would go meanwhile
         gc.freeze()  # so that the next collections look only at what is new
         before = descriptors()
-        trio.run(main)
+        in_trio(test)(*arguments, **named)
         gc.collect()
         # A thread that looks up a name goes on to its end.
         assert wait_for(lambda: descriptors() <= before, DEADLINE_S), "descriptors were left open"

@@ -1,11 +1,7 @@
 """A repository in memory together with a host that runs git for it."""
 
-from collections.abc import Awaitable, Callable
-from functools import wraps
 from pathlib import Path
 from typing import Any, cast
-
-import trio
 
 from aspenfs.features.forge.core.objects.pack_format import GitObject, name_of
 from aspenfs.features.forge.core.ports import ROOT_USER
@@ -19,14 +15,6 @@ from tests.support.forge.forges import ChunksHere, forge
 from tests.support.forge.gits import git
 from tests.support.forge.packs import hex_of, loose_of, pack_of
 from tests.support.state_machine.subject import FakeClock
-
-
-def in_trio(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    @wraps(test)
-    def run(**fixtures: Any) -> None:
-        trio.run(lambda: test(**fixtures))
-
-    return run
 
 
 class Hosted:

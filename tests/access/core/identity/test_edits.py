@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from aspenfs import errors
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.people import Place, believing, rule, suspend_commits  # noqa: F401 – a fixture
+from tests.support.trio_loop import in_trio
 
 
 @in_trio

@@ -7,7 +7,6 @@ import trio
 
 from aspenfs import errors
 from aspenfs.access.core.identity.names import UNIX
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.people import (
     ACCOUNT,
     Place,
@@ -16,6 +15,7 @@ from tests.support.secrets.people import (
     suspend_commits,
     with_older_member,
 )
+from tests.support.trio_loop import in_trio
 
 GRANTS = "identity/grants"
 

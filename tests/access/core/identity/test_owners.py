@@ -12,9 +12,9 @@ from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.lfs import locks
 from aspenfs.features.forge.core.ports import ROOT_USER
 from aspenfs.host.accounts import has_group
-from tests.support.forge.hosted import in_trio
 from tests.support.forge.teams import FOR_MAIN, MAIN, Team
 from tests.support.secrets.people import ACCOUNT, STRANGER, Place, believing, rule  # noqa: F401 – a fixture
+from tests.support.trio_loop import in_trio
 
 
 class Company(Place):

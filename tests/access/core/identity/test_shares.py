@@ -7,8 +7,8 @@ from aspenfs.access.core.identity.names import UNIX
 from aspenfs.access.core.logins.grant_texts import READS, WRITES
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.access.core.system.status import NodeDescription
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.people import ACCOUNT, Place, believing, rule, with_older_member  # noqa: F401
+from tests.support.trio_loop import in_trio
 
 # The route and the fields by which each kind of holder gets a grant. All of them serve the account `daemon`.
 HOLDERS = {

@@ -9,9 +9,9 @@ from aspenfs import errors
 from aspenfs.access.core.logins.users import UnixUsers
 from aspenfs.access.core.system.status import NodeDescription
 from aspenfs.access.core.unsealed import USERS
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.people import rule, suspend_commits, with_older_member
+from tests.support.trio_loop import in_trio
 
 RULE, POLICY = "auth/unix/users/user-ann", "sys/policies/acl/user-ann"
 

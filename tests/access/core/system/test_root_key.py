@@ -31,9 +31,9 @@ from aspenfs.access.service.monitor import SecretsMonitor
 from aspenfs.features.secrets.cli.access import keygen, read_recipient
 from aspenfs.features.secrets.cli.root_key import replace_root
 from aspenfs.host.system import SystemEntropy
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import KeysHere, Secrets
 from tests.support.secrets.faults import FAULTS, FaultyStore, Killed, give, node_of, opened_by, rekey
+from tests.support.trio_loop import in_trio
 
 
 class Keys(KeysHere):

@@ -3,9 +3,9 @@
 import pytest
 
 from aspenfs import errors
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.people import Place, believing, rule  # noqa: F401 – a fixture
+from tests.support.trio_loop import in_trio
 
 
 @in_trio

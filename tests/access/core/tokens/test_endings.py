@@ -10,9 +10,9 @@ from aspenfs.access.core.maintenance import SecretsMaintenance
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.access.core.unsealed import LEASES, TOKENS
 from aspenfs.host.system import SystemEntropy
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.engines import ask
+from tests.support.trio_loop import in_trio
 
 HOUR_S = 3600
 MAKER = """

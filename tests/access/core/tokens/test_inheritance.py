@@ -1,10 +1,10 @@
 """A new token that gets more policies than were named comes with a warning."""
 
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.people import (
     Place,
     believing,  # noqa: F401 – a fixture
 )
+from tests.support.trio_loop import in_trio
 
 
 @in_trio

@@ -10,12 +10,12 @@ import trio
 from aspenfs import errors
 from aspenfs.access.core.request import CallerIdentity, SecretsResponse
 from aspenfs.access.core.tokens.tokens import Tokens
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.engines import ask, bench, run
 from tests.support.secrets.storages import Slow, Stops
 from tests.support.secrets.tokens import subject
 from tests.support.state_machine.subject import FakeClock
+from tests.support.trio_loop import in_trio
 
 
 def test_a_token_lets_its_owner_in_and_nothing_else_does() -> None:

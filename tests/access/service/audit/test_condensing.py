@@ -29,9 +29,9 @@ from aspenfs.access.service.rpc import audit_commands
 from aspenfs.limits import AUDIT_FILE_BYTES, AUDIT_FILES_MAX
 from tests.access.service.audit.place import Place
 from tests.support.control.calling import REFUSED, Aspen
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.memory_trail import audited
 from tests.support.sizes import long_only
+from tests.support.trio_loop import in_trio
 
 READ = AuditRecord("read", "forge/db", version=1, uid=33, gid=33)
 ALL = 2**62

@@ -11,8 +11,8 @@ import trio.testing
 from aspenfs import errors
 from aspenfs.access.service.audit.copies import copy_records
 from tests.access.service.audit.place import Place
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
+from tests.support.trio_loop import in_trio
 from tests.support.waiting import until
 
 

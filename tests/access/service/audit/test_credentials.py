@@ -18,9 +18,9 @@ from aspenfs.cluster.peers import tickets
 from aspenfs.features.client_mounts.core import credentials
 from aspenfs.features.hooks.service import forward
 from tests.access.service.audit.place import Place
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import KeysHere, Secrets
 from tests.support.secrets.memory_trail import audited
+from tests.support.trio_loop import in_trio
 
 
 def flooded(place):

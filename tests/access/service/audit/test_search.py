@@ -21,8 +21,8 @@ from aspenfs.control.command import Command, when_given
 from aspenfs.features.forge.core.audit import record_read, recorded_push
 from aspenfs.features.forge.core.ports import ROOT_USER, RefChange
 from tests.access.service.audit.place import Place
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.memory_trail import audited
+from tests.support.trio_loop import in_trio
 
 
 @in_trio

@@ -19,7 +19,7 @@ from aspenfs.access.service.audit.directories import files
 from aspenfs.access.service.audit.trail import AuditTrail
 from aspenfs.limits import KIB
 from tests.access.service.audit.place import FILE_BYTES, Place
-from tests.support.forge.hosted import in_trio
+from tests.support.trio_loop import in_trio
 from tests.support.waiting import until
 
 

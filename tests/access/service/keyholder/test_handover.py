@@ -17,8 +17,8 @@ from aspenfs.crypto.age.keys import identity, secret_text
 from aspenfs.crypto.age.x25519 import X25519Identity
 from aspenfs.features.secrets.core.engines import SecretsCore
 from aspenfs.host.system import SystemEntropy
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import KeysHere, Secrets
+from tests.support.trio_loop import in_trio
 
 
 class Keys(KeysHere):

@@ -6,8 +6,8 @@ from trio.testing import wait_all_tasks_blocked
 
 from aspenfs import errors
 from aspenfs.access.service.keyholder.auto_unseal import AutoUnseal
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import KeysHere, Secrets
+from tests.support.trio_loop import in_trio
 
 
 class HeldKeys(KeysHere):

@@ -6,8 +6,8 @@ from aspenfs import errors
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.features.client_mounts.core.export import Export, ExportPath
 from aspenfs.features.client_mounts.service.registry import Registry
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
+from tests.support.trio_loop import in_trio
 
 ROOT = CallerCredentials(uid=0, gid=0)
 

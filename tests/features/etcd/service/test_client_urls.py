@@ -7,7 +7,7 @@ from aspenfs.features.etcd.service.client_urls import publish, usable
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import put
-from tests.support.forge.hosted import in_trio
+from tests.support.trio_loop import in_trio
 
 
 @in_trio

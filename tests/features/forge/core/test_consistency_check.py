@@ -5,8 +5,8 @@ import pytest
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
 from aspenfs.state_machine.types import put
-from tests.support.forge.hosted import in_trio
 from tests.support.forge.teams import Team
+from tests.support.trio_loop import in_trio
 
 
 @in_trio

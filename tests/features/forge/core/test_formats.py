@@ -14,7 +14,8 @@ from aspenfs.features.forge.service import pack_verification
 from aspenfs.features.forge.service.pack_verification import DiskSource
 from tests.support.forge.forges import Bytes
 from tests.support.forge.gits import commit, git, make
-from tests.support.forge.hosted import Hosted, in_trio
+from tests.support.forge.hosted import Hosted
+from tests.support.trio_loop import in_trio
 
 
 def packed(work, *options):

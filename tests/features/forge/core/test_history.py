@@ -14,7 +14,7 @@ from aspenfs.features.forge.core.ports import ROOT_USER
 from aspenfs.features.forge.core.refs.update import RefChange, change_refs
 from aspenfs.features.forge.service.repository_cache import RepositoryCache
 from aspenfs.limits import MIB
-from tests.support.cluster.nodes import in_trio
+from tests.support.cluster.nodes import in_trio_without_leaks
 from tests.support.forge.forges import Bytes, filled, forge, history
 from tests.support.forge.gits import git, make
 from tests.support.forge.packs import commit_of
@@ -35,7 +35,7 @@ def versions(directory: Path, size: int, count: int) -> dict[bytes, bytes]:
 
 
 @pytest.mark.parametrize(("size", "by_offset"), [(9_000, True), (MIB + 10_000, False), (3 * MIB, True)])
-@in_trio
+@in_trio_without_leaks
 async def test_any_part_of_a_file_is_read_through_deltas(tmp_path: Path, size: int, by_offset: bool) -> None:
     work = make(tmp_path / "work")
     git(work, "config", "repack.useDeltaBaseOffset", str(by_offset))
@@ -53,7 +53,7 @@ async def test_any_part_of_a_file_is_read_through_deltas(tmp_path: Path, size: i
             assert is_same, offset
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_readers_of_a_large_file_hold_little_memory(tmp_path: Path) -> None:
     work, line = make(tmp_path / "work"), b"fifteen letters\n"
     identity = git(work, "hash-object", "-w", "--stdin", stdin=line * (101 * MIB // 16))
@@ -75,7 +75,7 @@ async def test_readers_of_a_large_file_hold_little_memory(tmp_path: Path) -> Non
         tracemalloc.stop()
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_revisions_and_logs_are_those_of_git(tmp_path: Path) -> None:
     (work := tmp_path / "work").mkdir()
     ids = history(work, [[], [0], [0], [1, 2], [2], [3, 4], [5]])
@@ -95,7 +95,7 @@ async def test_revisions_and_logs_are_those_of_git(tmp_path: Path) -> None:
     assert await shown.blame(head, b"f1") == [(ids[1], b"1")]
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_odd_commits_and_trees_are_shown_safely(tmp_path: Path) -> None:
     work, made = make(tmp_path / "work"), forge()
     repository = await made.create("odd", ROOT_USER)

@@ -13,9 +13,9 @@ from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.merge import GitMerger
 from tests.support.forge.forges import Bytes
 from tests.support.forge.gits import git, make
-from tests.support.forge.hosted import in_trio
 from tests.support.forge.teams import BOB, FOR_MAIN, MAIN, Team
 from tests.support.state_machine.subject import FakeClock
+from tests.support.trio_loop import in_trio
 
 LINES = "".join(f"{number}\n" for number in range(1, 31))
 

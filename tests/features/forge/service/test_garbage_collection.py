@@ -25,8 +25,9 @@ from aspenfs.features.forge.service.maintenance import (
 )
 from aspenfs.features.forge.service.repack import PACKS_MAX
 from tests.support.forge.forges import Bytes
-from tests.support.forge.hosted import Hosted, in_trio
+from tests.support.forge.hosted import Hosted
 from tests.support.forge.packs import commit_of, loose_of, pack_of
+from tests.support.trio_loop import in_trio
 
 FIRST = commit_of(b"first")
 MAIN = commit_of(b"main", FIRST[0])

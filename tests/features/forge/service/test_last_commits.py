@@ -13,7 +13,7 @@ from aspenfs.features.forge.service.page_git import PageGit
 from aspenfs.features.forge.service.repository_cache import RepositoryCache
 from tests.support.forge.forges import filled, forge
 from tests.support.forge.gits import git, make
-from tests.support.forge.hosted import in_trio
+from tests.support.trio_loop import in_trio
 from tests.support.waiting import NEVER_S
 
 

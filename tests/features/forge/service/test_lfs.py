@@ -19,8 +19,9 @@ from aspenfs.features.forge.service.repository_cache import RepositoryCache
 from aspenfs.state_machine import levels, snapshots
 from aspenfs.state_machine.types import delete
 from tests.support.forge.forges import Bytes
-from tests.support.forge.hosted import Hosted, in_trio
+from tests.support.forge.hosted import Hosted
 from tests.support.forge.teams import MAIN, in_team
+from tests.support.trio_loop import in_trio
 
 CONTENT = bytes(range(53))
 

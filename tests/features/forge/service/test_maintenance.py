@@ -22,8 +22,9 @@ from aspenfs.features.forge.service.scratch import scratch_in
 from aspenfs.features.forge.service.spool import MEMORY_BYTES_MAX, FileSpool
 from aspenfs.state_machine.types import delete
 from tests.support.forge.gits import git, make
-from tests.support.forge.hosted import Hosted, in_trio
+from tests.support.forge.hosted import Hosted
 from tests.support.forge.teams import ADMIN, ANN, Team, in_team
+from tests.support.trio_loop import in_trio
 from tests.support.waiting import until
 
 

@@ -11,9 +11,9 @@ from aspenfs.features.forge.core.refs.connectivity import ProvenIds
 from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.merge import GitMerger
 from tests.support.forge.gits import git
-from tests.support.forge.hosted import in_trio
 from tests.support.forge.teams import BOB, FOR_MAIN, MAIN, Team
 from tests.support.state_machine.subject import FakeClock
+from tests.support.trio_loop import in_trio
 
 
 def after(tmp_path: Path, work: Callable[[Team], Awaitable[None]], *arguments: str) -> list[str]:

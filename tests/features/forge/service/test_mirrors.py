@@ -16,9 +16,10 @@ from aspenfs.features.forge.service import mirrors
 from aspenfs.features.forge.service.git_process import capture_git
 from aspenfs.features.forge.service.mirrors import Mirror
 from tests.support.forge.gits import commit, git, make
-from tests.support.forge.hosted import Hosted, in_trio
+from tests.support.forge.hosted import Hosted
 from tests.support.forge.packs import commit_of, hex_of
 from tests.support.forge.teams import FOR_MAIN, MAIN, Team, in_team
+from tests.support.trio_loop import in_trio
 
 
 @pytest.fixture(autouse=True)

@@ -16,8 +16,9 @@ from aspenfs.features.forge.service.pack_verification import (
 )
 from tests.support.forge.forges import Bytes
 from tests.support.forge.gits import commit, git, make, run
-from tests.support.forge.hosted import Hosted, in_trio
+from tests.support.forge.hosted import Hosted
 from tests.support.forge.packs import commit_of, entry, number, pack_of, with_checksum
+from tests.support.trio_loop import in_trio
 
 BASE = GitObject(BLOB, bytes(1 << 16))
 GOOD = pack_of(*commit_of(b"good"))

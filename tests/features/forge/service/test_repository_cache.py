@@ -19,7 +19,7 @@ from aspenfs.features.forge.service.pack_cache import FREE_BYTES_MIN, while_room
 from aspenfs.features.forge.service.repository_cache import RepositoryCache
 from aspenfs.features.forge.service.spool import FileSpool
 from aspenfs.limits import MIB
-from tests.support.cluster.nodes import in_trio
+from tests.support.cluster.nodes import in_trio_without_leaks
 from tests.support.forge.forges import filled, forge
 from tests.support.forge.gits import commit, git, make
 from tests.support.forge.hosted import Hosted
@@ -44,7 +44,7 @@ def names_in(path: Path) -> list[str]:
     return os.listdir(path)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_copies_at_once_share_one_file_and_an_uncached_copy_has_its_own(
     source: Path, tmp_path: Path
 ) -> None:
@@ -65,7 +65,7 @@ async def test_copies_at_once_share_one_file_and_an_uncached_copy_has_its_own(
         assert pack_in(path).stat().st_nlink == 1
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_full_cache_evicts_only_files_that_are_not_in_use(source: Path, tmp_path: Path) -> None:
     made, copies = forge(), RepositoryCache(tmp_path, cache_bytes_max=1)
     first, second, third = [await filled(made, source, name) for name in "abc"]
@@ -77,7 +77,7 @@ async def test_a_full_cache_evicts_only_files_that_are_not_in_use(source: Path, 
         assert pack_in(path).stat().st_nlink == 2
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_deleted_repository_stays_in_its_copy_and_leaves_the_cache(
     source: Path, tmp_path: Path
 ) -> None:
@@ -93,7 +93,7 @@ async def test_a_deleted_repository_stays_in_its_copy_and_leaves_the_cache(
         await copies.run(repository, "version")
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_copy_starts_again_when_a_pack_goes_while_it_is_read(
     source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -116,7 +116,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.mount
-@in_trio
+@in_trio_without_leaks
 async def test_a_copy_leaves_the_last_room_of_a_disk_to_the_state(source: Path, small_disk: Path) -> None:
     with pytest.raises(errors.NoSpace, match="free some space"):
         await RepositoryCache(small_disk).run(await filled(forge(), source), "version")
@@ -124,7 +124,7 @@ async def test_a_copy_leaves_the_last_room_of_a_disk_to_the_state(source: Path, 
 
 
 @pytest.mark.mount
-@in_trio
+@in_trio_without_leaks
 async def test_gc_does_not_begin_without_room_for_all_of_its_steps(small_disk: Path) -> None:
     await trio.run_process(["mount", "-o", f"remount,size={FREE_BYTES_MIN + 5 * MIB}", small_disk])
     hosted = await Hosted(small_disk).create()
@@ -148,19 +148,19 @@ def test_the_host_starts_though_its_directory_cannot_be_removed(small_disk: Path
     assert not names_in(GitHost(small_disk).directory)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_endless_output_is_cut(tmp_path: Path) -> None:
     output = await capture_git(tmp_path, "-c", "alias.y=!yes", "y", bytes_max=4)
     assert (output.stdout, output.cut) == (b"y\ny\n", True)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_git_has_a_deadline(tmp_path: Path) -> None:
     with pytest.raises(errors.Busy):
         await capture_git(tmp_path, "-c", "alias.s=!sleep 30", "s", timeout_s=0)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_the_children_of_git_end_with_their_reader(tmp_path: Path) -> None:
     async def leave(data: bytes) -> None:
         raise LookupError(int(data))
@@ -170,13 +170,13 @@ async def test_the_children_of_git_end_with_their_reader(tmp_path: Path) -> None
     assert wait_for(lambda: not alive(left.value.args[0]), 20)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_host_without_git_says_so(tmp_path: Path) -> None:
     with pytest.raises(errors.NotSupported, match="no git"):
         await capture_git(tmp_path, "version", environment={"PATH": str(tmp_path)})
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_full_queue_refuses() -> None:
     turns = ConcurrencyLimit(1, "clones")
 
@@ -194,7 +194,7 @@ async def test_a_full_queue_refuses() -> None:
 
 
 @pytest.mark.mount
-@in_trio
+@in_trio_without_leaks
 async def test_a_fetch_of_unknown_size_ends_at_the_last_room(small_disk: Path) -> None:
     await trio.run_process(["mount", "-o", f"remount,size={FREE_BYTES_MIN + 5 * MIB}", small_disk])
 

@@ -7,8 +7,8 @@ from aspenfs import errors
 from aspenfs.access.core.tokens import personal_tokens
 from aspenfs.features.forge.core.ports import ROOT_USER
 from tests.support.forge.accounts import Office
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.people import Place, believing, new_key, rule, suspend_commits  # noqa: F401 – a fixture
+from tests.support.trio_loop import in_trio
 
 
 @in_trio

@@ -21,8 +21,9 @@ from aspenfs.state_machine import snapshots
 from aspenfs.state_machine.state import internal
 from aspenfs.state_machine.types import prefix_end, put
 from aspenfs.stored.job import Report, Restore
-from tests.support.forge.hosted import Hosted, in_trio
+from tests.support.forge.hosted import Hosted
 from tests.support.forge.packs import commit_of, hex_of
+from tests.support.trio_loop import in_trio
 
 FIRST, SECRET, LATER = (commit_of(Random(seed).randbytes(20_000)) for seed in range(3))
 KINDS = {value for value in vars(rows).values() if type(value) is bytes and value[:-1] == rows.KEYSPACE}

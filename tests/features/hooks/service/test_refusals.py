@@ -16,9 +16,9 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from aspenfs import errors
 from aspenfs.features.hooks.core.declaration import Exec, Forward
 from aspenfs.features.hooks.service import forward, forward_receiver, handlers, host_file, program, webhook
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.people import Place
+from tests.support.trio_loop import in_trio
 
 
 @in_trio

@@ -6,7 +6,7 @@ from aspenfs.features.kv.service import burst_lines
 from aspenfs.state_machine import levels
 from aspenfs.state_machine.types import put
 from tests.features.kv.service.rewinding import Keys
-from tests.support.cluster.nodes import in_trio
+from tests.support.cluster.nodes import in_trio_without_leaks
 
 
 async def commands_and_turns(keys):
@@ -26,7 +26,7 @@ async def commands_and_turns(keys):
     return commands, turn_count
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_each_pass_over_the_steps_lets_other_tasks_run(monkeypatch):
     keys = Keys()
     await keys.store.require_level(levels.FOLDER_HISTORY)

@@ -14,7 +14,7 @@ from aspenfs.host.system import SystemClock
 from tests.support.cluster.store_cluster import store_cluster
 from tests.support.control.controlled import CLIENT, short_directory
 from tests.support.control.ends import Client
-from tests.support.forge.hosted import in_trio
+from tests.support.trio_loop import in_trio
 
 
 @asynccontextmanager

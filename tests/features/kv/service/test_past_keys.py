@@ -6,10 +6,10 @@ from aspenfs.host.local_user import MountView
 from aspenfs.state_machine import levels, ranges
 from aspenfs.state_machine.types import put
 from tests.features.kv.service.rewinding import Keys
-from tests.support.cluster.nodes import in_trio
+from tests.support.cluster.nodes import in_trio_without_leaks
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_folder_without_a_marker_is_found_behind_many_absent_keys(monkeypatch):
     keys = Keys()
     await keys.store.require_level(levels.FOLDER_HISTORY)

@@ -12,7 +12,7 @@ from aspenfs.limits import VALUE_BYTES_MAX
 from aspenfs.state_machine import levels
 from aspenfs.state_machine.types import delete, put
 from tests.features.kv.service.rewinding import Keys
-from tests.support.cluster.nodes import in_trio
+from tests.support.cluster.nodes import in_trio_without_leaks
 
 
 @pytest.fixture
@@ -27,7 +27,7 @@ def folder(name, mode):
 
 
 @pytest.mark.parametrize("interrupted", [2, 3, 4, 5])
-@in_trio
+@in_trio_without_leaks
 async def test_an_interrupted_rollback_loses_no_value_and_can_be_repeated(keys, interrupted):
     await keys.write(folder(b"app/", 0o700), put(b"k/app/large", bytes(VALUE_BYTES_MAX)))
     for number in range(200):
@@ -50,7 +50,7 @@ async def test_an_interrupted_rollback_loses_no_value_and_can_be_repeated(keys, 
     assert keys.values() == wanted
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_second_writers_change_is_discarded_only_by_force(keys):
     await keys.write(put(b"k/app/a", b"good"))
     first = await keys.write(put(b"k/app/a", b"bad"))
@@ -63,7 +63,7 @@ async def test_a_second_writers_change_is_discarded_only_by_force(keys):
     assert keys.values() == {b"k/app/a": b"good"}
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_write_between_the_plan_and_its_transaction_stays(keys):
     first = await keys.write(put(b"k/app/a", b"bad"))
     keys.before_transaction(1, lambda: keys.write(put(b"k/app/a", b"his"), by="bob"))
@@ -71,7 +71,7 @@ async def test_a_write_between_the_plan_and_its_transaction_stays(keys):
     assert keys.values() == {b"k/app/a": b"his"}
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_leased_key_stays_with_its_folder(keys):
     lease = await keys.store.lease_grant(60_000)
     first = await keys.write(folder(b"app/", 0o700), put(b"k/app/up", b"1", lease), put(b"k/app/a", b"1"))
@@ -89,7 +89,7 @@ async def test_a_leased_key_stays_with_its_folder(keys):
         (0o755, [delete(b"k/app/a"), delete(b"d/app/")], put(b"k/app", b"p"), "would hide"),
     ],
 )
-@in_trio
+@in_trio_without_leaks
 async def test_no_value_is_exposed_or_hidden_unasked(keys, mode, act, later, reason):
     await keys.write(folder(b"app/", mode), put(b"k/app/a", b"v"))
     first = await keys.write(*act)
@@ -99,7 +99,7 @@ async def test_no_value_is_exposed_or_hidden_unasked(keys, mode, act, later, rea
 
 
 @pytest.mark.parametrize("later", [put(b"k/app/a", b"edited"), put(b"k/app/a", b"his"), delete(b"k/app/a")])
-@in_trio
+@in_trio_without_leaks
 async def test_a_new_folder_stays_around_another_writers_value_that_the_first_has_changed(keys, later):
     first = await keys.write(folder(b"app/", 0o700))
     await keys.write(put(b"k/app/a", b"his"), by="bob")
@@ -118,7 +118,7 @@ async def test_a_new_folder_stays_around_another_writers_value_that_the_first_ha
         (put(b"k/other", b"1"), [folder(b"app/", 0o775)]),
     ],
 )
-@in_trio
+@in_trio_without_leaks
 async def test_a_value_from_a_closed_folder_does_not_return_to_an_open_one(keys, former, later):
     await keys.write(former)
     first = await keys.write(folder(b"app/", 0o700))
@@ -128,7 +128,7 @@ async def test_a_value_from_a_closed_folder_does_not_return_to_an_open_one(keys,
     assert keys.store.revision == last
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_folder_opens_again_if_the_other_writers_change_in_it_is_undone(keys):
     await keys.write(folder(b"app/", 0o755), put(b"k/app/a", b"1"))
     first = await keys.write(folder(b"app/", 0o700))
@@ -139,7 +139,7 @@ async def test_a_folder_opens_again_if_the_other_writers_change_in_it_is_undone(
     assert keys.store.get(b"d/app/").attributes["mode"] == 0o755
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_new_folder_stays_around_a_key_with_its_name(keys):
     first = await keys.write(folder(b"app/", 0o700))
     await keys.write(put(b"k/app", b"his"), by="bob")
@@ -147,7 +147,7 @@ async def test_a_new_folder_stays_around_a_key_with_its_name(keys):
     assert keys.store.get(b"d/app/")
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_closed_folder_stays_around_a_key_that_arrives_after_the_plan(keys):
     first = await keys.write(folder(b"app/", 0o700), put(b"k/app/a", b"bad"))
     keys.before_transaction(1, lambda: keys.write(put(b"k/app/b", b"his"), by="bob"))
@@ -156,7 +156,7 @@ async def test_a_closed_folder_stays_around_a_key_that_arrives_after_the_plan(ke
     assert keys.store.get(b"d/app/")
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_compaction_drops_the_history_of_folders_and_the_refusal_names_what_is_left(keys):
     first = await keys.write(folder(b"app/", 0o700))
     await keys.write(delete(b"d/app/"))
@@ -168,7 +168,7 @@ async def test_a_compaction_drops_the_history_of_folders_and_the_refusal_names_w
         await keys.rewind(first)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_below_level_nine_the_history_has_the_rows_of_earlier_releases():
     keys = Keys()
     await keys.store.require_level(levels.WRITERS)
@@ -182,7 +182,7 @@ async def test_below_level_nine_the_history_has_the_rows_of_earlier_releases():
         await keys.rewind(first)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_heartbeat_neither_divides_a_deployment_nor_joins_it(keys):
     deployed = []
     for beat in range(20):
@@ -192,7 +192,7 @@ async def test_a_heartbeat_neither_divides_a_deployment_nor_joins_it(keys):
     assert await keys.commands() == {f"--before {deployed[0]} --through {deployed[-1]} app/etc/"}
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_burst_ends_at_a_pause_at_a_lost_value_and_at_another_writers_change(keys):
     revisions = [
         await keys.write(put(b"k/app/a", b"1")),
@@ -204,7 +204,7 @@ async def test_a_burst_ends_at_a_pause_at_a_lost_value_and_at_another_writers_ch
     assert await keys.commands() == {f"--before {one} --through {one} app/a" for one in revisions}
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_command_covers_no_more_than_the_listed_path(keys):
     one = await keys.write(put(b"k/app/a", b"1"), put(b"k/app/b", b"1"), put(b"k/apple", b"1"))
     assert await keys.commands(b"app/a") == {f"--before {one} --through {one} app/a"}
@@ -213,7 +213,7 @@ async def test_a_command_covers_no_more_than_the_listed_path(keys):
     assert keys.values() == {b"k/apple": b"1"}
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_the_undo_of_a_deployment_keeps_its_writers_heartbeat_in_the_same_folder(keys):
     deployed = []
     for beat in range(20):
@@ -228,7 +228,7 @@ async def test_the_undo_of_a_deployment_keeps_its_writers_heartbeat_in_the_same_
     assert keys.values() == {b"k/app/a beat": b"19"}
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_each_of_several_deployments_of_the_same_keys_has_its_command(keys):
     wanted = set()
     for version in range(7):
@@ -241,7 +241,7 @@ async def test_each_of_several_deployments_of_the_same_keys_has_its_command(keys
 # --- a time in place of a revision ---
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_time_takes_back_what_is_later_and_names_its_revision(keys):
     await keys.write(put(b"k/app/a", b"good"), after_s=7200)
     time_ns = keys.now_ns
@@ -250,7 +250,7 @@ async def test_a_time_takes_back_what_is_later_and_names_its_revision(keys):
     assert (keys.items[0], keys.values()) == ({"before": first}, {b"k/app/a": b"good"})
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_time_out_of_reach_is_refused_with_one_that_is_accepted(keys):
     await keys.write(put(b"k/app/a", b"1"), after_s=60)
     time_ns = keys.now_ns
@@ -264,7 +264,7 @@ async def test_a_time_out_of_reach_is_refused_with_one_that_is_accepted(keys):
 
 
 @pytest.mark.parametrize("seed", range(20))
-@in_trio
+@in_trio_without_leaks
 async def test_with_a_wrong_clock_a_time_is_exact_or_refused(keys, seed):
     chance = random.Random(seed)
     behind_s = chance.choice([5, 600, 86_400])
@@ -290,7 +290,7 @@ async def test_with_a_wrong_clock_a_time_is_exact_or_refused(keys, seed):
         assert keys.values()[b"k/app/a"] == stamped[is_later.count(False) - 1][1]
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_kept_heartbeat_is_not_the_first_writer(keys):
     first = await keys.write(put(b"k/app/beat", b"1"), by="service")
     await keys.write(put(b"k/app/a", b"bad"))

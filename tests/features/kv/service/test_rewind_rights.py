@@ -21,7 +21,7 @@ from aspenfs.state_machine import levels
 from aspenfs.state_machine.attribution import Writer, WritingAs
 from aspenfs.state_machine.types import delete, put
 from tests.features.kv.service.rewinding import Keys
-from tests.support.cluster.nodes import in_trio
+from tests.support.cluster.nodes import in_trio_without_leaks
 from tests.support.sizes import sized
 
 USER = 1000
@@ -140,7 +140,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("case", CASES)
-@in_trio
+@in_trio_without_leaks
 async def test_a_user_gets_the_exact_state_or_a_refusal_also_after_a_restart(case):
     start, transactions, reason = CASES[case]
     keys, first = await UsersKeys.with_folder(*start)
@@ -152,7 +152,7 @@ async def test_a_user_gets_the_exact_state_or_a_refusal_also_after_a_restart(cas
     assert reason in refusal if reason else (refusal, rows_of(keys)) == ("", wanted)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_folder_does_not_return_over_a_key_that_the_user_may_not_remove():
     keys, _ = await UsersKeys.with_folder(folder(b"app/", 0o1777, 0), folder(b"app/d/"))
     first = await keys.write(delete(b"d/app/d/"))
@@ -160,7 +160,7 @@ async def test_a_folder_does_not_return_over_a_key_that_the_user_may_not_remove(
     assert "by hand" in await keys.as_user(first, through=first)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_closed_folder_is_not_removed_around_a_key_that_stays():
     keys, first = await UsersKeys.with_folder()
     await keys.write(folder(b"app/d/", 0o750, 0, SHARED_GROUP))
@@ -171,7 +171,7 @@ async def test_a_closed_folder_is_not_removed_around_a_key_that_stays():
     assert keys.store.get(b"d/app/d/")
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_the_answer_does_not_confirm_a_guess_at_a_value():
     answers = []
     for guess in (b"right", b"wrong"):
@@ -181,7 +181,7 @@ async def test_the_answer_does_not_confirm_a_guess_at_a_value():
     assert answers[0] == answers[1]
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_the_answer_does_not_tell_which_names_a_closed_folder_had():
     keys, first = await UsersKeys.with_folder(folder(b"app/d/", 0o700, 0), key(b"app/d/was", b"1"))
     await keys.write(delete(b"k/app/d/was"), delete(b"d/app/d/"))
@@ -191,7 +191,7 @@ async def test_the_answer_does_not_tell_which_names_a_closed_folder_had():
     assert len(answers) == 1
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_deny_rule_hides_a_key_or_refuses_its_change():
     keys, first = await UsersKeys.with_folder(key(b"app/a", b"1"), key(b"app/denied", b"1"))
     await keys.write(key(b"app/a", b"2"), key(b"app/denied", b"2"))
@@ -207,14 +207,14 @@ async def test_a_deny_rule_hides_a_key_or_refuses_its_change():
 
 
 @pytest.mark.parametrize("view", [{"read_only": True}, {"umask": 0o022}, {"uid": USER}])
-@in_trio
+@in_trio_without_leaks
 async def test_a_mount_that_changes_rights_refuses_it(view):
     keys, first = await UsersKeys.with_folder(**view)
     await keys.write(key(b"app/a", b"1"))
     assert await keys.as_user(first)
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_a_right_that_ends_during_a_large_rollback_ends_it():
     keys, first = await UsersKeys.with_folder()
     for number in range(300):
@@ -226,7 +226,7 @@ async def test_a_right_that_ends_during_a_large_rollback_ends_it():
     assert keys.store.revision == revision + 2  # root's, and the one that was under way
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_users_take_turns_and_one_who_does_not_read_delays_nobody():
     keys, first = await UsersKeys.with_folder()
     await keys.write(key(b"app/a", b"1"), key(b"app/b", b"1"))
@@ -340,7 +340,7 @@ def require_no_gain(states, after):
             assert not (old and parent.mode & 0o1000) or USER in (old.uid, parent.uid), name
 
 
-@in_trio
+@in_trio_without_leaks
 async def test_no_rollback_gives_a_user_a_value_or_a_change_beyond_their_rights():
     accepted_count = 0
     histories = sized(400, long=5_000)

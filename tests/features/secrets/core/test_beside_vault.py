@@ -10,8 +10,8 @@ from aspenfs.access.web.vault import VaultApi
 from aspenfs.host.system import SystemEntropy
 from aspenfs.state_machine import levels
 from aspenfs.web.connection import HttpPeer
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
+from tests.support.trio_loop import in_trio
 from tools.stress_runs.vault_comparison import answers, intended, openapi, recorded
 
 

@@ -8,8 +8,8 @@ from aspenfs import errors
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.access.core.seal.keyring import Keyring
 from aspenfs.features.secrets.core.transit.batch import BatchTask
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import ROOT, Secrets
+from tests.support.trio_loop import in_trio
 
 
 @pytest.mark.parametrize(

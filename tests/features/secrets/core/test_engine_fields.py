@@ -15,8 +15,8 @@ from aspenfs.features.secrets.core.transit import keystore
 from aspenfs.features.secrets.core.transit import routes as transit
 from tests.features.secrets.core.pki.place import Place, certificate, csr
 from tests.features.secrets.core.transit.api import Api, b64
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.engines import ask
+from tests.support.trio_loop import in_trio
 
 UNREADABLE = {"no": "field takes this"}
 

@@ -13,12 +13,12 @@ from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.transit import key_import
 from tests.features.secrets.core.pki.place import Place
 from tests.features.secrets.core.transit.api import Api, b64, slow, vault_backup
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.engines import ask, bench
 from tests.support.secrets.faults import Contested
 from tests.support.secrets.leases import subject
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
+from tests.support.trio_loop import in_trio
 
 REFUSALS = (errors.AccessDenied, errors.Conflict, errors.InvalidArgument, errors.NotFound)
 

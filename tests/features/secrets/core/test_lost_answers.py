@@ -10,7 +10,6 @@ from aspenfs import errors
 from aspenfs.access.core.maintenance import SecretsMaintenance
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.access.core.seal.share_sets import SPARE, put_config
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.faults import (
     FAULTS,
@@ -22,6 +21,7 @@ from tests.support.secrets.faults import (
     opened_by,
     rekey,
 )
+from tests.support.trio_loop import in_trio
 
 ONE = {"secret_shares": 1, "secret_threshold": 1}
 INIT_COMMITS = 6

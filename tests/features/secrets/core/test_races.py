@@ -15,13 +15,13 @@ from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.kv.rows import SecretValue
 from tests.features.secrets.core.kv.api import METADATA, VALUES
 from tests.features.secrets.core.transit.api import b64, vault_backup
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets import leases, tokens
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.engines import Bench, ask, bench, run
 from tests.support.secrets.faults import Contested
 from tests.support.secrets.sops_sealing import RECIPIENTS
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
+from tests.support.trio_loop import in_trio
 
 
 class Late(SealedStorage):

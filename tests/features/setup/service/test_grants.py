@@ -8,8 +8,8 @@ from aspenfs.cluster.peers import tickets
 from aspenfs.crypto.age.x25519 import X25519Identity
 from aspenfs.features.setup.service import choices, grants, openers
 from aspenfs.state_machine.types import put
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
+from tests.support.trio_loop import in_trio
 
 HASH, NODE = bytes(32), 7
 OWN, OTHER = (str(X25519Identity(bytes([byte]) * 32).recipient) for byte in (1, 2))

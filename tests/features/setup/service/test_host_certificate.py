@@ -5,8 +5,8 @@ import subprocess
 from aspenfs.features.setup.service import choices
 from aspenfs.features.setup.service.certificate import HostCertificate, create_authority
 from aspenfs.web.certificate import ReloadingCertificate
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
+from tests.support.trio_loop import in_trio
 
 DAY_MS = 86_400_000
 

@@ -2,8 +2,8 @@
 
 from aspenfs.features.site.web.filters import person
 from aspenfs.features.site.web.person_labels import with_labels
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.people import Place
+from tests.support.trio_loop import in_trio
 
 
 @in_trio

@@ -11,8 +11,8 @@ from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.model import TopicMessage
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import put
-from tests.support.forge.hosted import in_trio
 from tests.support.topics.lone_node import Node
+from tests.support.trio_loop import in_trio
 
 
 class Member(Node):

@@ -7,9 +7,9 @@ import pytest
 
 from aspenfs import errors
 from tests.access.core.logins.jwt.nodes import ROLE, configured
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.issuer import GITHUB, GITLAB, KUBERNETES
 from tests.support.secrets.recipes import PAGES
+from tests.support.trio_loop import in_trio
 
 
 @in_trio

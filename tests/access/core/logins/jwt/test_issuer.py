@@ -6,8 +6,8 @@ import trio
 from aspenfs import errors
 from aspenfs.access.core.logins.jwt.config import is_safe_url
 from tests.access.core.logins.jwt.nodes import UNREACHABLE, Node, configured
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.issuer import Issuer, SigningKey
+from tests.support.trio_loop import in_trio
 from tests.support.waiting import until
 from tests.support.web.self_signed import make
 

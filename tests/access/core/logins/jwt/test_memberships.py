@@ -3,7 +3,7 @@
 from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.maintenance import SecretsMaintenance
 from tests.access.core.logins.jwt.nodes import configured
-from tests.support.forge.hosted import in_trio
+from tests.support.trio_loop import in_trio
 
 
 async def member(node, issuer):

@@ -10,8 +10,8 @@ import trio
 from aspenfs import errors
 from aspenfs.access.core.logins.jwt.oidc import EXCHANGES_MAX
 from tests.access.core.logins.jwt.nodes import Node, configured
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.issuer import CLIENT_ID, Issuer, SigningKey
+from tests.support.trio_loop import in_trio
 from tests.support.waiting import until
 from tests.support.web.certificates import private_ca
 from tests.support.web.proxy import proxying

@@ -1,7 +1,7 @@
 """The tokens of large providers, where they differ from the usual ones."""
 
 from tests.access.core.logins.jwt.nodes import configured
-from tests.support.forge.hosted import in_trio
+from tests.support.trio_loop import in_trio
 
 
 @in_trio

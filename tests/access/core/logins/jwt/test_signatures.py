@@ -8,8 +8,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from aspenfs import errors
 from tests.access.core.logins.jwt.nodes import configured
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.issuer import SigningKey, encoded
+from tests.support.trio_loop import in_trio
 
 
 @in_trio

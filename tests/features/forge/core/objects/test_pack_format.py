@@ -20,8 +20,8 @@ from aspenfs.features.forge.core.objects.lookup import locate
 from aspenfs.features.forge.core.objects.pack_format import BLOB, REF_DELTA, PackIndex
 from aspenfs.features.forge.core.ports import ROOT_USER
 from tests.support.forge.forges import Bytes, forge
-from tests.support.forge.hosted import in_trio
 from tests.support.forge.packs import entry, number, pack_of
+from tests.support.trio_loop import in_trio
 
 NAME, DELTA = bytes(20), b"\x01\x01\x01x"
 

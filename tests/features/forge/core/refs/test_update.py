@@ -22,9 +22,10 @@ from aspenfs.host.system import SystemEntropy
 from aspenfs.state_machine.types import add, merge, prefix_end
 from tests.support.forge.forges import Bytes, filled, forge, history
 from tests.support.forge.gits import git, make, run
-from tests.support.forge.hosted import Hosted, in_trio
+from tests.support.forge.hosted import Hosted
 from tests.support.forge.packs import commit_of, hex_of
 from tests.support.forge.teams import ANN, BOB, Team, in_team
+from tests.support.trio_loop import in_trio
 
 MAIN = b"refs/heads/main"
 ALICE = Principal(1, frozenset(("alice", "*")))

@@ -9,9 +9,9 @@ from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.storage import ENTRIES, ENTRIES_END
 from aspenfs.features.secrets.core.kv import engine
 from aspenfs.state_machine.levels import KV_VERSION_1
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.memory_trail import audited
+from tests.support.trio_loop import in_trio
 
 VERSION_1 = {"type": "kv", "options": {"version": "1"}}
 

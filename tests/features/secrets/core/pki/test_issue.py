@@ -14,8 +14,8 @@ from aspenfs import errors
 from aspenfs.features.secrets.core.pki import der
 from aspenfs.features.secrets.core.pki.lifetime import moment_s
 from tests.features.secrets.core.pki.place import Place, certificate, csr
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.engines import run
+from tests.support.trio_loop import in_trio
 
 
 def test_an_issued_certificate_comes_with_key_chain_serial_and_expiration() -> None:

@@ -8,7 +8,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from aspenfs import errors
 from tests.features.secrets.core.pki.place import Place
-from tests.support.forge.hosted import in_trio
+from tests.support.trio_loop import in_trio
 
 
 @in_trio

@@ -2,8 +2,8 @@
 
 from cryptography import x509
 
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import Secrets
+from tests.support.trio_loop import in_trio
 
 LATE = "2099-01-01T00:00:00Z"
 

@@ -13,8 +13,8 @@ from aspenfs.features.secrets.core.pki import PkiEngine, revocation
 from aspenfs.features.secrets.core.pki.authority import key_identifier, signer_id
 from aspenfs.features.secrets.core.pki.mount import serial_path
 from tests.features.secrets.core.pki.place import Place, certificate
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.engines import run
+from tests.support.trio_loop import in_trio
 
 
 def serials(crl: bytes) -> set[int]:

@@ -12,9 +12,9 @@ from aspenfs.access.core.request import CallerIdentity, Person
 from aspenfs.access.core.router import CallerCredentials
 from aspenfs.features.secrets.core.ssh import keys
 from tests.features.secrets.tree.user import as_root
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.cores import ROOT, Secrets
 from tests.support.secrets.engines import ask
+from tests.support.trio_loop import in_trio
 
 KEY = keys.public_text(ed25519.Ed25519PrivateKey.generate().public_key())
 P256 = keys.public_text(ec.generate_private_key(ec.SECP256R1()).public_key())

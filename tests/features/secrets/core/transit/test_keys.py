@@ -5,8 +5,8 @@ import pytest
 from aspenfs import errors
 from aspenfs.access.core.request import DONE
 from tests.features.secrets.core.transit.api import ALL, ENCRYPTING, SIGNING, Api, b64
-from tests.support.forge.hosted import in_trio
 from tests.support.secrets.engines import ask, run
+from tests.support.trio_loop import in_trio
 
 
 def test_a_new_key_is_shown_with_all_fields_of_vault() -> None:
