@@ -59,8 +59,8 @@ class DelegationHolder:
         Otherwise it keeps a delegation that covers its locks, or may take a new one, as when it needs an
         exclusive lock under a shared delegation.
         """
-        own = self.store.node_id
-        held = rows.delegation(own)
+        node_id = self.store.node_id
+        held = rows.delegation(node_id)
         if not (held or self.delegations.watches(rows.ino)):  # this node has not locked the file lately
             return ()
         if any(isinstance(change, DelegationEnd) for change in changes):
@@ -70,7 +70,7 @@ class DelegationHolder:
         if held and not self.delegations.is_open(rows.ino, self.tables.validity):
             # For example, the previous daemon has taken it, or a write has timed out since (`Validity`).
             return ()
-        mine = tuple(lock for lock in table if lock.host == own)
+        mine = tuple(lock for lock in table if lock.host == node_id)
         if held and covers(held[0], mine):
             return held
         return self._new_delegation(rows, table, mine)
@@ -81,22 +81,24 @@ class DelegationHolder:
         If the transaction times out and still commits, the delegation stands for the recorded locks. So those
         must equal the locks before the change, and it must cover them too.
         """
-        own = self.store.node_id
-        before = tuple(lock for lock in rows.table if lock.host == own)
-        is_exclusive = any(lock.is_exclusive for lock in (*rows.delegation(own), *before, *mine))
+        node_id = self.store.node_id
+        before = tuple(lock for lock in rows.table if lock.host == node_id)
+        is_exclusive = any(lock.is_exclusive for lock in (*rows.delegation(node_id), *before, *mine))
         tags = set(map(tag_of, (*before, *mine)))
         if len(tags) != 1:  # a delegation serves either one client or this node's own processes
             return ()
-        taken = tuple(with_tag(one, *tags) for one in delegation_of(own, is_exclusive, self.volume.now()))
+        entries = tuple(
+            with_tag(entry, *tags) for entry in delegation_of(node_id, is_exclusive, self.volume.now())
+        )
         is_moving_to_rows = not self.store.alone and self.tables.kept is not None  # others have just joined
-        if not self.may_delegate(taken[0]) or is_moving_to_rows:
+        if not self.may_delegate(entries[0]) or is_moving_to_rows:
             return ()
-        if not (mine and covers(taken[0], mine)):
+        if not (mine and covers(entries[0], mine)):
             return ()
         if set(before) != set(self.tables.recorded(rows.ino)):
             return ()
-        others = tuple(lock for lock in table if lock.host != own)
-        return taken if self.delegations.may_take(rows.ino, others, is_exclusive=is_exclusive) else ()
+        others = tuple(lock for lock in table if lock.host != node_id)
+        return entries if self.delegations.may_take(rows.ino, others, is_exclusive=is_exclusive) else ()
 
     def may_delegate(self, lock: Lock) -> bool:
         """Whether a delegation may stand for such a lock. A node alone has rows only for its clients."""
@@ -110,23 +112,23 @@ class DelegationHolder:
         """Notes other nodes' locks, and gives a delegation back that is recalled, or that this node has
         without having opened it.
         """
-        own = self.store.node_id
+        node_id = self.store.node_id
         host = int.from_bytes(event.key[11:19], "big")
         if self.store.level < LOCK_DELEGATIONS:
             return
         with suppress(errors.NotSupported):  # the next request for this file reports it
-            if host != own and self.delegations.watches(ino):
+            if host != node_id and self.delegations.watches(ino):
                 values = [record.value for record in (event.record, event.previous) if record is not None]
                 locks = tuple(lock for value in values for lock in lock_rows.unpack(host, value)[1])
                 self.delegations.note_foreign(ino, locks)
-            if host == own and event.record is None and ino in self.delegations.open:
+            if host == node_id and event.record is None and ino in self.delegations.open:
                 self.delegations.close(ino)  # its client may have reclaimed it at another node
             if self.has_delegation_row(ino):
                 rows = lock_rows.read(self.volume, ino)
                 is_wanted = is_in_demand(rows.table) or not self.delegations.is_open(
                     ino, self.tables.validity
                 )
-                if is_wanted and rows.sessions.get(own) == self.session.created:
+                if is_wanted and rows.sessions.get(node_id) == self.session.created:
                     self.queues.enter(ino, LockChange())
 
     async def give_back(self, ino: int) -> None:

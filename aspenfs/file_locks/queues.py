@@ -109,22 +109,22 @@ class LockQueues:
         the queue unchanged.
         """
         queue = self.by_file[ino]
-        some = list(queue)
+        changes = list(queue)
         try:
             await self._written(ino)
             if ino in self.volume.fences.tenures or self.volume.is_under_way(ino):
                 # This waits for all work, since a lock may protect other files. A loss is reported to
                 # descriptors, not here.
                 await self.store.ahead.drain()
-            if ino in self.delegations.open and any(isinstance(change, LockRequest) for change in some):
+            if ino in self.delegations.open and any(isinstance(change, LockRequest) for change in changes):
                 await self.store.barrier()  # in place of the commit, it shows that the session still exists
-            await self._commit(ino, some)
+            await self._commit(ino, changes)
         except errors.AspenError as error:
-            return _end(queue, some, error)
+            return _end(queue, changes, error)
         except Exception as error:
-            _end(queue, some, errors.NoLocks(f"unexpected error: {error!r}"))
+            _end(queue, changes, errors.NoLocks(f"unexpected error: {error!r}"))
             raise
-        return _end(queue, some, None)
+        return _end(queue, changes, None)
 
     async def _commit(self, ino: int, changes: list[LockChange]) -> None:
         """Commits the changes in one transaction. A refusal is based on the local state, which may lag.
@@ -134,7 +134,7 @@ class LockQueues:
         or a client's locks. Otherwise the rows that differ are stored, and the attempt is repeated if another
         node has changed any row of the file first.
         """
-        own = self.store.node_id
+        node_id = self.store.node_id
         await self.volume.fences.wait_for_reclaims()
         if ino in self.in_doubt:
             # A node's proposals apply in order, so after this one the table shows the earlier one's outcome.
@@ -158,10 +158,10 @@ class LockQueues:
             # This is read before the proposal, whose commit settles only the earlier proposals.
             validity = self.tables.validity
             if delegation:
-                stored = (*(lock for lock in table if lock.host != own), *delegation)
-            elif rows.delegation(own) or ino in self.delegations.open:
+                stored = (*(lock for lock in table if lock.host != node_id), *delegation)
+            elif rows.delegation(node_id) or ino in self.delegations.open:
                 self.delegations.close(ino)
-            operations = rows.operations(stored, own, session)
+            operations = rows.operations(stored, node_id, session)
             if self.tables.kept is None or not self.store.alone:
                 self.tables.all_kept = False
             elif rows.records or any(map(tag_of, table)):

@@ -41,16 +41,16 @@ class Reclaims:
                 continue
             fences.lapsed.add(ino)
             self._is_whole.setdefault(fences.while_lasting(tenure.session), True)
-            own = tuple(lock for lock in self._tables.recorded(ino) if not tag_of(lock))
+            local_locks = tuple(lock for lock in self._tables.recorded(ino) if not tag_of(lock))
             if clients := tuple(filter(tag_of, self._tables.recorded(ino))):
                 clients = self._queues.foreseen(ino, clients)
                 self.of_clients.update({lock.handle: None for lock in clients})
                 exclusive = tuple(lock for lock in clients if lock.is_exclusive)
-                if exclusive or not own:
+                if exclusive or not local_locks:
                     self._locks.lose(ino, exclusive)
                 self._end_tenure(ino)
-                self._tables.note(ino, own, tenure.session)
-            if not own:
+                self._tables.note(ino, local_locks, tenure.session)
+            if not local_locks:
                 self._decided(ino, (), 0)
 
     async def run(self) -> None:
@@ -63,20 +63,22 @@ class Reclaims:
                 await self._reclaim(ino, self._session.created)
 
     async def _reclaim(self, ino: int, session: int) -> None:
-        own = self._volume.store.node_id
+        node_id = self._volume.store.node_id
         wanted = self._tables.recorded(ino)
         if ino in self._queues.in_doubt:  # a release may have been committed
             wanted = self._queues.foreseen(ino, wanted)
         rows = lock_rows.read(self._volume, ino, alone=self._tables.alone)
         table = rows.table + unopposed(rows.lapsed, rows.table)
-        tag = member_tag(own)
-        mine = {lock for lock in table if lock.host == own or tag_of(lock) == tag}
-        if not (wanted and includes(mine, wanted)) or len(rows.parts.keys() - {own}) >= LOCK_HOSTS_MAX:
+        tag = member_tag(node_id)
+        mine = {lock for lock in table if lock.host == node_id or tag_of(lock) == tag}
+        if not (wanted and includes(mine, wanted)) or len(rows.parts.keys() - {node_id}) >= LOCK_HOSTS_MAX:
             self._lose(ino)
             return
         if not session or ino in self._locks.databases_of(self._fences.lapsed - {ino}):
             return  # a database is lost with its journals, so those come first
-        operations = rows.operations((*(lock for lock in table if lock not in mine), *wanted), own, session)
+        operations = rows.operations(
+            (*(lock for lock in table if lock not in mine), *wanted), node_id, session
+        )
         if (await self._volume.txn([self._session.is_ours, *rows.compares()], operations)).succeeded:
             self._fences.tenures[ino].session = session
             self._decided(ino, wanted, session)

@@ -99,8 +99,8 @@ class LockRows(NamedTuple):
     @property
     def is_untidy(self) -> bool:
         """Whether a row is void, or has a parked lock that is no longer kept."""
-        kept = len(self.lapsed) + sum(lock.host == PARKED for lock in self.table)
-        return self.records.keys() != self.parts.keys() or kept != len(self.parts.get(PARKED, ()))
+        parked_count = len(self.lapsed) + sum(lock.host == PARKED for lock in self.table)
+        return self.records.keys() != self.parts.keys() or parked_count != len(self.parts.get(PARKED, ()))
 
     def compares(self) -> list[Compare]:
         """Returns compares that hold while the file has exactly these lock rows."""
@@ -151,8 +151,8 @@ def read(volume: LockHost, ino: int, *, alone: bool = False) -> LockRows:
             parts[host] = table
         else:
             left += table if host == PARKED else parked(table, volume.now())
-    own = volume.store.node_id
-    counted = frozenset(host for host in parts if host == own or not alone)
+    node_id = volume.store.node_id
+    counted = frozenset(host for host in parts if host == node_id or not alone)
     table = tuple(lock for host, part in parts.items() if host in counted for lock in part)
     if not left:
         return LockRows(ino, records, sessions, parts, counted, table)

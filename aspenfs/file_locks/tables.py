@@ -61,8 +61,8 @@ class LockTables:
         rows = lock_rows.read(self.volume, ino, alone=self.alone)
         if self.kept is not None and ino in self.kept:
             return rows._replace(table=self.kept[ino])
-        if rows.delegation(own := self.store.node_id):
-            others = (lock for lock in rows.table if lock.host != own)
+        if rows.delegation(node_id := self.store.node_id):
+            others = (lock for lock in rows.table if lock.host != node_id)
             return rows._replace(table=(*others, *self.recorded(ino)))
         return rows
 
@@ -111,8 +111,8 @@ class LockTables:
         self.wake_granted(ino)
 
     def note_held(self, ino: int, table: Table) -> None:
-        own = self.store.node_id
-        mine = tuple(lock for lock in table if lock.host == own and not lock.turn)
+        node_id = self.store.node_id
+        mine = tuple(lock for lock in table if lock.host == node_id and not lock.turn)
         if mine:
             is_kept = self.kept is not None and ino in self.kept
             tenure = self._fences.tenures.get(ino)
@@ -151,7 +151,7 @@ class LockTables:
 
     def take_over(self, still_held: Callable[[Table], Table]) -> list[int]:
         """Adopts the records of the previous daemon. Returns the files in which this node has a row."""
-        own = self.store.node_id
+        node_id = self.store.node_id
         stored = list(lock_rows.files(self.volume))
         if self.facts.setdefault("kept", False):
             self.kept = {}
@@ -162,7 +162,7 @@ class LockTables:
             self.note(ino, table, fence)
         self.all_kept = self.kept is not None and self.store.alone
         self.in_rows = set(stored)
-        return [ino for ino in stored if own in lock_rows.read(self.volume, ino).parts]
+        return [ino for ino in stored if node_id in lock_rows.read(self.volume, ino).parts]
 
     def must_move_to_rows(self) -> bool:
         """Whether other nodes have joined, and `use_rows` has not succeeded since."""

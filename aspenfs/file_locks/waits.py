@@ -123,17 +123,17 @@ class LockWaits:
         There is no force, because the holder's processes may have locks. They end with its session.
         """
         tasks = self.volume.tasks
-        asked = set[int]()
+        asked_hosts = set[int]()
         while holders := holders_to_recall(
             table := self.queues.foreseen(ino, self.tables.rows(ino).table), wanted
         ):
             if tasks is None or self.volume.monotonic_ns() > until_ns:
                 raise errors.NoLocks(f"node {holders[0]} does not report its locks on inode {ino}")
-            if unasked := [host for host in holders if host not in asked]:
+            if unasked := [host for host in holders if host not in asked_hosts]:
                 for host in unasked:
-                    asked.add(host)
+                    asked_hosts.add(host)
                     if await self.volume.ask_holder(host, RECALL_LOCKS, ino) != DONE:
-                        asked.update(unasked)  # the flag reaches the others sooner
+                        asked_hosts.update(unasked)  # the flag reaches the others sooner
                         break
             else:
                 if with_recalls(table, wanted) != table:
@@ -148,11 +148,13 @@ class LockWaits:
         """Returns the locks under other nodes' delegations, by file and node, for `all`. It recalls nothing,
         and leaves out the nodes that do not answer.
         """
-        own = self.store.node_id
-        found = dict[tuple[int, int], Table]()
+        node_id = self.store.node_id
+        locks = dict[tuple[int, int], Table]()
         tables = (self.tables.rows(ino).table for ino in self.tables.files())
-        for host in sorted({lock.host for table in tables for lock in table if is_delegation(lock)} - {own}):
+        for host in sorted(
+            {lock.host for table in tables for lock in table if is_delegation(lock)} - {node_id}
+        ):
             answer = await self.volume.ask_holder(host, LIST_LOCKS, None)
             if answer != FAILED:
-                found.update({(ino, host): lock_rows.unpack(host, row)[1] for ino, row in answer})
-        return found
+                locks.update({(ino, host): lock_rows.unpack(host, row)[1] for ino, row in answer})
+        return locks

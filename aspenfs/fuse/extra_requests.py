@@ -119,8 +119,8 @@ class ExtraRequests:
         flags, mode, umask, _ = _CREATE_IN.unpack_from(request.arguments)
         mode = self.operations.masked(request.inode, mode, umask)
         caller = RawCaller(request.uid, request.gid, request.pid, umask)
-        made = await self.fs.make_unnamed(request.inode, mode, flags, caller)
-        fh, target, keep, inode, timeouts, attr = made
+        created = await self.fs.make_unnamed(request.inode, mode, flags, caller)
+        fh, target, keep, inode, timeouts, attr = created
         entry = self.operations.attributes(inode, timeouts, attr)
         flags = (_DIRECT_IO if target.direct_io else 0) | (_KEEP_CACHE if keep else 0)
         return entry_out(entry) + _OPEN_OUT.pack(fh, flags)

@@ -124,7 +124,7 @@ class Interrupts:
                 self._notifier.invalidate_entry(parent, name)
         for inode in request.inodes if request.is_change else ():
             self._notifier.invalidate_inode(inode, True)
-        found, fh = _given(request)
+        looked_up, fh = _given(request)
         try:
             if request.opcode == OPENDIR:
                 self._operations.fs.directories.release(fh)
@@ -133,7 +133,7 @@ class Interrupts:
                     writer.note_unused()
                 with suppress(errors.AspenError):
                     await self._operations.fs.release(fh)
-            for inode in filter(None, (found, *pinned)):
+            for inode in filter(None, (looked_up, *pinned)):
                 self._operations.fs.inodes.forget(inode, 1)
         except Exception:
             log.exception("unexpected error after the interrupted request %d", request.opcode)

@@ -53,12 +53,12 @@ def find_mount(directory: str | os.PathLike[str]) -> MountInfo | None:
         return None
     wanted = os.path.abspath(directory)
     mounts = read_mounts()
-    found = _topmost(mounts, wanted)
-    if found is None and wanted != "/":
+    mount = _topmost(mounts, wanted)
+    if mount is None and wanted != "/":
         # The parents may be symbolic links, the mountpoint itself not: the table has real paths.
         parent, name = os.path.split(wanted)
-        found = _topmost(mounts, os.path.join(os.path.realpath(parent), name))
-    return found
+        mount = _topmost(mounts, os.path.join(os.path.realpath(parent), name))
+    return mount
 
 
 def mountpoints_below(directory: str | os.PathLike[str]) -> list[str]:
@@ -67,7 +67,7 @@ def mountpoints_below(directory: str | os.PathLike[str]) -> list[str]:
     if mount is None:
         return []
     table = read_mounts()
-    return [each.mountpoint for each in table if each.mountpoint.startswith(f"{mount.mountpoint}/")]
+    return [other.mountpoint for other in table if other.mountpoint.startswith(f"{mount.mountpoint}/")]
 
 
 def _topmost(mounts: list[MountInfo], mountpoint: str) -> MountInfo | None:
@@ -194,14 +194,14 @@ def _umount2(mountpoint: str, flags: int) -> None:
 
 def dev_fuse_fds() -> list[int]:
     """Returns this process's descriptors of /dev/fuse, one per mount that it serves."""
-    found = []
+    descriptors = []
     for name in os.listdir("/proc/self/fd"):
         try:
             if os.readlink(f"/proc/self/fd/{name}") == "/dev/fuse":
-                found.append(int(name))
+                descriptors.append(int(name))
         except FileNotFoundError:
             continue  # the descriptor that listed the directory is closed by now
-    return sorted(found)
+    return sorted(descriptors)
 
 
 def abort(connection: int, *, fusectl: Path = FUSECTL) -> None:

@@ -366,16 +366,16 @@ class Notifier:
         if self._waiting_for_names < max(1, self._workers - 1):
             for directory, names in self._entries.items():
                 if directory not in self._busy:
-                    some = dict(islice(names.items(), NAMES_A_STEP))
-                    for name in some:
+                    batch = dict(islice(names.items(), NAMES_A_STEP))
+                    for name in batch:
                         del names[name]
                     if not names:
                         del self._entries[directory]
-                    self._names -= len(some)
+                    self._names -= len(batch)
                     self._busy.add(directory)
                     self._waiting_for_names += 1
-                    periods = [self._noted.pop((directory, name)) for name in some]
-                    return _Work(directory, some, periods=periods)
+                    periods = [self._noted.pop((directory, name)) for name in batch]
+                    return _Work(directory, batch, periods=periods)
         free = ((inode, data) for inode, data in self._inodes.items() if inode not in self._busy)
         due = dict(islice(free, INODES_A_STEP))
         again = set()

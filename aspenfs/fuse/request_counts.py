@@ -72,13 +72,13 @@ class RequestCounts:
 
     def timings(self) -> Timings:
         """Returns a histogram for each tree and operation that has had a request."""
-        found: Timings = {}
+        timings: Timings = {}
         for tree, rows in zip(self._trees, _counts.words, strict=False):
             for operation, words in zip(OPERATIONS, rows, strict=True):
                 if words[1]:
                     key = "fuse", tree, operation
-                    found[key] = found.get(key, Histogram()) + Histogram(words[:])
-        return found
+                    timings[key] = timings.get(key, Histogram()) + Histogram(words[:])
+        return timings
 
     def unanswered(self) -> list[UnansweredRequest]:
         now_ns = time.monotonic_ns()

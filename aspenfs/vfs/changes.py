@@ -210,7 +210,7 @@ class MountChanges:
 
     def _invalidate_inodes(self) -> None:
         if not self._is_taking_over:  # the holds would end before the first request is read
-            opened = (one.inode for one in self.handles.values() if one.tree.shows_store)
+            opened = (handle.inode for handle in self.handles.values() if handle.tree.shows_store)
             self._changed.all_changed(self.inodes.known, () if self.coherence.alone else opened)
 
     def all_inodes(self) -> list[int]:

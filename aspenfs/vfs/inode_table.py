@@ -69,10 +69,10 @@ class InodeTable(Generic[T]):
 
     def item(self, ino: int) -> T:
         """Returns the item with this inode number. Raises Stale if the kernel has forgotten it."""
-        found = self._items.get(ino)
-        if found is None:
+        item = self._items.get(ino)
+        if item is None:
             raise errors.Stale(f"inode {ino} is forgotten")
-        return found
+        return item
 
     def items(self) -> Mapping[int, T]:
         return self._items

@@ -97,7 +97,7 @@ class LastLines:
         closer = callers.process(thread)
         pid = closer.pid if closer else _UNKNOWN
         if closer and pid in line.writers and (not closer.is_exiting or callers.exit_status(thread) == 0):
-            doubted = tuple(one for one in doubted if one != pid)
+            doubted = tuple(other for other in doubted if other != pid)
         elif (
             not closer
             or pid in line.writers

@@ -105,8 +105,8 @@ def _pieces(known: dict[int, int], tables: dict[str, dict[Any, Any]]) -> Iterato
     packer = msgpack.Packer(unicode_errors="surrogateescape")
     inodes = iter(known)
     counts = iter(known.values())
-    while some := array("Q", islice(inodes, _PIECE_ITEMS)):
-        yield packer.pack((_ALL_COUNTS, some.tobytes(), array("Q", islice(counts, len(some))).tobytes()))
+    while piece := array("Q", islice(inodes, _PIECE_ITEMS)):
+        yield packer.pack((_ALL_COUNTS, piece.tobytes(), array("Q", islice(counts, len(piece))).tobytes()))
     for name, table in tables.items():
         head = packer.pack_array_header(3) + packer.pack(_ALL_ITEMS) + packer.pack(name)
         yield head + packer.pack_map_header(len(table))

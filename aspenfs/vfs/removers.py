@@ -49,11 +49,11 @@ class RemovingProcesses:
         """Returns the remover for a name of `ino` that the caller removes, or None if it is unknown."""
         if caller is None or not caller.pid:  # 0: it is outside the daemon's PID namespace
             return None
-        thread, until_s, found = self._cached
+        thread, until_s, process = self._cached
         if thread != caller.pid or self._now_s() >= until_s:
-            found = self._read(caller.pid)
-            self._cached = caller.pid, self._now_s() + _CACHED_S, found
-        pid, id_, is_command = found
+            process = self._read(caller.pid)
+            self._cached = caller.pid, self._now_s() + _CACHED_S, process
+        pid, id_, is_command = process
         is_writer = not is_command and any(
             writer == caller.pid or CALLERS.is_thread_of(writer, pid) for writer in self._writers.get(ino, ())
         )

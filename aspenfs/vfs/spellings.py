@@ -29,7 +29,9 @@ class RepositoryUrl(NamedTuple):
 
 def place_of(path: str, mountpoints: Iterable[str] = ()) -> Place | None:
     """Returns what a path names that begins with its tree, or with one of the mountpoints."""
-    top = next((one for one in mountpoints if one and path.startswith(f"{one}/")), None)
+    top = next(
+        (mountpoint for mountpoint in mountpoints if mountpoint and path.startswith(f"{mountpoint}/")), None
+    )
     match (path[len(top) + 1 :] if top else path).split("/"):
         case ["kv" | "keys", *names] | ["secrets", "keys", *names] if names:
             return _of_key_file(names) if top else Place("kv", "/".join(names))
@@ -85,6 +87,6 @@ def repository_url(url: str) -> RepositoryUrl | None:
         r"()(?:[^/:]*@)?([^/:]+):([^/].*)",
     )
     for form in forms:
-        if found := re.fullmatch(form, url.rstrip("/")):
-            return RepositoryUrl(found[1] or "ssh", found[2] or "", found[3].removesuffix(".git"))
+        if parts := re.fullmatch(form, url.rstrip("/")):
+            return RepositoryUrl(parts[1] or "ssh", parts[2] or "", parts[3].removesuffix(".git"))
     return None

@@ -88,14 +88,14 @@ class ChangeSource(ABC):
         """Returns the entries of an inode, first its own, or none if it is gone. Raises Overloaded."""
         if (itself := await self.entry(ino, ITSELF)) is None:
             return {}
-        found = {ITSELF: itself}
+        entries = {ITSELF: itself}
         if stat.S_ISDIR(itself.mode):
             async for names in self.names(ino):
-                found |= {name: entry for name in names if (entry := await self.entry(ino, name))}
-                if len(found) > names_max:
+                entries |= {name: entry for name in names if (entry := await self.entry(ino, name))}
+                if len(entries) > names_max:
                     raise errors.Overloaded("the watched directories have too many names")
                 await step()
-        return found
+        return entries
 
     def count_watch(self, ino: int, change: int) -> None:  # noqa: B027 – most directories last by themselves
         """Is called with 1 before a watch of an inode begins, and with -1 when that has ended."""

@@ -116,20 +116,22 @@ class Watches:
                 self._doubted.add(inode)
         for inode in new:
             await self._begin(inode, batches, later, has_gap=has_gap)
-        for some, is_own in fetched:
-            self._apply(some, is_own=is_own)
+        for fetched_changes, is_own in fetched:
+            self._apply(fetched_changes, is_own=is_own)
         for count, (revision, events, is_own) in enumerate(batches, 1):
-            changes = [one for event in events for one in self.source.changes(revision, event, inos)]
+            changes = [change for event in events for change in self.source.changes(revision, event, inos)]
             # A client's change has this mount as its origin too, but the kernel has raised no event for it.
-            is_own = is_own and not any(self._place(*one[:2]) in by_clients for one in changes)
+            is_own = is_own and not any(self._place(*change[:2]) in by_clients for change in changes)
             self._apply(list(dict.fromkeys(changes)), is_own=is_own)
             if not count % PAGE_NAMES:
                 await self._step()
         await self._compare()
         if len(self.pending) > _UNMERGED_MAX:
-            last = {place: at for at, one in enumerate(self.pending) for place in (one.place, one.target)}
-            kept = set(last.values())
-            self.pending = deque(one for at, one in enumerate(self.pending) if at in kept)
+            last_at = {
+                place: at for at, event in enumerate(self.pending) for place in (event.place, event.target)
+            }
+            latest = set(last_at.values())
+            self.pending = deque(event for at, event in enumerate(self.pending) if at in latest)
 
     async def finish(self, edited: Iterable[tuple[int, bool]], now_s: float) -> None:
         """Adds the events for contents, attributes and removed inodes, after `update`. `edited` are the
@@ -195,7 +197,7 @@ class Watches:
             self._doubted.add(inode)
             entries = {ITSELF: Entry(0, stat.S_IFDIR if self.source.is_directory(ino) else stat.S_IFREG)}
         elif inode in self._doubted or later:  # what was just read includes the later changes
-            events = chain.from_iterable(one.events for one in chain(batches, later))
+            events = chain.from_iterable(batch.events for batch in chain(batches, later))
             entries = self.source.before(events, ino, entries)
         for name, entry in entries.items():
             self._keep((inode, name), entry)
@@ -219,37 +221,41 @@ class Watches:
         kept entries, and gets the events that no move has covered.
         """
         sources, targets = self._pair_moves(changes, is_own=is_own)
-        for one in changes:
-            place = self._place(one.ino, one.name)
-            old = None if one in sources else one.old  # a file that has moved away is not deleted
-            new = one.new
-            if not is_own and one.old is not None and not _stays(one.old, new):
+        for change in changes:
+            place = self._place(change.ino, change.name)
+            old = None if change in sources else change.old  # a file that has moved away is not deleted
+            new = change.new
+            if not is_own and change.old is not None and not _stays(change.old, new):
                 self._has_removals = True
-            if new is not None or one.name:  # `finish` handles a removed inode
-                for each in self._watched_places(place):
-                    self._keep(each, new)
-            if one in targets:
+            if new is not None or change.name:  # `finish` handles a removed inode
+                for watched_place in self._watched_places(place):
+                    self._keep(watched_place, new)
+            if change in targets:
                 continue
             if not is_own:
-                self._report(place, old, new, is_name=one.name != ITSELF)
+                self._report(place, old, new, is_name=change.name != ITSELF)
             elif self.tree.has_keys and new and new.content != (old.content if old else ()):
                 self._edit(place, {"modify"})  # a key's draft is stored after the kernel's MODIFY
 
     def _pair_moves(self, changes: Sequence[Change], *, is_own: bool) -> tuple[set[Change], set[Change]]:
         """Handles each file that has left one name and got another. Returns the sources and the targets."""
         key = self.source.rename_key
-        left = {key(one.old): one for one in changes if one.name and one.old and not _stays(one.old, one.new)}
-        left.pop(None, None)  # the renames of such files cannot be recognised
+        departed = {
+            key(change.old): change
+            for change in changes
+            if change.name and change.old and not _stays(change.old, change.new)
+        }
+        departed.pop(None, None)  # the renames of such files cannot be recognised
         sources: set[Change] = set()
         targets: set[Change] = set()
-        if not left:
+        if not departed:
             return sources, targets
-        for one in changes:
-            if one.name and one.new and left.get(key(one.new), one) is not one:
-                source = left.pop(key(one.new))
+        for change in changes:
+            if change.name and change.new and departed.get(key(change.new), change) is not change:
+                source = departed.pop(key(change.new))
                 sources.add(source)
-                targets.add(one)
-                self._move(source, one, is_own=is_own)
+                targets.add(change)
+                self._move(source, change, is_own=is_own)
         return sources, targets
 
     def _report(self, place: Place, old: Entry | None, new: Entry | None, *, is_name: bool) -> None:
@@ -284,8 +290,8 @@ class Watches:
             self._edit(place, {"modify", "close_write"})
 
     def _edit(self, place: Place, kinds: set[Kind]) -> None:
-        for each in self._watched_places(place) if kinds else ():
-            self._edits.setdefault(each, set()).update(kinds)
+        for watched_place in self._watched_places(place) if kinds else ():
+            self._edits.setdefault(watched_place, set()).update(kinds)
 
     def _watched_places(self, place: Place) -> list[Place]:
         links = self._links.get(self.ino(place[0]), ()) if place[1] == ITSELF else ()

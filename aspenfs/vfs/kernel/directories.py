@@ -123,17 +123,24 @@ class Directories:
             return [
                 attr and (base | attr[0], self.inodes.timeouts(tree, attr[0]), attr) for attr in attributes
             ]
-        kept = self.coherence.timeouts(tree)
+        common_timeouts = self.coherence.timeouts(tree)
         if tree.is_remote:  # its answers may come from a cache, and have less time left
-            left_s = min((self.inodes.timeouts(tree, one.ino)[0] for one in attributes if one), default=0.0)
-            kept = CacheTimeouts(left_s, left_s)
+            left_s = min(
+                (self.inodes.timeouts(tree, attr.ino)[0] for attr in attributes if attr), default=0.0
+            )
+            common_timeouts = CacheTimeouts(left_s, left_s)
         if tree.checks_paths:
-            given = self._paths.walks.given
+            record_name = self._paths.walks.given
             return [
-                attr and (base | attr[0], given((inode, name), base | attr[0], attr.mode, kept), attr)
+                attr
+                and (
+                    base | attr[0],
+                    record_name((inode, name), base | attr[0], attr.mode, common_timeouts),
+                    attr,
+                )
                 for name, attr in zip(names, attributes, strict=True)
             ]
-        return [None if attr is None else (base | attr[0], kept, attr) for attr in attributes]
+        return [None if attr is None else (base | attr[0], common_timeouts, attr) for attr in attributes]
 
     async def dots(self, inode: int) -> list[tuple[int, CacheTimeouts, bytes, Attr]]:
         """Returns the entries . and .. of a directory; none if it is gone."""

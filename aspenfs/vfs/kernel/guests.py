@@ -69,16 +69,16 @@ class _Presence:
 
     def needs_reply(self, caller: Caller, bits: int, now_ns: int) -> bool:
         """Whether the kernel must keep the reply to a caller. Root may lack its capabilities."""
-        own = self.users.get(caller.uid)
-        kept = self.kept
-        if kept is None or (own and own.new_until_ns):
+        calling_user = self.users.get(caller.uid)
+        cached = self.kept
+        if cached is None or (calling_user and calling_user.new_until_ns):
             return True
-        granted = kept.mode >> (6 if kept.uid == caller.uid else 3 if kept.gid == caller.gid else 0)
+        granted = cached.mode >> (6 if cached.uid == caller.uid else 3 if cached.gid == caller.gid else 0)
         return bool(bits & ~granted) or any(user.new_until_ns > now_ns for user in self.users.values())
 
     def for_all(self, attr: Attr, now_ns: int) -> Attr:
         """Returns attributes that also admit the other users who are present."""
-        others = [one for uid, one in self.users.items() if uid != attr.uid and one.is_present(now_ns)]
+        others = [user for uid, user in self.users.items() if uid != attr.uid and user.is_present(now_ns)]
         if not any(user.bits for user in others):
             return attr
         gid = max(others, key=lambda user: user.bits).gid
@@ -120,9 +120,9 @@ class Guests:
         """Returns the reply to a GETATTR, or None if it concerns no guest. `attr` is the inode's own."""
         is_newcomer = False
         if users.is_guest(attr.ino, caller):
-            own = await self._attributes_of(users, inode, attr, caller)
-            user = self._note(inode, attr, caller, own)
-            attr = own or attr
+            guest_attr = await self._attributes_of(users, inode, attr, caller)
+            user = self._note(inode, attr, caller, guest_attr)
+            attr = guest_attr or attr
             if user is not None and user.is_arriving:
                 is_newcomer = True
                 await self._admit(inode, attr.mode, user)
@@ -166,10 +166,16 @@ class Guests:
         """A guest who may not see the file gets the inode's own attributes, since fstat(2) of an inherited
         descriptor must work. That is no refusal, so nothing is audited while the file is open.
         """
-        own = await users.for_guest(attr, caller, is_audited=inode not in self._inodes.open_counts)
-        if own is not None and stat.S_ISDIR(own.mode) and self._inodes.coherence.opendir_omitted:
-            return own._replace(mode=own.mode & ~0o444)  # the kernel would give it the owner's listing
-        return own
+        guest_attr = await users.for_guest(attr, caller, is_audited=inode not in self._inodes.open_counts)
+        if (
+            guest_attr is not None
+            and stat.S_ISDIR(guest_attr.mode)
+            and self._inodes.coherence.opendir_omitted
+        ):
+            return guest_attr._replace(
+                mode=guest_attr.mode & ~0o444
+            )  # the kernel would give it the owner's listing
+        return guest_attr
 
     def _note(self, inode: int, attr: Attr, caller: Caller, own: Attr | None) -> _User | None:
         """Records a guest's request, and returns that user unless the kernel admits it anyway. With other
@@ -177,7 +183,7 @@ class Guests:
         """
         now_ns = self._host.clock.monotonic_ns()
         if (presence := self._presence(inode)) is None:
-            self._present = {key: one for key, one in self._present.items() if one.lasts(now_ns)}
+            self._present = {key: other for key, other in self._present.items() if other.lasts(now_ns)}
             presence = self._present[inode] = _Presence()
             if attr.uid:
                 presence.users[attr.uid] = _User(attr.gid, _owner_bits(attr), _FOREVER)

@@ -278,7 +278,9 @@ class KernelInodes:
         if not under_way:
             del self._getattrs[inode]
         if self._timed and (record := self._records.get(inode)):
-            record.holds = {one: max(end, self._step + _CALL_STEPS) for one, end in record.holds.items()}
+            record.holds = {
+                holder: max(end, self._step + _CALL_STEPS) for holder, end in record.holds.items()
+            }
             if began < record.limit:
                 record.settled = self._step + _BRIEF_STEPS
 
@@ -327,11 +329,15 @@ class KernelInodes:
 
     async def wait_settled(self, inode: int | None = None) -> None:
         """Hastens the invalidation that timed holds keep back, of an inode or of all, and waits for it."""
-        waited = [one for one in self._timed if one.due is not None and inode in (None, one.inode)]
+        waited = [
+            record for record in self._timed if record.due is not None and inode in (None, record.inode)
+        ]
         limit = self._step + _BRIEF_STEPS
         for record in waited:
             record.limit = min(record.limit, limit)
-        await self._wait(lambda: all(one not in self._timed or one.limit > limit for one in waited), math.inf)
+        await self._wait(
+            lambda: all(record not in self._timed or record.limit > limit for record in waited), math.inf
+        )
 
     async def wait_all_invalidated(self, inode: int) -> None:
         """Waits until all changes so far have reached the kernel, before a lock on `inode` is granted. A lock
@@ -344,7 +350,7 @@ class KernelInodes:
 
     def poll_all_invalidated(self, inode: int) -> bool:
         """Does what `wait_all_invalidated` does if that need not wait, and returns whether it has."""
-        if self.is_held(inode) or any(one.due is not None for one in self._timed):
+        if self.is_held(inode) or any(record.due is not None for record in self._timed):
             return False
         if is_finished := self._kernel.is_finished(self._kernel.mark()):
             self.drop_old_attributes(inode)

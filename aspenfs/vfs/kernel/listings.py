@@ -269,10 +269,10 @@ class Listings:
             if self._yield_to_loop is not None:
                 await self._yield_to_loop()
             names, behind = tree.list_names(ino, behind, self._step)
-        taken = 0
+        count_at_pause = 0
         for bucket in sorted(buckets):
-            if len(stretch.names) - taken > self._step and self._yield_to_loop is not None:
-                taken = len(stretch.names)
+            if len(stretch.names) - count_at_pause > self._step and self._yield_to_loop is not None:
+                count_at_pause = len(stretch.names)
                 await self._yield_to_loop()
             self._take(stretch, buckets.pop(bucket))
 

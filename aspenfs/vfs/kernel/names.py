@@ -104,7 +104,7 @@ class KernelNames:
         """
         if (entry := self.get(name)) is not None and entry.contended_until > self._ageing.now:
             return False
-        return not (self.outdated and any(one.state == OUTDATED for one in self.of(inode)))
+        return not (self.outdated and any(other.state == OUTDATED for other in self.of(inode)))
 
     def removed(self, inode: int) -> Sequence[Entry]:
         """Returns the cached names of an inode, if this kernel has removed them all. Other hosts see a
@@ -112,8 +112,10 @@ class KernelNames:
         one.
         """
         entries = self._by_inode.get(inode, ())
-        found = entries and [one for one in entries if one.is_removed]
-        return found if found and all(one.is_removed or one.state != CACHED for one in entries) else ()
+        removed = entries and [entry for entry in entries if entry.is_removed]
+        return (
+            removed if removed and all(entry.is_removed or entry.state != CACHED for entry in entries) else ()
+        )
 
     def of(self, inode: int) -> Sequence[Entry]:
         return self._by_inode.get(inode, ())
@@ -124,19 +126,19 @@ class KernelNames:
         """Returns the names through which a recent walk may have reached these inodes, the lowest first. If
         it is known to have `walked` one name of an inode, the others are left out.
         """
-        found = list[Entry]()
+        on_the_way = list[Entry]()
         seen = set(inodes)
         queue = list(seen)
         for inode in queue:
             entries = self._by_inode.get(inode, ())
-            known = [one for one in entries if one.name in walked] if walked else ()
-            for entry in known or entries:
+            walked_entries = [entry for entry in entries if entry.name in walked] if walked else ()
+            for entry in walked_entries or entries:
                 if with_dormant or entry.state != DORMANT:
-                    found.append(entry)
+                    on_the_way.append(entry)
                     if (parent := entry.name[0]) not in seen:
                         seen.add(parent)
                         queue.append(parent)
-        return found
+        return on_the_way
 
     def in_state(self, state: str) -> list[Entry]:
         return [entry for entry in self._by_name.values() if entry.state == state]
@@ -197,8 +199,12 @@ class KernelNames:
 
     def moved(self, entries: dict[Name, Entry | None]) -> None:
         """Records that the kernel moves entries to other names, with their timeouts."""
-        before = {one: (one.state, one is self.directory_at(one.name)) for one in entries.values() if one}
-        for name in (*entries, *(one.name for one in before)):
+        before = {
+            entry: (entry.state, entry is self.directory_at(entry.name))
+            for entry in entries.values()
+            if entry
+        }
+        for name in (*entries, *(entry.name for entry in before)):
             self.dropped(name)
         for name, source in entries.items():
             if source is not None and source.inode:

@@ -39,11 +39,11 @@ class Journals:
 
     async def before_rename(self, targets: dict[Name, Name], caller: Caller | None) -> dict[int, Name]:
         """Returns the new names of the files that are about to become journals, by their tree's numbers."""
-        found = {}
+        new_names = {}
         for (directory, name), target in targets.items():
             if database_of(target[1]) and (ino := await self._find(directory, name, caller)):
-                found[ino] = target
-        return found
+                new_names[ino] = target
+        return new_names
 
     async def locked_database(self, directory: int, name: bytes, flags: int, caller: Caller) -> int:
         """Precedes an open. Returns the tree's number of a journal's database, for `Tree.guard_journal`, or 0

@@ -31,7 +31,7 @@ class WalIndexes:
 
     def users(self, inode: int, own: Table) -> set[int]:
         """Returns the owners among this host's locks that have been admitted to the index."""
-        owners = {one.owner for one in own if not one.is_flock and one.start <= _BYTE <= one.end}
+        owners = {lock.owner for lock in own if not lock.is_flock and lock.start <= _BYTE <= lock.end}
         return {owner for owner in owners if (inode, owner) not in self.unchecked}
 
     def report(self, inode: int, owner: int) -> None:

@@ -142,16 +142,18 @@ class PathCall(Record):
         kernel repeats only that path, and the call keeps its own repetition. A last name may have been
         refused in the directory to which its path has formerly led.
         """
-        last = {name[1] for name in names if name in self.renewed} - {one.name[1] for one in above}
-        return any(one is None or one in names or one[1] in last for one in self.refused)
+        last_names = {name[1] for name in names if name in self.renewed} - {entry.name[1] for entry in above}
+        return any(name is None or name in names or name[1] in last_names for name in self.refused)
 
     def has_missed(self, above: Sequence[Entry], *, unused: set[Entry]) -> bool:
         """Whether it has found a name absent through which its request has come, as the target of a rename
         can be. A repeated walk would have ended there.
         """
-        found = {*self.renewed.values(), *self.walked}
+        seen_inodes = {*self.renewed.values(), *self.walked}
         return any(
-            self.renewed.get(one.name) == 0 for one in above if not (one in unused or one.inode in found)
+            self.renewed.get(entry.name) == 0
+            for entry in above
+            if not (entry in unused or entry.inode in seen_inodes)
         )
 
     def repeats(self, names: Sequence[Name] = (), outdated: Sequence[Entry] = ()) -> bool:
@@ -159,9 +161,11 @@ class PathCall(Record):
         if not self.is_refused or not (self.absent is None or self.absent in names):
             return False
         later = [
-            one for one in outdated if one.change > self.refused_at or (one.inode and not self.is_certain)
+            entry
+            for entry in outdated
+            if entry.change > self.refused_at or (entry.inode and not self.is_certain)
         ]
-        return all(one.name in self.renewed or one.inode in self.renewed.values() for one in later)
+        return all(entry.name in self.renewed or entry.inode in self.renewed.values() for entry in later)
 
 
 class Refusals:

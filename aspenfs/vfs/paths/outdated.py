@@ -35,7 +35,7 @@ class OutdatedNames:
 
     def above(self, inode: int) -> list[Entry]:
         """Returns the names on the way to an inode that are known to be outdated, without a barrier."""
-        return [one for one in (*self._names.above([inode]), self.unknown) if one.state == OUTDATED]
+        return [entry for entry in (*self._names.above([inode]), self.unknown) if entry.state == OUTDATED]
 
     @property
     def follows_crash(self) -> bool:
@@ -65,10 +65,10 @@ class OutdatedNames:
                 await self._coherence.before_read(tree, locate(read)[1])  # it keeps the read lease
             if not self._names.outdated:
                 return []
-            return [one for one in (*self._names.above(reached), *more) if one.state == OUTDATED]
+            return [entry for entry in (*self._names.above(reached), *more) if entry.state == OUTDATED]
         entries = (*self._names.above([*reached, *symlinks]), *more)
         # These are collected now, since the state OUTDATED may expire while the barrier waits.
-        outdated = [one for one in entries if one.state == OUTDATED]
+        outdated = [entry for entry in entries if entry.state == OUTDATED]
         # A client mount's tree is remote: the member that serves the call waits instead (`check_path`).
         if self._coherence.mode != STALE and not tree.is_remote:
             # A symbolic link may have led the walk from one tree into another.
@@ -82,7 +82,7 @@ class OutdatedNames:
                     # A tree without a barrier for single paths returns None, and needs the whole store's.
                     barrier = owner.before_path(cached, reads) or self._coherence.barrier()
                     await (self._coherence.for_read(barrier) if only_reads else barrier)
-            outdated += [one for one in entries if one.state == OUTDATED]
+            outdated += [entry for entry in entries if entry.state == OUTDATED]
         return outdated
 
     async def with_cached_path(
@@ -111,7 +111,7 @@ class OutdatedNames:
     async def exists_elsewhere(self, name: Name) -> bool:
         """Whether a recorded path to the name's directory now leads to another one that has the name."""
         entries = self._names.above([name[0]], with_dormant=self.follows_crash)
-        steps = [(*one.name, one.inode) for one in entries]
+        steps = [(*entry.name, entry.inode) for entry in entries]
         # Maps each inode of the recorded paths to those that its path has led to, or leads to now.
         leads_to = {inode: {inode} for step in steps for inode in (step[0], step[2])}
         for parent, part, child in reversed(steps):  # the highest name comes first
@@ -135,4 +135,4 @@ class OutdatedNames:
 
 
 def _cached_steps(entries: Sequence[Entry]) -> list[Step]:
-    return [(*one.name, one.inode) for one in entries if one.state == CACHED]
+    return [(*entry.name, entry.inode) for entry in entries if entry.state == CACHED]

@@ -73,8 +73,8 @@ class PermissionChecks:
             uid and self.has_new_permissions and self._coherence.checks_paths(self._inodes.locate(inode)[0])
         ):
             return False
-        passed = inode, *(one.name[0] for one in self._names.above([inode]))
-        return any(self._permissions_change(one) is not None for one in passed)
+        passed = inode, *(entry.name[0] for entry in self._names.above([inode]))
+        return any(self._permissions_change(checked) is not None for checked in passed)
 
     async def check_mode(self, inode: int, access: int, caller: Caller, *, or_owner: bool = False) -> None:
         """Raises AccessDenied for an access that the kernel has allowed by former permissions. It discards
@@ -146,8 +146,8 @@ class PermissionChecks:
         if not denied:
             return
         error = await self._refusals.error(caller, f"the permissions of inode {denied[0]}")
-        for one in denied:
-            await self._drop_mode(one, caller.pid)
+        for denier in denied:
+            await self._drop_mode(denier, caller.pid)
         # For a while, `contend` lets these names get no new cache timeout, so that walks show themselves by
         # LOOKUPs. Otherwise a later call for the same target would pass for the repeated one.
         for entry in entries:
@@ -162,7 +162,7 @@ class PermissionChecks:
         """Maps each inode on which a request acts to the permission bits that it needs."""
         wanted = {parent: os.W_OK | os.X_OK for parent, _ in names}
         if len(wanted) > 1:  # a directory's `..` changes when it moves to another one
-            wanted |= {one.inode: os.W_OK for one in map(self._names.directory_at, names) if one}
+            wanted |= {moved.inode: os.W_OK for moved in map(self._names.directory_at, names) if moved}
         if inode is not None:
             wanted[inode] = access
         return wanted
@@ -181,19 +181,19 @@ class PermissionChecks:
         judged = _judged_by_kernel(repeated, inode)
         parents = [parent for parent, _ in names]
         denied = []
-        for one, bits in wanted.items():
-            if (change := self._permissions_change(one)) is None:
+        for checked, bits in wanted.items():
+            if (change := self._permissions_change(checked)) is None:
                 continue
-            if repeated and (judged or _has_walked_since(repeated, one, change)):
+            if repeated and (judged or _has_walked_since(repeated, checked, change)):
                 # Only a directory that the call changes or has searched denies it for certain. Any other may
                 # lie above the start of its walk. No LOOKUP renews that start, so any search of it counts.
-                may_be_start = judged and one not in judged
-                if one in parents:
-                    await self._deny_by_mode(one, os.W_OK | os.X_OK, caller)
-                elif repeated.has_searched(one, since=0 if may_be_start else change):
-                    await self._deny_by_mode(one, os.X_OK, caller)
-            elif await seems_denied(*self._inodes.locate(one), bits, caller, self._inodes.view):
-                denied.append(one)
+                may_be_start = judged and checked not in judged
+                if checked in parents:
+                    await self._deny_by_mode(checked, os.W_OK | os.X_OK, caller)
+                elif repeated.has_searched(checked, since=0 if may_be_start else change):
+                    await self._deny_by_mode(checked, os.X_OK, caller)
+            elif await seems_denied(*self._inodes.locate(checked), bits, caller, self._inodes.view):
+                denied.append(checked)
         return denied
 
     async def _check_sticky_bits(
@@ -239,10 +239,12 @@ class PermissionChecks:
             return
         symlinks = call.symlinks if (call := self._refusals.calls.get(caller.pid)) else ()
         passed = {entry.name[0]: os.X_OK for entry in self._names.above([*directories, *symlinks])}
-        for one, bits in (passed | dict.fromkeys(directories, os.W_OK | os.X_OK)).items():
-            is_changed = self._permissions_change(one) is not None
-            if is_changed and await seems_denied(*self._inodes.locate(one), bits, caller, self._inodes.view):
-                await self._drop_mode(one, caller.pid)
+        for directory, bits in (passed | dict.fromkeys(directories, os.W_OK | os.X_OK)).items():
+            is_changed = self._permissions_change(directory) is not None
+            if is_changed and await seems_denied(
+                *self._inodes.locate(directory), bits, caller, self._inodes.view
+            ):
+                await self._drop_mode(directory, caller.pid)
 
     async def _drop_mode(self, inode: int, thread: int) -> None:
         """Makes a repeated walk ask for an inode's mode. No LOOKUP renews the directory at its start."""
@@ -263,17 +265,17 @@ class PermissionChecks:
             return None  # the request reports it
         if not directory.mode & stat.S_ISVTX or (child := await self._outdated.look_up(*name)) is None:
             return None
-        owners = (shown_by(self._inodes.view, one).uid for one in (directory, child))
+        owners = (shown_by(self._inodes.view, attr).uid for attr in (directory, child))
         if LocalUser.of(caller.uid, caller.gid).passes_sticky_bit(directory.mode, *owners):
             return None
         return self._inodes.inode_of(tree, child.ino)
 
     def target(self, inode: int | None, names: Sequence[Name]) -> frozenset[int | bytes]:
         """Returns the inode and the last names of a request. Its repetition has at least one of them."""
-        found: list[int | bytes] = [name for _, name in names]
+        parts: list[int | bytes] = [name for _, name in names]
         if inode is not None:
-            found += (inode, *(one.name[1] for one in self._names.of(inode)))
-        return frozenset(found)
+            parts += (inode, *(entry.name[1] for entry in self._names.of(inode)))
+        return frozenset(parts)
 
     async def before_denial(self, tree: Tree, attr: Attr, caller: Caller, *, may_lag: bool) -> None:
         """Passes a barrier if the kernel may deny a call by the reply to this GETATTR. fstat(2) and walks
@@ -307,7 +309,7 @@ class PermissionChecks:
         if await self._denies(tree, attr, wanted | search, caller):
             # Another host has changed the path, and the inode that it has led to would deny the call before
             # any OPEN could be refused (scenario `former_mode`).
-            await self.renew_modes([one.name[0] for one in self._names.of(inode)], caller)
+            await self.renew_modes([entry.name[0] for entry in self._names.of(inode)], caller)
             call = self._refusals.note_refused(caller, is_certain=is_opening)
             if search:
                 call.denier = inode  # the first attempt may still look a name up in it; see `check_absent`
@@ -355,8 +357,10 @@ class PermissionChecks:
         call = self._refusals.calls[thread]
         if stat.S_ISDIR(attr.mode) or not call.walked:
             return True
-        own = [one for one in outdated if one.inode == inode]  # a repeated walk has looked its file up
-        return call.repeats((), own)
+        file_names = [
+            entry for entry in outdated if entry.inode == inode
+        ]  # a repeated walk has looked its file up
+        return call.repeats((), file_names)
 
 
 def _search_bit(attr: Attr) -> int:

@@ -76,7 +76,9 @@ class KernelRenames:
         """Waits until the entries have been valid for a while. Only subdirectories are worth that."""
         tasks = self._host.tasks
         parents = self._names.subdirectory_counts
-        ends_ns = max(one.expired_until_ns if one.inode in parents else 0 for one in directories) + _RENAME_NS
+        ends_ns = (
+            max(entry.expired_until_ns if entry.inode in parents else 0 for entry in directories) + _RENAME_NS
+        )
         if 0 < (left_ns := ends_ns - self._host.clock.time_ns()) <= _RENAME_NS:
             await tasks.wait(tasks.event(), left_ns / 1e9)
 
@@ -84,7 +86,7 @@ class KernelRenames:
         """Raises Stale, once, if an entry is about to expire. The repeated walk gives it a timeout."""
         now = self._ageing.now
         soon_ns = self._host.clock.time_ns() + _RENAME_NS
-        expires = any(one.wanted_until <= now and 0 < one.expires_ns < soon_ns for one in directories)
+        expires = any(entry.wanted_until <= now and 0 < entry.expires_ns < soon_ns for entry in directories)
         for entry in directories:
             entry.wanted_until = now + SHORT_TICKS
         is_first = caller and not self._refusals.was_refused(caller.pid)

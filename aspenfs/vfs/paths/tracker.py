@@ -228,7 +228,7 @@ class PathTracker:
             # A moved directory is still recorded under its former path, which this walk has not taken.
             former = self._former_paths(call, [*request.reached, *request.symlinks])
             unused = former.difference(request.moved)
-            outdated = [one for one in outdated if one not in unused]
+            outdated = [entry for entry in outdated if entry not in unused]
             if call.has_missed(self._names.above(request.reached), unused=unused):
                 call.step("end")  # the repetition has ended with ENOENT, so this is a new call
         if request.is_walked or call.repeats(request.names, outdated):
@@ -259,7 +259,7 @@ class PathTracker:
     ) -> None:
         """Ends a repeated call if its thread's request cannot belong to it."""
         has_other_target = call.target and call.target.isdisjoint(self.permissions.target(inode, names))
-        if inode in call.walked and all(isinstance(one, int) for one in call.target):
+        if inode in call.walked and all(isinstance(part, int) for part in call.target):
             has_other_target = False  # a crash has lost the refused file's name, which may lead here now
         if has_other_target or not call.may_end_with(request):
             call.step("end")
@@ -316,21 +316,21 @@ class PathTracker:
         """
         usual = self._ageing.now + WALK_TICKS
         outdated = sorted(
-            self._names.outdated - {self.outdated.unknown}, key=lambda one: (one.change, one.name)
+            self._names.outdated - {self.outdated.unknown}, key=lambda entry: (entry.change, entry.name)
         )
         cached = () if self._coherence.alone else self._names.in_state(CACHED)
-        names = {one.name: (one.inode, one.ends > usual) for one in (*outdated, *cached)}
-        numbers = {(*one.name, one.inode): one.change for one in outdated}
+        names = {entry.name: (entry.inode, entry.ends > usual) for entry in (*outdated, *cached)}
+        numbers = {(*entry.name, entry.inode): entry.change for entry in outdated}
         calls = {
-            one.thread: CallRecord(
-                one.symlinks, one.refused_at if one.is_refused else None, one.renewed, one.absent
+            call.thread: CallRecord(
+                call.symlinks, call.refused_at if call.is_refused else None, call.renewed, call.absent
             )
-            for one in self.calls.values()
+            for call in self.calls.values()
         }
         left = self._inodes.table("paths")
         left.update({"names": names, "calls": (self._ageing.changes, numbers, calls)})
         left["follows crash"] = self.outdated.follows_crash
-        left["requests"] = {one.thread: (*one.request,) for one in self.calls.values()}
+        left["requests"] = {call.thread: (*call.request,) for call in self.calls.values()}
 
     def take_over(self) -> None:
         """Tracks the names that the previous daemon has left, and finds those that have changed since.
@@ -345,12 +345,12 @@ class PathTracker:
         self.refusals.take_over(calls if "names" in left else None, left.pop("requests", {}))
         self._inodes.table("paths.left").clear()  # release 0.4.0 has filled this table
         self.permissions.all_permissions_changed()
-        kept = left.pop("names", {})
+        saved_names = left.pop("names", {})
         directories = dict(names.directories)
         replaced = [
-            (step[:2], (step[2], False)) for step in numbers if kept.get(step[:2], (0,))[0] != step[2]
+            (step[:2], (step[2], False)) for step in numbers if saved_names.get(step[:2], (0,))[0] != step[2]
         ]
-        for name, (inode, is_long) in (*replaced, *kept.items()):
+        for name, (inode, is_long) in (*replaced, *saved_names.items()):
             entry = names.given(name, inode, is_directory=directories.get(inode) == name)
             entry.expires_ns = 1  # its timeout may end at any moment
             tree, parent = locate(name[0])

@@ -62,7 +62,7 @@ class WalkChecks:
             is_cached = False
             if thread:
                 call = self._refusals.keep(call or PathCall(thread))
-                call.symlinks = (*(one for one in call.symlinks if one != inode), inode)[-_SYMLINKS_MAX:]
+                call.symlinks = (*(link for link in call.symlinks if link != inode), inode)[-_SYMLINKS_MAX:]
         elif thread and not is_cached:
             for former in names.of(inode):  # the kernel moves a directory's only entry to this name
                 if is_directory and former.state == OUTDATED:
@@ -101,7 +101,7 @@ class WalkChecks:
         have ended in the kernel, and its thread's next one would pass through the name.
         """
         if self._refusals.walks and any(
-            name in one.renewed for other, one in self._refusals.walks.items() if other != thread
+            name in call.renewed for other, call in self._refusals.walks.items() if other != thread
         ):
             return False
         return self._names.may_cache(name, inode)
@@ -113,7 +113,7 @@ class WalkChecks:
         """
         call = self._refusals.calls.get(caller.pid)
         outdated = await self._outdated.find([name[0]], only_reads=True)
-        outdated = [one for one in outdated if caller.pid not in one.bypassers]
+        outdated = [entry for entry in outdated if caller.pid not in entry.bypassers]
         if self._outdated.follows_crash:
             outdated.append(self._outdated.unknown)
         # After a refused revalidation the kernel asks again in the same directory. Only a second refusal
@@ -158,7 +158,7 @@ class WalkChecks:
             if self._may_be_renaming(caller):  # its source may be that name
                 await self._refuse_after_crash(name, caller, call)
             return False
-        former = [one for one in self._names.of(inode) if one.state == OUTDATED and one.name != name]
+        former = [entry for entry in self._names.of(inode) if entry.state == OUTDATED and entry.name != name]
         if not former:
             return False
         if stat.S_ISDIR(attr.mode):
@@ -210,10 +210,10 @@ class WalkChecks:
         """Invalidates those former names of a file that only may have changed, as at a reconnection. Its one
         link has been found under another name, so their change is certain now.
         """
-        for one in former:
-            if not one.change and self._names.get(one.name) is one:
-                self._names.outdate(one, self._ageing.next_change())
-                self._names.invalidate(one.name)
+        for entry in former:
+            if not entry.change and self._names.get(entry.name) is entry:
+                self._names.outdate(entry, self._ageing.next_change())
+                self._names.invalidate(entry.name)
 
     def _note_blocking_lookup(self, name: Name, inode: int, caller: Caller) -> None:
         """Records the refusal of a LOOKUP whose call holds up an invalidation."""
@@ -235,7 +235,7 @@ class WalkChecks:
         """
         if self._refusals.was_refused(thread) and self._host.callers.is_renaming(thread):
             request = (call := self._refusals.calls[thread]).request or call.revalidated
-            if not call.walked and any(isinstance(one, tuple) and one[0] == inode for one in request):
+            if not call.walked and any(isinstance(part, tuple) and part[0] == inode for part in request):
                 self._refusals.note_request(call, request, is_restarted=True)
             await self._refusals.before_walk(thread)
         elif thread in self._refusals.calls and self._refusals.calls[thread].revalidated:
@@ -253,12 +253,12 @@ class WalkChecks:
         tree, ino = self._inodes.locate(inode)
         if tree.has_keys:
             outdated = self._outdated.above(inode)
-            if not (outdated and (own := self._names.of(inode))) or (call and call.repeats((), outdated)):
+            if not (outdated and (entries := self._names.of(inode))) or (call and call.repeats((), outdated)):
                 return None
-            found = await self._outdated.look_up(*(name := own[-1].name))
-            if found.ino == ino if found else not await self._outdated.exists_elsewhere(name):
-                return found
-        await self._permissions.renew_modes([one.name[0] for one in self._names.of(inode)], caller)
+            attr = await self._outdated.look_up(*(name := entries[-1].name))
+            if attr.ino == ino if attr else not await self._outdated.exists_elsewhere(name):
+                return attr
+        await self._permissions.renew_modes([entry.name[0] for entry in self._names.of(inode)], caller)
         # If no recent walk can have led to the inode, the call is mostly fstat(2).
         is_walk = self._outdated.follows_crash or bool(self._names.above([inode]))
         self._refusals.note_refused(caller, is_certain=is_walk).gone = inode

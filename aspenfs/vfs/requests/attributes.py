@@ -208,7 +208,8 @@ class AttributeRequests:
                 check_owner(await tree.getattr(ino), caller)
         except errors.NotPermitted:
             if not any(
-                one.inode == inode and one.target.may_clear_set_ids() for one in self.handles.values()
+                handle.inode == inode and handle.target.may_clear_set_ids()
+                for handle in self.handles.values()
             ):
                 raise
 

@@ -75,13 +75,13 @@ class Lookups:
             await self.paths.refusals.before_walk(thread)
         if tree.shows_store:
             # Without a leader the barrier would most probably time out, so the local state is tried first.
-            if self.coherence.cut_off and (kept := await self._lookup_local(tree, ino, name, caller)):
-                return kept
+            if self.coherence.cut_off and (local_reply := await self._lookup_local(tree, ino, name, caller)):
+                return local_reply
             try:
                 await self.coherence.before_lookup(tree, ino, name)
             except errors.AspenError:
-                if kept := await self._lookup_local(tree, ino, name, caller):
-                    return kept
+                if local_reply := await self._lookup_local(tree, ino, name, caller):
+                    return local_reply
                 raise
         try:
             if tree is self.inodes.root_tree:

@@ -29,8 +29,8 @@ async def check_crossing(source: TreeEntry, target: TreeEntry, caller: Caller | 
 
 async def _is_public(tree: Tree, top: Attr) -> bool:
     """Whether the modes let everybody read a file, or all of a directory."""
-    found = [top]
-    for attr in found:
+    reached = [top]
+    for attr in reached:
         has_more = stat.S_ISDIR(attr.mode)
         behind = None
         if ~attr.mode & (0o055 if has_more else 0o044):
@@ -39,8 +39,8 @@ async def _is_public(tree: Tree, top: Attr) -> bool:
             await tree.prepare_listing(attr.ino)
         while has_more:
             names, behind = tree.list_names(attr.ino, behind, _NAMES_MAX)
-            found.extend(filter(None, await tree.lookup_all(attr.ino, names)))
-            if len(found) - 1 > _NAMES_MAX:
+            reached.extend(filter(None, await tree.lookup_all(attr.ino, names)))
+            if len(reached) - 1 > _NAMES_MAX:
                 return False
             has_more = behind is not None
     return True

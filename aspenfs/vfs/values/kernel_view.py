@@ -71,11 +71,11 @@ class KernelView(Generic[H]):
     def claimant(self) -> H | None:
         """Returns the open file whose value the kernel shows, or None if it shows the stored value."""
         now_ns = self._host.clock.monotonic_ns()
-        found = None
+        claimant = None
         for handle in self.handles:
-            if handle.claim_ends_ns > now_ns and (found is None or not handle.writes or found.writes):
-                found = handle  # a writer may still be waiting for the readers
-        return found
+            if handle.claim_ends_ns > now_ns and (claimant is None or not handle.writes or claimant.writes):
+                claimant = handle  # a writer may still be waiting for the readers
+        return claimant
 
     def changed(self) -> None:
         """Wakes the calls that wait."""
@@ -98,9 +98,9 @@ class KernelView(Generic[H]):
         now_ns = self._host.clock.monotonic_ns()
         return max(
             (
-                one.claim_ends_ns - now_ns
-                for one in self.handles
-                if one.claim_ends_ns > now_ns and counts(one)
+                handle.claim_ends_ns - now_ns
+                for handle in self.handles
+                if handle.claim_ends_ns > now_ns and counts(handle)
             ),
             default=0,
         )
@@ -154,7 +154,7 @@ class KernelView(Generic[H]):
     @property
     def may_have_unlocked_draft(self) -> bool:
         """Whether an unlock that the kernel has kept to itself may have left a draft; see `detect_lock`."""
-        return not self._host.sees_locks and any(one.is_reused for one in self.handles)
+        return not self._host.sees_locks and any(handle.is_reused for handle in self.handles)
 
     # --- values ---
 
@@ -169,7 +169,7 @@ class KernelView(Generic[H]):
 
     async def store_drafts(self) -> None:
         """Stores the drafts of a key before it is edited in place. Their next writes keep that edit."""
-        for handle in [one for one in self.handles if one.is_key and one.writes]:
+        for handle in [other for other in self.handles if other.is_key and other.writes]:
             if handle.draft_size is not None:
                 await handle.store_quietly()
             handle.may_begin = False
@@ -195,7 +195,9 @@ class KernelView(Generic[H]):
 
     def shown_size(self, stored_size: int) -> int:
         """Returns the size that the kernel should have. A secret's last reader keeps it beyond its claim."""
-        shown = self.claimant() or next((one for one in reversed(self.handles) if not one.is_key), None)
+        shown = self.claimant() or next(
+            (handle for handle in reversed(self.handles) if not handle.is_key), None
+        )
         return stored_size if shown is None or shown.size is None else shown.size
 
     def has_access_of(self, attr: Attr) -> bool:
@@ -249,7 +251,7 @@ class KernelView(Generic[H]):
         self._shared.start_timer(reader, partial(self._wake_at_end, reader))
 
     async def _wake_at_end(self, reader: H) -> None:
-        await self.wait_for(lambda one: one is reader)
+        await self.wait_for(lambda handle: handle is reader)
         self.changed()
 
     async def wait_until_quiet_ends(self) -> None:
@@ -258,7 +260,7 @@ class KernelView(Generic[H]):
 
     async def wait_to_tell(self, size: int, stored_size: int) -> None:
         """Waits only while a reply with this size would drop them: its caller may have a claim too."""
-        await self.wait_for(lambda one: one.needs_quiet and size != self.shown_size(stored_size))
+        await self.wait_for(lambda handle: handle.needs_quiet and size != self.shown_size(stored_size))
 
     def draft_ended(self, *, changes_permissions: bool = False) -> None:
         """Drops what the kernel and the clients have cached of the inode."""
@@ -274,7 +276,7 @@ class KernelView(Generic[H]):
         inodes = self._shared.inodes
         # A file that was opened under release 0.3.0 is not among `handles`.
         has_inherited = inodes.open_counts.get(self.inode, 0) > len(self.handles)
-        if has_inherited or any(one.reader and one.is_key for one in self.handles):
+        if has_inherited or any(handle.reader and handle.is_key for handle in self.handles):
             inodes.coherence.inode_changed(self.inode, True)
 
 

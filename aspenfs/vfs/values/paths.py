@@ -121,8 +121,8 @@ def child(prefix: bytes, name: bytes) -> ChildTarget | None:
     if b"%" in name:
         if name == VALUE_NAME:
             # The root has no key, and a continuation is not a whole component.
-            own = prefix[:-1]
-            return ChildTarget(own, None) if own and prefix.endswith(b"/") else None
+            key_above = prefix[:-1]
+            return ChildTarget(key_above, None) if key_above and prefix.endswith(b"/") else None
         if name.endswith(CONTINUED):
             return _continuation(prefix, name)
     raw = unescape(name)
@@ -196,9 +196,9 @@ def key_of(names: Sequence[bytes]) -> bytes | None:
     """Returns the key that a path of names stands for, or None if it cannot stand for one."""
     prefix = b""
     for name in names[:-1]:
-        found = child(prefix, name)
-        if found is None or found.directory is None:
+        target = child(prefix, name)
+        if target is None or target.directory is None:
             return None
-        prefix = found.directory
-    found = child(prefix, names[-1]) if names else None
-    return found.key if found is not None else None
+        prefix = target.directory
+    target = child(prefix, names[-1]) if names else None
+    return target.key if target is not None else None

@@ -133,8 +133,13 @@ class Shared:
         if size > SMALL_BYTES:
             large = self.large.setdefault(handle.uid, set())
             if len(large) * MIB >= USER_BYTES_MAX:
-                kept = {id(one.reader.content): one.reader.size for one in large if one.reader}
-                if sum(kept.values()) + sum(one.draft_size or 0 for one in large) + size > USER_BYTES_MAX:
+                reader_sizes = {
+                    id(other.reader.content): other.reader.size for other in large if other.reader
+                }
+                if (
+                    sum(reader_sizes.values()) + sum(other.draft_size or 0 for other in large) + size
+                    > USER_BYTES_MAX
+                ):
                     raise errors.TooManyFiles(
                         f"a user has at most {USER_BYTES_MAX // MIB} MiB of values open"
                     )

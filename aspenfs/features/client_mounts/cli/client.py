@@ -125,8 +125,8 @@ def add(
     Several hosts may run the same line. They then have one name, and are revoked together.
     """
     with failures(), settings.client() as control:
-        made = control.call("client.add", name=export, **line_params(name, ttl_ms, pinned, owner)).result
-    print_line(made, export, quiet=quiet, as_json=as_json, owner=owner)
+        added = control.call("client.add", name=export, **line_params(name, ttl_ms, pinned, owner)).result
+    print_line(added, export, quiet=quiet, as_json=as_json, owner=owner)
 
 
 @client.command(epilog=f'With --json: {{"export", {LINE_JSON}}}.\n\n{EXIT_CODES_HELP}')
@@ -158,8 +158,8 @@ def rotate(
     """
     params = line_params(name, ttl_ms, pinned, owner)
     with failures(), settings.client() as control:
-        made = control.call("client.rotate", overlap_s=overlap_s or 0, **params).result
-    print_line(made, made["export"], quiet=quiet, as_json=as_json, owner=owner)
+        rotated = control.call("client.rotate", overlap_s=overlap_s or 0, **params).result
+    print_line(rotated, rotated["export"], quiet=quiet, as_json=as_json, owner=owner)
 
 
 def _session_json(session: Mapping[str, Any]) -> dict[str, Any]:
@@ -189,30 +189,45 @@ With --json: {{"clients": [{{"name", "export", "owner", "accessor", "expires"}}]
 def list_(settings: GlobalOptions, as_json: bool) -> None:
     """List the clients, and where each one is connected."""
     with failures(), settings.client() as control:
-        found = control.call("client.list").result
+        listing = control.call("client.list").result
     if as_json:
-        print_json({**found, "sessions": [_session_json(session) for session in found["sessions"]]})
+        print_json({**listing, "sessions": [_session_json(session) for session in listing["sessions"]]})
         return
     rows: list[tuple[str, ...]] = [
         (
-            *(one["client"] or "?", one["export"] or "?", "connected" if one["connected"] else "away"),
-            *(one["member"], one["host"] or "-", one["address"] or "-", str(one["open_files"]), one["id"]),
+            *(
+                session["client"] or "?",
+                session["export"] or "?",
+                "connected" if session["connected"] else "away",
+            ),
+            *(
+                session["member"],
+                session["host"] or "-",
+                session["address"] or "-",
+                str(session["open_files"]),
+                session["id"],
+            ),
         )
-        for one in found["sessions"]
+        for session in listing["sessions"]
     ]
-    connected = {session["client"] for session in found["sessions"]}
+    connected = {session["client"] for session in listing["sessions"]}
     rows += [
-        (one["name"], one["export"], "not connected" if one["expires"] else "token invalid", *"-----")
-        for one in found["clients"]
-        if one["name"] not in connected
+        (
+            client["name"],
+            client["export"],
+            "not connected" if client["expires"] else "token invalid",
+            *"-----",
+        )
+        for client in listing["clients"]
+        if client["name"] not in connected
     ]
     head: tuple[str, ...] = ("CLIENT", "EXPORT", "STATE", "MEMBER", "HOST", "ADDRESS", "FILES", "SESSION")
-    if owners := {one["name"]: one["owner"] for one in found["clients"] if one.get("owner")}:
+    if owners := {client["name"]: client["owner"] for client in listing["clients"] if client.get("owner")}:
         head = (*head, "OWNER")
         rows = [(*row, owners.get(row[0], "-")) for row in rows]
     print_table(head, sorted(rows), empty="no clients: aspen export create makes the first one")
-    _warn_silent(found)
-    _warn_sealed(found)
+    _warn_silent(listing)
+    _warn_sealed(listing)
 
 
 @declare(Property.DESTRUCTIVE)
@@ -241,14 +256,14 @@ def evict(settings: GlobalOptions, which: str, as_json: bool) -> None:
     Its token stays valid, so it connects again at once. To keep it out, use `aspen client revoke`.
     """
     with failures(), settings.client() as control:
-        found = control.call("client.evict", name=which).result
-    _warn_silent(found)
-    if not (found["sessions"] or found.get("files")):
+        evicted = control.call("client.evict", name=which).result
+    _warn_silent(evicted)
+    if not (evicted["sessions"] or evicted.get("files")):
         raise Failure(f"{which} has no session", advice="`aspen client list` shows them", name="NotFound")
     if as_json:
-        print_json({**found, "sessions": [_session_json(session) for session in found["sessions"]]})
+        print_json({**evicted, "sessions": [_session_json(session) for session in evicted["sessions"]]})
         return
-    for session in found["sessions"]:
+    for session in evicted["sessions"]:
         click.echo(f"session {session['id']} of {session['client']} at {session['member']} is closed")
-    if found.get("files"):
-        click.echo(f"the open files that were kept for {which} are released: {found['files']}")
+    if evicted.get("files"):
+        click.echo(f"the open files that were kept for {which} are released: {evicted['files']}")

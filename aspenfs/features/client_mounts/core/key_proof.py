@@ -35,7 +35,7 @@ def sign(certificates: bytes, key: bytes, binding: bytes) -> tuple[tuple[bytes, 
         raise errors.InvalidArgument(
             "the certificate and its key must be PEM, without a password: RSA, ECDSA or Ed25519"
         ) from None
-    return tuple(one.public_bytes(serialization.Encoding.DER) for one in chain), signature
+    return tuple(certificate.public_bytes(serialization.Encoding.DER) for certificate in chain), signature
 
 
 def is_proven(chain: Sequence[bytes], signature: bytes, binding: bytes) -> bool:

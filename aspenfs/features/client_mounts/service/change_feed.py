@@ -69,7 +69,9 @@ class ChangeFeed:
 
     def follow(self, follower: Follower) -> None:
         if not self._complete_s:
-            self._store.observe(self._observe, {one for tree in self._trees for one in tree.keyspaces})
+            self._store.observe(
+                self._observe, {keyspace for tree in self._trees for keyspace in tree.keyspaces}
+            )
             self._fronts.observers.append(self._note_author)
             self._fronts.gaps.append(self._lose_all)
         if not self.followers:
@@ -113,7 +115,7 @@ class ChangeFeed:
         """Returns the position of the first revision that is at most that old, or None if it is lost."""
         if (since_s := time.monotonic() - age_s) < self._complete_s:
             return None
-        return self.start + bisect_left(self._revisions, since_s, key=lambda one: one.at_s)
+        return self.start + bisect_left(self._revisions, since_s, key=lambda revision: revision.at_s)
 
     def since(self, position: int) -> list[Revision]:
         """Returns the revisions from a position on. Those from `end` on have only their events."""
@@ -124,11 +126,20 @@ class ChangeFeed:
         """Moves `end` behind the revisions so far. Call it with the lock."""
         for position, revision in enumerate(self.since(self.end), self.end):
             for tree, source in self._sources.items():
-                found = (source.changes(revision.number, event, _ANY_INODE) for event in revision.events)
-                changes = [one for one in dict.fromkeys(chain.from_iterable(found)) if one.old != one.new]
+                by_event = (source.changes(revision.number, event, _ANY_INODE) for event in revision.events)
+                changes = [
+                    change
+                    for change in dict.fromkeys(chain.from_iterable(by_event))
+                    if change.old != change.new
+                ]
                 revision.changes[tree] = changes
-                named = (self._named.get((tree, *one[:2])) or {} for one in changes)
-                fronts = {by for one in named for by, at_s in one.items() if at_s > revision.at_s - _AUTHOR_S}
+                named = (self._named.get((tree, *change[:2])) or {} for change in changes)
+                fronts = {
+                    by
+                    for authors in named
+                    for by, at_s in authors.items()
+                    if at_s > revision.at_s - _AUTHOR_S
+                }
                 if len(fronts) == 1 and revision.origin is tree.origin:
                     revision.authors[tree] = fronts.pop()
             self.end = max(self.end, position + 1)

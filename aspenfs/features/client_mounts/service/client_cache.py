@@ -146,7 +146,7 @@ class ClientCache:
         self.drop_unwanted()
 
     def drop_unwanted(self) -> None:
-        for number in [one for one in self._unwanted if one not in self._session.open_counts]:
+        for number in [unwanted for unwanted in self._unwanted if unwanted not in self._session.open_counts]:
             self._unbind(number)
 
     def _unbind(self, number: int) -> None:
@@ -231,7 +231,7 @@ class ClientCache:
             return
         member = self._session.member
         opened = filter(None, map(self.known.get, self._session.open_counts))
-        for known in [one for one in opened if one.path.tree == KV and not one.has_left]:
+        for known in [inode for inode in opened if inode.path.tree == KV and not inode.has_left]:
             row = receipts.PREFIX + member.secrets.core.entropy.random_bytes(ID_BYTES)
             with suppress(errors.AspenError):  # its client then gets ESTALE
                 if description := await member.kv.park(known.ino, row, int(SESSION_S * 1000)):
@@ -251,8 +251,8 @@ class ClientCache:
 
     def changed(self, known: Known, data: bool, *, permissions: bool = False) -> None:
         known.changes += 1
-        told = self._invalidated.get(known.number)
-        if told is None or (data and not told):
+        told_data = self._invalidated.get(known.number)
+        if told_data is None or (data and not told_data):
             self._invalidated[known.number] = data
             optional_field = (True,) if permissions else ()
             self._notify((Notice.INODE, known.number, data, *optional_field))

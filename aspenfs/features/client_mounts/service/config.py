@@ -9,12 +9,17 @@ from aspenfs.host.setting import CLUSTER, Setting, settings_of
 async def cluster_settings(resources: Resources, server: ClientServer) -> list[Setting]:
     if resources.part(AccessCore).seal.config is None:
         return []
-    found = [
-        Setting(f"client.{one['name']}.export", one["export"], CLUSTER, f"aspen client revoke {one['name']}")
-        for one in await server.registry.clients()
+    settings = [
+        Setting(
+            f"client.{client['name']}.export",
+            client["export"],
+            CLUSTER,
+            f"aspen client revoke {client['name']}",
+        )
+        for client in await server.registry.clients()
     ]
     for export in await server.registry.exports():
         values = export.described()
         command = f"aspen export create --replace {export.name} PATH... [OPTIONS]"
-        found += settings_of(f"export.{values.pop('name')}", values, command)
-    return found
+        settings += settings_of(f"export.{values.pop('name')}", values, command)
+    return settings

@@ -36,7 +36,11 @@ class Confirmations:
 
     async def round(self) -> None:
         now_s = trio.current_time()
-        due = [(one, now_s + one.clock_ahead_s) for one in self._channels if one.clock_ahead_s is not None]
+        due = [
+            (channel, now_s + channel.clock_ahead_s)
+            for channel in self._channels
+            if channel.clock_ahead_s is not None
+        ]
         if not due:
             while self._observers:
                 self._observers.pop()()
@@ -50,8 +54,8 @@ class Confirmations:
         is_all_committed = await self._member.files.is_all_committed()
         times, self._access_times = self._access_times, {}
         for count, (channel, time_s) in enumerate(due, 1):
-            own = tuple(times.get(channel.cache, {}).items())
-            channel.confirm(time_s, is_all_committed, self._secrets_revision, own)
+            access_times = tuple(times.get(channel.cache, {}).items())
+            channel.confirm(time_s, is_all_committed, self._secrets_revision, access_times)
             if not count % _CLIENTS_A_TURN:
                 await trio.lowlevel.checkpoint()
 

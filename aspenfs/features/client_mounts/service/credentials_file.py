@@ -28,8 +28,10 @@ def read(path: Path) -> ClientCredentials:
     try:
         with path.open("rb") as file:
             word, _, login = file.read(FILE_BYTES_MAX).partition(_LOGIN.encode())
-            found = credentials.decode(word)
-            return found if found.token else found._replace(login=_login(login, os.fstat(file.fileno())))
+            decoded = credentials.decode(word)
+            return (
+                decoded if decoded.token else decoded._replace(login=_login(login, os.fstat(file.fileno())))
+            )
     except OSError as error:
         raise errors.InvalidArgument(f"{path}: {error.strerror}; `aspen attach` writes such a file") from None
     except errors.InvalidArgument as error:
@@ -64,8 +66,10 @@ def update(path: Path, saved: ClientCredentials) -> bool:
     whether it has.
     """
     try:
-        found = path.lstat()
-        is_own = stat.S_ISREG(found.st_mode) and found.st_uid == os.geteuid() and found.st_mode & stat.S_IWUSR
+        status = path.lstat()
+        is_own = (
+            stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid() and status.st_mode & stat.S_IWUSR
+        )
         if is_own and ((former := read(path)).token, former.login) == (saved.token, saved.login):
             write(path, saved)
             return True

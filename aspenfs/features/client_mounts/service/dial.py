@@ -48,8 +48,8 @@ async def fetch_authorities(address: str, fingerprints: Sequence[bytes]) -> list
         from aspenfs.cluster.peers import endorsements
 
         trusted = endorsements.follow(trusted, endorsed)
-    if found := [certificate for certificate in offered if fingerprint(certificate) in trusted]:
-        return found
+    if authorities := [certificate for certificate in offered if fingerprint(certificate) in trusted]:
+        return authorities
     raise errors.ForeignCluster(FOREIGN)
 
 

@@ -30,7 +30,7 @@ def end(session: Session, request: EntranceRequest, wire: WireCall, call: Client
     if entrances.observer is not None:
         names = [arguments.name or b"" if wire.name in _BY_NAME else b""]
         names += [arguments.new_name] if wire.name == "rename" else []
-        request.places = tuple(zip((_place(session, one) for one in call.targets), names, strict=False))
+        request.places = tuple(zip((_place(session, target) for target in call.targets), names, strict=False))
         if wire.name in ("lookup", "create", "mkdir") and call.entries:
             request.entry = entry if isinstance(entry := _place(session, call.entries[0][0]), int) else 0
         data = arguments.data if wire.name in ("write", "write_behind") else wire.name == "read" and outcome

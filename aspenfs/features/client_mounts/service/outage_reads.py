@@ -99,10 +99,12 @@ class ClientOutageReads:
         if not self._remote.export.outage_s or self._has_begun or not self._remote.link.is_connected:
             return None
         while due := [
-            one for one in cache.answers if (self._is_due(one) or _is_new_link(one)) and one not in seen
+            answer
+            for answer in cache.answers
+            if (self._is_due(answer) or _is_new_link(answer)) and answer not in seen
         ]:
             seen.update(due)
-            for answer in sorted(due, key=lambda one: _FIRST.get(one.question.call, len(_FIRST))):
+            for answer in sorted(due, key=lambda answer: _FIRST.get(answer.question.call, len(_FIRST))):
                 tree = self._remote.tables[answer.inode.table.tree][0]
                 assert isinstance(tree, RemoteTree)
                 try:

@@ -19,12 +19,12 @@ async def find_owner(core: AccessCore, name: object) -> str:
         return ""
     if core.store.level < CLIENT_OWNERS and not core.store.alone:
         raise errors.UpgradeNeeded(f"--owner needs feature level {CLIENT_OWNERS}: upgrade all members first")
-    found = await resolve(core, str(name))
-    if found is None or not (found.is_exact and found.holder.ids):
+    owner = await resolve(core, str(name))
+    if owner is None or not (owner.is_exact and owner.holder.ids):
         raise errors.NotFound(f"the owner {name!r:.100} is no identity: `aspen identity list` shows them")
-    if IdentityIndex(core.store).is_disabled(found.holder.ids[0]):
+    if IdentityIndex(core.store).is_disabled(owner.holder.ids[0]):
         raise errors.InvalidArgument(f"the owner {name} is disabled: run `aspen identity enable` first")
-    return found.holder.ids[0]
+    return owner.holder.ids[0]
 
 
 async def clients_held(
@@ -38,16 +38,16 @@ async def clients_held(
     async def end(client: str, by: CallerCredentials) -> None:
         await release(client)
 
-    found = []
-    for one in await registry.clients():
-        name = one["name"]
-        label = f"the client {one['name']} of the export {one['export']}"
-        if (stored := await core.opened().tokens.rows.by_accessor(one["accessor"])) is None:
+    held = []
+    for client in await registry.clients():
+        name = client["name"]
+        label = f"the client {client['name']} of the export {client['export']}"
+        if (stored := await core.opened().tokens.rows.by_accessor(client["accessor"])) is None:
             continue
         if stored.token.creator in holder.ids:
             advice = f"`aspen audit search {name}` has its reads, and `aspen client rotate` a new token"
-            found.append(Held("client", label, partial(end, name), token=stored, advice=advice))
+            held.append(Held("client", label, partial(end, name), token=stored, advice=advice))
         elif not stored.token.creator and holder.names & {name.lower(), *re.split("[-_.]", name.lower())}:
             label += f", which has this name but no owner: `aspen client revoke {name}` ends it"
-            found.append(Held("client", label, relation="outside"))
-    return found
+            held.append(Held("client", label, relation="outside"))
+    return held

@@ -13,7 +13,7 @@ class ExportRights(ResourceRights):
 
     async def paths(self) -> Iterable[str]:
         return (
-            [f"exports/{one.name}" for one in await self._registry.exports()]
+            [f"exports/{export.name}" for export in await self._registry.exports()]
             if self._registry.is_open
             else ()
         )

@@ -95,7 +95,7 @@ class SlotTable:
         self._written: dict[int, tuple[int, int]] = {}
         # Maps a handle to the key of its slot, from its first write until its release.
         self._of_handles: dict[int, bytes] = {}
-        taken = set[bytes]()
+        busy_keys = set[bytes]()
         for key, row in head.store.scan(self._prefix, prefix_end(self._prefix)):
             number, name, result = msgpack.unpackb(row.value, use_list=False)
             if type(result) is tuple:
@@ -107,11 +107,11 @@ class SlotTable:
             elif number in doubts:
                 self.done[number] = name, result
                 # The slot stays taken, since this connection may end before the call is repeated.
-                taken.add(key)
-        self._free = deque(key for key in map(self._key, range(_CALL_SLOTS)) if key not in taken)
-        taken.update(self._of_handles.values())
+                busy_keys.add(key)
+        self._free = deque(key for key in map(self._key, range(_CALL_SLOTS)) if key not in busy_keys)
+        busy_keys.update(self._of_handles.values())
         self._free_of_handles: list[bytes] = []
-        self._unused = (key for key in map(self._key, count(_CALL_SLOTS)) if key not in taken)
+        self._unused = (key for key in map(self._key, count(_CALL_SLOTS)) if key not in busy_keys)
 
     def _key(self, index: int) -> bytes:
         return self._prefix + index.to_bytes(2 if index < 1 << 16 else 3, "big")

@@ -117,20 +117,24 @@ class WatchedInodes:
             if since is None:
                 self._doubt(watch)
             else:
-                events = chain.from_iterable(one.events for one in feed.since(since))
+                events = chain.from_iterable(revision.events for revision in feed.since(since))
                 self._send_differences(watch, source.before(events, known.ino, shown))
             feed.changed.set()
 
     def _doubt(self, watch: _Watch) -> None:
         """Reports everything as changed."""
-        self._send_differences(watch, {name: one._replace(content=(0,)) for name, one in watch.shown.items()})
+        self._send_differences(
+            watch, {name: entry._replace(content=(0,)) for name, entry in watch.shown.items()}
+        )
 
     def _send_differences(self, watch: _Watch, before: dict[bytes, Entry]) -> None:
-        found = [
-            one for one in differences(watch.key, before, watch.shown) if watch.has_names or not one.name
+        changes = [
+            change
+            for change in differences(watch.key, before, watch.shown)
+            if watch.has_names or not change.name
         ]
-        for at in range(0, len(found), NAMES_MAX):
-            self._send(watch, Watched.CHANGED, found[at : at + NAMES_MAX], False)
+        for at in range(0, len(changes), NAMES_MAX):
+            self._send(watch, Watched.CHANGED, changes[at : at + NAMES_MAX], False)
 
     async def writers(self, places: Sequence[tuple[int, bytes, int]]) -> list[bool]:
         """Returns whether each file may be open for writing. Each has the milliseconds since its change."""
@@ -142,8 +146,10 @@ class WatchedInodes:
                 raise errors.Conflict("the client has yet to hear of a change")
             names.append((tree := watch.known.path.tree, watch.source.shared_name(watch.known.ino, name)))
             changed_s.setdefault(tree, {})[names[-1][1]] = now_s - age_ms / 1000
-        found = {tree: await self._feed.writers.find(TREES[tree], some) for tree, some in changed_s.items()}
-        return [name in found[tree] for tree, name in names]
+        open_names = {
+            tree: await self._feed.writers.find(TREES[tree], times) for tree, times in changed_s.items()
+        }
+        return [name in open_names[tree] for tree, name in names]
 
     # --- changes ---
 
@@ -250,17 +256,21 @@ class WatchedInodes:
         """
         assert tree.inotify is not None
         key = tree.inotify.rename_key
-        ends = {key(entry) for one in seen if one.name for entry in (one.old, one.new) if entry} - {None}
-        found = []
+        ends = {
+            key(entry) for change in seen if change.name for entry in (change.old, change.new) if entry
+        } - {None}
+        other_ends = []
         for change in unseen:
             for entry, pair in ((change.old, (change.old, None)), (change.new, (None, change.new))):
                 if not entry:
                     continue
-                own = self._places.get((tree, entry.number), ()) if tree.inotify.has_links else ()
-                own_watch = next((watch for watch, name in own if not name and position >= watch.since), None)
+                places = self._places.get((tree, entry.number), ()) if tree.inotify.has_links else ()
+                own_watch = next(
+                    (watch for watch, name in places if not name and position >= watch.since), None
+                )
                 if own_watch or key(entry) in ends:
-                    found.append((Change(*NOWHERE, *pair), own_watch))
-        return found
+                    other_ends.append((Change(*NOWHERE, *pair), own_watch))
+        return other_ends
 
     def _keep(self, watch: _Watch, name: bytes, entry: Entry | None) -> None:
         old = watch.shown.pop(name, None)

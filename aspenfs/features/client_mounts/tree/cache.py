@@ -161,8 +161,8 @@ class ReadCache:
     def _secret_changed(self, path: bytes) -> None:
         """Drops the files that are derived from a secret: its fields and its environment file."""
         views = path + b".d/", b"%b/%b/" % (_ENVIRONMENT, path)
-        for answer, asked in self._derived.items():
-            if asked.startswith(views):
+        for answer, derived_path in self._derived.items():
+            if derived_path.startswith(views):
                 self._void(answer, None)
 
     def _path_of(self, secret: RemoteInode, name: bytes = b"") -> bytes:
@@ -335,9 +335,9 @@ class ReadCache:
             answer = answers[question] = Answer(inode, question)
             self.answers[answer] = None
             if inode.table.tree == SECRETS and question != GETATTR:
-                asked = self._path_of(inode, question.name) + b"/"
-                if b".d/" in asked or asked.startswith(_ENVIRONMENT):
-                    self._derived[answer] = asked
+                path = self._path_of(inode, question.name) + b"/"
+                if b".d/" in path or path.startswith(_ENVIRONMENT):
+                    self._derived[answer] = path
             self._weigh(answer)
         return answer
 

@@ -85,7 +85,7 @@ class KeptWrites:
         """Returns the writes to repeat on a file in this state, or None if that cannot be known."""
         if (state := self._states.get(ctime)) is None:
             return None
-        later = [kept for order, kept in self.calls.items() if order >= state.order]
+        later = [write for order, write in self.calls.items() if order >= state.order]
         if not state.is_exact and later and later[0][0].order < self._last_dropped:
             return None  # they would undo that change
         if state.is_exact or not any(call.arguments.appends for call, _ in later):  # these may land twice

@@ -36,7 +36,9 @@ def encode(name: str, arguments: Any, host: object = HOST) -> Any:
     if host and name in _WITH_FLAGS:
         return arguments._replace(flags=_translate(arguments.flags, host, sends=True))
     if name in _WITH_TIMES:
-        return arguments._replace(fields=[NOW if isinstance(one, Now) else one for one in arguments.fields])
+        return arguments._replace(
+            fields=[NOW if isinstance(field, Now) else field for field in arguments.fields]
+        )
     return arguments
 
 
@@ -46,7 +48,7 @@ def decode(name: str, arguments: Any, time_ns: Callable[[], int], host: object) 
         return arguments._replace(flags=_translate(arguments.flags, host))
     if name in _WITH_TIMES and NOW in arguments.fields:
         now = Now(time_ns())
-        return arguments._replace(fields=[now if one == NOW else one for one in arguments.fields])
+        return arguments._replace(fields=[now if field == NOW else field for field in arguments.fields])
     return arguments
 
 
@@ -54,6 +56,6 @@ def decode(name: str, arguments: Any, time_ns: Callable[[], int], host: object) 
 def _translate(flags: int, host: object, *, sends: bool = False) -> int:
     result = flags & _SAME_FLAGS
     for name, on_wire in _WIRE_FLAGS.items():
-        given, wanted = (getattr(host, name), on_wire) if sends else (on_wire, getattr(host, name))
-        result |= wanted if flags & given == given else 0
+        source_bits, wanted = (getattr(host, name), on_wire) if sends else (on_wire, getattr(host, name))
+        result |= wanted if flags & source_bits == source_bits else 0
     return result

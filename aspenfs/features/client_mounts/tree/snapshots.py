@@ -42,8 +42,8 @@ class RemoteSnapshots(RemoteTree):
     async def lookup_all(self, ino: int, names: Sequence[bytes]) -> list[Attr | None]:
         if not self._leads_to_subtree(ino):
             return await super().lookup_all(ino, names)
-        found = dict[bytes, Attr]()
+        by_name = dict[bytes, Attr]()
         for name in names:
             with suppress(errors.NotFound, errors.AccessDenied):
-                found[name] = await self.lookup(ino, name)
-        return [found.get(name) for name in names]
+                by_name[name] = await self.lookup(ino, name)
+        return [by_name.get(name) for name in names]

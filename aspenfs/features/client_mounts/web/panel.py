@@ -16,11 +16,14 @@ async def clients(server: ClientServer, visit: Visit, caller: Authorizer) -> Map
     if not caller.may_sudo(SecretsOperation.READ, PATH):
         return None
     await caller.check(SecretsOperation.READ, PATH)  # this writes the audit record
-    found = await ask_all(server, SESSIONS, None, server.sessions())
-    rows = [{**one, "state": "connected" if one["connected"] else "away"} for one in found["sessions"]]
-    present = {one["client"] for one in rows}
-    for one in await server.registry.clients():
-        if one["name"] not in present:
-            state = "not connected" if one["expires"] else "token invalid"
-            rows.append({"client": one["name"], "export": one["export"], "state": state})
-    return {**visit.paged(sorted(rows, key=lambda one: one["client"] or "")), "silent": found["silent"]}
+    answers = await ask_all(server, SESSIONS, None, server.sessions())
+    rows = [
+        {**session, "state": "connected" if session["connected"] else "away"}
+        for session in answers["sessions"]
+    ]
+    present = {row["client"] for row in rows}
+    for client in await server.registry.clients():
+        if client["name"] not in present:
+            state = "not connected" if client["expires"] else "token invalid"
+            rows.append({"client": client["name"], "export": client["export"], "state": state})
+    return {**visit.paged(sorted(rows, key=lambda row: row["client"] or "")), "silent": answers["silent"]}

@@ -32,7 +32,7 @@ T = TypeVar("T")
 _SHOWS_BYTES: Final = frozenset({"lookup", "lookup_all", "listing", "getattr", "open", "read", "seek"})
 _MODULES: Final = attributes, content, locks, lookups, names, opens, sessions, watches
 # Maps a call's name to the function that runs it.
-HANDLERS: Final = {name: vars(one)[name] for one in _MODULES for name in CALLS if name in vars(one)}
+HANDLERS: Final = {name: vars(module)[name] for module in _MODULES for name in CALLS if name in vars(module)}
 
 
 def run(call: ClientCall) -> Awaitable[Any]:
@@ -52,10 +52,10 @@ async def _committed(call: ClientCall, running: Awaitable[T]) -> T:
     result = await running
     files = call.member.files.tree
     shown: list[Known | Opened] = [*(known for known, *_ in call.entries), *call.used]
-    for one in shown:
-        is_shared = files.open_files.counts.get(one.ino, 0) > call.session.open_counts[one.number]
-        if one.path.tree == FILES and is_shared:
-            await files.volume.delegations.wait_committed(one.ino)
+    for target in shown:
+        is_shared = files.open_files.counts.get(target.ino, 0) > call.session.open_counts[target.number]
+        if target.path.tree == FILES and is_shared:
+            await files.volume.delegations.wait_committed(target.ino)
             if files.store.alone:
                 await files.store.committed()
     return result

@@ -40,8 +40,8 @@ def _lock(call: ClientCall, handle: int, fields: WireLock) -> tuple[Opened, Tree
     if start > end or (is_flock and (start, end) != (0, END_MAX)):
         raise errors.InvalidArgument("not a range")
     owner = call.session.owner_of(owner)
-    own = opened.target.handle
-    lock = Lock(0, owner, is_flock, is_exclusive, start, end, own, 0, 0)
+    local_handle = opened.target.handle
+    lock = Lock(0, owner, is_flock, is_exclusive, start, end, local_handle, 0, 0)
     return opened, call.session.scopes[opened.path.tree].tree, with_tag(lock, call.session.tag)
 
 
@@ -72,11 +72,13 @@ async def test_lock(call: ClientCall, handle: int, fields: WireLock) -> tuple[bo
     """Returns a conflicting lock: whether it is exclusive, its range, and its pid on this client."""
     opened, tree, lock = _lock(call, handle, fields)
     await call.coherence.barrier()
-    if (found := await tree.test_lock(opened.ino, lock)) is None:
+    if (blocker := await tree.test_lock(opened.ino, lock)) is None:
         return None
-    is_here = found.host == call.member.files.tree.store.node_id
-    pids = (own.pid for own in call.session.handles.values() if is_here and own.target.handle == found.handle)
-    return found.is_exclusive, found.start, found.end, next(pids, 0)
+    is_here = blocker.host == call.member.files.tree.store.node_id
+    pids = (
+        file.pid for file in call.session.handles.values() if is_here and file.target.handle == blocker.handle
+    )
+    return blocker.is_exclusive, blocker.start, blocker.end, next(pids, 0)
 
 
 async def close_locks(call: ClientCall, handle: int, owner: int) -> None:
@@ -130,8 +132,8 @@ async def reclaim(
         raise errors.NoLocks("this session has not begun with a recovery")
     sharers = list[int]()
     if isinstance(tree, SecretsTree):
-        named = [handle, *{one for choice in choices for one, _ in choice}]
-        sharers = next((some for some in await lock_sharers(call, named) if handle in some), [])
+        named = [handle, *{sharer for choice in choices for sharer, _ in choice}]
+        sharers = next((group for group in await lock_sharers(call, named) if handle in group), [])
 
     def checked(handle: int, fields: WireLock) -> Lock:
         opened, _, lock = _lock(call, handle, fields)
@@ -141,7 +143,7 @@ async def reclaim(
         opened.pid = WireLock(*fields).pid
         return lock
 
-    tables = [tuple(checked(*one) for one in choice) for choice in choices]
+    tables = [tuple(checked(*claim) for claim in choice) for choice in choices]
     session.check_lock_room()
     number = file.ino
     if isinstance(tree, SecretsTree):
@@ -154,10 +156,10 @@ async def reclaim(
         return 0  # a snapshot never changes
     chosen = await call.member.files.tree.locks.reclaim(number, session.tag, tables)
     held = () if chosen is None else tables[chosen]
-    inodes = {one.target.handle: one.number for one in map(call.file, sharers)}
+    inodes = {sharer.target.handle: sharer.number for sharer in map(call.file, sharers)}
     for opened in (file, *map(call.file, sharers)):
-        own = tuple(one for one in held if inodes.get(one.handle, file.number) == opened.number)
-        session.note_locks(opened, partial(_replaced_by, own))
+        file_locks = tuple(lock for lock in held if inodes.get(lock.handle, file.number) == opened.number)
+        session.note_locks(opened, partial(_replaced_by, file_locks))
     return chosen
 
 

@@ -52,11 +52,11 @@ async def lookup_all(call: ClientCall, reference: Reference, names: Sequence[byt
 async def _give_all(call: ClientCall, directory: Known, names: Sequence[bytes]) -> list[bool]:
     tree = directory.scope.tree
     await call.coherence.before_entries(tree, directory.ino, names)
-    found = await tree.lookup_all(directory.ino, names)
-    found = [None if attr is None or _is_hidden(call, directory, attr) else attr for attr in found]
-    for attr in filter(None, found):
+    attributes = await tree.lookup_all(directory.ino, names)
+    attributes = [None if attr is None or _is_hidden(call, directory, attr) else attr for attr in attributes]
+    for attr in filter(None, attributes):
         call.give(directory, attr)
-    return [attr is not None for attr in found]
+    return [attr is not None for attr in attributes]
 
 
 async def listing(call: ClientCall, reference: Reference, version: int | None, cursor: int | None) -> Any:
@@ -78,13 +78,13 @@ async def listing(call: ClientCall, reference: Reference, version: int | None, c
     behind = None if cursor is None else call.cursors.take(directory.number, cursor)
     version = tree.listing_version(ino)
     names, behind = tree.list_names(ino, behind, protocol.NAMES_MAX)
-    found = None
+    is_present = None
     if cursor is None and behind is None and len(names) <= protocol.ENTRIES_MAX:
         with suppress(errors.AccessDenied):
             await call.check(directory, attr, SEARCH)
-            found = await _give_all(call, directory, names)
+            is_present = await _give_all(call, directory, names)
     call.entries.append((directory, changes, attr))
-    return version, names, None if behind is None else call.cursors.keep(directory.number, behind), found
+    return version, names, None if behind is None else call.cursors.keep(directory.number, behind), is_present
 
 
 async def getattr(call: ClientCall, reference: Reference) -> None:

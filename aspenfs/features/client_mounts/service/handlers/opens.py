@@ -120,8 +120,8 @@ async def reopen(call: ClientCall, reference: Reference, handle: int, flags: int
         opened.is_resumed = True
         if not (opened.fh or call.session.locks_secrets):
             return None
-        kept = call.cache.keep(opened.path, opened.ino)
-        return kept.number, kept.ticket
+        cached = call.cache.keep(opened.path, opened.ino)
+        return cached.number, cached.ticket
     is_unnamed = flags & (os.O_TMPFILE | os.O_EXCL) == os.O_TMPFILE and flags & os.O_ACCMODE
     flags &= OPEN_FLAGS & ~(os.O_EXCL | os.O_TRUNC) | O_EXEC
     known = await call.find(reference, changes=bool(flags & os.O_ACCMODE))

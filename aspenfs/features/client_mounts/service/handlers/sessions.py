@@ -19,7 +19,7 @@ async def commit(call: ClientCall, handles: Sequence[int]) -> list[int]:
     files = {handle: call.file(handle) for handle in handles if handle in call.session.handles}
     await sync(call)
     await call.give_files(*files.values())
-    return [handle for handle, one in files.items() if one.fh and not has_lost_change(one.target)]
+    return [handle for handle, file in files.items() if file.fh and not has_lost_change(file.target)]
 
 
 async def recover(call: ClientCall, mount_id: bytes, member: int, name: bytes) -> protocol.Recovered:

@@ -37,8 +37,8 @@ async def unwatch(call: ClientCall, keys: Sequence[int]) -> None:
 
 async def writers(call: ClientCall, places: Sequence[tuple[int, bytes, int]]) -> list[bool]:
     """The changes of a writer that has just closed its file are sent before the answer."""
-    found = await call.watched.writers(places)
-    if not all(found):
+    are_open = await call.watched.writers(places)
+    if not all(are_open):
         await call.coherence.barrier()
         await call.watched.catch_up()
-    return found
+    return are_open
