@@ -251,8 +251,8 @@ class ChunksControl:
 
         def added(now: ChunkSettings) -> ChunkSettings:
             key = self._entropy.random_bytes(KEY_BYTES)
-            found = now.marked(mark) or BucketPlace(now.next_id, address, cluster.cluster_id, key, mark)
-            return now.with_place(replace(found, is_abandoned=False))
+            claimed = now.marked(mark) or BucketPlace(now.next_id, address, cluster.cluster_id, key, mark)
+            return now.with_place(replace(claimed, is_abandoned=False))
 
         await settings.change(self._store, added)
         place = settings.read(self._store).marked(mark)
@@ -303,11 +303,17 @@ class ChunksControl:
         """
         url = parse_url(str(call.params.get("url"))).url
         await self._store.barrier()
-        now = self._buckets.settings
-        former = [one for one in self.used() if one != now.target and now.places[one].address.url == url]
+        current = self._buckets.settings
+        former = [
+            place
+            for place in self.used()
+            if place != current.target and current.places[place].address.url == url
+        ]
         if not former:
             raise errors.NotFound(f"{url} is no former store; leave it first, with `aspen chunks move`")
-        failing = [one for one in former if now.places[one].is_abandoned or await self.probes.probe(one)]
+        failing = [
+            place for place in former if current.places[place].is_abandoned or await self.probes.probe(place)
+        ]
         if not failing:
             raise errors.InvalidArgument(f"{url} works; `aspen chunks status` shows how far its move is")
 
@@ -324,8 +330,12 @@ class ChunksControl:
         """Returns the newest place with this URL, preferring one with the same endpoint; None if there is
         none.
         """
-        found = [one for one in self._buckets.settings.places.values() if one.address.url == address.url]
-        return max(found, key=lambda one: (one.address.endpoint == address.endpoint, one.id), default=None)
+        matches = [
+            place for place in self._buckets.settings.places.values() if place.address.url == address.url
+        ]
+        return max(
+            matches, key=lambda place: (place.address.endpoint == address.endpoint, place.id), default=None
+        )
 
     async def _login(self, call: Call) -> str:
         """Handles `chunks.login`: tests the credentials, and saves them if they work. It needs no

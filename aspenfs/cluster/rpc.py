@@ -194,7 +194,7 @@ class ClusterControl:
         """Starts this node's network if it has none. Returns whether it did."""
         listen = params.get("listen") or ""
         advertise = params.get("advertise") or ()
-        if type(listen) is not str or not all(type(each) is str for each in advertise):
+        if type(listen) is not str or not all(type(text) is str for text in advertise):
             raise InvalidArgument("listen is an address, advertise a list of them")
         if self._peering.network is not None:
             if listen or advertise:
@@ -205,14 +205,16 @@ class ClusterControl:
 
     def _addresses(self) -> list[str]:
         """Returns the addresses for a ticket: this node's first, then one of each other voter."""
-        own = self._members.table().get(self._node.node_id)
+        own_row = self._members.table().get(self._node.node_id)
         settings = self._peering.settings
         assert settings is not None
-        found = list(own.addresses if own is not None and own.addresses else settings.advertise)
+        contacts = list(
+            own_row.addresses if own_row is not None and own_row.addresses else settings.advertise
+        )
         for node, member in sorted(self._members.table().items()):
             if node != self._node.node_id and self._members.role(node) in ("voter", "leader"):
-                found += member.addresses[:1]
-        return list(dict.fromkeys(found))[:PEER_ADDRESSES_MAX]
+                contacts += member.addresses[:1]
+        return list(dict.fromkeys(contacts))[:PEER_ADDRESSES_MAX]
 
     async def ticket_list(self, call: Call) -> dict[str, Any]:
         """Sends an item {id, created_ns, expires_ns, state, node} for each ticket, the newest first."""
@@ -253,16 +255,16 @@ class ClusterControl:
         text = text.strip()
         if tickets.TEXT_PREFIX in text:
             wanted = tickets.decode(text).hash
-            found = [wanted] if tickets.find(self._store, wanted) is not None else []
+            matches = [wanted] if tickets.find(self._store, wanted) is not None else []
         else:
             known = (ticket_hash for ticket_hash, _ in tickets.all_rows(self._store))
-            found = [each for each in known if each.hex().startswith(text.lower())]
-        if len(found) != 1:
+            matches = [candidate for candidate in known if candidate.hex().startswith(text.lower())]
+        if len(matches) != 1:
             raise errors.NotFound(
-                f"{'several tickets are' if found else 'no ticket is'} called {text[:20]}: "
+                f"{'several tickets are' if matches else 'no ticket is'} called {text[:20]}: "
                 "`aspen ticket list` shows those there are"
             )
-        return found[0]
+        return matches[0]
 
     # --- members ---
 
@@ -303,8 +305,8 @@ class ClusterControl:
 
     async def member_check(self, call: Call) -> dict[str, Any]:
         """Queries each voter, and returns {incomplete}: those that do not confirm having all files."""
-        found = await self._members.incomplete(self._members.configuration.voters)
-        return {"incomplete": [{"name": member.name, "cause": member.cause} for member in found]}
+        incomplete = await self._members.incomplete(self._members.configuration.voters)
+        return {"incomplete": [{"name": member.name, "cause": member.cause} for member in incomplete]}
 
     def _warnings(self, voter: int, leader: int) -> list[str]:
         """Returns what it costs that `voter` cannot reach other members while `leader` leads."""
@@ -312,7 +314,7 @@ class ClusterControl:
         name = partial(name_of, self._members)
         voters = [*{voter, *self._members.configuration.voters}]
         return [
-            "; ".join(describe_apart(one, pairs, voters, leader, name)[0]) for one in pairs if voter in one
+            "; ".join(describe_apart(pair, pairs, voters, leader, name)[0]) for pair in pairs if voter in pair
         ]
 
     async def member_find(self, call: Call) -> dict[str, Any]:
@@ -322,14 +324,14 @@ class ClusterControl:
         """
         texts: Any = call.params.get("addresses")
         network = self._peering.network
-        if type(texts) not in (list, tuple) or not all(type(each) is str for each in texts):
+        if type(texts) not in (list, tuple) or not all(type(text) is str for text in texts):
             raise InvalidArgument("addresses is a list of texts")
         if not 0 < len(texts) <= PEER_SEEK_ADDRESSES_MAX:
             raise InvalidArgument(f"{len(texts)} addresses; 1 to {PEER_SEEK_ADDRESSES_MAX} can be looked at")
         if network is None:
             raise NotSupported("this node has no network, and so no other members")
         before = network.connected()
-        network.seek([addresses.parse(each) for each in texts])
+        network.seek([addresses.parse(text) for text in texts])
         with trio.move_on_after(_FIND_S):
             while self._missing(network):  # noqa: ASYNC110 – what connects has no event for this
                 await trio.sleep(0.1)

@@ -75,7 +75,10 @@ class UnreadBudget:
             while self.unread_bytes > self._bytes_max:
                 self._disconnect_stalled()
                 # One client that slowly reads a very long answer must not hold up all others.
-                if self.unread_bytes - max(one.unread_bytes for one in self._debtors) <= self._bytes_max:
+                if (
+                    self.unread_bytes - max(debtor.unread_bytes for debtor in self._debtors)
+                    <= self._bytes_max
+                ):
                     return
                 self._freed = trio.Event()
                 with trio.move_on_after(CONTROL_STALL_SECONDS / 4):

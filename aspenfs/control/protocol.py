@@ -226,11 +226,15 @@ def decode_error(body: object) -> errors.AspenError:
         return errors.ProtocolError("an error that is not a map")
     name = str(body.get("name"))
     message = str(body.get("message"))
-    found = getattr(errors, name, None)
-    if not (isinstance(found, type) and issubclass(found, errors.AspenError) and hasattr(found, "errno")):
+    error_class = getattr(errors, name, None)
+    if not (
+        isinstance(error_class, type)
+        and issubclass(error_class, errors.AspenError)
+        and hasattr(error_class, "errno")
+    ):
         return errors.RemoteFailure(f"{name}: {message}")
     # Not called: what __init__ of some classes wants beside the text did not travel.
-    error = found.__new__(found, message)
+    error = error_class.__new__(error_class, message)
     reason = body.get("reason")
     if not isinstance(reason, str):
         reason = older_errors.reason_of(message)

@@ -83,10 +83,10 @@ class ControlServer:
             return status()
 
         self.commands: dict[str, Command] = {"status": Command(answer_status, small=True)}
-        for some in commands:
-            if taken := self.commands.keys() & some.keys():
-                raise ValueError(f"control methods are taken: {', '.join(sorted(taken))}")
-            self.commands.update(some)
+        for table in commands:
+            if duplicates := self.commands.keys() & table.keys():
+                raise ValueError(f"control methods are taken: {', '.join(sorted(duplicates))}")
+            self.commands.update(table)
         self.release = release
         self._admission = _Admission()
         self._drain = _Drain()
@@ -781,8 +781,8 @@ def listen_for_users(path: Path) -> tuple[socket.socket, int]:
     above = path.parent
     with contextlib.suppress(FileExistsError):
         above.mkdir(0o755)
-    found = above.lstat()
-    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o022:
+    dir_stat = above.lstat()
+    if not stat.S_ISDIR(dir_stat.st_mode) or dir_stat.st_uid != os.geteuid() or dir_stat.st_mode & 0o022:
         raise errors.AccessDenied(f"{above} must be a directory that only uid {os.geteuid()} can change")
     above.chmod(0o755)  # whatever the umask
     return listen(str(path), 0o666)

@@ -118,8 +118,8 @@ def _expire(state: State, index: int, time_ns: int, candidates: tuple[int, ...],
     Leases that were renewed between the proposal and this entry stay.
     """
     now, effects = leases.advanced(state, index, time_ns)
-    found = [leases.find(state, lease) for lease in dict.fromkeys(candidates)]
-    due = [lease for lease in found if lease is not None and lease.deadline_ns <= now]
+    current = [leases.find(state, lease) for lease in dict.fromkeys(candidates)]
+    due = [lease for lease in current if lease is not None and lease.deadline_ns <= now]
     return _end(state, index, due, effects, by)._replace(result=len(due))
 
 

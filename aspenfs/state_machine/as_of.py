@@ -70,8 +70,8 @@ class AsOf:
         return row if row is not None and row[2] <= self.revision else self._kept(key)
 
     def _kept(self, key: bytes) -> Record | None:
-        found = self.live.range(kept_key(key, self.revision + 1), kept_bound(key) + b"\0\1", limit=1)
-        return found[0][1] if found and found[0][1][2] <= self.revision else None
+        rows = self.live.range(kept_key(key, self.revision + 1), kept_bound(key) + b"\0\1", limit=1)
+        return rows[0][1] if rows and rows[0][1][2] <= self.revision else None
 
     def page(self, span: Span, limit: int = PAGE_ROWS, *, reverse: bool = False) -> tuple[Rows, Span | None]:
         """Reads a bounded part of the keys in `span`, which must have an end. Returns its rows, which may be
@@ -87,12 +87,12 @@ class AsOf:
         if start >= end:
             return [], None
         rows: dict[bytes, Record] = {}
-        kept = self.live.range(kept_bound(start), kept_bound(end), limit=_KEPT_ROWS, reverse=reverse)
-        for stored, row in kept:
+        kept_rows = self.live.range(kept_bound(start), kept_bound(end), limit=_KEPT_ROWS, reverse=reverse)
+        for stored, row in kept_rows:
             key, death = split_kept_key(stored)
             if row[2] <= revision < death:
                 rows[key] = row
-        if len(kept) == _KEPT_ROWS:
+        if len(kept_rows) == _KEPT_ROWS:
             # The limit may have cut off that row of the last key which this snapshot needs.
             if key not in rows and (other := self._kept(key)) is not None:
                 rows[key] = other
@@ -106,12 +106,12 @@ class AsOf:
             is_full = page.rest is not None
         if is_full:
             start, end = (live[-1][0], end) if reverse else (start, live[-1][0] + b"\0")
-        found = [item for item in live if item[1][2] <= revision]
+        page_rows = [item for item in live if item[1][2] <= revision]
         if rows:
-            found += [item for item in rows.items() if start <= item[0] < end]
-            found.sort(key=_key_of, reverse=reverse)
+            page_rows += [item for item in rows.items() if start <= item[0] < end]
+            page_rows.sort(key=_key_of, reverse=reverse)
         rest = (span[0], start) if reverse else (end, span[1])
-        return found, rest if rest[0] < rest[1] else None
+        return page_rows, rest if rest[0] < rest[1] else None
 
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False, first_rows: int = _FIRST_ROWS

@@ -74,18 +74,22 @@ def may_take_long(command: Command) -> bool:
     if command.kind != TXN:
         return command.kind in (LEASE_REVOKE, LEASE_EXPIRE)
     compares, then, else_ = command.body
-    for one in (*then, *else_):
-        if one[0] == types.DELETE_RANGE and one[1].startswith(keys.KEYS) and one[2] != one[1] + b"\0":
+    for operation in (*then, *else_):
+        if (
+            operation[0] == types.DELETE_RANGE
+            and operation[1].startswith(keys.KEYS)
+            and operation[2] != operation[1] + b"\0"
+        ):
             return True
-    return bool(compares) and any(one[0] == types.EACH for one in compares)
+    return bool(compares) and any(compare[0] == types.EACH for compare in compares)
 
 
 def ranges_of(command: Command) -> list[tuple[bytes, bytes]]:
     """Returns the ranges that have a row for each key which a command that `may_take_long` passes."""
     if command.kind != TXN:
         return [keys.attached_range(lease) for lease in command.body]
-    deleted = [one[1:] for one in operations_of(command) if one[0] == types.DELETE_RANGE]
-    return deleted + [(one[2], one[3][0]) for one in command.body[0] if one[0] == types.EACH]
+    deleted = [operation[1:] for operation in operations_of(command) if operation[0] == types.DELETE_RANGE]
+    return deleted + [(compare[2], compare[3][0]) for compare in command.body[0] if compare[0] == types.EACH]
 
 
 def encode(command: Command) -> bytes:
@@ -203,7 +207,7 @@ def _check(command: Command, encoded_len: int) -> None:
 
 
 def _check_all_bytes(items: tuple[bytes, ...]) -> None:
-    if type(items) is not tuple or any(type(one) is not bytes for one in items):
+    if type(items) is not tuple or any(type(key) is not bytes for key in items):
         raise errors.InvalidArgument("keys must be bytes")
 
 

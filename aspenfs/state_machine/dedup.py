@@ -101,7 +101,7 @@ def remembered(
         if not ran or not all(map(_has_history, compress(ran, result.responses))):
             raise errors.TxnTooLarge(cause)
         txn.require_large(state, cause)
-        count = max(number for number, one in enumerate(ran, 1) if one[0] in (GET, RANGE))
+        count = max(number for number, operation in enumerate(ran, 1) if operation[0] in (GET, RANGE))
         value = msgpack.packb((sequence, result.revision, result.succeeded, responses[count:], ran[:count]))
     effects: list[Effect] = []
     row = state.get(keys.CLIENT + client)

@@ -70,8 +70,8 @@ def forgotten(state: State, index: int, revision: int) -> list[Effect]:
         return []
     if revision >= history.compacted(state):
         return [(keys.DELETIONS, None)]
-    kept = [span for span in spans if span[2] >= revision]
-    return [(keys.DELETIONS, internal(index, msgpack.packb((revision, kept))))]
+    later_spans = [span for span in spans if span[2] >= revision]
+    return [(keys.DELETIONS, internal(index, msgpack.packb((revision, later_spans))))]
 
 
 async def resumption(

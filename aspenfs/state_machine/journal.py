@@ -108,16 +108,18 @@ def recorded(state: State, index: int, command: Command, outcome: Outcome) -> Ou
         rule = _RULES.get(key[:3]) or _RULES.get(key[:2])
         if rule is not None:
             changes[key[: rule.key_bytes]] = _change(rule, key, record, previous)
-    kept = list(changes.values())
+    journaled = list(changes.values())
     if command.kind == commands.LEASE_EXPIRE:
-        kept += _expired_leases(outcome)
-    head = state.get(HEAD) if kept else None
+        journaled += _expired_leases(outcome)
+    head = state.get(HEAD) if journaled else None
     if head is None:
         return outcome
     floor, size = HEAD_FIELDS.unpack(head.value)
     effects: list[Effect] = list(outcome.effects)
-    for part, at in enumerate(range(0, len(kept), _PART_CHANGES)):
-        row = internal(index, msgpack.packb((command.kind, command.time_ns, kept[at : at + _PART_CHANGES])))
+    for part, at in enumerate(range(0, len(journaled), _PART_CHANGES)):
+        row = internal(
+            index, msgpack.packb((command.kind, command.time_ns, journaled[at : at + _PART_CHANGES]))
+        )
         effects.append((row_key(index, part), row))
         size += row_bytes(row)
     grown = head._replace(value=HEAD_FIELDS.pack(floor, size), mod_revision=index, version=head.version + 1)
@@ -146,6 +148,12 @@ def _expired_leases(outcome: Outcome) -> list[Change]:
     """Returns a change for each expired user's lease. A lease with keys outside k/ is a daemon's, and is
     omitted.
     """
-    own = {previous.lease for key, _, previous in outcome.events if previous and key[:2] != keys.KEYS}
+    daemon_leases = {
+        previous.lease for key, _, previous in outcome.events if previous and key[:2] != keys.KEYS
+    }
     ended = [int.from_bytes(key[2:]) for key, _ in outcome.effects if key[:2] == keys.LEASE]
-    return [Change(keys.lease_key(lease), None, b"", 0, 0, 0, lease) for lease in ended if lease not in own]
+    return [
+        Change(keys.lease_key(lease), None, b"", 0, 0, 0, lease)
+        for lease in ended
+        if lease not in daemon_leases
+    ]

@@ -53,10 +53,10 @@ def find(state: State, lease: int) -> Lease | None:
 
 
 def require(state: State, lease: int) -> Lease:
-    found = find(state, lease)
-    if found is None:
+    stored = find(state, lease)
+    if stored is None:
         raise errors.LeaseNotFound(f"lease {lease}")
-    return found
+    return stored
 
 
 def all_leases(state: State) -> Iterator[Lease]:

@@ -87,14 +87,14 @@ class Overlay:
         return self._merged(heads, start, end, reverse)
 
     def keys(self, start: bytes, end: bytes, limit: int) -> tuple[Collection[bytes], bytes]:
-        own, end = first_keys(self._staged_keys(start, end, False, limit), end, limit)
-        found, stop = cast(Listable, self._base).keys(start, end, limit)
-        if own := own[: bisect_left(own, stop)]:
-            found = set(found)
-            for key in own:
+        staged_keys, end = first_keys(self._staged_keys(start, end, False, limit), end, limit)
+        live_keys, stop = cast(Listable, self._base).keys(start, end, limit)
+        if staged_keys := staged_keys[: bisect_left(staged_keys, stop)]:
+            live_keys = set(live_keys)
+            for key in staged_keys:
                 if (staged := self._staged.get(key)) is not None:
-                    (found.discard if type(staged) is int else found.add)(key)
-        return found, stop
+                    (live_keys.discard if type(staged) is int else live_keys.add)(key)
+        return live_keys, stop
 
     def stage(self, index: int, effects: Sequence[Effect]) -> None:
         """Stages the effects of entry `index`, which must be greater than all earlier indices."""
@@ -193,26 +193,26 @@ class Overlay:
                 if mine is None or (there is not None and there[0] != mine and (there[0] < mine) != reverse):
                     assert there is not None
                     key, record = there
-                    found: Record | None = record
+                    visible: Record | None = record
                     there = next(base, None)
                 else:
                     key = mine
                     if there is not None and there[0] == key:
-                        found = there[1]
+                        visible = there[1]
                         there = next(base, None)
                     else:
-                        found = None
+                        visible = None
                     newest = staged.get(key)
                     if newest is not None:
-                        found = None if type(newest) is int else newest  # type: ignore[assignment]
+                        visible = None if type(newest) is int else newest  # type: ignore[assignment]
                     mine = next(over, None)
                 if reverse:
                     end = key
                 else:
                     start = key + b"\x00"
-                if found is not None:
+                if visible is not None:
                     deleted = 0
-                    yield key, found
+                    yield key, visible
                 elif (deleted := deleted + 1) >= _CHUNK and end and not reverse:
                     # This is a long run of deleted keys, which `_first_key` passes faster.
                     start = self._first_key(start, end)
@@ -224,9 +224,9 @@ class Overlay:
         """Returns the first key in [start, end), or `end`. It passes deleted keys much faster than a walk."""
         limit = _CHUNK
         while start < end:
-            found, start = self.keys(start, end, limit := min(2 * limit, _SKIPPED_KEYS_MAX))
-            if found:
-                return min(found)
+            live_keys, start = self.keys(start, end, limit := min(2 * limit, _SKIPPED_KEYS_MAX))
+            if live_keys:
+                return min(live_keys)
         return end
 
     def _walk(self, start: bytes, end: bytes, reverse: bool) -> Iterator[bytes]:

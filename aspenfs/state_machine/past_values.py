@@ -78,33 +78,33 @@ def past_values(
     # A deletion or a move decides this for the older versions too, back to the previous deletion or move.
     # An editor's save continues the file, so it can set the flag, but never clears it.
     has_left = False
-    found = [PastValue(live, None, written_ns(live), live.version == 1, False)] if live else []
-    most = len(found) + spared.VALUES_MAX
+    values = [PastValue(live, None, written_ns(live), live.version == 1, False)] if live else []
+    most = len(values) + spared.VALUES_MAX
     closed_in = cache(partial(_closed_in_backup, state, key, None if whole else _BACKUP_VERSIONS_MAX))
     compacted = history.compacted(state) if whole else 0
     newer = live
     for record, ending in islice(_versions(state, key, live), versions_max):
         if ending is not None and (ending.is_deletion or ending.moved_to):
-            if (target := ending.moved_to) and found and is_traced_backup(key, target):
+            if (target := ending.moved_to) and values and is_traced_backup(key, target):
                 # An editor saves by renaming the key to its backup, and writing the key anew.
                 has_left |= _has_left_by_backup(state, record, target, closed_in)
             else:
                 has_left = target != b""  # None, an unknown target, counts as a move
-        if found and found[-1].record.value == record.value:
-            found[-1] = _extended_back(state, key, found[-1], record, ending)
+        if values and values[-1].record.value == record.value:
+            values[-1] = _extended_back(state, key, values[-1], record, ending)
         elif ending is not None:
             # Compaction spares nothing of a busy key, so beyond the last values the spared ones have gaps.
             is_in_history = whole and ending.revision >= compacted
-            if len(found) >= most and not is_in_history:
+            if len(values) >= most and not is_in_history:
                 break
-            found.append(PastValue(record, ending, written_ns(record), record.version == 1, has_left))
-        elif found and newer and record.version == 1:  # cp(1), for one, creates a key empty
+            values.append(PastValue(record, ending, written_ns(record), record.version == 1, has_left))
+        elif values and newer and record.version == 1:  # cp(1), for one, creates a key empty
             start = PastValue(
                 record, Endings(state).of(key, record, newer), changed_ns(record), True, has_left
             )
-            found[-1] = found[-1]._replace(is_first=True, start=start)
+            values[-1] = values[-1]._replace(is_first=True, start=start)
         newer = record
-    return found
+    return values
 
 
 def _extended_back(

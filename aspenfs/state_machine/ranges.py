@@ -60,7 +60,7 @@ def names_at(
 def page(items: Iterable[tuple[bytes, Record | None]], limit: int, *, keys_only: bool) -> RangePage:
     """Takes one page from `items`. See `Store.page`."""
     rows: list[tuple[bytes, Record, int]] = []
-    kept = 0
+    page_bytes = 0
     passed = 0
     absent_count = 0
     for key, record in items:
@@ -71,9 +71,9 @@ def page(items: Iterable[tuple[bytes, Record | None]], limit: int, *, keys_only:
             continue
         size = size_of(record.value)
         rows.append((key, Record(b"", *record[1:]) if keys_only else record, size))
-        kept += len(key) if keys_only else len(key) + size
+        page_bytes += len(key) if keys_only else len(key) + size
         passed += size
-        if len(rows) == limit or kept >= CONTROL_PAGE_BYTES or passed >= _PASSED_BYTES_MAX:
+        if len(rows) == limit or page_bytes >= CONTROL_PAGE_BYTES or passed >= _PASSED_BYTES_MAX:
             return RangePage(rows, key + b"\0")
     return RangePage(rows, None)
 
@@ -101,9 +101,9 @@ async def count(
     while position < end:
         seen.append(await pause())
         history.check_readable(state, revision, seen[-1])
-        found, position = state.keys(position, end, _COUNTED_KEYS_MAX)
-        total += len(found)
-        swap_names.update(filter(has_swap_name, found))
+        step_keys, position = state.keys(position, end, _COUNTED_KEYS_MAX)
+        total += len(step_keys)
+        swap_names.update(filter(has_swap_name, step_keys))
         stops.append(position)
     position = keys.changed_key(revision + 1)
     last = keys.changed_key(max(seen, default=0) + 1)

@@ -32,7 +32,11 @@ def recent_keys(state: Callable[[], Listable], prefix: bytes, since_ns: int) -> 
         yield {key: time_ns for key, row in page if (time_ns := last_change_ns(row)) >= since_ns}
     for page in _last_versions(state, keys.versions_prefix(prefix)[:-2]):
         tombstones = ((row_key, last_change_ns(row)) for row_key, row in page if not row.version)
-        yield {keys.split_version_key(one)[0]: time_ns for one, time_ns in tombstones if time_ns >= since_ns}
+        yield {
+            keys.split_version_key(row_key)[0]: time_ns
+            for row_key, time_ns in tombstones
+            if time_ns >= since_ns
+        }
     for page in _spared_since(state, since_ns):
         deleted = ((spared.key_of(row_key), spared.deleted_ns(row)) for row_key, row in page)
         yield {key: time_ns for key, time_ns in deleted if time_ns >= since_ns and key.startswith(prefix)}

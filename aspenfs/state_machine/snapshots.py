@@ -169,9 +169,9 @@ def _dropping(state: State, index: int, outcome: Outcome, step: Event, revisions
         for entry in entries:
             if holders(revisions, entry.birth, death):
                 staying.append(entry)
-            elif (kept := state.get(stored := kept_key(entry.key, death))) is not None:
+            elif (kept_row := state.get(stored := kept_key(entry.key, death))) is not None:
                 effects.append((stored, None))
-                named += chunks_of(entry.key, kept)
+                named += chunks_of(entry.key, kept_row)
                 read_bytes += entry.size
         if len(staying) < len(entries):
             effects.append((at, internal(index, msgpack.packb(staying)) if staying else None))

@@ -349,9 +349,9 @@ def first_with_history(state: Listable, start: bytes, end: bytes) -> bytes | Non
     """Implements `Store.first_with_history`."""
     if start >= end:
         return None
-    found = []
+    candidates = []
     if row := next(state.heads(keys.versions_prefix(start)[:-2], keys.versions_prefix(end)[:-2]), None):
-        found.append(keys.split_version_key(row[0])[0])
+        candidates.append(keys.split_version_key(row[0])[0])
     if row := next(state.heads(keys.SPARED_OF + start, keys.SPARED_OF + end), None):
-        found.append(row[0][len(keys.SPARED_OF) :])
-    return min(found, default=None)
+        candidates.append(row[0][len(keys.SPARED_OF) :])
+    return min(candidates, default=None)

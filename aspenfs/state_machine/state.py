@@ -62,8 +62,8 @@ class Listable(State, Protocol):
 
 def first_keys(keys: Iterable[bytes], end: bytes, limit: int) -> tuple[list[bytes], bytes]:
     """Returns the result of `Listable.keys` for the ascending `keys` of a range."""
-    found = list(islice(keys, limit))
-    return found, found[-1] + b"\0" if len(found) == limit else end
+    page = list(islice(keys, limit))
+    return page, page[-1] + b"\0" if len(page) == limit else end
 
 
 class Outcome(NamedTuple):

@@ -117,21 +117,21 @@ class _IdleCursors:
 
     def take(self, batch: Batch) -> list[_Cursor]:
         """Removes and returns the cursors whose range `batch` touches."""
-        found: dict[_Cursor, None] = {}
+        touched: dict[_Cursor, None] = {}
         for key, _, _ in batch.events:
             for size in self._sizes:
                 for reader in self._exact.get(key[:size], ()):
                     if reader.wants(key):
-                        found[reader] = None
+                        touched[reader] = None
             for reader in self._wide:
                 if reader.wants(key):
-                    found[reader] = None
-        if not found:
+                    touched[reader] = None
+        if not touched:
             return []
-        taken = [reader for reader in found if reader.next_revision <= batch.revision]
-        for reader in taken:
+        woken = [reader for reader in touched if reader.next_revision <= batch.revision]
+        for reader in woken:
             self.discard(reader)
-        return taken
+        return woken
 
 
 class WatchHub:

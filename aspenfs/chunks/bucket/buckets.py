@@ -56,9 +56,11 @@ class Buckets:
 
     def reload(self) -> None:
         with suppress(errors.Corrupt):  # the store reports the damage, and replaces the state if it can
-            found = read(self._store)
+            stored = read(self._store)
             self.settings = replace(
-                found, upload=self._upload or found.upload, cache_bytes=self._cache_bytes or found.cache_bytes
+                stored,
+                upload=self._upload or stored.upload,
+                cache_bytes=self._cache_bytes or stored.cache_bytes,
             )
         for callback in self.changed:
             callback()

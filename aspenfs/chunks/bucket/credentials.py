@@ -62,12 +62,12 @@ def resolver(session: Any, environ: Mapping[str, str], region: str, timeout_s: f
         """Builds the credential providers of a profile, also for the source_profile of a role."""
 
         def providers(self, profile_name: str, disable_env_vars: bool = False) -> list[Any]:
-            own = (
+            replacements = (
                 web_identity(profile_name, config if disable_env_vars else with_variables),
                 boto.ProcessProvider(profile_name, config, popen),
             )
-            by_method = {one.METHOD: one for one in own}
-            return [by_method.get(one.METHOD, one) for one in builder.providers(profile_name)]
+            by_method = {provider.METHOD: provider for provider in replacements}
+            return [by_method.get(provider.METHOD, provider) for provider in builder.providers(profile_name)]
 
     keys = boto.EnvProvider(environ)
     container = boto.ContainerProvider(environ)

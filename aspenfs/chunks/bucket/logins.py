@@ -86,7 +86,7 @@ def environment(login: Login, inherited: Mapping[str, str]) -> dict[str, str]:
     """Returns the variables for requests: those of the login, plus the inherited ones that it does not
     replace.
     """
-    replaced = {name for given, names in _REPLACES if login.keys() & given for name in names}
+    replaced = {name for triggers, names in _REPLACES if login.keys() & triggers for name in names}
     return {name: value for name, value in inherited.items() if name not in replaced} | dict(login)
 
 

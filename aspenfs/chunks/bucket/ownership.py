@@ -45,7 +45,7 @@ async def vet(bucket: Bucket, cluster_id: bytes = b"") -> OwnerMarker | None:
     BucketError.
     """
     marker = await read_marker(bucket)
-    names = {one.name for one in await bucket.list()} - {PROBE}
+    names = {listed.name for listed in await bucket.list()} - {PROBE}
     if marker is not None:
         _check_owner(bucket, marker, cluster_id)
     elif names:
@@ -78,9 +78,9 @@ async def claim(bucket: Bucket, cluster: NodeIdentity, entropy: Entropy) -> str:
     """
     marker = await vet(bucket, cluster.cluster_id)
     if marker is None:
-        own = OwnerMarker(cluster.name, cluster.cluster_id.hex(), entropy.random_bytes(16).hex())
+        own_marker = OwnerMarker(cluster.name, cluster.cluster_id.hex(), entropy.random_bytes(16).hex())
         with suppress(errors.AlreadyExists):  # by a rival, or by an attempt whose answer was lost
-            await bucket.put(MARKER, _encoded(own), exclusive=True)
+            await bucket.put(MARKER, _encoded(own_marker), exclusive=True)
         marker = await read_marker(bucket)
         if marker is None:
             raise errors.BucketRefused(f"{bucket.url} does not return what was just written; try again")
@@ -92,10 +92,12 @@ async def confirm(bucket: Bucket, place: BucketPlace) -> None:
     """Checks by the marker that `bucket` is still `place`, with the same owner. Raises BucketError."""
     marker = await read_marker(bucket)
     if marker is None or (marker.cluster_id, marker.mark) != (place.owner.hex(), place.mark):
-        found = "missing" if marker is None else f"that of another prefix, of the cluster {marker.cluster!r}"
+        mismatch = (
+            "missing" if marker is None else f"that of another prefix, of the cluster {marker.cluster!r}"
+        )
         raise errors.BucketRefused(
-            f"the marker {bucket.url}/{MARKER} is {found}; check the endpoint, and whether the objects were "
-            "deleted or moved"
+            f"the marker {bucket.url}/{MARKER} is {mismatch}; check the endpoint, and whether the objects "
+            "were deleted or moved"
         )
 
 

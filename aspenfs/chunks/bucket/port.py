@@ -38,13 +38,13 @@ def parse_url(url: str) -> BucketAddress:
 
     The error does not repeat the URL, which may contain a password as other tools accept it.
     """
-    found = _URL.fullmatch(url)
-    if found is None or len(found[2]) > _PREFIX_BYTES_MAX or {".", ".."} & {*found[2].split("/")}:
+    match = _URL.fullmatch(url)
+    if match is None or len(match[2]) > _PREFIX_BYTES_MAX or {".", ".."} & {*match[2].split("/")}:
         raise errors.InvalidArgument(
             "write the object store as s3://BUCKET/PREFIX, with letters, digits and . _ - = / in the prefix; "
             "the server's address belongs in AWS_ENDPOINT_URL"
         )
-    return BucketAddress(found[1], found[2][1:])
+    return BucketAddress(match[1], match[2][1:])
 
 
 class ListedObject(NamedTuple):

@@ -248,7 +248,7 @@ class S3Requests:
             return self._client.get_object(**self._object(name), **more)
         except boto.ClientError as error:
             is_denied = _status_and_code(error.response) == (403, "AccessDenied")
-            if is_denied and not any(one.name == name for one in self.list(name, "", lambda: None)):
+            if is_denied and not any(listed.name == name for listed in self.list(name, "", lambda: None)):
                 raise errors.NotFound(f"{self._address.url}/{name} does not exist") from None
             raise
 
@@ -265,13 +265,14 @@ class S3Requests:
                 page = self._client.list_objects_v2(
                     Bucket=self._address.bucket, Prefix=root + prefix, MaxKeys=BUCKET_PAGE_NAMES, **more
                 )
-                found = [
-                    ListedObject(one["Key"][len(root) :], one["Size"], _time_ns(one["LastModified"]))
-                    for one in page.get("Contents", ())
-                    if one["Key"] != root + after and not one["Key"].endswith("/")  # consoles make "folders"
+                objects = [
+                    ListedObject(entry["Key"][len(root) :], entry["Size"], _time_ns(entry["LastModified"]))
+                    for entry in page.get("Contents", ())
+                    if entry["Key"] != root + after
+                    and not entry["Key"].endswith("/")  # consoles make "folders"
                 ]
-                if found or not page.get("NextContinuationToken"):
-                    return found
+                if objects or not page.get("NextContinuationToken"):
+                    return objects
                 more = {"ContinuationToken": page["NextContinuationToken"]}
 
     # --- versions, which only backups use ---

@@ -71,9 +71,15 @@ class ChunkSettings:
 
 def pack(settings: ChunkSettings) -> bytes:
     places = [
-        {"id": one.id, "owner": one.owner, "key": one.key, "mark": one.mark, **one.address._asdict()}
-        | {"abandoned": one.is_abandoned}
-        for one in settings.places.values()
+        {
+            "id": place.id,
+            "owner": place.owner,
+            "key": place.key,
+            "mark": place.mark,
+            **place.address._asdict(),
+        }
+        | {"abandoned": place.is_abandoned}
+        for place in settings.places.values()
     ]
     fields = {
         "places": places,
@@ -89,10 +95,10 @@ def unpack(value: bytes) -> ChunkSettings:
     """Decodes the settings row, ignoring unknown fields."""
     row = msgpack.unpackb(value)
     places = {}
-    for one in row["places"]:
-        address = BucketAddress(*(one[name] for name in BucketAddress._fields))
-        places[one["id"]] = BucketPlace(
-            one["id"], address, one["owner"], one["key"], one["mark"], one.get("abandoned", False)
+    for place in row["places"]:
+        address = BucketAddress(*(place[name] for name in BucketAddress._fields))
+        places[place["id"]] = BucketPlace(
+            place["id"], address, place["owner"], place["key"], place["mark"], place.get("abandoned", False)
         )
     return ChunkSettings(places, row["target"], row["upload"], row["cache_bytes"], row["keep_until_ns"])
 

@@ -131,7 +131,7 @@ class BucketTransport:
             pools[pool.scheme] = type("Pool", (pool,), {"ConnectionCls": connection})
 
         def session(proxies: Mapping[str, str]) -> Any:
-            made = URLLib3Session(
+            http_session = URLLib3Session(
                 ca_bundle or True,
                 proxies,
                 stall_s,
@@ -139,10 +139,10 @@ class BucketTransport:
                 HTTPConnection.default_socket_options,
             )
             try:
-                made._pool_classes_by_scheme.update(pools)  # noqa: SLF001 – botocore has no parameter for them
+                http_session._pool_classes_by_scheme.update(pools)  # noqa: SLF001 – botocore has no parameter for them
             except AttributeError:
                 log.warning("chunks: with this release of botocore, uploads over a slow link may time out")
-            return made
+            return http_session
 
         self._direct = session({})
         self._proxied = session(self._proxies) if self._proxies else self._direct

@@ -72,7 +72,7 @@ class RefcountedChunks:
             except errors.Corrupt:
                 if not self.replicas.is_clustered and self.replicas.objects is None:
                     raise
-        return (await self.replicas.fetch(digest, [one for one in ahead if not self.local.has(one)]))[
+        return (await self.replicas.fetch(digest, [later for later in ahead if not self.local.has(later)]))[
             offset : offset + size
         ]
 
@@ -84,7 +84,9 @@ class RefcountedChunks:
         """
         objects = self.replicas.objects
         counts = References()
-        if objects is not None and (new := [one for one in named if named[one] > 0 and one in self.pinned]):
+        if objects is not None and (
+            new := [digest for digest in named if named[digest] > 0 and digest in self.pinned]
+        ):
             await objects.wait_for_room()
             if objects.writes_through:
                 await objects.secure(new)

@@ -49,5 +49,9 @@ def _increments(edits: Sequence[Edit]) -> bool:
 
 def extent_bytes(operations: Sequence[Operation]) -> int:
     """Returns how many bytes of chunks lie in the extents that these operations put."""
-    extents = (one[2] for one in operations if one[0] == PUT and one[1].startswith(EXTENT_PREFIX))
+    extents = (
+        operation[2]
+        for operation in operations
+        if operation[0] == PUT and operation[1].startswith(EXTENT_PREFIX)
+    )
     return sum(CHUNK_EXTENT.unpack(extent)[1] for extent in extents if extent[0] == EXTENT_CHUNK)

@@ -92,11 +92,11 @@ class UploadBacklog:
     async def _search(self) -> None:
         on_disk = self._replicator.chunk_store.digests()
         async for page in self._catalog.pages(CHUNK_PREFIX):
-            if found := [key[len(CHUNK_PREFIX) :] for key, row in page if needs_disks(row)]:
+            if unstored := [key[len(CHUNK_PREFIX) :] for key, row in page if needs_disks(row)]:
                 # In the order of the disk first: chunks that were written together then share an object.
-                while self._is_in_charge and (some := list(islice(on_disk, PAGE_ROWS))):
-                    await self._adopt(some)
-                await self._adopt(found)
+                while self._is_in_charge and (batch := list(islice(on_disk, PAGE_ROWS))):
+                    await self._adopt(batch)
+                await self._adopt(unstored)
 
     async def _adopt(self, digests: Sequence[bytes]) -> None:
         """Queues those chunks for upload that no node has queued. Each is rechecked until it has a
@@ -107,8 +107,12 @@ class UploadBacklog:
             row = self._catalog.row(digest)
             self._due_at.pop(digest, None)
             self.note(digest, row)
-        left = [one for one in digests if one not in self._uploader and needs_disks(self._catalog.row(one))]
-        for digest in await self._unclaimed(left):
+        unqueued = [
+            digest
+            for digest in digests
+            if digest not in self._uploader and needs_disks(self._catalog.row(digest))
+        ]
+        for digest in await self._unclaimed(unqueued):
             while self._uploader.queued_bytes > _QUEUED_BYTES_MAX:
                 await self._uploader.wait_for_attempt()
             if not self._is_in_charge:

@@ -149,8 +149,8 @@ class DiskCache:
         """
         digests = self._chunks.digests(segment)
         has_located = False
-        while some := list(islice(digests, OBJECT_CHUNKS_MAX)):
-            located = list(filter(self._is_spare, some))
+        while batch := list(islice(digests, OBJECT_CHUNKS_MAX)):
+            located = list(filter(self._is_spare, batch))
             has_located |= bool(located)
             if ready := [digest for digest in located if self._is_durable(digest)]:
                 await self._evict(ready)

@@ -129,7 +129,9 @@ class ObjectCatalog:
         renewed = set(unnamed) if unnamed and await self.renew(unnamed) else set()
         await self.store.barrier()
         current = ((digest, self.row(digest)) for digest in digests)
-        return {one for one, row in current if location_in(row) and (count_in(row) > 0 or one in renewed)}
+        return {
+            digest for digest, row in current if location_in(row) and (count_in(row) > 0 or digest in renewed)
+        }
 
     # --- objects ---
 

@@ -67,7 +67,9 @@ class ObjectCheck:
         unlisted = set()
         async for page in catalog.pages(CHUNK_PREFIX):
             used = {(at.place, at.object) for _, row in page if (at := location_in(row))}
-            unlisted |= {one for one in used if catalog.store.get(rows.manifest_key(*one)) is None}
+            unlisted |= {
+                address for address in used if catalog.store.get(rows.manifest_key(*address)) is None
+            }
         for place, object_id in sorted(unlisted):
             text = "is in use and has no row; the leader restores the row from the object within a day"
             await self._report(ObjectProblem(self._url(place, rows.name_of(object_id)), text))
@@ -80,14 +82,14 @@ class ObjectCheck:
         return f"{self._catalog.url(place)}/{name}"
 
     async def _probe_all(self, page: Page) -> list[tuple[Manifest, set[bytes]]]:
-        left = deque(Manifest.of_row(*found) for found in page)
+        unprobed = deque(Manifest.of_row(*row) for row in page)
         flawed: list[tuple[Manifest, set[bytes]]] = []
         failures: list[errors.AspenError] = []
 
         async def work() -> None:
             try:
-                while left and not failures:
-                    manifest = left.popleft()
+                while unprobed and not failures:
+                    manifest = unprobed.popleft()
                     if bad := await self._probe(manifest):
                         flawed.append((manifest, bad))
             except TRANSIENT_ERRORS as error:
@@ -117,7 +119,11 @@ class ObjectCheck:
     async def _mend(self, manifest: Manifest, bad: set[bytes]) -> None:
         catalog = self._catalog
         await catalog.store.barrier()  # the leader may have collected the object
-        named = [one for one in catalog.residents(manifest) if one in bad and count_in(catalog.row(one)) > 0]
+        named = [
+            digest
+            for digest in catalog.residents(manifest)
+            if digest in bad and count_in(catalog.row(digest)) > 0
+        ]
         if not named:
             return
         copies = await self._replicator.copies(named)

@@ -242,13 +242,13 @@ class ObjectCollector:
         """
         same_target = self._catalog.unchanged(settings.KEY)  # no node evicts while this holds
         chunks = await self._gather(
-            manifest, {one: at for one, at in residents.items() if self._is_named(one)}
+            manifest, {digest: at for digest, at in residents.items() if self._is_named(digest)}
         )
         if chunks:
             await self._replicator.replicate(chunks)
             compares = [same_target, *(points_at(digest, manifest.id) for digest in chunks)]
             await self._store.txn(
-                compares, [kv.merge(CHUNK_PREFIX + one, kv.cut(LOCATION_AT)) for one in chunks]
+                compares, [kv.merge(CHUNK_PREFIX + digest, kv.cut(LOCATION_AT)) for digest in chunks]
             )
 
     def _is_kept(self, deferral: Record | None) -> bool:

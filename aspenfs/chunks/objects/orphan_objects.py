@@ -79,5 +79,5 @@ def _has_row(catalog: ObjectCatalog, name: str) -> bool:
     object_id = rows.id_of(name)
     places = catalog.buckets.settings.places
     return object_id is not None and any(
-        catalog.manifest(rows.manifest_key(one, object_id)) for one in places
+        catalog.manifest(rows.manifest_key(place, object_id)) for place in places
     )

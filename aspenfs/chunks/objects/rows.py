@@ -84,12 +84,12 @@ class Manifest(NamedTuple):
         """Returns each chunk's location in this object, by digest, in order. Its row may point elsewhere by
         now.
         """
-        found = {}
+        locations = {}
         offset = HEAD_BYTES + len(self.table) + TAG_BYTES
         for digest, length in ENTRY.iter_unpack(self.table):
-            found[digest] = Location(self.id, self.place, offset, length)
+            locations[digest] = Location(self.id, self.place, offset, length)
             offset += length + TAG_BYTES
-        return found
+        return locations
 
 
 def name_of(object_id: bytes) -> str:
@@ -113,7 +113,7 @@ def manifest_key(place: int, object_id: bytes = b"") -> bytes:
 
 
 def objects(state: RowReader) -> Iterator[Manifest]:
-    return (Manifest.of_row(*found) for found in state.scan(MANIFESTS, prefix_end(MANIFESTS)))
+    return (Manifest.of_row(*row) for row in state.scan(MANIFESTS, prefix_end(MANIFESTS)))
 
 
 def totals(state: RowReader, place: int) -> tuple[int, int]:

@@ -190,10 +190,10 @@ class ObjectService:
         }
 
     def _totals(self) -> tuple[int, int]:
-        each = []
+        totals = []
         with suppress(errors.Diverged, errors.Corrupt):  # the status must work without the state
-            each = [rows.totals(self._store, place) for place in self._buckets.settings.places]
-        return sum(count for count, _ in each), sum(size for _, size in each)
+            totals = [rows.totals(self._store, place) for place in self._buckets.settings.places]
+        return sum(count for count, _ in totals), sum(size for _, size in totals)
 
     def usage(self, disk: Usage) -> Usage:
         """Returns the usage that df should show, given that of the state directory's disk."""

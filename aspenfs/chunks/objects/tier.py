@@ -154,10 +154,10 @@ class BucketTier:
         """
         catalog = self.catalog
         waiting = iter(list(self._borrowed))
-        while some := list(islice(waiting, _UNBORROWED_A_STEP)):
+        while batch := list(islice(waiting, _UNBORROWED_A_STEP)):
             await trio.lowlevel.checkpoint()
             same_target = catalog.unchanged(settings.KEY)  # no node evicts a pinned chunk while this holds
-            written = [digest for digest in some if not self._is_in_use(digest)]
+            written = [digest for digest in batch if not self._is_in_use(digest)]
             if chunks := await self._replicator.copies(list(filter(self._is_borrowed, written))):
                 await self._replicator.replicate(chunks)
                 keys = [CHUNK_PREFIX + digest for digest in chunks]
@@ -248,9 +248,9 @@ class BucketTier:
     async def flush(self, ino: int) -> None:
         digests = list(self._unstored.get(ino, ()))
         for at in range(0, len(digests), OBJECT_CHUNKS_MAX):
-            some = digests[at : at + OBJECT_CHUNKS_MAX]
-            await self.uploader.wait_while(self._is_unstored, some)
-            for digest in some:
+            batch = digests[at : at + OBJECT_CHUNKS_MAX]
+            await self.uploader.wait_while(self._is_unstored, batch)
+            for digest in batch:
                 self._untrack(digest)
 
     # --- reading ---

@@ -185,13 +185,13 @@ class ChunkFetcher:
     async def _ask(
         self, node: NodeId, wants: list[_PendingFetch], answered: trio.Event, others: trio.CancelScope
     ) -> None:
-        asked = [want for want in wants if not want.done.is_set()]
+        pending = [want for want in wants if not want.done.is_set()]
         try:
-            while asked and (found := await self._request(node, asked)):
-                for want, data in zip(asked, found, strict=False):
+            while pending and (answers := await self._request(node, pending)):
+                for want, data in zip(pending, answers, strict=False):
                     self._take(want, node, data)
                     await trio.lowlevel.checkpoint()  # each one was hashed and written: some 0.4 ms
-                asked = [want for want in asked[len(found) :] if not want.done.is_set()]
+                pending = [want for want in pending[len(answers) :] if not want.done.is_set()]
         finally:
             self._load[node] -= 1
             answered.set()

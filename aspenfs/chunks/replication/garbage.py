@@ -83,8 +83,8 @@ class GarbageSearch:
                     self._to_sweep = True
 
     async def _once(self) -> None:
-        for some in _slices(self._pins.ended()):
-            await self._note_unnamed(some)
+        for batch in _slices(self._pins.ended()):
+            await self._note_unnamed(batch)
         if self._leads() and not self._led:
             # Find rows with a count of 0 that no leader has deleted yet: see `ChunkCollector.find_garbage`.
             self._garbage.request_search()
@@ -97,11 +97,11 @@ class GarbageSearch:
             self._to_sweep = False
             self._walk = _slices(self._chunk_store.digests())
         while self._walk is not None and len(self._garbage.candidates) < self._garbage.most // 2:
-            some = next(self._walk, None)
-            if some is None:
+            batch = next(self._walk, None)
+            if batch is None:
                 self._walk = None
             else:
-                await self._note_unnamed(some)
+                await self._note_unnamed(batch)
 
     async def _note_unnamed(self, digests: list[bytes]) -> None:
         for digest in digests:
@@ -112,11 +112,11 @@ class GarbageSearch:
 
 
 def _slices(digests: Iterable[bytes]) -> Iterator[list[bytes]]:
-    some = []
+    batch = []
     for digest in digests:
-        some.append(digest)
-        if len(some) == ROWS:
-            yield some
-            some = []
-    if some:
-        yield some
+        batch.append(digest)
+        if len(batch) == ROWS:
+            yield batch
+            batch = []
+    if batch:
+        yield batch

@@ -249,7 +249,7 @@ class ChunkPusher:
                         # A push to a bare majority widens when a recipient has refused, or is late.
                         if trio.current_time() >= late_at:
                             late_at = trio.current_time() + RENEW_S
-                            for late in [each for each in chunks if not each.settled.is_set()]:
+                            for late in [other for other in chunks if not other.settled.is_set()]:
                                 if self._has_stalled(late, began_ns):
                                     raise self._no_quorum(chunks)
                                 self._renew(late)
@@ -298,13 +298,13 @@ class ChunkPusher:
 
     def _keep_here(self, chunks: list[_Chunk]) -> None:
         """Starts a local sync, after which this node counts as a holder of these chunks."""
-        own = [
+        unsynced = [
             chunk for chunk in chunks if self._node not in chunk.queued and self._node not in chunk.holders
         ]
-        if own and self._nursery is not None:
-            for chunk in own:
+        if unsynced and self._nursery is not None:
+            for chunk in unsynced:
                 chunk.queued.add(self._node)
-            self._nursery.start_soon(self._sync_here, own)
+            self._nursery.start_soon(self._sync_here, unsynced)
 
     async def _sync_here(self, chunks: list[_Chunk]) -> None:
         here = [chunk for chunk in chunks if self._chunk_store.has(chunk.digest)]
@@ -476,17 +476,17 @@ class ChunkPusher:
         batch: list[_Chunk] = []
         sent: list[tuple[bytes, bytes]] = []
         size = 0
-        asked = queue[0][1] if queue else False
+        is_query = queue[0][1] if queue else False
         while queue and len(batch) < CHUNK_ASK_MAX:
             chunk, ask = queue[0]
             is_superfluous = chunk.settled.is_set() and (ask or chunk.is_repeated)
             wanted = not chunk.dropped and node not in chunk.holders and not is_superfluous
             if wanted:
-                if batch and (ask != asked or size + chunk.size + CHUNK_OVERHEAD > BATCH_BYTES_MAX):
+                if batch and (ask != is_query or size + chunk.size + CHUNK_OVERHEAD > BATCH_BYTES_MAX):
                     break
                 if not ask and peer.in_flight >= CHUNK_PUSH_REQUESTS_MAX:
                     break  # the last request is reserved for asking
-                asked = ask
+                is_query = ask
                 if not ask:
                     data = chunk.data or self._read(chunk.digest)
                     wanted = data is not None
@@ -498,7 +498,7 @@ class ChunkPusher:
                 batch.append(chunk)
             else:
                 chunk.queued.discard(node)
-        return asked, batch, [chunk.digest for chunk in batch] if asked else sent
+        return is_query, batch, [chunk.digest for chunk in batch] if is_query else sent
 
     def _read(self, digest: bytes) -> bytes | None:
         try:

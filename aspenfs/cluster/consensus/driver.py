@@ -452,8 +452,8 @@ class Consensus:
         """Records that the entries from `index` on are of `term`."""
         if self._terms[-1][0] < index and self._terms[-1][1] == term:
             return
-        kept = tuple(change for change in self._terms if change[0] < index)
-        self._terms = (*kept, (index, term))
+        earlier_terms = tuple(change for change in self._terms if change[0] < index)
+        self._terms = (*earlier_terms, (index, term))
 
     def term_at(self, index: int) -> int:
         return int(_at(self._terms, index))

@@ -44,8 +44,8 @@ class ReplicationLag:
     def _own(self) -> dict[int, int]:
         """Computes the lags on the leader. A member that has not answered yet is left out."""
         consensus = self._consensus
-        known = {node: each.match for node, each in consensus.progress().items() if each.match}
-        lags = {node: max(0, consensus.last_index - match) for node, match in known.items()}
+        matches = {node: view.match for node, view in consensus.progress().items() if view.match}
+        lags = {node: max(0, consensus.last_index - match) for node, match in matches.items()}
         return {**lags, consensus.node_id: 0}
 
     async def answer(self, sender: NodeId, body: Any) -> list[tuple[int, int]]:
@@ -67,6 +67,6 @@ class ReplicationLag:
                 logger.debug("leader=%d does not tell: %s", consensus.leader, error)
                 continue
             match reported:
-                case tuple() if all(type(each) is tuple and len(each) == 2 for each in reported):
+                case tuple() if all(type(pair) is tuple and len(pair) == 2 for pair in reported):
                     self._reported = dict(reported)
                     self._reported_at = trio.current_time()

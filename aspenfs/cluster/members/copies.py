@@ -39,18 +39,18 @@ def causes(members: Iterable[IncompleteMember]) -> str:
 
 async def find_incomplete(names: Mapping[int, str], count_missing: CountMissing) -> list[IncompleteMember]:
     """Queries the members in `names`, which is by node id, all at once. Returns them sorted by name."""
-    found = []
+    incomplete = []
 
     async def query(node: int, name: str) -> None:
         try:
             missing, is_all_known = await count_missing(NodeId(node))
         except errors.AspenError as error:
-            found.append(IncompleteMember(name, error=error))
+            incomplete.append(IncompleteMember(name, error=error))
             return
         if missing or not is_all_known:
-            found.append(IncompleteMember(name, missing))
+            incomplete.append(IncompleteMember(name, missing))
 
     async with trio.open_nursery() as nursery:
         for node, name in names.items():
             nursery.start_soon(query, node, name)
-    return sorted(found, key=lambda member: member.name)
+    return sorted(incomplete, key=lambda member: member.name)

@@ -167,12 +167,12 @@ class MemberManager:
         table = self.table()
         if word.isdecimal() and int(word) in table:
             return table[int(word)]
-        found = [member for member in table.values() if member.name == word and member.state != "removed"]
-        if not found:
+        matches = [member for member in table.values() if member.name == word and member.state != "removed"]
+        if not matches:
             raise errors.NotFound(f"no member {word!r}: `aspen member list` shows them")
-        if len(found) > 1:
-            raise errors.InvalidArgument(f"{len(found)} members are called {word!r}: name one by its id")
-        return found[0]
+        if len(matches) > 1:
+            raise errors.InvalidArgument(f"{len(matches)} members are called {word!r}: name one by its id")
+        return matches[0]
 
     # --- changes, on the leader ---
 
@@ -282,13 +282,13 @@ class MemberManager:
         not write its row any more.
         """
         self._lead()
-        own = self._consensus.node_id
+        own_id = self._consensus.node_id
         configuration = self.configuration
         if configuration.voters == (node,):
             raise errors.InvalidArgument("the only voter cannot be removed")
         self._check_quorum_without(node)
         warnings = [] if force else await self._check_rest("remove", node)
-        if node == own:
+        if node == own_id:
             heir = self._best_successor()
             if heir is None:
                 raise errors.Busy(f"node {node} leads, and no other voter is there to take over")
@@ -347,7 +347,7 @@ class MemberManager:
         """Returns the other active voter with the longest log, or None. Only the leader knows one."""
         others = set(self.configuration.voters) - {self._consensus.node_id}
         progress = self._consensus.progress()
-        active = [(each.match, node) for node, each in progress.items() if each.active and node in others]
+        active = [(view.match, node) for node, view in progress.items() if view.active and node in others]
         return max(active)[1] if active else None
 
     def _lead(self) -> None:

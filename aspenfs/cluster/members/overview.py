@@ -173,8 +173,10 @@ def is_removal_final(own: Member, network: PeerNetwork | None, others: Iterable[
     """Whether this node's row says "removed", in its own state or in that of a peer. That is never undone."""
     if own.state == "removed":
         return True
-    found = (network.peer_error(node) for node in others) if network is not None else ()
-    return any(error is not None and (error.code, error.refused) == (REMOVED, own.node) for error in found)
+    peer_errors = (network.peer_error(node) for node in others) if network is not None else ()
+    return any(
+        error is not None and (error.code, error.refused) == (REMOVED, own.node) for error in peer_errors
+    )
 
 
 def _refusal(rows: Sequence[Row], own: int) -> conditions.Finding | None:
@@ -247,7 +249,7 @@ def problems(
 
 def _substitute_names(text: str, names: Mapping[int, str]) -> str:
     """Replaces each "node 4711" in `text`, as refusals of other nodes have it, with that member's name."""
-    return _NODE.sub(lambda found: names.get(int(found[1]), found[0]), text)
+    return _NODE.sub(lambda match: names.get(int(match[1]), match[0]), text)
 
 
 def _problems(
@@ -270,28 +272,28 @@ def _problems(
     if refusal := _refusal(rows, own):
         return [refusal]
     reached = {row["id"] for row in rows if row["state"] in ("here", "connected")}
-    found = quorum(configuration, reached)
+    voters = quorum(configuration, reached)
     reaches_other_leader = leader in reached - {own}  # a leader without a majority steps down
-    if found.held or reaches_other_leader:
+    if voters.held or reaches_other_leader:
         # The cluster works, so members that run outside this node's reach do not count as lost.
-        found = quorum(configuration, reached.union(apart))
-    names = [_label(node, rows) for node in found.lost]
-    lost = _describe_lost(found, names, by_node)
-    advice = _refused_members([by_node[node] for node in found.lost if node in by_node])
-    if not found.held:
+        voters = quorum(configuration, reached.union(apart))
+    names = [_label(node, rows) for node in voters.lost]
+    lost = _describe_lost(voters, names, by_node)
+    advice = _refused_members([by_node[node] for node in voters.lost if node in by_node])
+    if not voters.held:
         return [conditions.NO_QUORUM(f"no quorum: {lost}", advice or _NO_QUORUM)]
-    told = []
+    findings = []
     if not leader:
-        told.append(conditions.NO_LEADER("no leader", _NO_LEADER))
+        findings.append(conditions.NO_LEADER("no leader", _NO_LEADER))
     if names:
         removals = "; ".join(f"aspen member remove {name}" for name in names)
         usual = f"{_LOST}: {removals}, then join another one"
-        told.append(
+        findings.append(
             conditions.VOTER_UNREACHABLE(
                 f"{lost}; writes continue" if leader else lost, advice or usual, members=names
             )
         )
-    return told + _lost_learners(rows, configuration, now_ns, apart)
+    return findings + _lost_learners(rows, configuration, now_ns, apart)
 
 
 def _describe_lost(found: QuorumStatus, labels: Sequence[str], by_node: Mapping[int, Row]) -> str:
@@ -388,16 +390,16 @@ def state_problems(
     if verdict.digest:
         # This node is not in quarantine any more, so it has recovered.
         bad = [name(node) for node in (*verdict.differing, *verdict.quarantined) if node != own]
-        found = (
+        difference = (
             f"the state of {', '.join(bad)} was found to differ from the majority's (entry {verdict.index})"
         )
-        cause = f"{found}: it serves nothing until it has fetched another"
+        cause = f"{difference}: it serves nothing until it has fetched another"
         return [conditions.STATE_DIVERGED(cause, _GETTING_WELL, members=bad)] if bad else []
     if not verdict.differing:
         return []
-    told = [f"{name(node)} {digest.hex()[:8] or 'unreadable'}" for node, digest in verdict.told.items()]
-    found = f"the states of the members differ at entry {verdict.index}, and no majority agrees"
-    return [conditions.STATE_DIVERGED(f"{found}: {', '.join(told)}", _NOBODY_KNOWS)]
+    digests = [f"{name(node)} {digest.hex()[:8] or 'unreadable'}" for node, digest in verdict.told.items()]
+    difference = f"the states of the members differ at entry {verdict.index}, and no majority agrees"
+    return [conditions.STATE_DIVERGED(f"{difference}: {', '.join(digests)}", _NOBODY_KNOWS)]
 
 
 def clock_problem(doubts: Mapping[int, RateBounds], name: Callable[[int], str]) -> ClusterProblem | None:

@@ -183,7 +183,7 @@ class PeerService:
 
     async def _begin(self, settings: PeerSettings) -> None:
         assert self._nursery is not None, "begin before run"
-        made: NodeCredentials = await trio.to_thread.run_sync(
+        node_credentials: NodeCredentials = await trio.to_thread.run_sync(
             credentials.establish, self._directory, self._clock, self._entropy
         )
         if settings.uses_iroh:
@@ -191,7 +191,7 @@ class PeerService:
             settings = await trio.to_thread.run_sync(peer_settings.with_key, settings, self._directory)
         consensus = self._store.consensus
         network = PeerNetwork(
-            made,
+            node_credentials,
             self._incarnation,
             self._clock,
             deliver=consensus.receive,
@@ -221,20 +221,20 @@ class PeerService:
         logger.info("listening on=%s found at=%s", settings.listen, ",".join(settings.advertise))
         self._nursery.start_soon(certificates.run)
         self._nursery.start_soon(self._lags.run, network)
-        self._nursery.start_soon(self._follow_addresses, network, made)
+        self._nursery.start_soon(self._follow_addresses, network, node_credentials)
         self._listeners.ports.open["cluster"] = [] if unopened else list(settings.listeners)
         for where in unopened:
             await self._listeners.open("listen", functools.partial(self._listen, network, where))
         if self._store.alone:
             try:
-                await self._introduce(made)
+                await self._introduce(node_credentials)
             except errors.NoSpace:  # a new release or address changes the row
                 if self._store.node_id not in self._members.table():
                     raise
-                self._nursery.start_soon(self._introduce_with_retries, made)
+                self._nursery.start_soon(self._introduce_with_retries, node_credentials)
             await certificates.establish()
         else:
-            self._nursery.start_soon(self._introduce_with_retries, made)
+            self._nursery.start_soon(self._introduce_with_retries, node_credentials)
 
     async def _listen(self, network: PeerNetwork, where: str) -> None:
         assert self._nursery is not None
@@ -243,8 +243,12 @@ class PeerService:
 
     def _check_iroh(self) -> None:
         """Raises UpgradeNeeded if this member is changing to Iroh while another one has an older release."""
-        own = self._members.table().get(self._store.node_id)
-        if own is None or any(map(addresses.is_iroh, own.addresses)) or self._store.level >= levels.IROH:
+        own_row = self._members.table().get(self._store.node_id)
+        if (
+            own_row is None
+            or any(map(addresses.is_iroh, own_row.addresses))
+            or self._store.level >= levels.IROH
+        ):
             return
         outdated = [name for check in self._store.level_checks for name in check(levels.IROH)]
         if outdated and not self._store.alone:
@@ -304,9 +308,9 @@ class PeerService:
     def addresses(self) -> dict[int, tuple[str, ...]]:
         """Returns the addresses of each member, by node id."""
         members = self._members.configuration.members
-        own = self._store.node_id
-        found = {int(node): tuple(row.addresses) for node, row in self._table().items() if node in members}
-        return found | ({own: tuple(self.settings.advertise)} if self.settings is not None else {})
+        own_id = self._store.node_id
+        by_node = {int(node): tuple(row.addresses) for node, row in self._table().items() if node in members}
+        return by_node | ({own_id: tuple(self.settings.advertise)} if self.settings is not None else {})
 
     def authorities(self) -> tuple[bytes, ...]:
         """Returns the certificates of the cluster's CAs, in DER."""

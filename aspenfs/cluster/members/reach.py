@@ -89,27 +89,27 @@ def describe_apart(
     pair: Pair, all_pairs: Sequence[Pair], voters: Sequence[int], leader: int, name: Callable[[int], str]
 ) -> tuple[ClusterProblem, bool]:
     """Returns what it costs that two members are apart, and whether that is a problem or only a warning."""
-    one, other = sorted(pair, key=lambda node: (node != leader, node not in voters, name(node)))
-    missed = [voter for voter in voters if _pair(voter, other) in all_pairs]
-    advice = f"aspen member demote {name(one)}, or {_MEND}"
+    first, second = sorted(pair, key=lambda node: (node != leader, node not in voters, name(node)))
+    missed = [voter for voter in voters if _pair(voter, second) in all_pairs]
+    advice = f"aspen member demote {name(first)}, or {_MEND}"
     is_problem = True
-    if one == leader:
-        cost = f"{name(other)} gets no changes and serves nothing while {name(one)} leads"
+    if first == leader:
+        cost = f"{name(second)} gets no changes and serves nothing while {name(first)} leads"
         advice = f"aspen leader transfer to a voter that reaches both, or {_MEND}"
-    elif other in voters:
+    elif second in voters:
         cost = "their votes do not add up, so the cluster survives fewer failures"
         advice = f"aspen member demote one of them, or {_MEND}"
-    elif one in voters and 2 * len(missed) >= len(voters):
-        cost = f"{name(other)} reaches no majority of the voters, so it cannot write files of 16 KiB or more"
+    elif first in voters and 2 * len(missed) >= len(voters):
+        cost = f"{name(second)} reaches no majority of the voters, so it cannot write files of 16 KiB or more"
     else:
         cost = "files and locks pass between them more slowly, through a third member"
         advice = f"all else works; to fix it, {_MEND}"
         is_problem = False
     kind = conditions.MEMBERS_APART if is_problem else conditions.MEMBERS_RELAYED
     return kind(
-        f"{name(one)} and {name(other)} cannot reach each other: {cost}",
+        f"{name(first)} and {name(second)} cannot reach each other: {cost}",
         advice,
-        members=[name(one), name(other)],
+        members=[name(first), name(second)],
     ), is_problem
 
 

@@ -108,8 +108,8 @@ class MemberReports:
 
     def causes(self, own: int) -> dict[int, str]:
         """Returns the worst problem of each member that has one. `own` is this node's id."""
-        found = {own: self._own(), **{node: report.problems for node, report in self.latest.items()}}
-        return {node: problems[0].cause for node, problems in found.items() if problems}
+        by_node = {own: self._own(), **{node: report.problems for node, report in self.latest.items()}}
+        return {node: problems[0].cause for node, problems in by_node.items() if problems}
 
     def releases(self, own: int) -> dict[int, str]:
         """Returns the release of each member that has reported. `own` is this node's id."""
@@ -128,8 +128,8 @@ class MemberReports:
     async def _answer(self, sender: NodeId, body: Any) -> dict[str, Any]:
         problems = [[*map(_bounded, problem)] for problem in self._own()[:REPORT_PROBLEMS_MAX]]
         conditions = [
-            [*one._replace(cause=_bounded(one.cause), advice=_bounded(one.advice))][:_SENT_FIELDS]
-            for one in sorted(self._conditions(), key=lambda one: not one.node)[:_CONDITIONS_MAX]
+            [*finding._replace(cause=_bounded(finding.cause), advice=_bounded(finding.advice))][:_SENT_FIELDS]
+            for finding in sorted(self._conditions(), key=lambda finding: not finding.node)[:_CONDITIONS_MAX]
         ]
         reached = list(self._requests.reached_at().items())
         connected, hidden, missed_s = self._requests.link_states()
@@ -160,8 +160,8 @@ class MemberReports:
     async def _ask(self, node: NodeId) -> None:
         sent_ns = self._clock.time_ns()
         try:
-            told = await self._requests.request(node, KIND, None, timeout_s=_ANSWER_S)
-            time_ns, problems, reached, release = _parse_report(told)
+            answer = await self._requests.request(node, KIND, None, timeout_s=_ANSWER_S)
+            time_ns, problems, reached, release = _parse_report(answer)
         except errors.AspenError as error:
             logger.debug("node=%d does not report: %s", node, error)
             return
@@ -173,10 +173,10 @@ class MemberReports:
                 problems,
                 ahead_ns,
                 release,
-                _parse_links(told),
-                failing=_parse_failing(told),
-                conditions=_parse_conditions(told),
-                free_bytes=_parse_free_bytes(told),
+                _parse_links(answer),
+                failing=_parse_failing(answer),
+                conditions=_parse_conditions(answer),
+                free_bytes=_parse_free_bytes(answer),
             ),
         )
 
@@ -186,9 +186,9 @@ def _parse_report(told: Any) -> tuple[int, tuple[ClusterProblem, ...], dict[int,
     match told:
         case {"time_ns": int(time_ns), "problems": tuple(problems), "reached": tuple(reached)}:
             if len(problems) <= REPORT_PROBLEMS_MAX and len(reached) <= MEMBERS_MAX:
-                found = [ClusterProblem(*pair) for pair in problems if _is_pair(pair, str)]
+                parsed = [ClusterProblem(*pair) for pair in problems if _is_pair(pair, str)]
                 release = str(told.get("release", ""))[:RELEASE_CHARS_MAX]
-                return time_ns, tuple(found), dict(pair for pair in reached if _is_pair(pair, int)), release
+                return time_ns, tuple(parsed), dict(pair for pair in reached if _is_pair(pair, int)), release
     raise errors.ProtocolError(f"not the report of a member: {str(told)[:80]}")
 
 

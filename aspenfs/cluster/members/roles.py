@@ -96,14 +96,14 @@ class Roles:
         """Returns the members that are apart, and the learners that are not promoted."""
         voters = self._members.configuration.voters
         leader = self._members.leader
-        found = ReachStatus([], [], {}, "")
+        status = ReachStatus([], [], {}, "")
         for pair in (pairs := self._reports.reach(self._own).apart()):
             text, is_problem = describe_apart(pair, pairs, voters, leader, self._name)
-            (found.problems if is_problem else found.warnings).append(text)
+            (status.problems if is_problem else status.warnings).append(text)
             if self._own in pair:
-                found.apart.update(dict.fromkeys(set(pair) - {self._own}, is_problem))
+                status.apart.update(dict.fromkeys(set(pair) - {self._own}, is_problem))
         obstacles = {node: self._obstacle(node, APART_S) for node in self._candidates()}
-        found.warnings.extend(
+        status.warnings.extend(
             conditions.LEARNER_NOT_PROMOTED(
                 f"{self._name(node)} stays a learner: {obstacle}",
                 f"it has all data and serves it. It becomes a voter when that changes; "
@@ -113,4 +113,4 @@ class Roles:
             for node, obstacle in obstacles.items()
             if obstacle
         )
-        return found._replace(stays_learner=obstacles.get(self._own, ""))
+        return status._replace(stays_learner=obstacles.get(self._own, ""))

@@ -27,15 +27,15 @@ def wall_clock_problems(
     """
     right_ns = 0
     agreeing = 0
-    for each in ahead_ns.values():
-        alike = sum(abs(other - each) <= _APART_NS for other in ahead_ns.values())
+    for candidate_ns in ahead_ns.values():
+        alike = sum(abs(other - candidate_ns) <= _APART_NS for other in ahead_ns.values())
         if alike > agreeing:
-            right_ns = each
+            right_ns = candidate_ns
             agreeing = alike
     if agreeing == len(ahead_ns):
         return []
     if 2 * agreeing <= len(ahead_ns):
-        told = ", ".join(
+        offsets = ", ".join(
             f"{name(node)}'s is {_span(ahead)} {_side(ahead)}"
             for node, ahead in ahead_ns.items()
             if node != own
@@ -43,7 +43,7 @@ def wall_clock_problems(
         return [
             conditions.CLOCK_WRONG(
                 "the clocks of the members differ, and no majority agrees",
-                f"beside this host's, {told}: see which is wrong (date), and {_SET}",
+                f"beside this host's, {offsets}: see which is wrong (date), and {_SET}",
             )
         ]
     beside = {node: ahead - right_ns for node, ahead in ahead_ns.items() if abs(ahead - right_ns) > _APART_NS}
@@ -64,5 +64,5 @@ def _side(ahead_ns: int) -> str:
 
 def _span(ahead_ns: int) -> str:
     seconds = round(abs(ahead_ns) / 1_000_000_000)
-    size, unit = next((each for each in _UNITS if seconds >= 2 * each[0]), _UNITS[-1])
+    size, unit = next((scale for scale in _UNITS if seconds >= 2 * scale[0]), _UNITS[-1])
     return f"{round(seconds / size)} {unit}"

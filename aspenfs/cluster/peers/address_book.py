@@ -77,7 +77,7 @@ class AddressBook:
     def left_by(self, node: int, advertised: Sequence[str]) -> list[PeerAddress]:
         """Returns the addresses in the row of this node, `node`, that it has replaced by `advertised`."""
         present = _parse_valid(advertised)
-        return [one for one in self._addresses.get(node, ()) if present and one not in present]
+        return [address for address in self._addresses.get(node, ()) if present and address not in present]
 
     def found_at(self, peer: int) -> tuple[int, tuple[str, ...]]:
         """Returns (incarnation since which they hold, addresses) of a member, from its greeting or
@@ -100,7 +100,7 @@ class AddressBook:
         self._members = members
         self._greeted = {peer: greeted for peer, greeted in self._greeted.items() if peer in members}
         before, self._addresses = self._addresses, {peer: self._merged(peer) for peer in members}
-        return {peer for peer, found in self._addresses.items() if before.get(peer) != found}
+        return {peer for peer, merged in self._addresses.items() if before.get(peer) != merged}
 
     def seek(self, places: Sequence[PeerAddress]) -> None:
         """Tries these addresses first for every member, for the next `PEER_SEEK_S`."""
@@ -112,7 +112,7 @@ class AddressBook:
         advertised = _parse_valid(hello.addresses)
         peer = hello.node_id
         known = advertised or _parse_valid(self._members[peer].addresses)
-        source = tuple(each._replace(host=host) for each in known[:1] if not host.startswith(_LOCAL))
+        source = tuple(address._replace(host=host) for address in known[:1] if not host.startswith(_LOCAL))
         self._greeted[peer] = _Greeting(hello.incarnation, advertised, source)
         merged = self._merged(peer)
         if merged == self._addresses.get(peer):
@@ -144,10 +144,10 @@ class AddressBook:
 
 
 def _parse_valid(texts: Sequence[str]) -> tuple[PeerAddress, ...]:
-    found = []
+    parsed = []
     for text in texts:
         try:
-            found.append(addresses.parse(text))
+            parsed.append(addresses.parse(text))
         except InvalidArgument as error:  # written by another release
             log.info("peers: %s", error)
-    return tuple(found)
+    return tuple(parsed)

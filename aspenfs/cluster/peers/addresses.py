@@ -66,12 +66,12 @@ def parse(text: str, *, listen: bool = False, own: bool = False) -> PeerAddress:
     """
     if not is_iroh(text):
         return parse_tcp(text, listen=listen)
-    if not (found := _IROH.fullmatch(text)) or not (found[1] or listen or own):
+    if not (match := _IROH.fullmatch(text)) or not (match[1] or listen or own):
         raise InvalidArgument(
             f"address {text!r}: one of Iroh is iroh:KEY@HOST:PORT, with the 64 hex digits that `aspen member "
             "list` shows; a relay is named with +https://HOST at its end"
         )
-    address = parse_tcp(found[2], listen=listen)._replace(key=found[1] or "", relay=found[3] or "")
+    address = parse_tcp(match[2], listen=listen)._replace(key=match[1] or "", relay=match[3] or "")
     if len(str(address._replace(key="0" * 64))) > PEER_ADDRESS_BYTES_MAX:
         raise InvalidArgument(f"address {text!r}: longer than {PEER_ADDRESS_BYTES_MAX} bytes with its key")
     if listen and 0 < address.port < 1024:
@@ -122,10 +122,10 @@ def _is_host(host: str) -> bool:
 
 def parse_all(texts: Iterable[str], *, own: bool = False) -> tuple[PeerAddress, ...]:
     """Parses the addresses of one node. Raises InvalidArgument unless there are 1 to PEER_ADDRESSES_MAX."""
-    found = tuple(dict.fromkeys(parse(text, own=own) for text in texts))
-    if not 1 <= len(found) <= PEER_ADDRESSES_MAX:
-        raise InvalidArgument(f"{len(found)} addresses; a node has 1 to {PEER_ADDRESSES_MAX}")
-    return found
+    parsed = tuple(dict.fromkeys(parse(text, own=own) for text in texts))
+    if not 1 <= len(parsed) <= PEER_ADDRESSES_MAX:
+        raise InvalidArgument(f"{len(parsed)} addresses; a node has 1 to {PEER_ADDRESSES_MAX}")
+    return parsed
 
 
 def lacks_extra(texts: Sequence[str]) -> bool:
@@ -146,10 +146,10 @@ def with_key(address: PeerAddress, key_file: Path) -> PeerAddress:
     """
     if not address.is_iroh:
         return address
-    own = iroh_key.public(iroh_key.load(key_file))
-    if address.key not in ("", own):
+    public_key = iroh_key.public(iroh_key.load(key_file))
+    if address.key not in ("", public_key):
         raise InvalidArgument(f"{address}: {key_file} has another key; write {address._replace(key='')}")
-    return address._replace(key=own)
+    return address._replace(key=public_key)
 
 
 async def listen(address: PeerAddress, key_file: Path) -> Sequence[Listener]:

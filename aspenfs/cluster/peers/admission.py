@@ -237,7 +237,7 @@ class JoinServer:
         if self._cluster.leader != self._network.node_id:
             raise errors.NotLeader(leader=self._cluster.leader)
         public_key = ca.check_request(candidate.request)
-        own = self._network.credentials.name
+        own_name = self._network.credentials.name
         self._certificates.check_signs()  # before anything is changed
         await self._store.barrier()
         retry = Retry("others took the ticket: make a new one with `aspen ticket create`", _ATTEMPTS)
@@ -247,13 +247,15 @@ class JoinServer:
                 break
             except errors.Conflict:  # the ticket, or the id, was taken meanwhile: look again
                 continue
-        certificate = self._certificates.sign(public_key, NodeName(own.cluster_id, node, candidate.log_id))
+        certificate = self._certificates.sign(
+            public_key, NodeName(own_name.cluster_id, node, candidate.log_id)
+        )
         log.info("join: node=%d name=%s admitted", node, candidate.name)
         return JoinResponse(
             node,
             self._cluster_name(),
             ca.der(certificate),
-            tuple(ca.der(each) for each in self._certificates.bundle),
+            tuple(ca.der(authority) for authority in self._certificates.bundle),
             self._bootstrap_peers(),
         )
 
@@ -261,13 +263,13 @@ class JoinServer:
         """Redeems the candidate's ticket, adds it as a member and returns its id. After Conflict,
         try again.
         """
-        found = tickets.find(self._store, candidate.ticket)
-        if found is None:
+        ticket_row = tickets.find(self._store, candidate.ticket)
+        if ticket_row is None:
             raise errors.TicketUnknown(
                 "the cluster knows no such ticket: it was withdrawn, or is long over; "
                 "make a new one with `aspen ticket create`"
             )
-        known, mod_revision = found
+        known, mod_revision = ticket_row
         self._check_level(candidate)
         if known.node:
             if (known.log_id, known.key) != (candidate.log_id, key):
@@ -302,14 +304,14 @@ class JoinServer:
         A member that is connected is another host, as two behind different NATs may have one address.
         """
         running = {self._network.node_id, *self._network.connected()}
-        places = {one[:2] for one in addresses.parse_all(candidate.addresses)}  # Iroh's key is new
+        places = {address[:2] for address in addresses.parse_all(candidate.addresses)}  # Iroh's key is new
         for node, member in self._cluster.table().items():
-            taken = [one for one in member.addresses if addresses.parse(one)[:2] in places]
-            if taken and member.state != "removed" and node not in running:
+            clashing = [address for address in member.addresses if addresses.parse(address)[:2] in places]
+            if clashing and member.state != "removed" and node not in running:
                 raise InvalidArgument(
-                    f"{taken[0]} is the address of the member {member.name}, which is unreachable. If this "
-                    f"host takes its place, run `aspen member remove {node}` on a member, and join again "
-                    "with the same ticket; otherwise choose another port with --listen"
+                    f"{clashing[0]} is the address of the member {member.name}, which is unreachable. If "
+                    f"this host takes its place, run `aspen member remove {node}` on a member, and join "
+                    "again with the same ticket; otherwise choose another port with --listen"
                 )
 
     def _free_id(self) -> int:

@@ -61,10 +61,10 @@ class NodeName(NamedTuple):
 
 
 def parse_uri(uri: str) -> NodeName | None:
-    found = _URI.fullmatch(uri)
-    if found is None or int(found[2]) > NODE_ID_MAX:
+    match = _URI.fullmatch(uri)
+    if match is None or int(match[2]) > NODE_ID_MAX:
         return None
-    return NodeName(bytes.fromhex(found[1]), int(found[2]), bytes.fromhex(found[3]))
+    return NodeName(bytes.fromhex(match[1]), int(match[2]), bytes.fromhex(match[3]))
 
 
 class ClusterCa(NamedTuple):
@@ -299,6 +299,6 @@ def der(certificate: x509.Certificate) -> bytes:
 def load_certificates(ders: Sequence[bytes]) -> list[x509.Certificate]:
     """Parses DER certificates. Raises InvalidArgument if one is malformed."""
     try:
-        return [x509.load_der_x509_certificate(each) for each in ders]
+        return [x509.load_der_x509_certificate(encoded) for encoded in ders]
     except (ValueError, TypeError) as error:
         raise InvalidArgument(f"not a certificate: {error}") from None

@@ -85,14 +85,17 @@ class AuthorityRow(NamedTuple):
 
     def pack(self) -> bytes:
         packed: bytes = msgpack.packb(
-            {"certificates": [ca.der(each) for each in self.certificates], "signing": self.signing}
+            {
+                "certificates": [ca.der(certificate) for certificate in self.certificates],
+                "signing": self.signing,
+            }
             | ({"endorsements": self.endorsements} if self.endorsements else {})
         )
         return packed
 
     @property
     def fingerprints(self) -> set[bytes]:
-        return {ca.fingerprint(each) for each in self.certificates}
+        return {ca.fingerprint(certificate) for certificate in self.certificates}
 
 
 def read_row(store: Store) -> tuple[AuthorityRow, int] | None:
@@ -141,8 +144,8 @@ class CertificateManager:
     @property
     def signing_fingerprint(self) -> bytes:
         """The fingerprint of the CA that currently signs, which tickets carry."""
-        found = read_row(self._store)
-        return found[0].signing if found is not None else ca.fingerprint(self.bundle[0])
+        stored = read_row(self._store)
+        return stored[0].signing if stored is not None else ca.fingerprint(self.bundle[0])
 
     @property
     def expires_ns(self) -> int:
@@ -151,9 +154,13 @@ class CertificateManager:
 
     def endorsements(self) -> tuple[Endorsement, ...]:
         """Returns those of the rotations whose overlap has not ended."""
-        found = read_row(self._store)
+        stored = read_row(self._store)
         now_ns = self._clock.time_ns()
-        return tuple(one for one in found[0].endorsements if now_ns < one.ends_ns) if found else ()
+        return (
+            tuple(endorsement for endorsement in stored[0].endorsements if now_ns < endorsement.ends_ns)
+            if stored
+            else ()
+        )
 
     # --- signing ---
 
@@ -175,11 +182,11 @@ class CertificateManager:
         return authority
 
     def _signing_here(self) -> ClusterCa | None:
-        found = read_row(self._store)
-        by_fingerprint = {each.fingerprint: each for each in self._authorities}
-        if found is None:
+        stored = read_row(self._store)
+        by_fingerprint = {authority.fingerprint: authority for authority in self._authorities}
+        if stored is None:
             return self._authorities[0] if self._authorities else None
-        return by_fingerprint.get(found[0].signing)
+        return by_fingerprint.get(stored[0].signing)
 
     async def establish(self) -> None:
         """Stores the founding node's CA in the row `c/authority`, unless that row exists."""
@@ -210,7 +217,7 @@ class CertificateManager:
             raise AccessDenied(f"node {peer} is not a voter: the keys of the CA are for voters")
         if not self._authorities:
             raise NotSupported(f"node {self._network.node_id} has no {identity.CA_KEY_FILE} itself")
-        return ca.keys_pem(each.key for each in self._authorities)
+        return ca.keys_pem(authority.key for authority in self._authorities)
 
     async def _answer_state(self, peer: int, body: Any) -> RotationProgress:
         return self.state()
@@ -221,7 +228,7 @@ class CertificateManager:
         return RotationProgress(
             tuple(map(ca.fingerprint, shown.bundle)),
             ca.fingerprint(issuer) if issuer else b"",
-            tuple(each.fingerprint for each in self._authorities),
+            tuple(authority.fingerprint for authority in self._authorities),
         )
 
     # --- the loop ---
@@ -264,10 +271,10 @@ class CertificateManager:
             await self._compare()
 
     async def _compare(self) -> None:
-        found = read_row(self._store)
-        if found is None:
+        stored = read_row(self._store)
+        if stored is None:
             return  # not established yet, or this node has not caught up
-        row = found[0]
+        row = stored[0]
         shown = self._network.credentials
         if not row.fingerprints <= set(map(ca.fingerprint, shown.bundle)):
             await self._install(shown.certificate, _merge_bundles(shown.bundle, row.certificates))
@@ -293,7 +300,7 @@ class CertificateManager:
             raise NotSupported("no voter that is connected has all keys of the CA")
 
     def _held(self) -> set[bytes]:
-        return {each.fingerprint for each in self._authorities}
+        return {authority.fingerprint for authority in self._authorities}
 
     async def _give_up_keys(self, row: AuthorityRow) -> None:
         """Deletes the CA keys on a node that is no voter, once a voter has confirmed that it holds them.
@@ -362,11 +369,11 @@ class CertificateManager:
             await self._keep_keys(row.fingerprints)
 
     async def _install(self, certificate: x509.Certificate, bundle: Sequence[x509.Certificate]) -> None:
-        made: NodeCredentials = await trio.to_thread.run_sync(
+        installed: NodeCredentials = await trio.to_thread.run_sync(
             credentials.install, self._directory, certificate, bundle
         )
         self._authorities = credentials.authorities(self._directory)
-        self._network.set_credentials(made)
+        self._network.set_credentials(installed)
 
     async def _ask_voters(self, kind: str, body: Any, read: Callable[[Any], T]) -> T:
         """Sends a request to one voter after another, and returns `read(answer)` of the first that
@@ -425,9 +432,9 @@ class CertificateManager:
         old, new = row.certificates
         for former in self._authorities:
             if former.certificate == old:
-                made = endorse(former, new, self._clock.time_ns() + overlap_s * 10**9)
-                earlier = [one for one in self.endorsements() if one.former != made.former]
-                return (*earlier, made)[-ENDORSEMENTS_MAX:]
+                endorsement = endorse(former, new, self._clock.time_ns() + overlap_s * 10**9)
+                earlier = [other for other in self.endorsements() if other.former != endorsement.former]
+                return (*earlier, endorsement)[-ENDORSEMENTS_MAX:]
         raise NotSupported("an overlap needs the key of the old CA: run this on another voter")
 
     async def _begun(self, progress: Callable[[str], object]) -> tuple[AuthorityRow, int]:
@@ -437,7 +444,9 @@ class CertificateManager:
         """
         row, revision = self._known_row()
         self.check_signs()
-        signing = next(each for each in row.certificates if ca.fingerprint(each) == row.signing)
+        signing = next(
+            certificate for certificate in row.certificates if ca.fingerprint(certificate) == row.signing
+        )
         if len(row.certificates) > 1:
             if row.signing == ca.fingerprint(row.certificates[-1]):
                 return row, revision
@@ -447,9 +456,9 @@ class CertificateManager:
         else:
             progress("making a new CA")
         async with self._lock:
-            made = ca.new_authority(self._name(), self._clock.time_ns())
-            await self._add_keys([made.key])  # before anybody hears of it
-            row = row._replace(certificates=(signing, made.certificate))
+            authority = ca.new_authority(self._name(), self._clock.time_ns())
+            await self._add_keys([authority.key])  # before anybody hears of it
+            row = row._replace(certificates=(signing, authority.certificate))
             return row, await self._write_row(row, revision)
 
     async def _wait_for_keys(self, row: AuthorityRow) -> bool:
@@ -468,10 +477,10 @@ class CertificateManager:
         return here.name
 
     def _known_row(self) -> tuple[AuthorityRow, int]:
-        found = read_row(self._store)
-        if found is None:
+        stored = read_row(self._store)
+        if stored is None:
             raise NotSupported("this cluster has no CA yet: `aspen ticket create` makes it")
-        return found
+        return stored
 
     async def _write_row(self, row: AuthorityRow, revision: int) -> int:
         """Writes the row and returns its new mod revision. Raises Conflict if it has changed since
@@ -495,7 +504,7 @@ class CertificateManager:
         """Waits until `condition` holds for every member. Raises Conflict if another rotation changes the
         row.
         """
-        told = ""
+        last_line = ""
         while True:
             if self._known_row()[1] != revision:
                 raise errors.Conflict(_ANOTHER)
@@ -506,9 +515,9 @@ class CertificateManager:
             if not missing:
                 return
             line = f"waiting for node {', '.join(missing)} {what}"
-            if line != told:
+            if line != last_line:
                 progress(line)
-                told = line
+                last_line = line
             await trio.sleep(_RETRY_S)
 
     async def _fulfils(self, node: int, condition: Callable[[RotationProgress, bool], bool]) -> bool:
@@ -524,7 +533,7 @@ class CertificateManager:
 def _parse_progress(answer: Any) -> RotationProgress:
     match answer:
         case (tuple() as trusted, bytes() as issuer, tuple() as keys):
-            if all(type(each) is bytes for each in (*trusted, *keys)):
+            if all(type(fingerprint) is bytes for fingerprint in (*trusted, *keys)):
                 return RotationProgress(trusted, issuer, keys)
     raise InvalidArgument("not an answer to ca.state")
 
@@ -540,4 +549,4 @@ def _merge_bundles(
     first: Sequence[x509.Certificate], second: Sequence[x509.Certificate]
 ) -> list[x509.Certificate]:
     known = set(map(ca.fingerprint, first))
-    return [*first, *(each for each in second if ca.fingerprint(each) not in known)]
+    return [*first, *(certificate for certificate in second if ca.fingerprint(certificate) not in known)]

@@ -23,8 +23,8 @@ _ADVICE = "remove it if this node has been running before; else join again with 
 def write(directory: Path, members: Mapping[int, BootstrapPeer]) -> None:
     """Writes `contacts.json` durably."""
     rows = [
-        {"node": node, "addresses": list(each.addresses), "born": each.log_id.hex()}
-        for node, each in members.items()
+        {"node": node, "addresses": list(peer.addresses), "born": peer.log_id.hex()}
+        for node, peer in members.items()
     ]
     body = json.dumps({"format": FORMAT, "members": rows})
     identity.write_file(directory / FILE_NAME, body.encode() + b"\n")

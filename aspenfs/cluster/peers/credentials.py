@@ -103,9 +103,9 @@ def establish(directory: Path, clock: Clock, entropy: Entropy) -> NodeCredential
 
     The directory must have an identity. After a crash at any step, the next call continues.
     """
-    found = load(directory)
-    if found is not None:
-        return found
+    existing = load(directory)
+    if existing is not None:
+        return existing
     here = identity.read(directory)
     assert here is not None, "a node without an identity"
     name = NodeName(here.cluster_id, here.node_id, identity.create_log_id(directory, entropy))
@@ -116,13 +116,13 @@ def establish(directory: Path, clock: Clock, entropy: Entropy) -> NodeCredential
 
 
 def _authority(directory: Path, here: NodeIdentity, clock: Clock) -> ClusterCa:
-    found = authorities(directory)
-    if found:
-        return found[0]
-    made = ca.new_authority(here.name, clock.time_ns())
-    identity.write_file(directory / identity.CA_KEY_FILE, ca.keys_pem([made.key]))
-    identity.write_file(directory / identity.CA_BUNDLE_FILE, ca.bundle_pem([made.certificate]))
-    return made
+    existing = authorities(directory)
+    if existing:
+        return existing[0]
+    authority = ca.new_authority(here.name, clock.time_ns())
+    identity.write_file(directory / identity.CA_KEY_FILE, ca.keys_pem([authority.key]))
+    identity.write_file(directory / identity.CA_BUNDLE_FILE, ca.bundle_pem([authority.certificate]))
+    return authority
 
 
 def install(
@@ -187,9 +187,9 @@ def authorities(directory: Path) -> list[ClusterCa]:
     """Returns the CAs of ca.crt whose keys this node has, in that file's order. Raises Corrupt."""
     keys = _authority_keys(directory)
     return [
-        ClusterCa(keys[ca.fingerprint(each)], each)
-        for each in load_bundle(directory)
-        if ca.fingerprint(each) in keys
+        ClusterCa(keys[ca.fingerprint(certificate)], certificate)
+        for certificate in load_bundle(directory)
+        if ca.fingerprint(certificate) in keys
     ]
 
 
@@ -204,11 +204,11 @@ def add_authority_keys(directory: Path, keys: Iterable[ec.EllipticCurvePrivateKe
 def keep_authority_keys(directory: Path, fingerprints: Set[bytes]) -> None:
     """Removes all other keys from ca.key, and the file if none remains. Raises Corrupt if it is malformed."""
     held = _authority_keys(directory)
-    kept = {fingerprint: key for fingerprint, key in held.items() if fingerprint in fingerprints}
-    if not kept:
+    remaining = {fingerprint: key for fingerprint, key in held.items() if fingerprint in fingerprints}
+    if not remaining:
         identity.remove_file(directory / identity.CA_KEY_FILE)
-    elif len(kept) < len(held):
-        _write_authority_keys(directory, kept)
+    elif len(remaining) < len(held):
+        _write_authority_keys(directory, remaining)
 
 
 _Keys = dict[bytes, ec.EllipticCurvePrivateKey]  # by fingerprint

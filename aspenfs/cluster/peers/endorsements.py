@@ -37,8 +37,8 @@ def endorse(former: ca.ClusterCa, successor: x509.Certificate, ends_ns: int) -> 
 def follow(known: Iterable[bytes], offered: Iterable[Any]) -> set[bytes]:
     """Returns the SHA-256 of the known CAs and of their successors. `offered` is untrusted, oldest first."""
     trusted = set(known)
-    for one in offered:
-        match one:
+    for endorsement in offered:
+        match endorsement:
             case (bytes(former), bytes(successor), bytes(signature), *_):
                 if hashlib.sha256(former).digest() in trusted:
                     key: Any = x509.load_der_x509_certificate(former).public_key()

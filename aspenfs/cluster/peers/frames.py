@@ -244,7 +244,7 @@ def decode_hello(payload: memoryview) -> PeerHello:
     addresses = more[0] if more else ()
     if type(addresses) is not tuple or len(addresses) > PEER_ADDRESSES_MAX:
         raise errors.ProtocolError(f"addresses must be a list of at most {PEER_ADDRESSES_MAX}")
-    if not all(type(each) is str and len(each) <= PEER_ADDRESS_BYTES_MAX for each in addresses):
+    if not all(type(address) is str and len(address) <= PEER_ADDRESS_BYTES_MAX for address in addresses):
         raise errors.ProtocolError(f"an address is text of at most {PEER_ADDRESS_BYTES_MAX} characters")
     former = _check_former(more[1] if len(more) > 1 else ())
     level = _read_level(more[2:])
@@ -305,7 +305,7 @@ def read_admitted(value: Any) -> JoinResponse:
     """Builds the answer to a join from decoded msgpack. The caller must verify the certificates."""
     match value:
         case (int() as node, str(), bytes(), tuple() as bundle, tuple() as members):
-            if all(type(each) is bytes for each in bundle) and all(map(_is_contact, members)):
+            if all(type(der) is bytes for der in bundle) and all(map(_is_contact, members)):
                 _check_numbers((node,))
                 return JoinResponse(*value)
     raise errors.ProtocolError("not an admission")
@@ -331,7 +331,7 @@ def decode_authorities(payload: memoryview) -> tuple[bytes, tuple[bytes, ...]]:
     match unpack_greeting(payload):
         case (int() as version, bytes() as cluster_id, tuple() as bundle, *_):
             _check_version((version,))
-            if all(type(each) is bytes for each in bundle):
+            if all(type(der) is bytes for der in bundle):
                 return cluster_id, bundle
     raise errors.ProtocolError("not an answer about CAs")
 

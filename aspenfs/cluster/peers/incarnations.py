@@ -86,7 +86,7 @@ class IncarnationTracker:
             return
         if trio.current_time() - recent.at > _COUNTS_S:
             del self._recent[peer]
-        elif all(each.incarnation != latest.number for each in self._connections(peer)):
+        elif all(channel.incarnation != latest.number for channel in self._connections(peer)):
             del self._recent[peer], self._latest[peer]
             if recent.before is not None:
                 self._latest[peer] = recent.before
@@ -117,10 +117,12 @@ class IncarnationTracker:
         later = trio.current_time() + _ARRIVED_S
         # It counts polls, since a deadline would take a stall of this node for the peer's silence.
         for _ in range(round(_SIGN_S / _POLL_S)):
-            former = [each for each in self._connections(peer) if each.incarnation == incarnation.number]
+            former = [
+                channel for channel in self._connections(peer) if channel.incarnation == incarnation.number
+            ]
             if not former:
                 return False
-            if any(each.heard_at > later for each in former):
+            if any(channel.heard_at > later for channel in former):
                 return True
             await trio.sleep(_POLL_S)
         return False

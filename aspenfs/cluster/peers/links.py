@@ -180,10 +180,10 @@ class OutgoingChannel(PeerChannel):
             self._answered(number, PeerUnreachable(f"node {self.peer} did not answer in time"))
 
     def _answered(self, number: int, outcome: Any) -> None:
-        asked = self._asked.pop(number, None)  # None: nobody waits any more
-        if asked is not None:
-            self._asked_bytes -= asked.size
-            asked.done(outcome)
+        request = self._asked.pop(number, None)  # None: nobody waits any more
+        if request is not None:
+            self._asked_bytes -= request.size
+            request.done(outcome)
             if self._waiting_count:
                 self._waiting.unpark()
             self._end_if_retired()
@@ -224,7 +224,7 @@ class OutgoingChannel(PeerChannel):
         used = self.stream.bytes_sent + self.stream.bytes_received
         if used > PEER_LINK_BYTES_MAX or now > self._renew_at:
             self.due.set()
-        for number in [number for number, asked in self._asked.items() if asked.deadline <= now]:
+        for number in [number for number, request in self._asked.items() if request.deadline <= now]:
             self._give_up(number)
 
     # --- what comes in ---
@@ -361,7 +361,7 @@ class PeerLink:
         """
         known = self._owner.addresses(self.peer)
         failures: list[AspenError] = []
-        for address in sorted(known, key=lambda each: each != self.good):
+        for address in sorted(known, key=lambda candidate: candidate != self.good):
             try:
                 channel = await self._connect_to(address)
             except AspenError as error:

@@ -339,9 +339,9 @@ class PeerNetwork:
         return link.channel.stream.delivered_bytes() if link is not None and link.channel is not None else 0
 
     def _not_connected(self, peer: int) -> PeerUnreachable:
-        found = self._errors.get(peer)
-        if found is not None:
-            return PeerUnreachable(f"node {peer} is not connected: {found.cause}", found.code, found.refused)
+        error = self._errors.get(peer)
+        if error is not None:
+            return PeerUnreachable(f"node {peer} is not connected: {error.cause}", error.code, error.refused)
         cause = "no attempt was made yet" if peer in self._members else "it is not a member"
         return PeerUnreachable(f"node {peer} is not connected: {cause}")
 
@@ -356,11 +356,13 @@ class PeerNetwork:
         port is in use.
         """
         listeners = await open_listeners(
-            [addresses.parse(each, listen=True) for each in listen], self.credentials.directory
+            [addresses.parse(text, listen=True) for text in listen], self.credentials.directory
         )
         try:
             self.ports = [
-                one.socket.getsockname()[1] for one in listeners if isinstance(one, trio.SocketListener)
+                listener.socket.getsockname()[1]
+                for listener in listeners
+                if isinstance(listener, trio.SocketListener)
             ]
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
@@ -543,9 +545,11 @@ class PeerNetwork:
 
     def _channels(self, peer: int) -> list[IncomingChannel | OutgoingChannel]:
         """Returns the open connections with a peer, in both directions."""
-        made = [self._links[peer, kind].channel for kind in LinkKind if (peer, kind) in self._links]
-        found = [each for each in self._incoming if each.peer == peer]
-        return [each for each in (*made, *found) if each is not None and not each.over.is_set()]
+        outgoing = [self._links[peer, kind].channel for kind in LinkKind if (peer, kind) in self._links]
+        incoming = [channel for channel in self._incoming if channel.peer == peer]
+        return [
+            channel for channel in (*outgoing, *incoming) if channel is not None and not channel.over.is_set()
+        ]
 
     def welcome(self) -> PeerWelcome:
         return PeerWelcome(*self._incarnation, self._knows_level)
@@ -553,9 +557,9 @@ class PeerNetwork:
     def incoming_opened(self, channel: IncomingChannel) -> None:
         # A renewal leaves the former one to end by itself; many of them are a peer that lost track.
         same = [
-            each
-            for each in self._incoming
-            if (each.peer, each.hello.link) == (channel.peer, channel.hello.link)
+            other
+            for other in self._incoming
+            if (other.peer, other.hello.link) == (channel.peer, channel.hello.link)
         ]
         if len(same) >= _SAME_MAX:
             same[0].end("replaced by newer connections")

@@ -328,10 +328,10 @@ class PeerServer:
         return IncomingChannel(stream, hello, self._owner, name, certificate.issuer)
 
     def _make_room(self) -> None:
-        staying = [each for each in self._strangers if not each.crowded_out]
+        staying = [stranger for stranger in self._strangers if not stranger.crowded_out]
         if len(staying) >= PEER_UNAUTHENTICATED_MAX:
-            busiest = Counter(each.host for each in staying).most_common(1)[0][0]
-            oldest = next(each for each in staying if each.host == busiest)
+            busiest = Counter(stranger.host for stranger in staying).most_common(1)[0][0]
+            oldest = next(stranger for stranger in staying if stranger.host == busiest)
             oldest.crowded_out = True
             oldest.scope.cancel()
 

@@ -61,7 +61,7 @@ class PeerSettings(NamedTuple):
     @property
     def is_reachable(self) -> bool:
         """Whether any advertised address is usable from another host, that is, not loopback."""
-        return not all(addresses.parse(each, own=True).is_loopback for each in self.advertise)
+        return not all(addresses.parse(text, own=True).is_loopback for text in self.advertise)
 
     @property
     def uses_iroh(self) -> bool:
@@ -71,10 +71,10 @@ class PeerSettings(NamedTuple):
     def listeners(self) -> tuple[str, ...]:
         """The addresses to listen on. If one of Iroh is advertised, it has the host and port of `listen`."""
         where = addresses.parse(self.listen, listen=True)
-        shown = [each for each in addresses.parse_all(self.advertise, own=True) if each.is_iroh]
-        if not shown:
+        advertised = [address for address in addresses.parse_all(self.advertise, own=True) if address.is_iroh]
+        if not advertised:
             return (self.listen,)
-        relay = next(filter(None, (each.relay for each in (where, *shown))), "")
+        relay = next(filter(None, (address.relay for address in (where, *advertised))), "")
         by_iroh = str(where._replace(key="", relay=relay))
         return (by_iroh,) if where.is_iroh else (self.listen, by_iroh)
 
@@ -99,13 +99,13 @@ def decide(name: str = "", listen: str = "", advertise: Sequence[str] = ()) -> P
 def current(settings: PeerSettings) -> PeerSettings:
     """Returns the settings with detected addresses refreshed; unchanged if the host now has none."""
     where = addresses.parse(settings.listen, listen=True)
-    found = () if settings.found is False or not where.port else _reachable(where)
-    if not found:
+    detected = () if settings.found is False or not where.port else _reachable(where)
+    if not detected:
         return settings
     if settings.found is None:
         first = settings.advertise[0]
-        found = tuple(dict.fromkeys((first, *found, *settings.advertise)))[:PEER_ADDRESSES_MAX]
-    return settings._replace(advertise=found)
+        detected = tuple(dict.fromkeys((first, *detected, *settings.advertise)))[:PEER_ADDRESSES_MAX]
+    return settings._replace(advertise=detected)
 
 
 def with_key(settings: PeerSettings, directory: Path) -> PeerSettings:
@@ -113,7 +113,9 @@ def with_key(settings: PeerSettings, directory: Path) -> PeerSettings:
     if not settings.uses_iroh:
         return settings
     where = addresses.parse(settings.listen, listen=True), *addresses.parse_all(settings.advertise, own=True)
-    listen, *advertise = (str(addresses.with_key(each, directory / iroh_key.MEMBER_FILE)) for each in where)
+    listen, *advertise = (
+        str(addresses.with_key(address, directory / iroh_key.MEMBER_FILE)) for address in where
+    )
     return settings._replace(listen=listen, advertise=tuple(advertise))
 
 
@@ -123,11 +125,11 @@ def _reachable(where: PeerAddress) -> tuple[str, ...]:
         return (str(where),)
     # With a default route, peers arrive that way too. Without one any address may be right, and a peer tries
     # them in turn.
-    found = [address for family, elsewhere in _ELSEWHERE if (address := _source_for(family, elsewhere))]
-    found = found or [*_interface_addresses(), *_interface_addresses_v6()]
+    hosts = [address for family, elsewhere in _ELSEWHERE if (address := _source_for(family, elsewhere))]
+    hosts = hosts or [*_interface_addresses(), *_interface_addresses_v6()]
     if where.host == "0.0.0.0":
-        found = [address for address in found if ":" not in address]
-    return tuple(str(where._replace(host=host)) for host in found)[:PEER_ADDRESSES_MAX]
+        hosts = [address for address in hosts if ":" not in address]
+    return tuple(str(where._replace(host=host)) for host in hosts)[:PEER_ADDRESSES_MAX]
 
 
 def _source_for(family: socket.AddressFamily, elsewhere: str) -> str:
@@ -142,15 +144,15 @@ def _source_for(family: socket.AddressFamily, elsewhere: str) -> str:
 
 def _interface_addresses() -> list[str]:
     """Returns the first IPv4 address of each interface except loopback."""
-    found = []
+    hosts = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
         for _, name in socket.if_nameindex():
             try:
                 answer = fcntl.ioctl(any_socket, _SIOCGIFADDR, struct.pack("256s", name.encode()))
             except OSError:
                 continue  # it has none
-            found.append(socket.inet_ntoa(answer[20:24]))
-    return [address for address in found if not PeerAddress(address, 0).is_loopback]
+            hosts.append(socket.inet_ntoa(answer[20:24]))
+    return [address for address in hosts if not PeerAddress(address, 0).is_loopback]
 
 
 def _interface_addresses_v6() -> list[str]:
@@ -191,8 +193,8 @@ def read(directory: Path) -> PeerSettings | None:
         if wrong := [name for name, kind in kinds.items() if type(fields.get(name)) is not kind]:
             raise ValueError(f'"{wrong[0]}" is missing, or not what it must be')
         is_edited = fields.get("detected", fields["advertise"]) != fields["advertise"]
-        found = False if is_edited else fields.get("found")
-        settings = PeerSettings(fields["name"], fields["listen"], tuple(fields["advertise"]), found)
+        is_detected = False if is_edited else fields.get("found")
+        settings = PeerSettings(fields["name"], fields["listen"], tuple(fields["advertise"]), is_detected)
         check_name(settings.name)
         addresses.parse(settings.listen, listen=True)
         addresses.parse_all(settings.advertise, own=True)

@@ -274,9 +274,9 @@ class TlsStream:
         """Decrypts received data until the buffer is full, and returns the number of new bytes."""
         plain = self._plain
         if self._start:
-            kept = bytes(plain[self._start : self._end])  # shorter than a frame
-            plain[: len(kept)] = kept
-            self._start, self._end = 0, len(kept)
+            unread = bytes(plain[self._start : self._end])  # shorter than a frame
+            plain[: len(unread)] = unread
+            self._start, self._end = 0, len(unread)
         before = self._end
         try:
             while self._end < _BUFFER and (read := self._read_some(plain[self._end :])):

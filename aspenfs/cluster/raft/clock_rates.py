@@ -107,15 +107,17 @@ class _PeerClock:
         self.rate = None
 
     def take(self, reading: ClockReading) -> None:
-        found = [rate for one in (*self.minutes, *self.recent) if (rate := rate_between(one, reading))]
-        rate = min(found, key=_width, default=None)
-        bad = min((one for one in found if one.is_bad), key=_width, default=None)
+        rates = [
+            rate for earlier in (*self.minutes, *self.recent) if (rate := rate_between(earlier, reading))
+        ]
+        rate = min(rates, key=_width, default=None)
+        bad = min((measured for measured in rates if measured.is_bad), key=_width, default=None)
         if bad is not None:
             # Start anew: only later readings can end the doubt.
             self.forget()
             self.doubt = bad
             rate = bad
-        elif any(one.is_good for one in found) or len(self.minutes) == CLOCK_MINUTES_MAX:
+        elif any(measured.is_good for measured in rates) or len(self.minutes) == CLOCK_MINUTES_MAX:
             # also if round trips are too long for certainty, after so long without a bad rate
             self.doubt = None
         if len(self.recent) == CLOCK_SAMPLES_MAX:
@@ -186,7 +188,7 @@ class ClockRates:
         """
         self.check_own_clocks()
         peer = self._peers.get(node)
-        valid = [one for one in readings if one.sent_ns >= self._since_ns]
+        valid = [reading for reading in readings if reading.sent_ns >= self._since_ns]
         if peer is None or not valid:
             return
         if incarnation != peer.incarnation:

@@ -76,12 +76,13 @@ class Follower:
             return False
         lost = log.find_lost(index, log_term, entries)
         if lost is not None:
-            first, theirs = lost
-            own = log.term_at(first)
+            first, leader_term = lost
+            own_term = log.term_at(first)
             raise errors.EntriesLost(
-                f"entry {first} is committed here{'' if own is None else f', of term {own}'}; but node "
-                f"{message.sender}, the leader of term {message.term}, has another one there, of term "
-                f"{theirs}: it has lost entries up to {log.committed}, or never had them. {LOST_ELSEWHERE}"
+                f"entry {first} is committed here{'' if own_term is None else f', of term {own_term}'}; "
+                f"but node {message.sender}, the leader of term {message.term}, has another one there, of "
+                f"term {leader_term}: it has lost entries up to {log.committed}, or never had them. "
+                f"{LOST_ELSEWHERE}"
             )
         return True
 

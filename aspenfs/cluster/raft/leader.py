@@ -336,9 +336,9 @@ class Leader:
 
     def on_persisted(self) -> None:
         """Counts the leader's own disk towards the quorum."""
-        own = self._members.progress.get(self._node_id)
+        own_progress = self._members.progress.get(self._node_id)
         persisted = self.log.persisted
-        if own is not None and own.maybe_update(persisted):
+        if own_progress is not None and own_progress.maybe_update(persisted):
             if persisted >= self._term_start:
                 self.term_synced = True
             if persisted > self.log.committed:

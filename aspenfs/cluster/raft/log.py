@@ -92,8 +92,8 @@ class RaftLog:
 
     def is_up_to_date(self, index: int, term: int) -> bool:
         """Whether a log that ends with (index, term) is at least as up to date as this one (Raft §5.4.1)."""
-        own = self.last_term
-        return term > own or (term == own and index >= self.last_index)
+        own_term = self.last_term
+        return term > own_term or (term == own_term and index >= self.last_index)
 
     def slice(self, low: int, high: int, bytes_max: int) -> list[Entry]:
         """Returns entries low..high, as many as fit into `bytes_max` but at least one.
@@ -187,10 +187,10 @@ class RaftLog:
 
     def _find_conflict(self, index: int, entries: Sequence[Entry]) -> int:
         """Returns the index of the first of `entries` that this log lacks or has with another term, or 0."""
-        own = self._entries
+        own_entries = self._entries
         position = index - self.compacted
         for entry in entries:
-            if position >= len(own) or own[position].term != entry.term:
+            if position >= len(own_entries) or own_entries[position].term != entry.term:
                 return entry.index
             position += 1
         return 0
@@ -206,8 +206,8 @@ class RaftLog:
         for position, term in ((index, log_term), *((entry.index, entry.term) for entry in entries)):
             if position > ended:
                 break
-            own = self.term_at(position) if position >= compacted else None
-            if (own is None and term > self.compacted_term) or own not in (None, term):
+            own_term = self.term_at(position) if position >= compacted else None
+            if (own_term is None and term > self.compacted_term) or own_term not in (None, term):
                 return position, term
         return None
 
@@ -238,9 +238,9 @@ class RaftLog:
         if index > self.last_index:
             return index, 0
         if index > compacted:
-            found = bisect_right(entries, term, 0, index - compacted, key=_term)
-            if found:
-                entry = entries[found - 1]
+            count = bisect_right(entries, term, 0, index - compacted, key=_term)
+            if count:
+                entry = entries[count - 1]
                 return entry.index, entry.term
         if index >= compacted and self.compacted_term <= term:
             return compacted, self.compacted_term

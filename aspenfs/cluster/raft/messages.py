@@ -138,14 +138,14 @@ class RaftOutbox:
 
     def take(self) -> tuple[list[Message], list[Message], list[ReadState]]:
         """Returns `messages`, `after_sync` and `reads`, and empties the outbox."""
-        taken = self.messages, self.after_sync, self.reads
+        contents = self.messages, self.after_sync, self.reads
         self.messages = []
         self.after_sync = []
         self.reads = []
-        return taken
+        return contents
 
 
-_TYPES: Final = {int(each): each for each in MessageType}
+_TYPES: Final = {int(kind): kind for kind in MessageType}
 
 
 def from_wire(value: object) -> Message:

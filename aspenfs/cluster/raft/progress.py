@@ -240,24 +240,24 @@ class ProgressTracker:
 
     def has_active_quorum(self, leader: int) -> bool:
         """Whether a quorum, counting `leader`, has answered since `reset_activity`."""
-        active = {node: each.recently_active or node == leader for node, each in self.progress.items()}
+        active = {node: member.recently_active or node == leader for node, member in self.progress.items()}
         return self.tally(active) is VoteResult.WON
 
     def reset_activity(self, leader: int) -> None:
-        for node, each in self.progress.items():
-            each.recently_active = node == leader
+        for node, member in self.progress.items():
+            member.recently_active = node == leader
 
     def views(self) -> dict[int, ProgressView]:
         learners = self.configuration.learners
         return {
             node: ProgressView(
-                each.state,
-                each.match,
-                each.next,
-                each.recently_active,
+                member.state,
+                member.match,
+                member.next,
+                member.recently_active,
                 node in learners,
-                each.pending_transfer,
-                len(each.inflights),
+                member.pending_transfer,
+                len(member.inflights),
             )
-            for node, each in self.progress.items()
+            for node, member in self.progress.items()
         }

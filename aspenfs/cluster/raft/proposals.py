@@ -387,7 +387,7 @@ class ProposalTracker:
                 proposal.is_overdue = True
                 if not (proposal.patience and proposal.patience()):
                     self._abandon(proposal, error())
-        for proposal in [one for one in self.unsent if one.deadline_ns <= now_ns]:
+        for proposal in [queued for queued in self.unsent if queued.deadline_ns <= now_ns]:
             self.unsent.remove(proposal)
             self.abandoned_total += 1
             self.resolve(proposal, error())

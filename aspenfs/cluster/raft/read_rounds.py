@@ -37,9 +37,9 @@ class ReadRounds:
 
     def take_waiting(self) -> list[ReadRequest]:
         """Removes the queued requests, for a leader that needs no round."""
-        asked, self.waiting = self.waiting, []
-        self._count -= len(asked)
-        return asked
+        requests, self.waiting = self.waiting, []
+        self._count -= len(requests)
+        return requests
 
     def start(self, index: int) -> bytes:
         """Starts a round for the queued requests at commit index `index`; returns its context."""
@@ -67,7 +67,7 @@ class ReadRounds:
         answers = []
         rounds = self._open
         while rounds and rounds[0][0] <= number:
-            _, index, asked = rounds.popleft()
-            self._count -= len(asked)
-            answers.append((index, asked))
+            _, index, requests = rounds.popleft()
+            self._count -= len(requests)
+            answers.append((index, requests))
         return answers

@@ -141,7 +141,9 @@ class ReadTracker:
         entries = self._raft.log.slice(revision + 1, last, READ_PENDING_BYTES_MAX)
         if entries[-1].index < last:
             return last
-        return next((one.index for one in reversed(entries) if self._owner.affects(one, scope)), revision)
+        return next(
+            (entry.index for entry in reversed(entries) if self._owner.affects(entry, scope)), revision
+        )
 
     def keep_lease(self, scope: Scope = None) -> None:
         """Records a read, so that the next ticks renew the lease before it lapses.

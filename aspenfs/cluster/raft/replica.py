@@ -303,8 +303,8 @@ class Replica:
             truncated.popleft()
         # The sync does not cover entries that a later truncation has replaced.
         index = min(index, raft.log.last_index)
-        for _, kept in truncated:
-            index = min(index, kept)
+        for _, last_kept_index in truncated:
+            index = min(index, last_kept_index)
         term = raft.log.term_at(index)
         while self._after_sync and self._after_sync[0][0] <= ticket:
             _, messages = self._after_sync.popleft()

@@ -54,11 +54,11 @@ def verify_file(
             pages = PageWalker(file.fileno(), transaction, pause)
             about: dict[bytes, bytes] = {}
             pages.entries("meta", about.update)
-            found = _Verifier(path, stateformat.unpack(path, about.get(stateformat.KEY)))
+            verifier = _Verifier(path, stateformat.unpack(path, about.get(stateformat.KEY)))
             for key, stored in about.items():
-                found.meta(key, stored)
-            pages.entries("root", found.root)
-            pages.entries("nodes", found.nodes)
+                verifier.meta(key, stored)
+            pages.entries("root", verifier.root)
+            pages.entries("nodes", verifier.nodes)
             pages.check_free()
     except DamagedPage as error:
         raise Corrupt(path, error.offset, str(error), ADVICE) from error
@@ -66,7 +66,7 @@ def verify_file(
         if error.errno in _PASSING:
             raise StorageError(f"{path} can not be checked now: {error.strerror}; try again") from error
         raise Corrupt(path, 0, f"it can not be read: {os.strerror(error.errno or 0)}", ADVICE) from error
-    return found.summary()
+    return verifier.summary()
 
 
 def may_be_cut_off(path: str) -> bool:

@@ -278,12 +278,12 @@ class StateDb:
         try:
             with self._txn.cursor() as cursor:
                 walk: Any = cursor.iternext(values=False) if cursor.set_range(start[:KEY_PART_BYTES]) else ()
-                found, stop = first_keys(takewhile(partial(gt, end), walk), end, limit)
+                page_keys, stop = first_keys(takewhile(partial(gt, end), walk), end, limit)
         except lmdb.Error as error:
             raise self._unsound(error) from error
-        if KEY_PART_BYTES in map(len, found):
+        if KEY_PART_BYTES in map(len, page_keys):
             return first_keys((key for key, _ in self.heads(start, end)), end, min(limit, _LONG_KEYS_MAX))
-        return found, stop
+        return page_keys, stop
 
     def meta(self, name: str) -> bytes | None:
         """Returns the meta value that `apply` stored under `name`, or None."""
@@ -372,10 +372,10 @@ class StateDb:
         if stored is not None:
             level = records.unpack(seals.opened(keys.LEVEL, stored)).value[-1]
             stateformat.check_known(self._path, level)
-        found = StateFormat(level, seals.used, self._all_sealed)
-        if found != self._format:
-            txn.put(stateformat.KEY, found.pack(), db=self._databases.meta)
-        return found
+        new_format = StateFormat(level, seals.used, self._all_sealed)
+        if new_format != self._format:
+            txn.put(stateformat.KEY, new_format.pack(), db=self._databases.meta)
+        return new_format
 
     # --- adding checksums to old values; the applier's thread ---
 
@@ -405,15 +405,15 @@ class StateDb:
             size = count = 0
             while count < CHECKSUM_BACKFILL_ROWS and place.database < len(order):
                 database = order[place.database]
-                found = _entries_after(txn, database, place.key)
-                for key, stored in found:
+                entries = _entries_after(txn, database, place.key)
+                for key, stored in entries:
                     if not is_sealed(stored) and self._may_be_sealed(database, key, stored):
                         txn.put(key, sealed(key, stored), db=database)
                         size += len(key) + len(stored)
                         count += 1
                 place = (
-                    _UpgradePosition(place.database, found[-1][0])
-                    if found
+                    _UpgradePosition(place.database, entries[-1][0])
+                    if entries
                     else _UpgradePosition(place.database + 1)
                 )
             self._all_sealed = place.database == len(order)
@@ -607,7 +607,7 @@ class StateDb:
                     except lmdb.Error as error:
                         raise translated(error, self._path) from error
                 try:
-                    found = verify_file(os.path.join(self._path, "data.mdb"), read_view.txn.id(), pause)
+                    summary = verify_file(os.path.join(self._path, "data.mdb"), read_view.txn.id(), pause)
                 except LookupError:
                     continue  # two more transactions ended since the read view was opened
                 except Corrupt:
@@ -615,7 +615,7 @@ class StateDb:
                         raise
                     continue
                 if environment is self._environment:  # else the findings are those of a replaced state
-                    return found
+                    return summary
 
     def adopt(self, newer: Self) -> None:
         """Switches to the database of `newer`, a state fetched from another node. `newer` is unusable

@@ -31,8 +31,8 @@ def unpack(path: str, stored: bytes | None) -> StateFormat:
     """Decodes the format byte. Raises Corrupt if it is invalid, and UpgradeNeeded if a newer release wrote
     it.
     """
-    found = stored[0] if stored is not None and len(stored) == 1 else 0
-    known = StateFormat(found & _LEVEL, bool(found & _SOME), bool(found & _ALL))
+    format_byte = stored[0] if stored is not None and len(stored) == 1 else 0
+    known = StateFormat(format_byte & _LEVEL, bool(format_byte & _SOME), bool(format_byte & _ALL))
     if known.level < levels.FIRST or (known.complete and not known.seals):
         raise Corrupt(path, 0, f"state format {stored!r}", "restore a backup, or another node's state")
     check_known(path, known.level)

@@ -219,10 +219,10 @@ def seek_before(cursor: "lmdb.Cursor[bytes]", node: bytes, end: bytes | None) ->
     """
     if end is None:
         after = (int.from_bytes(node, "big") + 1).to_bytes(NODE_ID_BYTES, "big") if node else b""
-        found = cursor.set_range(after) if after else False
+        is_positioned = cursor.set_range(after) if after else False
     else:
         at = node + end[:KEY_PART_BYTES]
-        found = cursor.set_range(at) if at else cursor.first()
-        if found and len(end) > KEY_PART_BYTES and cursor.key() == at:
+        is_positioned = cursor.set_range(at) if at else cursor.first()
+        if is_positioned and len(end) > KEY_PART_BYTES and cursor.key() == at:
             return True  # the link that `end` runs through
-    return cursor.prev() if found else cursor.last()
+    return cursor.prev() if is_positioned else cursor.last()

@@ -169,10 +169,10 @@ class PageWalker:
         """
         if not self._trees:
             self._walk(_Walk(self._head.main, self._note_tree, numbers=False))
-        found = self._trees.get(tree.encode())
-        if found is None:
+        root = self._trees.get(tree.encode())
+        if root is None:
             raise DamagedPage(0, f"the tree {tree!r} is missing")
-        self._walk(_Walk(found, look, numbers=False))
+        self._walk(_Walk(root, look, numbers=False))
 
     def freed_up_to(self, transaction: int) -> list[int]:
         """Returns the sorted free pages that no read view from `transaction` on uses. Call it instead of
@@ -184,11 +184,11 @@ class PageWalker:
             for key, value in entries:
                 if int.from_bytes(key, "little") <= transaction:
                     (count,) = _NUMBER.unpack_from(value)
-                    found.extend(Struct(f"<{count}Q").unpack_from(value, _NUMBER.size))
+                    free_pages.extend(Struct(f"<{count}Q").unpack_from(value, _NUMBER.size))
 
-        found: list[int] = []
+        free_pages: list[int] = []
         self._walk(_Walk(self._head.free, note, numbers=True))
-        return sorted(found)
+        return sorted(free_pages)
 
     # --- the head of the file ---
 
@@ -196,12 +196,12 @@ class PageWalker:
         heads = self._heads()
         while (again := self._heads()) != heads:  # one was being written
             heads = again
-        found = [self._unpack_head(number, page) for number, page in enumerate(heads)]
+        candidates = [self._unpack_head(number, page) for number, page in enumerate(heads)]
         if transaction is not None:
-            found = [head for head in found if head.transaction == transaction]
-            if not found:
+            candidates = [head for head in candidates if head.transaction == transaction]
+            if not candidates:
                 raise LookupError(transaction)
-        return max(found, key=lambda head: head.transaction)
+        return max(candidates, key=lambda head: head.transaction)
 
     def _heads(self) -> list[bytes]:
         first = self._read(0)
@@ -212,13 +212,19 @@ class PageWalker:
         return [first[:_PAGE_BYTES_MIN], self._read(1)[:_PAGE_BYTES_MIN]]
 
     def _unpack_head(self, number: int, page: bytes) -> _Head:
-        found, _, flags, _, _ = _PAGE.unpack_from(page)
+        stored_number, _, flags, _, _ = _PAGE.unpack_from(page)
         magic, version = _META.unpack_from(page, _PAGE.size)
         free = _Tree(*_TREE.unpack_from(page, _TREES_AT))
         main = _Tree(*_TREE.unpack_from(page, _TREES_AT + _TREE.size))
         last, transaction = _LAST.unpack_from(page, _TREES_AT + 2 * _TREE.size)
         at = number * self._page_bytes
-        if (found, flags, magic, version, free.pad) != (number, _HEAD, _MAGIC, _VERSION, self._page_bytes):
+        if (stored_number, flags, magic, version, free.pad) != (
+            number,
+            _HEAD,
+            _MAGIC,
+            _VERSION,
+            self._page_bytes,
+        ):
             raise DamagedPage(at, "this is no head of a file of LMDB")
         if (free.flags, main.flags, main.pad) != (_NUMBERS, 0, 0):
             raise DamagedPage(at, "its first trees are none of LMDB's")
@@ -297,11 +303,11 @@ class PageWalker:
         """
         self._pause()
         page = self._read(number)
-        found, _, flags, lower, upper = _PAGE.unpack_from(page)
+        stored_number, _, flags, lower, upper = _PAGE.unpack_from(page)
         is_leaf = level == walk.tree.depth
         at = number * self._page_bytes
-        if (found, flags) != (number, _LEAF if is_leaf else _BRANCH):
-            raise DamagedPage(at, f"another page: number {found}, flags {flags}")
+        if (stored_number, flags) != (number, _LEAF if is_leaf else _BRANCH):
+            raise DamagedPage(at, f"another page: number {stored_number}, flags {flags}")
         # The places, of two bytes each, end at `lower`. The nodes begin at `upper`.
         if lower & 1 or not _PAGE.size < lower <= upper <= self._page_bytes:
             raise DamagedPage(at, f"its head makes no sense: nodes from {upper}, their places up to {lower}")
@@ -310,8 +316,8 @@ class PageWalker:
             raise DamagedPage(at, "a node outside of it")
         self._parent = number
         read = self._leaf if is_leaf else self._branch
-        entries, taken = read(walk, page, places)
-        if taken != self._page_bytes - upper:
+        entries, node_bytes = read(walk, page, places)
+        if node_bytes != self._page_bytes - upper:
             raise DamagedPage(at, "its nodes do not fill it")
         # Little-endian numbers sort as bytes once they are reversed.
         keys = [key[::-1] for key, _ in entries] if walk.numbers else [key for key, _ in entries]
@@ -338,18 +344,18 @@ class PageWalker:
         take.
         """
         entries = []
-        taken = 0
+        node_bytes = 0
         for place in places:
             start = place + _NODE.size
             size = int.from_bytes(page[place + 6 : start], "little")
             entries.append((page[start : start + size], page[place : place + 6]))
-            taken += _NODE.size + size + (size & 1)
-        return entries, taken
+            node_bytes += _NODE.size + size + (size & 1)
+        return entries, node_bytes
 
     def _leaf(self, walk: _Walk, page: bytes, places: tuple[int, ...]) -> tuple[list[_Entry], int]:
         """Parses a leaf page. Returns (key, value) of each node, and the bytes that the nodes take."""
         entries = []
-        taken = 0
+        node_bytes = 0
         unpack = _NODE.unpack_from
         size = self._page_bytes
         for place in places:
@@ -363,9 +369,9 @@ class PageWalker:
                 raise DamagedPage(self._parent * self._page_bytes, "a node that makes no sense")
             else:
                 value = page[middle:end]
-            taken += (end - place + 1) & ~1
+            node_bytes += (end - place + 1) & ~1
             entries.append((page[place + 8 : middle], value))
-        return entries, taken
+        return entries, node_bytes
 
     def _large(self, walk: _Walk, page: bytes, at: int, length: int) -> bytes:
         """Reads a value that is stored in overflow pages."""
@@ -373,9 +379,9 @@ class PageWalker:
         needed = (_PAGE.size + length - 1) // self._page_bytes + 1
         self._use(first, needed)
         pages = self._read(first, needed)
-        found, _, flags, _, _ = _PAGE.unpack_from(pages)
+        stored_number, _, flags, _, _ = _PAGE.unpack_from(pages)
         (count,) = _OVERFLOW_PAGES.unpack_from(pages)
-        if (found, flags) != (first, _OVERFLOW) or not needed <= count <= len(self._used) - first:
+        if (stored_number, flags) != (first, _OVERFLOW) or not needed <= count <= len(self._used) - first:
             raise DamagedPage(first * self._page_bytes, "not the pages of a large value")
         self._use(first + needed, count - needed)
         walk.overflow_pages += count
@@ -398,8 +404,8 @@ class RawPages:
         wrong.
         """
         page = self._read(number)
-        found, _, flags, lower, _ = _PAGE.unpack_from(page)
-        if (found, flags) != (number, _LEAF):
+        stored_number, _, flags, lower, _ = _PAGE.unpack_from(page)
+        if (stored_number, flags) != (number, _LEAF):
             return [], False
         slots = range(_PAGE.size, min(lower, self.page_bytes) - 1, 2)
         nodes = [self._node(page, int.from_bytes(page[at : at + 2], "little")) for at in slots]

@@ -71,19 +71,19 @@ def collect(path: Path, *, previous: bool = False, uses_heads: bool = True) -> S
         heads = _heads(file.fileno()) if uses_heads else []
         if previous and len(heads) < 2:
             return SalvagedRows({})
-        found = _Collector(file.fileno(), heads[previous] if heads else None)
+        collector = _Collector(file.fileno(), heads[previous] if heads else None)
         if not previous:
-            found.fill_gaps()
-        return found.remains()
+            collector.fill_gaps()
+        return collector.remains()
 
 
 def _heads(file: int) -> list[int]:
     """Returns the numbers of the readable meta pages, newest first."""
-    found = []
+    readable = []
     for head in (0, 1):
         with suppress(DamagedPage):
-            found.append((PageWalker(file, head=head, gaps=[]).transaction, head))
-    return [head for _, head in sorted(found, reverse=True)]
+            readable.append((PageWalker(file, head=head, gaps=[]).transaction, head))
+    return [head for _, head in sorted(readable, reverse=True)]
 
 
 def _tree_of(key: bytes) -> str:
@@ -186,10 +186,10 @@ class _Collector:
                     self._note_format(entries)
                     doubtful.append(entries)
             if number in named:
-                found = sorted(self._loose.search(number, is_sound))
-                if not {*found} <= {*entries}:
+                sound_entries = sorted(self._loose.search(number, is_sound))
+                if not {*sound_entries} <= {*entries}:
                     self._mended.discard(number)
-                    doubtful.append(found)
+                    doubtful.append(sound_entries)
         self._take_newest(doubtful)
 
     def _free_pages(self) -> tuple[set[int], bool]:
@@ -229,8 +229,8 @@ class _Collector:
                     version = (_revision(key, value), revision, value)
                     newest[key] = max(version, newest.get(key, version))
         # A row of the store's own, or of a snapshot, may be written long after the revision that it carries.
-        own = (key for key in newest if key < keys.USER_START or key.startswith(snapshots.KEPT))
-        ordered = sorted(key for key in newest.keys() - own if _tree_of(key) == _ROOT)
+        undatable = (key for key in newest if key < keys.USER_START or key.startswith(snapshots.KEPT))
+        ordered = sorted(key for key in newest.keys() - undatable if _tree_of(key) == _ROOT)
         for revision, values in dated:
             if _tree_of(min(values)) == _ROOT:
                 for key in ordered[bisect_left(ordered, min(values)) : bisect_right(ordered, max(values))]:
@@ -276,18 +276,18 @@ class _Collector:
         """Returns the key ranges in which rows may still be missing, including those below the links of long
         keys.
         """
-        found: list[tuple[bytes, bytes | None]] = []
+        spans: list[tuple[bytes, bytes | None]] = []
         for gap in self._gaps[_ROOT]:
             if gap.page not in self._mended:
-                found.append((found.pop()[0] if found and found[-1][1] == gap.low else gap.low, gap.high))
+                spans.append((spans.pop()[0] if spans and spans[-1][1] == gap.low else gap.low, gap.high))
         gaps = [gap for gap in self._gaps[_NODES] if gap.page not in self._mended]
         for node, key in sorted(links.items()):
             is_hit = any(
                 gap.low[:NODE_ID_BYTES] <= node and (gap.high is None or node < gap.high) for gap in gaps
             )
             if is_hit and (name := _name(key, links)) is not None:
-                found.append((name, name + b"\xff"))
-        return found
+                spans.append((name, name + b"\xff"))
+        return spans
 
 
 def _is_of_lmdb(entries: Iterable[_Entry]) -> bool:

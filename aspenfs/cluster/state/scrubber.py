@@ -77,7 +77,7 @@ class Scrubber:
 
     async def _scrub(self) -> None:
         try:
-            found = await trio.to_thread.run_sync(self._walk)
+            summary = await trio.to_thread.run_sync(self._walk)
         except Corrupt as error:
             self._damage.note(error)
         except (_GivenUp, Closed, StorageError) as error:
@@ -87,9 +87,9 @@ class Scrubber:
             recurring.SCRUBBING.succeeded()
             logger.info(
                 "index=%d state looked over rows=%d damaged=%d",
-                found.applied_index,
-                found.keys,
-                len(found.damaged),
+                summary.applied_index,
+                summary.keys,
+                len(summary.damaged),
             )
 
     def _walk(self) -> StateCheckSummary:
@@ -107,6 +107,6 @@ class Scrubber:
             time.sleep((time.thread_time() - resumed_s) * (100 - DIGEST_PERCENT) / DIGEST_PERCENT)
             resumed_s = time.thread_time()
 
-        found = self._state.verify(pause)
-        self._damage.note_rows(found.damaged)
-        return found
+        summary = self._state.verify(pause)
+        self._damage.note_rows(summary.damaged)
+        return summary

@@ -100,11 +100,11 @@ class Checkpoints:
         """Returns the digest at checkpoint `index`, a string with the reason why there is none, or None if
         pending.
         """
-        found = self._digests.get(index) or self._missed.get(index)
+        outcome = self._digests.get(index) or self._missed.get(index)
         pinned = any(pin is not None and pin.index == index for pin in (self._walked, self._next))
-        if found is None and not pinned and self._applier.reported_index >= index:
+        if outcome is None and not pinned and self._applier.reported_index >= index:
             return "it did not look at its state there"
-        return found
+        return outcome
 
     def hurry(self, index: int) -> None:
         """Speeds up the digest for checkpoint `index`, because a caller is waiting for it."""
@@ -162,26 +162,26 @@ class Checkpoints:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._enforce_bounds, pin)
-                found = await trio.to_thread.run_sync(pin.walk)
+                digest = await trio.to_thread.run_sync(pin.walk)
                 nursery.cancel_scope.cancel()
         finally:
             self._walked = None
             pin.end()
-        if found is None or generation != self._generation:
-            self._miss(pin.index, pin.why if found is None else _REPLACED)
+        if digest is None or generation != self._generation:
+            self._miss(pin.index, pin.why if digest is None else _REPLACED)
             return
-        self._digests[pin.index] = found
+        self._digests[pin.index] = digest
         while len(self._digests) > _KEPT:
             del self._digests[next(iter(self._digests))]
         logger.info(
             "index=%d state digest=%s rows=%d cpu_ms=%d",
-            found.index,
-            found.digest.hex()[:16],
-            found.rows,
-            found.cpu_s * 1000,
+            digest.index,
+            digest.digest.hex()[:16],
+            digest.rows,
+            digest.cpu_s * 1000,
         )
         for callback in self.digested:
-            callback(found)
+            callback(digest)
 
     async def _enforce_bounds(self, pin: "_Pin") -> None:
         try:
@@ -241,17 +241,19 @@ class _Pin:
         """Computes the digest, in a worker thread. Returns None if it was given up."""
         began_s = self._resumed_s = time.thread_time()
         try:
-            found = digest_of(self._read_view, self._pause)
+            state_digest = digest_of(self._read_view, self._pause)
         except _GivenUp:
             return None
         except Corrupt as error:
             logger.error("index=%d the state can not be read: %s", self.index, error)
-            found = StateDigest(self.index, UNREADABLE, 0)
+            state_digest = StateDigest(self.index, UNREADABLE, 0)
         except Exception:
             # An unreadable state differs from the other members', whatever the cause.
             logger.exception("index=%d the state can not be read", self.index)
-            found = StateDigest(self.index, UNREADABLE, 0)
-        return CheckpointDigest(self.index, found.digest, found.rows, time.thread_time() - began_s)
+            state_digest = StateDigest(self.index, UNREADABLE, 0)
+        return CheckpointDigest(
+            self.index, state_digest.digest, state_digest.rows, time.thread_time() - began_s
+        )
 
     def _pause(self) -> None:
         """Throttles the digest by sleeping in proportion to the CPU time used since the last pause.

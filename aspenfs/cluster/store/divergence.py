@@ -127,13 +127,13 @@ class _Round:
         self.verdict: DigestComparison | None = None  # set when it is over, unless it failed
 
     def judged(self, configuration: Configuration, now_ns: int) -> DigestComparison:
-        told = {node: digest.digest for node, digest in sorted(self.told.items())}
+        digests = {node: digest.digest for node, digest in sorted(self.told.items())}
         silent = {
             node: self.silent.get(node, "it took too long")
             for node in _members(configuration)
-            if node not in told
+            if node not in digests
         }
-        return DigestComparison(self.index, now_ns, majority(configuration, told), told, silent)
+        return DigestComparison(self.index, now_ns, majority(configuration, digests), digests, silent)
 
 
 class DivergenceDetector:
@@ -278,14 +278,14 @@ class DivergenceDetector:
         NoQuorum.
         """
         async with self._beginning:
-            found = self._round
-            if found is None or found.over.is_set():
+            comparison = self._round
+            if comparison is None or comparison.over.is_set():
                 index = await self._store.checkpoint()
                 assert self._nursery is not None, "compared before `run`"
-                found = self._round = _Round(index, hurry=hurry)
-                self._nursery.start_soon(self._compare, found)
-            found.hurry = found.hurry or hurry
-            return found
+                comparison = self._round = _Round(index, hurry=hurry)
+                self._nursery.start_soon(self._compare, comparison)
+            comparison.hurry = comparison.hurry or hurry
+            return comparison
 
     async def _compare(self, found: _Round) -> None:
         configuration = self._store.consensus.configuration
@@ -362,10 +362,10 @@ class DivergenceDetector:
             return {"why": IN_QUARANTINE}
         if hurry:
             self._checkpoints.hurry(index)
-        found = self._checkpoints.find(index)
-        if isinstance(found, CheckpointDigest):
-            return {"digest": found.digest, "rows": found.rows, "cpu_ms": int(found.cpu_s * 1000)}
-        return {} if found is None else {"why": found}
+        outcome = self._checkpoints.find(index)
+        if isinstance(outcome, CheckpointDigest):
+            return {"digest": outcome.digest, "rows": outcome.rows, "cpu_ms": int(outcome.cpu_s * 1000)}
+        return {} if outcome is None else {"why": outcome}
 
     async def _answer_compare(self, node: int, body: Any) -> dict[str, Any]:
         """Handles the request `state.compare` on the leader: starts or joins a comparison, and waits briefly
@@ -378,14 +378,17 @@ class DivergenceDetector:
                 pass
             case _:
                 raise errors.InvalidArgument("a comparison is asked for by its index, or 0")
-        found = self._round
-        if not index or found is None or found.index != index:
-            found = await self._begin(hurry=True)
+        comparison = self._round
+        if not index or comparison is None or comparison.index != index:
+            comparison = await self._begin(hurry=True)
         with trio.move_on_after(_ANSWER_S):
-            await found.over.wait()
-        if found.over.is_set() and found.verdict is None:
+            await comparison.over.wait()
+        if comparison.over.is_set() and comparison.verdict is None:
             raise errors.NoQuorum("the comparison came to nothing: try again")
-        return {"index": found.index, "verdict": pack(found.verdict) if found.verdict is not None else None}
+        return {
+            "index": comparison.index,
+            "verdict": pack(comparison.verdict) if comparison.verdict is not None else None,
+        }
 
     async def compare(self, waits: Callable[[int], Awaitable[object]]) -> DigestComparison:
         """Has the leader compare all members' states now, and returns the result.
@@ -396,7 +399,7 @@ class DivergenceDetector:
         """
         if self._store.alone:
             raise errors.InvalidArgument("this node is alone: there is nothing to compare its state with")
-        own = self._store.node_id
+        own_id = self._store.node_id
         failures = 0
         index = 0
         while True:
@@ -405,8 +408,8 @@ class DivergenceDetector:
             leader = self._store.consensus.leader
             body = {"index": index}
             try:
-                if leader == own:
-                    answer = await self._answer_compare(own, body)
+                if leader == own_id:
+                    answer = await self._answer_compare(own_id, body)
                 elif leader:
                     answer = await self._peers.request(leader, COMPARE, body, timeout_s=_COMPARE_S)
                 else:
@@ -459,17 +462,17 @@ class DivergenceDetector:
         both.
         """
         verdict = self.latest
-        own = self._checkpoints.find(verdict.index) if verdict is not None else None
-        if verdict is None or not isinstance(own, CheckpointDigest):
+        own_digest = self._checkpoints.find(verdict.index) if verdict is not None else None
+        if verdict is None or not isinstance(own_digest, CheckpointDigest):
             return
         right = verdict.digest
-        if not right and own.digest == UNREADABLE:
+        if not right and own_digest.digest == UNREADABLE:
             # No majority, but checksums prove this node's state bad. All readable states must agree.
             readable = set(verdict.told.values()) - {UNREADABLE}
             right = readable.pop() if len(readable) == 1 else b""
-        if right and own.digest != right:
+        if right and own_digest.digest != right:
             sources = tuple(node for node, digest in verdict.told.items() if digest == right)
-            self._bad = StateQuarantine(verdict.index, right, own.digest, sources)
+            self._bad = StateQuarantine(verdict.index, right, own_digest.digest, sources)
             self._found.set()
 
 

@@ -50,8 +50,10 @@ class BusyKeys:
 
     def since(self, revision: int) -> list[bytes]:
         """Returns keys whose last values stay in the history when it is compacted at `revision`."""
-        found = self._replaced.items()
-        return [key for key, at in found if len(at) == spared.ROWS_MAX and at[0] >= revision][:_BUSY_KEYS_MAX]
+        replaced = self._replaced.items()
+        return [key for key, at in replaced if len(at) == spared.ROWS_MAX and at[0] >= revision][
+            :_BUSY_KEYS_MAX
+        ]
 
 
 class HistoryCompaction:

@@ -502,8 +502,8 @@ class NodeStore:
         """
         if self.health.is_closed:
             raise errors.Closed("the store is closed")
-        own = figures(self._storage, self.engine, self.pipeline, self.condition)
-        return own | self.consensus.status() | {"state_damaged_rows": len(self.damage.rows)}
+        store_figures = figures(self._storage, self.engine, self.pipeline, self.condition)
+        return store_figures | self.consensus.status() | {"state_damaged_rows": len(self.damage.rows)}
 
 
 def _log_observer_error(error: Exception) -> None:

@@ -55,15 +55,15 @@ def quarantined(directory: Path, node: int, damage: Corrupt) -> StateQuarantine:
 
     Raises `damage` if the node is the only member, or if its configuration and applied index are uncertain.
     """
-    found = collect(file_of(directory))
-    if not found.has_meta:
+    salvaged = collect(file_of(directory))
+    if not salvaged.has_meta:
         raise damage
-    others = sorted(decode_configuration(found.meta[CONFIGURATION]).members - {node})
+    others = sorted(decode_configuration(salvaged.meta[CONFIGURATION]).members - {node})
     if not others:
         raise damage
-    marker = StateQuarantine(found.index, b"", b"", tuple(others))
+    marker = StateQuarantine(salvaged.index, b"", b"", tuple(others))
     quarantine.write(directory, marker)
-    rebuild(directory, found, found.index, found.meta)
+    rebuild(directory, salvaged, salvaged.index, salvaged.meta)
     return marker
 
 
@@ -85,7 +85,7 @@ def rebuild(
     try:
         _write(directory / new, found, index, meta, complete)
         state_swap.sync_tree(disk, new)
-        kept = _keep(directory)
+        damaged_file = _keep(directory)
     except BaseException as error:
         state_swap.remove_tree(disk, new)
         if isinstance(error, OSError):
@@ -94,7 +94,7 @@ def rebuild(
     state_swap.commit(disk, state_swap.Swap((STATE_DIRECTORY,)))  # its first sync makes the kept name durable
     state_swap.carry_out(disk)
     state_swap.finish(disk)
-    return kept
+    return damaged_file
 
 
 def _write(
@@ -122,7 +122,7 @@ def _keep(directory: Path) -> Path:
     """Hard-links the damaged file to an unused backup name, and returns that path."""
     file = file_of(directory)
     names = (directory / f"{_KEPT}{number}" for number in count(1))
-    kept = next(name for name in names if not name.exists() or name.samefile(file))
-    if not kept.exists():  # else an interrupted salvage has made it
-        os.link(file, kept)
-    return kept
+    backup = next(name for name in names if not name.exists() or name.samefile(file))
+    if not backup.exists():  # else an interrupted salvage has made it
+        os.link(file, backup)
+    return backup

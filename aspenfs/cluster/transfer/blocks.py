@@ -78,7 +78,7 @@ def finish_load(state: StateDb, index: int, term: int, configuration: bytes | No
         meta[CONFIGURATION] = configuration
     state.apply([], index, meta)
     with state.read_view() as read_view:
-        found = digest_of(read_view)
-    if found.digest != digest:
+        read_back = digest_of(read_view)
+    if read_back.digest != digest:
         raise Corrupt("the state just made", 0, "it reads back as another one", "try again; check the disk")
     state.sync()

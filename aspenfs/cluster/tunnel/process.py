@@ -245,22 +245,22 @@ async def _free(places: Places) -> Places:
     """Returns one of the addresses for each family, once they can be bound. Raises OSError, with the errno
     that Iroh would not give.
     """
-    found: dict[socket.AddressFamily, tuple[str, int]] = {}
+    by_family: dict[socket.AddressFamily, tuple[str, int]] = {}
     end_s = time.monotonic() + _RELEASE_S
     for host, port in places:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        while family not in found:
+        while family not in by_family:
             try:
                 with socket.socket(family, socket.SOCK_DGRAM) as probe:
                     probe.bind((host, port))
-                found[family] = host, port
+                by_family[family] = host, port
             except OSError as error:
-                if error.errno in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL) and found:
+                if error.errno in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL) and by_family:
                     break  # a host without IPv6
                 if error.errno != errno.EADDRINUSE or time.monotonic() > end_s:
                     raise
                 await asyncio.sleep(_LOOK_S)
-    return list(found.values())
+    return list(by_family.values())
 
 
 async def _ignore_callers(endpoint: iroh.Endpoint) -> None:

@@ -118,8 +118,8 @@ async def _ask(request: Mapping[str, Any], kind: socket.SocketKind) -> socket.so
 
 async def _resolve(host: str, port: int) -> list[tuple[str, int]]:
     """Returns the numeric addresses of a host; for "" those that mean every interface."""
-    found = await trio.socket.getaddrinfo(host or None, port, type=socket.SOCK_DGRAM, flags=socket.AI_PASSIVE)
-    return [(str(address[0]), port) for _, _, _, _, address in found]
+    infos = await trio.socket.getaddrinfo(host or None, port, type=socket.SOCK_DGRAM, flags=socket.AI_PASSIVE)
+    return [(str(address[0]), port) for _, _, _, _, address in infos]
 
 
 async def connect(key: str, host: str, port: int, relay: str) -> socket.socket:

@@ -49,13 +49,13 @@ class KernelSync:
         try:
             if not hasattr(linux_aio, "Context"):  # it is None if caio's own trial has failed
                 raise OSError("io_setup(2) is refused, or fs.aio-max-nr is used up")
-            made = cls(linux_aio.Context(max_requests=_FILES_MAX))
-            os.set_inheritable(made._context.fileno, False)
-            made._try(directory)
+            kernel_sync = cls(linux_aio.Context(max_requests=_FILES_MAX))
+            os.set_inheritable(kernel_sync._context.fileno, False)
+            kernel_sync._try(directory)
         except (OSError, OverflowError, SystemError, ValueError) as error:
             logger.info("syncs are made by a thread: asynchronous ones do not work here: %s", error)
             return None
-        return made
+        return kernel_sync
 
     def _try(self, directory: str | os.PathLike[str]) -> None:
         answers: list[OSError | None] = []

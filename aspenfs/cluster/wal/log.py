@@ -126,28 +126,28 @@ class Wal:
         """
         assert len(cluster_id) == CLUSTER_ID_BYTES
         assert segment_bytes >= SEGMENT_BYTES_MIN
-        found = open_directory(disk, directory, cluster_id)
+        recovered = open_directory(disk, directory, cluster_id)
         pool = SegmentPool(
             disk,
             directory,
             cluster_id,
             segment_bytes,
-            next_number=found.next_number,
-            has_spare=found.has_spare,
+            next_number=recovered.next_number,
+            has_spare=recovered.has_spare,
             background=background,
         )
         try:
-            wal = cls(disk, directory, pool, found)
-            make_durable(found, pool, directory)
+            wal = cls(disk, directory, pool, recovered)
+            make_durable(recovered, pool, directory)
             wal._seal_tail(mark_synced)
             pool.stir()
         except OSError as error:
             pool.close()
-            found.close()
+            recovered.close()
             raise SyncFailed(f"fdatasync of the log failed while opening it: {error}") from error
         except BaseException:
             pool.close()
-            found.close()
+            recovered.close()
             raise
         return wal
 
@@ -361,7 +361,7 @@ class Wal:
                 return
             self._first_index = max(self._first_index, min(segment.base for segment in segments) + 1)
             oldest = (segments[0].number, 0)
-            self._truncations = [each for each in self._truncations if each[0] >= oldest]
+            self._truncations = [truncation for truncation in self._truncations if truncation[0] >= oldest]
         self._pool.retire(names)
 
     # --- durability ---

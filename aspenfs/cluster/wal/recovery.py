@@ -200,15 +200,15 @@ def recover(disk: Disk, directory: str, cluster_id: bytes | None) -> RecoveredLo
 
     Raises Corrupt for damage, StorageError for a log of another cluster or a newer format.
     """
-    found = RecoveredLog()
-    candidates = _open_segments(disk, directory, cluster_id, found)
+    recovered = RecoveredLog()
+    candidates = _open_segments(disk, directory, cluster_id, recovered)
     try:
-        _follow_chain(candidates, found)
+        _follow_chain(candidates, recovered)
     except BaseException:
         for segment in candidates:
             segment.file.close()
         raise
-    return found
+    return recovered
 
 
 def _open_segments(
@@ -371,18 +371,24 @@ class WalReport(NamedTuple):
 def verify(disk: Disk, directory: str, cluster_id: bytes | None = None) -> WalReport:
     """Checks all valid frames of a log without changing it. The log must not be open for appending."""
     try:
-        found = recover(disk, directory, cluster_id)
+        recovered = recover(disk, directory, cluster_id)
     except StorageError as error:
         return WalReport([], 0, 0, None, 0, 0, str(error))
     segments = [
-        SegmentReport(s.name, s.base + 1, s.last_index, s.frames, s.end, s.size) for s in found.segments
+        SegmentReport(s.name, s.base + 1, s.last_index, s.frames, s.end, s.size) for s in recovered.segments
     ]
     unsynced = 0
-    for segment in found.segments:
-        number, offset = found.synced
+    for segment in recovered.segments:
+        number, offset = recovered.synced
         if segment.number >= number:
             unsynced += segment.end - (offset if segment.number == number else FIRST_FRAME)
-    found.close()
+    recovered.close()
     return WalReport(
-        segments, found.first_index, found.last_index, found.hard_state, unsynced, found.torn_bytes, None
+        segments,
+        recovered.first_index,
+        recovered.last_index,
+        recovered.hard_state,
+        unsynced,
+        recovered.torn_bytes,
+        None,
     )

@@ -198,11 +198,11 @@ class Syncer:
     def _run(self, loop: LoopToken) -> None:
         while self._queue.get():
             try:
-                told = self.sync_now()
+                outcome = self.sync_now()
             except BaseException as error:
                 loop.run_sync_soon(self._failed, error)
                 return
-            loop.run_sync_soon(self._thread_ended, *told)
+            loop.run_sync_soon(self._thread_ended, *outcome)
 
     def _thread_ended(self, ticket: int, index: int) -> None:
         self._queued -= 1
