@@ -126,7 +126,7 @@ class ForgeRowCheck:
 
     def _rules(self, identity: bytes, settings: RepositorySettings) -> Iterator[Fault]:
         """Finds the rules for which `--protect` of releases up to 0.5.0 took a full pattern for a branch."""
-        for rule in (one for one in settings.rules if one.refs.startswith("refs/heads/refs/")):
+        for rule in (rule for rule in settings.rules if rule.refs.startswith("refs/heads/refs/")):
             if not any(rule.matches(ref) for ref, _ in self._below(rows.REF + identity)):
                 meant = shlex.quote(rule.refs.removeprefix("refs/heads/"))
                 command = f"aspen forge set {settings.name} --protect {meant}"
@@ -155,9 +155,9 @@ class ForgeRowCheck:
         for kind in KINDS:
             for state in STATES:
                 place = listing_of(kind, state)
-                if (found := rows.counter(counts, place)) != listed[place]:
+                if (stored_count := rows.counter(counts, place)) != listed[place]:
                     mend = merge(key, patch(8 * place, listed[place].to_bytes(8, "little")))
-                    yield f"the {state} {kind} count is {found}, should be {listed[place]}", [mend]
+                    yield f"the {state} {kind} count is {stored_count}, should be {listed[place]}", [mend]
 
     def _item(self, identity: bytes, item: TrackerItem) -> Iterator[Fault]:
         suffix = identity + item.number.to_bytes(4)

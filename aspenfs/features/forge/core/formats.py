@@ -41,7 +41,7 @@ class ObjectFormat:
 
 SHA1: Final = ObjectFormat("sha1", "SHA-1", 20)
 SHA256: Final = ObjectFormat("sha256", "SHA-256", 32)
-FORMATS: Final = {one.name: one for one in (SHA1, SHA256)}
+FORMATS: Final = {object_format.name: object_format for object_format in (SHA1, SHA256)}
 
 CONFIG_VERSION: Final = b"\trepositoryformatversion = 0\n"
 

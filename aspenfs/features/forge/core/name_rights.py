@@ -33,7 +33,9 @@ class NameRights:
         if all(map(OF_ONE_TOKEN.fullmatch, policy_names(self._store))):
             return
         try:
-            policies = [one for one in await self._core.policies() if not OF_ONE_TOKEN.fullmatch(one.name)]
+            policies = [
+                policy for policy in await self._core.policies() if not OF_ONE_TOKEN.fullmatch(policy.name)
+            ]
         except errors.Sealed:
             raise errors.Sealed(
                 "a rename could lift the deny of a policy, which a sealed member cannot read: "
@@ -62,9 +64,9 @@ class NameRights:
         if top not in (PATH, CHECKS_PATH) or name.endswith("*"):
             return path
         start = _prefix(name)
-        if not (found := self._store.range(start + _time(since_ns), prefix_end(start), limit=1)):
+        if not (renames := self._store.range(start + _time(since_ns), prefix_end(start), limit=1)):
             return path
-        row = self._store.get(rows.SETTINGS + found[0][1].value)
+        row = self._store.get(rows.SETTINGS + renames[0][1].value)
         settings = read_settings(row.value) if row else None
         return f"{top}/{settings.name}" if settings and not settings.deleted else ""
 

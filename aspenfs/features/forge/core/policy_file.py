@@ -58,12 +58,12 @@ def parse(text: str) -> dict[str, Any]:
     if len(text) > FILE_BYTES_MAX:
         raise errors.TooLarge(f"policy: the limit is {FILE_BYTES_MAX} bytes")
     try:
-        given = tomllib.loads(text.removeprefix("\ufeff"))
+        policy = tomllib.loads(text.removeprefix("\ufeff"))
     except ValueError as error:
         raise errors.InvalidArgument(f"policy: {error}") from None
     except RecursionError:
         raise errors.InvalidArgument("policy: lists are nested too deeply") from None
-    if unknown := given.keys() - FIELDS:
+    if unknown := policy.keys() - FIELDS:
         name = min(unknown)
         advice = f"there are {', '.join(FIELDS)}"
         if name in RefRule.__annotations__:
@@ -71,9 +71,9 @@ def parse(text: str) -> dict[str, Any]:
         raise errors.InvalidArgument(f"no field is called {name!r}; {advice}").because(Reason.UNKNOWN_FIELD)
     # So an empty file, or one with rules alone, neither opens the repository nor locks its admins out.
     for name in ("readers", "writers", "admins"):
-        if name not in given:
+        if name not in policy:
             raise errors.InvalidArgument(f"{name}: is missing above the first rule; `{name} = []` is nobody")
-    return dict.fromkeys(FIELDS, ()) | given
+    return dict.fromkeys(FIELDS, ()) | policy
 
 
 def check_start(settings: RepositorySettings, text: str) -> None:

@@ -62,8 +62,8 @@ class Principal(NamedTuple):
         return bool(self._own_name())
 
     def _own_name(self) -> str:
-        own = (name for name in self.names if name not in ("*", ANONYMOUS) and not name.startswith("@"))
-        return self.person or min(own, key=lambda name: (name.isdigit(), name), default="")
+        own_names = (name for name in self.names if name not in ("*", ANONYMOUS) and not name.startswith("@"))
+        return self.person or min(own_names, key=lambda name: (name.isdigit(), name), default="")
 
 
 ANONYMOUS = "anonymous"  # as a reader: everybody, also without a token

@@ -15,9 +15,9 @@ def capabilities(reads: Sequence[str], writes: Sequence[str], checks: Sequence[s
 
     Raises InvalidArgument for any other.
     """
-    grants = [(f"{PATH}/{_pattern(one)}", "read") for one in (*reads, *writes, *checks)]
-    grants += [(f"{PATH}/{_pattern(one)}", "update") for one in writes]
-    grants += [(f"{CHECKS_PATH}/{_pattern(one)}", "update") for one in checks]
+    grants = [(f"{PATH}/{_pattern(text)}", "read") for text in (*reads, *writes, *checks)]
+    grants += [(f"{PATH}/{_pattern(text)}", "update") for text in writes]
+    grants += [(f"{CHECKS_PATH}/{_pattern(text)}", "update") for text in checks]
     # Only the narrowest rule counts, so it repeats what the wider ones allow.
     return {
         path: sorted({word for wide, word in grants if fnmatchcase(path, wide)})

@@ -41,8 +41,8 @@ class PijulRepository:
     # --- reading ---
 
     def channel_names(self) -> list[str]:
-        found = self._store.range(self._channels, prefix_end(self._channels), keys_only=True)
-        return [key.removeprefix(self._channels).decode() for key, _ in found]
+        channel_rows = self._store.range(self._channels, prefix_end(self._channels), keys_only=True)
+        return [key.removeprefix(self._channels).decode() for key, _ in channel_rows]
 
     def find_channel(self, name: str) -> Channel | None:
         record = self._store.get(self._channel_key(name)) if records.CHANNEL_NAME.fullmatch(name) else None
@@ -50,10 +50,10 @@ class PijulRepository:
 
     def channel(self, name: str) -> Channel:
         """Raises NotFound."""
-        if (found := self.find_channel(name)) is None:
+        if (channel := self.find_channel(name)) is None:
             advice = f"`aspen forge channel create {self.repository.settings.name} NAME` makes one"
             raise errors.NotFound(f"there is no channel {name[:100]!r}: {advice}")
-        return found
+        return channel
 
     def _channel_key(self, name: str) -> bytes:
         return self._channels + name.encode()
@@ -64,14 +64,14 @@ class PijulRepository:
 
     def change(self, name: bytes) -> Change:
         """Raises NotFound."""
-        if (found := self.find_change(name)) is None:
+        if (change := self.find_change(name)) is None:
             raise errors.NotFound(f"there is no change {spell(name)}")
-        return found
+        return change
 
     async def change_names(self) -> list[bytes]:
         """Returns the names of all stored changes, also of those that are on no channel."""
-        found = self.repository.git_objects.walk(self._changes, prefix_end(self._changes))
-        return [key.removeprefix(self._changes) async for key, _ in found]
+        change_rows = self.repository.git_objects.walk(self._changes, prefix_end(self._changes))
+        return [key.removeprefix(self._changes) async for key, _ in change_rows]
 
     async def walk(self, names: Collection[bytes]) -> AsyncIterator[tuple[bytes, Change]]:
         """Yields each name with its change, and lets other tasks run."""
@@ -96,17 +96,17 @@ class PijulRepository:
 
     async def faults(self) -> list[str]:
         """Verifies every change and channel, and returns a sentence for each fault."""
-        found = []
+        faults = []
         async for name, change in self.walk(await self.change_names()):
             try:
                 await self._verify(name, change.digests, change.size)
             except (errors.InvalidArgument, errors.TooLarge, errors.StorageError) as error:
-                found.append(f"change {spell(name)}: {error}")
+                faults.append(f"change {spell(name)}: {error}")
         for title in self.channel_names():
             if channel := self.find_channel(title):
-                found += [f"channel {title}: {one}" for one in records.faults(channel, self.find_change)]
+                faults += [f"channel {title}: {fault}" for fault in records.faults(channel, self.find_change)]
             await self._chunks.yield_to_loop()
-        return found
+        return faults
 
     # --- changing; each method raises NotPermitted unless the user is a writer ---
 
@@ -160,9 +160,13 @@ class PijulRepository:
         if name in channel.log or name in channel.replaced:
             return True
         leaving = channel.log.keys() & change.replaces
-        if missing := [one for one in change.dependencies if one not in channel.log or one in leaving]:
+        if missing := [
+            needed for needed in change.dependencies if needed not in channel.log or needed in leaving
+        ]:
             raise errors.Conflict(f"{spell(name)} depends on {spell(missing[0])}, which {title} lacks")
-        if others := [one for one in await self._with_dependents(channel, leaving) if one not in leaving]:
+        if others := [
+            other for other in await self._with_dependents(channel, leaving) if other not in leaving
+        ]:
             raise errors.Conflict(f"{spell(others[0])} on {title} depends on what {spell(name)} replaces")
         key = self._channel_key(title)
         replaced = channel.replaced.union(change.replaces)
@@ -171,7 +175,7 @@ class PijulRepository:
         if not change.replaces:
             txn.operations.append(merge(key, *channel.appending(name)))
             return await self._commit_with(txn, name, change)
-        log = {one: position for one, position in channel.log.items() if one not in leaving}
+        log = {other: position for other, position in channel.log.items() if other not in leaving}
         after = Channel(channel.id, channel.next_position + 1, log | {name: channel.next_position}, replaced)
         # The rows of a change and of a whole channel may not fit one transaction.
         is_stored = await self._commit_with(TxnBuilder([*txn.compares]), name, change)
@@ -204,12 +208,12 @@ class PijulRepository:
 
     async def _with_dependents(self, channel: Channel, names: Collection[bytes]) -> list[bytes]:
         """Returns changes of a channel together with all that depend on them, in the order of its log."""
-        found = dict[bytes, None]()
-        first = min((channel.log[one] for one in names), default=2**32)
-        async for name, change in self.walk([one for one, at in channel.log.items() if at >= first]):
-            if name in names or not found.keys().isdisjoint(change.dependencies):
-                found[name] = None
-        return list(found)
+        affected = dict[bytes, None]()
+        first = min((channel.log[name] for name in names), default=2**32)
+        async for name, change in self.walk([name for name, at in channel.log.items() if at >= first]):
+            if name in names or not affected.keys().isdisjoint(change.dependencies):
+                affected[name] = None
+        return list(affected)
 
     async def unrecord(self, title: str, start: str, who: Principal) -> list[bytes]:
         """Takes the change whose name begins with `start` off a channel, with all that depend on it, and
@@ -227,7 +231,7 @@ class PijulRepository:
             log = dict(channel.log)
             for name in leaving:
                 del log[name]
-            replaced = frozenset([one async for _, change in self.walk(log) for one in change.replaces])
+            replaced = frozenset([name async for _, change in self.walk(log) for name in change.replaces])
             row = put(self._channel_key(title), channel._replace(log=log, replaced=replaced).pack())
             if (await self._store.txn(compares, [row])).succeeded:
                 return leaving

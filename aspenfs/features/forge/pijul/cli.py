@@ -26,11 +26,11 @@ def channel() -> None:
 @click.pass_obj
 def list_(settings: GlobalOptions, repo: str, as_json: bool) -> None:
     """List the channels of REPO, with their states."""
-    found = request(settings, "forge.channel.list", name=repo)
+    channels = request(settings, "forge.channel.list", name=repo)
     if as_json:
-        print_json(found)
+        print_json(channels)
     else:
-        rows = [[one["channel"], str(one["changes"]), one["state"]] for one in found]
+        rows = [[channel["channel"], str(channel["changes"]), channel["state"]] for channel in channels]
         print_table(["CHANNEL", "CHANGES", "STATE"], rows, empty="no channels")
 
 
@@ -43,9 +43,9 @@ def list_(settings: GlobalOptions, repo: str, as_json: bool) -> None:
 @click.pass_obj
 def create(settings: GlobalOptions, repo: str, name: str, source: str | None, as_json: bool) -> None:
     """Make the channel NAME, empty or as a fork."""
-    made = request(settings, "forge.channel.create", name=repo, channel=name, source=source)
+    created = request(settings, "forge.channel.create", name=repo, channel=name, source=source)
     if as_json:
-        print_json(made)
+        print_json(created)
 
 
 @declare(Property.DESTRUCTIVE)
@@ -73,9 +73,9 @@ def unrecord(settings: GlobalOptions, repo: str, name: str, change: str, as_json
 
     CHANGE is a hash or its beginning. The files of the changes stay, and a push can bring them back.
     """
-    found = request(settings, "forge.channel.unrecord", name=repo, channel=name, change=change)
+    unrecorded = request(settings, "forge.channel.unrecord", name=repo, channel=name, change=change)
     if as_json:
-        print_json(found)
+        print_json(unrecorded)
     else:
-        for one in found:
-            click.echo(safe(f"{one['change']}  {one['message']}"))
+        for removed in unrecorded:
+            click.echo(safe(f"{removed['change']}  {removed['message']}"))

@@ -16,12 +16,12 @@ async def log(place: RepositoryVisit) -> WebPage:
     changes = [
         {
             "hash": spell(name),
-            "message": one.message,
-            "author": one.author,
-            "time": one.time,
-            "pusher": one.pusher,
+            "message": change.message,
+            "author": change.author,
+            "time": change.time,
+            "pusher": change.pusher,
         }
-        async for name, one in pijul.walk(names[(page - 1) * ROWS : page * ROWS])
+        async for name, change in pijul.walk(names[(page - 1) * ROWS : page * ROWS])
     ]
     values = {
         "channels": titles,

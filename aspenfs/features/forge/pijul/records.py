@@ -121,5 +121,5 @@ def faults(channel: Channel, stored: Callable[[bytes], Change | None]) -> Iterat
     for name, position in channel.log.items():
         if (change := stored(name)) is None:
             yield f"change {spell(name)} is not stored"
-        elif any(channel.log.get(one, position) >= position for one in change.dependencies):
+        elif any(channel.log.get(needed, position) >= position for needed in change.dependencies):
             yield f"change {spell(name)} lacks a dependency"

@@ -98,7 +98,7 @@ class _Channel(_Directory):
         channel = pijul.channel(self._path.partition(b"/")[2].decode())
         if name == STATE:
             return f"{channel.state}\n".encode()
-        return b"".join([log_line(*one) async for one in pijul.walk(list(channel.log)[::-1])])
+        return b"".join([log_line(*entry) async for entry in pijul.walk(list(channel.log)[::-1])])
 
 
 class _Changes(_Directory):
@@ -106,10 +106,10 @@ class _Changes(_Directory):
         return [file_name(name) for name in await self._pijul.change_names()]
 
     async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
-        found = read_name(name.removesuffix(_SUFFIX).decode(errors="replace"))
-        if found is None or name != file_name(found):
+        change_name = read_name(name.removesuffix(_SUFFIX).decode(errors="replace"))
+        if change_name is None or name != file_name(change_name):
             raise errors.NotFound(name)
-        return _ChangeFile(self.view, self._pijul.change(found))
+        return _ChangeFile(self.view, self._pijul.change(change_name))
 
 
 class _ChangeFile(BrowseNode):

@@ -72,10 +72,10 @@ async def _was_forced(repository: Repository, entry: reflog.ReflogEntry) -> bool
 
 def _change(repository: str, entry: reflog.ReflogEntry) -> Change:
     ref, old, new = entry.change
-    ids = [one for one in (old, new) if one]
-    is_symbolic = any(one.startswith(b"ref:") for one in ids)
+    ids = [value for value in (old, new) if value]
+    is_symbolic = any(value.startswith(b"ref:") for value in ids)
     shown = ref.removeprefix(_HEADS) if ref.startswith(_HEADS) else b"tag " + ref.removeprefix(_TAGS)
-    detail = shown + b" " + b"..".join(one if is_symbolic else one[:_ID_CHARS] for one in ids)
+    detail = shown + b" " + b"..".join(value if is_symbolic else value[:_ID_CHARS] for value in ids)
     user = storable(entry.user)
     writer = Writer(person=user) if entry.uid == NO_UID else Writer(entry.uid, account=user)
     return Change(

@@ -20,24 +20,24 @@ async def host_settings(service: ForgeService) -> list[Setting]:
 
 
 async def cluster_settings(service: ForgeService) -> list[Setting]:
-    found = []
+    settings = []
     for name in await service.forge.all_names(""):
         with suppress(errors.NotFound):  # deleted or renamed meanwhile
-            found += _of_repository(service, name)
+            settings += _of_repository(service, name)
         await trio.lowlevel.checkpoint()
-    return found
+    return settings
 
 
 def _of_repository(service: ForgeService, name: str) -> list[Setting]:
-    described = describe_repository(service, service.forge.find(name))
-    found = []
+    description = describe_repository(service, service.forge.find(name))
+    settings = []
     for command, fields in {
         "fixed by aspen forge create": ("kind",),
         f"aspen forge set {name} OPTIONS": ("description", "branch", "fsck", "keep_unreachable_s"),
         f"aspen forge policy {name} FILE": (*ROLES, "rules"),
     }.items():
-        found += settings_of(f"forge.{name}", {field: described[field] for field in fields}, command)
-    if mirror := described["mirror"]:  # an address with credentials is never stored
+        settings += settings_of(f"forge.{name}", {field: description[field] for field in fields}, command)
+    if mirror := description["mirror"]:  # an address with credentials is never stored
         values = {field: mirror[field] for field in ("address", "host", "every_s", "push", "prune")}
-        found += settings_of(f"forge.{name}.mirror", values, f"aspen forge mirror {name} URL [OPTIONS]")
-    return found
+        settings += settings_of(f"forge.{name}.mirror", values, f"aspen forge mirror {name} URL [OPTIONS]")
+    return settings

@@ -28,7 +28,7 @@ class GitProver:
     async def __call__(
         self, repository: Repository, tips: Collection[bytes], complete: Collection[bytes]
     ) -> list[bytes] | None:
-        lines = "".join([*(f"{one.hex()}\n" for one in tips), *(f"^{one.hex()}\n" for one in complete)])
+        lines = "".join([*(f"{name.hex()}\n" for name in tips), *(f"^{name.hex()}\n" for name in complete)])
         with suppress(errors.NotSupported, errors.NoSpace, errors.Overloaded):
             async with self._turns.take(), self._copies.of(repository) as path:
                 if not (await capture_git(path, *_WALK, "--not", "--all", stdin=lines.encode())).code:

@@ -35,8 +35,10 @@ def decoder(store: Store) -> EventDecoder:
 
     async def decode(entry: JournalEntry) -> list[StreamEvent]:
         await names.reach(entry.revision)
-        events = list(_of_repositories([one for one in entry.changes if one.key.startswith(rows.NAME)]))
-        logged = [one.new for one in entry.changes if one.key.startswith(rows.REFLOG) and one.new]
+        events = list(
+            _of_repositories([change for change in entry.changes if change.key.startswith(rows.NAME)])
+        )
+        logged = [change.new for change in entry.changes if change.key.startswith(rows.REFLOG) and change.new]
         user = _leading(logged[0], 2)[1] if logged else None
         for change in entry.changes:
             kind = change.key[:3]
@@ -72,7 +74,7 @@ def _of_repositories(changes: Sequence[Change]) -> Iterator[StreamEvent]:
     for identity, name in (old | new).items():
         action = "created" if identity not in old else "renamed" if identity in new else "deleted"
         data = {"repository": name} | ({"old_repository": old[identity]} if action == "renamed" else {})
-        folders = [f"forge/{one}/" for one in data.values()]
+        folders = [f"forge/{path}/" for path in data.values()]
         yield StreamEvent(f"forge.repository.{action}", f"forge/{name}", data, also=folders, below=folders)
 
 
@@ -96,7 +98,7 @@ def _item_kind(store: Store, entry: JournalEntry, change: Change) -> str:
     issue.
     """
     key = rows.ITEM + change.key[3:_NUMBER_END]
-    value = next((one.new for one in entry.changes if one.key == key), None)
+    value = next((other.new for other in entry.changes if other.key == key), None)
     if value is None and (record := store.get(key)):
         value = record.value
     return str(_leading(value[8:], 2)[1]) if value else items.ISSUE

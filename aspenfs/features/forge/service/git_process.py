@@ -123,12 +123,12 @@ async def capture_git(
 
     Beyond `bytes_max`, git is killed, and the result has `cut` set and the code 0.
     """
-    kept = bytearray()
+    stdout = bytearray()
 
     async def keep(data: bytes) -> None:
-        kept.extend(data)
-        if len(kept) > bytes_max:
-            del kept[bytes_max:]
+        stdout.extend(data)
+        if len(stdout) > bytes_max:
+            del stdout[bytes_max:]
             raise _Enough
 
     try:
@@ -136,8 +136,8 @@ async def capture_git(
             path, arguments, keep, stdin=stdin, environment=environment, timeout_s=timeout_s
         )
     except _Enough:
-        return GitOutput(0, bytes(kept), "", cut=True)
-    return GitOutput(code, bytes(kept), stderr)
+        return GitOutput(0, bytes(stdout), "", cut=True)
+    return GitOutput(code, bytes(stdout), stderr)
 
 
 async def _start(

@@ -119,10 +119,10 @@ async def find_pointers(path: Path, revisions: Iterable[bytes] | None = None) ->
         listing = await _git(path, "cat-file", *pointers.LIST_BLOBS, "--batch-all-objects", "--unordered")
     else:
         walk = ("rev-list", "--objects", "--no-object-names", "--ignore-missing", "--stdin")
-        names = await _git(path, *walk, stdin=b"".join(one + b"\n" for one in revisions))
+        names = await _git(path, *walk, stdin=b"".join(revision + b"\n" for revision in revisions))
         listing = await _git(path, "cat-file", *pointers.LIST_BLOBS, stdin=names)
     blobs = list[bytes]()
-    found = set[Pointer]()
+    all_pointers = set[Pointer]()
     start = 0
     while start < len(listing):
         end = listing.find(b"\n", start + _SLICE_BYTES) + 1 or len(listing)
@@ -131,8 +131,8 @@ async def find_pointers(path: Path, revisions: Iterable[bytes] | None = None) ->
         await trio.lowlevel.checkpoint()
     for at in range(0, len(blobs), _BLOBS):
         batch = await _git(path, "cat-file", "--batch", "--buffer", stdin=b"".join(blobs[at : at + _BLOBS]))
-        await trio.to_thread.run_sync(found.update, pointers.pointers_in(batch))
-    return found
+        await trio.to_thread.run_sync(all_pointers.update, pointers.pointers_in(batch))
+    return all_pointers
 
 
 async def _git(path: Path, *arguments: str, stdin: bytes = b"") -> bytes:
@@ -144,13 +144,13 @@ async def _git(path: Path, *arguments: str, stdin: bytes = b"") -> bytes:
 
 async def lacking(repository: Repository, wanted: Iterable[Pointer]) -> list[Pointer]:
     """Returns the pointers whose objects the repository does not hold, in order."""
-    found = []
+    missing = []
     for count, pointer in enumerate(wanted, 1):
         if repository.lfs.open(pointer) is None:
-            found.append(pointer)
+            missing.append(pointer)
         if not count & 255:
             await trio.lowlevel.checkpoint()
-    return sorted(found)
+    return sorted(missing)
 
 
 async def missing_in_patch(repository: Repository, path: Path, tip: str, head: str) -> list[Pointer]:
@@ -177,10 +177,10 @@ async def _missing_at_checkout(repository: Repository, path: Path) -> list[Point
 
 async def _is_fetched_here(repository: Repository, path: Path, *commits: str) -> bool:
     """Returns whether one of the commits uses Git LFS, and none names another server in `.lfsconfig`."""
-    own = re.compile(rb"/forge/%b(\.git)?(/info/lfs)?/?$" % re.escape(repository.settings.name.encode()))
+    own_url = re.compile(rb"/forge/%b(\.git)?(/info/lfs)?/?$" % re.escape(repository.settings.name.encode()))
     for commit in commits:
         read = ("config", "--no-includes", f"--blob={commit}:.lfsconfig", "--get-regexp", _URL_KEYS)
-        if not all(map(own.search, (await capture_git(path, *read)).stdout.splitlines())):
+        if not all(map(own_url.search, (await capture_git(path, *read)).stdout.splitlines())):
             return False
     search = ("grep", "--quiet", "--fixed-strings", "filter=lfs", *commits, "--", ":(glob)**/.gitattributes")
     return not (await capture_git(path, *search)).code
@@ -223,4 +223,6 @@ async def check(repository: Repository, path: Path) -> tuple[list[str], list[str
             f"error: the default branch lacks LFS objects ({len(needed)}), so clones cannot check it out: "
             "run `git lfs push --all origin` in a clone that has them\n"
         )
-    return damaged, [f"warning: missing LFS object {one.oid} ({one.size} bytes)\n" for one in missing]
+    return damaged, [
+        f"warning: missing LFS object {pointer.oid} ({pointer.size} bytes)\n" for pointer in missing
+    ]

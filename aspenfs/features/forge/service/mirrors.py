@@ -76,8 +76,8 @@ def find(repository: Repository) -> Mirror | None:
 
 def all_mirrors(forge: Forge) -> dict[bytes, Mirror]:
     """Returns the mirrors of all nodes, by the ids of their repositories."""
-    found = forge.store.range(MIRROR, prefix_end(MIRROR))
-    return {key.removeprefix(MIRROR): _read(record.value) for key, record in found}
+    mirror_rows = forge.store.range(MIRROR, prefix_end(MIRROR))
+    return {key.removeprefix(MIRROR): _read(record.value) for key, record in mirror_rows}
 
 
 def task_part(identity: bytes) -> str:
@@ -89,13 +89,13 @@ def due_mirrors(forge: Forge) -> list[bytes]:
     first.
     """
     now_ns = forge.clock.time_ns()
-    found = []
+    due = []
     for identity, mirror in all_mirrors(forge).items():
         if mirror.node == forge.store.node_id and 0 < mirror.every_s * SECOND_NS <= abs(
             now_ns - mirror.tried_ns
         ):
-            found.append((mirror.tried_ns, identity))
-    return [identity for _, identity in sorted(found)]
+            due.append((mirror.tried_ns, identity))
+    return [identity for _, identity in sorted(due)]
 
 
 async def save(repository: Repository, mirror: Mirror | None) -> None:
@@ -174,10 +174,16 @@ class _Update:
             return len(changes)
         is_due = self._differences(ours, theirs.refs) or not mirror.has_copied_lfs
         changes = self._differences(ours, await self._fetch(ours, theirs)) if is_due else []
-        pushed = await pushed_since(repository, [one.name for one in changes if one.old], self.since_ns)
-        kept = {one.name for one in changes if one.name in pushed and not await self._is_fast_forward(one)}
-        refusals = [f"{printable_ref(name)} {_PUSHED_HERE}" for name in sorted(kept)]
-        allowed = [one for one in changes if one.name not in kept]
+        pushed = await pushed_since(
+            repository, [change.name for change in changes if change.old], self.since_ns
+        )
+        diverged_refs = {
+            change.name
+            for change in changes
+            if change.name in pushed and not await self._is_fast_forward(change)
+        }
+        refusals = [f"{printable_ref(name)} {_PUSHED_HERE}" for name in sorted(diverged_refs)]
+        allowed = [change for change in changes if change.name not in diverged_refs]
         former_head = repository.refs.get(b"HEAD")
         for start in range(0, len(allowed), _BATCH):
             refusals += await self._change(allowed[start : start + _BATCH])
@@ -274,8 +280,8 @@ class _Update:
 
 
 def _read(value: bytes) -> Mirror:
-    given = msgpack.unpackb(value)
-    return Mirror(**{one.name: given[one.name] for one in fields(Mirror) if one.name in given})
+    values = msgpack.unpackb(value)
+    return Mirror(**{field.name: values[field.name] for field in fields(Mirror) if field.name in values})
 
 
 async def _list(path: Path, address: str) -> remotes.RemoteRefs:

@@ -22,18 +22,18 @@ class MirrorMonitor:
 
     def warnings(self) -> list[conditions.Finding]:
         known = mirrors.all_mirrors(self._forge)
-        found = []
+        findings = []
         members = self._resources.view().members if known else {}
         for identity, mirror in known.items():
             host = members.get(mirror.node)
             if host is None or mirror.error:
                 with suppress(errors.Stale):
                     if not (settings := self._forge.by_id(identity).settings).deleted:
-                        found.append(_finding(settings.name, mirror, host.name if host else ""))
-        if (more := len(found) - _NAMED_MAX) > 1:
+                        findings.append(_finding(settings.name, mirror, host.name if host else ""))
+        if (more := len(findings) - _NAMED_MAX) > 1:
             advice = "fix those that are named, and the next ones appear"
-            found[_NAMED_MAX:] = [conditions.MIRROR_FAILING(f"{more:,} more mirrors fail", advice)]
-        return found
+            findings[_NAMED_MAX:] = [conditions.MIRROR_FAILING(f"{more:,} more mirrors fail", advice)]
+        return findings
 
     def series(self) -> Mapping[str, float]:
         return {}

@@ -61,8 +61,8 @@ def main(job: str, pack: str, target: str, format_name: str = SHA1.name) -> None
     with PackData(pack, get_object_format(format_name)) as data, open(target, "wb") as output:
         if job == "links":
             objects = (
-                GitObject(one.obj_type_num or 0, b"".join(one.obj_chunks or ()))
-                for one in UnpackedObjectIterator.for_pack_data(data)
+                GitObject(entry.obj_type_num or 0, b"".join(entry.obj_chunks or ()))
+                for entry in UnpackedObjectIterator.for_pack_data(data)
             )
             output.writelines(links_out_of(objects, object_format))
             return

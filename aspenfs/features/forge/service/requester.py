@@ -103,13 +103,13 @@ def advice_for(authorizer: Authorizer, operation: SecretsOperation, path: str) -
 
 def known_fields(given: Mapping[str, Any], fields: str) -> dict[str, Any]:
     """Returns the given fields that are not None. Raises InvalidArgument for one that `fields` lacks."""
-    found = {name: value for name, value in given.items() if value is not None}
-    if unknown := found.keys() - fields.split():
+    values = {name: value for name, value in given.items() if value is not None}
+    if unknown := values.keys() - fields.split():
         known = fields.replace(" ", ", ") or "none"
         raise errors.InvalidArgument(f"no field is called {min(unknown)!r:.40}; there are {known}").because(
             Reason.UNKNOWN_FIELD
         )
-    return found
+    return values
 
 
 class SelfServiceMethod(NamedTuple):

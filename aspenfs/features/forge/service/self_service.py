@@ -17,9 +17,9 @@ def with_self_service(service: ForgeService, commands: Mapping[str, Command]) ->
     async def mountpoint(call: Call) -> object:
         return service.resources.status()["mountpoint"]
 
-    found = {**commands, "forge.mountpoint": Command(mountpoint, for_users=mountpoint)}
+    all_commands = {**commands, "forge.mountpoint": Command(mountpoint, for_users=mountpoint)}
     for name, method in METHODS.items():
         for_root = method.handler(service, is_for_users=False)
         command = commands.get(name) or Command(for_root, slow=method.slow, audited=method.audited)
-        found[name] = command._replace(for_users=method.handler(service, is_for_users=True))
-    return found
+        all_commands[name] = command._replace(for_users=method.handler(service, is_for_users=True))
+    return all_commands

@@ -100,16 +100,16 @@ def leave(succession: Succession | None, spools: Sequence[FileSpool]) -> list[by
     """
     try:
         held = [spool.held() for spool in spools]
-        if succession and (descriptors := [one for one in held if isinstance(one, int)]):
-            ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
-            with ours, theirs:
+        if succession and (descriptors := [content for content in held if isinstance(content, int)]):
+            sender, queue = socket.socketpair(type=socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+            with sender, queue:
                 for start in range(0, len(descriptors), _DESCRIPTORS_MAX):
-                    socket.send_fds(ours, [b"."], descriptors[start : start + _DESCRIPTORS_MAX])
-                succession.leave(_LEFT, theirs.fileno())
+                    socket.send_fds(sender, [b"."], descriptors[start : start + _DESCRIPTORS_MAX])
+                succession.leave(_LEFT, queue.fileno())
     except OSError as error:
         log.warning("the unfinished files of forge/ are lost: %s", error)
         return None
-    return [None if isinstance(one, int) else one for one in held]
+    return [None if isinstance(content, int) else content for content in held]
 
 
 def take(
@@ -127,7 +127,7 @@ def take(
         return None
     for descriptor in descriptors:
         os.set_inheritable(descriptor, False)
-    return [FileSpool(directory, descriptors.pop(0) if one is None else one) for one in contents]
+    return [FileSpool(directory, descriptors.pop(0) if content is None else content) for content in contents]
 
 
 def _write(file: int, offset: int, data: bytes | bytearray) -> None:

@@ -54,9 +54,13 @@ async def verify(service: ForgeService, path: str, kind: str, wire: bytes) -> Ce
     if certificate.critical_options.keys() - _CHECKED_BY_SSHD:
         raise errors.NotPermitted("this certificate has a critical option, such as force-command")
     index = IdentityIndex(service.forge.store)
-    principals = (one.decode(errors="replace") for one in certificate.valid_principals)
-    named = {one: index.name_of(one) for one in principals if _ID.fullmatch(one)}
-    named = {one: name for one, name in named.items() if name and index.named(ENTITY, name) == one}
+    principals = (principal.decode(errors="replace") for principal in certificate.valid_principals)
+    named = {entity_id: index.name_of(entity_id) for entity_id in principals if _ID.fullmatch(entity_id)}
+    named = {
+        entity_id: name
+        for entity_id, name in named.items()
+        if name and index.named(ENTITY, name) == entity_id
+    }
     if len(named) != 1:
         raise errors.NotPermitted("exactly one principal of a certificate must be the id of an entity")
     voided_ns = await service.secrets.opened().tokens.rows.own_voided_ns(*named)
@@ -70,13 +74,13 @@ async def verify(service: ForgeService, path: str, kind: str, wire: bytes) -> Ce
 
 def _signed_by(authority: str, kind: str, wire: bytes) -> serialization.SSHCertificate:
     try:
-        found = serialization.load_ssh_public_identity(kind.encode() + b" " + base64.b64encode(wire))
+        certificate = serialization.load_ssh_public_identity(kind.encode() + b" " + base64.b64encode(wire))
         if (
-            isinstance(found, serialization.SSHCertificate)
-            and secrets.public_text(found.signature_key()).strip() == authority
+            isinstance(certificate, serialization.SSHCertificate)
+            and secrets.public_text(certificate.signature_key()).strip() == authority
         ):
-            found.verify_cert_signature()
-            return found
+            certificate.verify_cert_signature()
+            return certificate
     except (ValueError, InvalidSignature, UnsupportedAlgorithm, NotImplementedError):
         pass
     raise errors.AccessDenied("this certificate is not one of the authority that this host trusts")

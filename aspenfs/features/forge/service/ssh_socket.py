@@ -120,8 +120,8 @@ class SshSocket:
     async def _accept(self, listening: socket.socket, load: Callable[[], Handler]) -> None:
         async def serve(stream: trio.SocketStream) -> None:
             try:
-                found = stream.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-                if self.settings is not None and _CREDENTIALS.unpack(found)[1] == self.settings.uid:
+                credentials = stream.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+                if self.settings is not None and _CREDENTIALS.unpack(credentials)[1] == self.settings.uid:
                     await handler(stream)
             except Exception:
                 log.exception("ssh: a session failed")

@@ -72,7 +72,7 @@ def _is_same_repository(old: _Side, new: _Side, old_ids: Collection[bytes]) -> b
 
 async def _report_pair(job: Diff, old: _Side, new: _Side, *, is_touched: bool) -> None:
     """Reports the rename and the changes of a repository, if the job asks for either of its names."""
-    wanted = [one for name in (new.name, old.name) if (one := subject_of(name, job.names)) is not None]
+    wanted = [part for name in (new.name, old.name) if (part := subject_of(name, job.names)) is not None]
     if not wanted:
         return
     if new.name != old.name:
@@ -106,18 +106,18 @@ async def _changes(
         yield MODIFIED, DESCRIPTION, DESCRIPTION
     for kind in (rows.REF, rows.CHANNEL, rows.ACTIVITY):
         both = rows_below(job.old, kind + old_id, job.report), rows_below(job.new, kind + new_id, job.report)
-        async for key, one, other in paired(*both):
-            if one is not None and other is not None and one.value == other.value:
+        async for key, before, after in paired(*both):
+            if before is not None and after is not None and before.value == after.value:
                 continue
-            action = ADDED if one is None else REMOVED if other is None else MODIFIED
+            action = ADDED if before is None else REMOVED if after is None else MODIFIED
             if kind == rows.REF:
                 if not key.startswith(PATCHES):
                     yield action, key, key
             elif kind == rows.CHANNEL:
                 if (
-                    one is None
-                    or other is None
-                    or read_channel(one.value).log != read_channel(other.value).log
+                    before is None
+                    or after is None
+                    or read_channel(before.value).log != read_channel(after.value).log
                 ):
                     yield action, b"%b/%b" % (CHANNELS, key), b"%b/%b/" % (CHANNELS, key)
             elif row := job.new.get(rows.ITEM + new_id + key) or job.old.get(rows.ITEM + old_id + key):

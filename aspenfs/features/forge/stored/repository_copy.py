@@ -93,7 +93,7 @@ class RepositoryCopy:
                 job.old, kind + self._source.id + number, job.report, _PAGE_ROWS
             )
         ]
-        for kind, rest, row in sorted(timeline, key=lambda one: one[2].create_revision):
+        for kind, rest, row in sorted(timeline, key=lambda entry: entry[2].create_revision):
             if (former, kind) == (rows.COMMENT, rows.EVENT):
                 await self._commit()
             await self._add(kind, rest, row)

@@ -73,7 +73,7 @@ class RepositoriesRestore:
         job = self._job
         before = await ids_by_name(job.old, self._report)
         now = await ids_by_name(PresentRows(self._forge.store), self._report)
-        subjects = {name: one for name in before if (one := subject_of(name, job.names)) is not None}
+        subjects = {name: part for name in before if (part := subject_of(name, job.names)) is not None}
         if job.names and not subjects:
             raise self._not_found()
         if any(subjects.values()):
@@ -195,14 +195,14 @@ class RepositoriesRestore:
             )
         if is_ref and subject.count(b"/") > 1 and not _refs_within(old, subject):
             raise self._not_found(" as a ref: restore a whole branch, or copy its files with cp")
-        found = [(name, one) for name in now if (one := subject_of(name, job.to)) is not None]
-        if not found:
+        targets = [(name, part) for name in now if (part := subject_of(name, job.to)) is not None]
+        if not targets:
             raise errors.NotFound(
                 f"{shown(KIND, job.to)} is in no repository that exists now: restore {top} as a whole, or "
                 "name a path in another repository with --to"
             )
-        live = self._forge.by_id(now[found[0][0]])
-        to = found[0][1]
+        live = self._forge.by_id(now[targets[0][0]])
+        to = targets[0][1]
         if (
             to != subject
             and not (is_ref and is_within(to, REFS))
@@ -226,8 +226,8 @@ class RepositoriesRestore:
         target = PijulRepository(live)
         if subject == CHANNELS:
             titles = {
-                one: one
-                for one in (*(target.channel_names() if job.deletes else ()), *source.channel_names())
+                title: title
+                for title in (*(target.channel_names() if job.deletes else ()), *source.channel_names())
             }
         else:
             titles = {os.fsdecode(basename(to)): os.fsdecode(basename(subject))}
@@ -268,7 +268,7 @@ class RepositoriesRestore:
             wanted, present = map(policy_file.render, settings)
             change = partial(forge.set_policy, name, self._who, wanted, present)
         else:
-            wanted, present = (one.description for one in settings)
+            wanted, present = (side.description for side in settings)
             change = partial(forge.change, name, self._who, description=wanted)
         if wanted == present:
             await self._report.note(UNCHANGED, path)
@@ -305,7 +305,7 @@ class RepositoriesRestore:
                 changes.append(change._replace(name=check_ref(name)))
                 await self._report.pause()
         if not job.is_dry_run:
-            values = {one.new for one in changes if one.new and OBJECT_ID.fullmatch(one.new)}
+            values = {change.new for change in changes if change.new and OBJECT_ID.fullmatch(change.new)}
             await self._reporting(partial(self._bring_objects, old, live, values))
         for change in changes:
             action = DELETED if change.new is None else OVERWRITTEN if change.old else RESTORED
@@ -344,9 +344,9 @@ class RepositoriesRestore:
                     if (content := old.lfs.open(pointer)) and not await live.lfs.rely_on(pointer.oid):
                         await lfs.receive(live, pointer, lfs.in_order(content.read), self._forge.clock)
                         self._report.bytes += pointer.size
-            for made in packs:
-                await host.take_pack(live, made, began_ns, old.object_format)
-                self._report.bytes += made.stat().st_size
+            for pack_path in packs:
+                await host.take_pack(live, pack_path, began_ns, old.object_format)
+                self._report.bytes += pack_path.stat().st_size
 
 
 def _refs_within(repository: Repository, subject: bytes) -> dict[bytes, bytes]:

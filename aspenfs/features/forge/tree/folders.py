@@ -92,21 +92,21 @@ class RepositoryFolder(ForgeNode):
         await self._fresh()
         if (version := self._forge.names_version) == self._listed[0]:
             return self._listed[1]
-        found: set[str] = set()
+        names: set[str] = set()
         for count, name in enumerate(await self._forge.all_names(self.path), 1):
             if not count % NAMES_A_STEP:
                 await self._forge.chunks.yield_to_loop()
             first, _, rest = name.removeprefix(self.below).partition("/")
-            found.update((first,) if rest or not self._forge.has_head(name) else (first, first + SUFFIX))
-        self._listed = version, [name.encode() for name in sorted(found)]
+            names.update((first,) if rest or not self._forge.has_head(name) else (first, first + SUFFIX))
+        self._listed = version, [name.encode() for name in sorted(names)]
         return self._listed[1]
 
     async def find_all(self, names: Sequence[bytes]) -> list[ForgeNode | None]:
-        found = await super().find_all(names[:_OPENED_A_STEP])
+        nodes = await super().find_all(names[:_OPENED_A_STEP])
         for start in range(_OPENED_A_STEP, len(names), _OPENED_A_STEP):
             await self._forge.chunks.yield_to_loop()
-            found += await super().find_all(names[start : start + _OPENED_A_STEP])
-        return found
+            nodes += await super().find_all(names[start : start + _OPENED_A_STEP])
+        return nodes
 
 
 class WritableFolder(RepositoryFolder):
@@ -138,12 +138,14 @@ class WritableFolder(RepositoryFolder):
         )
 
     def _empty_at(self, path: str) -> list[str]:
-        return [one for one in self._empty if f"{one}/".startswith(f"{path}/")]
+        return [folder for folder in self._empty if f"{folder}/".startswith(f"{path}/")]
 
     async def names(self) -> Sequence[bytes]:
-        inner = [one.removeprefix(self.below) for one in self._empty if one.startswith(self.below)]
+        inner = [folder.removeprefix(self.below) for folder in self._empty if folder.startswith(self.below)]
         stored = await super().names()
-        return sorted({*stored, *(one.partition("/")[0].encode() for one in inner)}) if inner else stored
+        return (
+            sorted({*stored, *(folder.partition("/")[0].encode() for folder in inner)}) if inner else stored
+        )
 
     def _audited(self, caller: Caller, method: str, **params: Any) -> AbstractContextManager[None]:
         subject = self._people.who(caller.uid, caller.gid).subject
@@ -158,7 +160,7 @@ class WritableFolder(RepositoryFolder):
     def _keep(self, path: str, uid: int) -> bool:
         """Keeps a folder while it is empty. Returns False if the user has too many."""
         for filled in [
-            one for one, maker in self._empty.items() if maker == uid and self._forge.obstacle(one)
+            folder for folder, maker in self._empty.items() if maker == uid and self._forge.obstacle(folder)
         ]:
             del self._empty[filled]
         has_room = list(self._empty.values()).count(uid) < EMPTY_FOLDERS_MAX
@@ -168,7 +170,9 @@ class WritableFolder(RepositoryFolder):
 
     async def _settle(self, name: str) -> None:
         """Waits for the commit of a new name, whose folders are no longer empty."""
-        for folder in [one for one in self._empty if f"{name}/".startswith(f"{one}/")] + self._empty_at(name):
+        for folder in [empty for empty in self._empty if f"{name}/".startswith(f"{empty}/")] + self._empty_at(
+            name
+        ):
             self._empty.pop(folder, None)
         await self._forge.store.committed(self._forge.store.revision)
 
@@ -197,14 +201,14 @@ class WritableFolder(RepositoryFolder):
         return self._find(os.fsdecode(name))
 
     async def rmdir(self, name: bytes, caller: Caller) -> None:
-        found = self._find(os.fsdecode(name))
+        node = self._find(os.fsdecode(name))
         path = self.path_of(name)
-        if isinstance(found, RepositoryFolder):
-            if await found.names():
+        if isinstance(node, RepositoryFolder):
+            if await node.names():
                 raise errors.DirectoryNotEmpty(path)
             await self._permit(caller, SecretsOperation.CREATE, f"{path}/")
             self._empty.pop(path, None)
-        elif isinstance(found, GitDirectory) and found.area.creation.may_undo(caller):
+        elif isinstance(node, GitDirectory) and node.area.creation.may_undo(caller):
             with self._audited(caller, "forge.delete", name=path):
                 await self._forge.delete(path, self._people.who(caller.uid, caller.gid), if_unused=True)
         else:
@@ -229,7 +233,7 @@ class WritableFolder(RepositoryFolder):
             raise errors.AlreadyExists(obstacle)
 
         def moved(names: Sequence[str]) -> dict[str, str]:
-            return {one: check_repository(new_path + one.removeprefix(path)) for one in names}
+            return {old: check_repository(new_path + old.removeprefix(path)) for old in names}
 
         is_folder = isinstance(self._find(os.fsdecode(name)), RepositoryFolder)
         repositories = moved(forge.names(path) if is_folder else [path])
@@ -256,13 +260,13 @@ class WritableFolder(RepositoryFolder):
         """Renames repositories, as many at once as a transaction holds."""
         who = self._people.who(caller.uid, caller.gid)
         count = RENAMES_MAX
-        while some := dict(names[:count]):
+        while batch := dict(names[:count]):
             try:
                 with ExitStack() as records:
-                    for old, new in some.items():
+                    for old, new in batch.items():
                         records.enter_context(self._audited(caller, "forge.rename", name=old, new_name=new))
-                    await self._forge.rename_all(some, who)
+                    await self._forge.rename_all(batch, who)
                 del names[:count]
             except errors.TxnTooLarge:  # their policies are long
-                if not (count := len(some) // 2):
+                if not (count := len(batch) // 2):
                     raise

@@ -128,20 +128,20 @@ def _from_description(area: MountedRepository, kind: str, details: tuple[Any, ..
         case "directory":
             return BareDirectory(area, *details)
         case "fixed":
-            text, kept = details
-            if tuple(kept) == CommonConfigFile.kept:
+            text, timeouts = details
+            if tuple(timeouts) == CommonConfigFile.kept:
                 return CommonConfigFile(area, text)
-            return FixedContentFile(area, None, text, ForgeCacheTimeouts(*kept))
+            return FixedContentFile(area, None, text, ForgeCacheTimeouts(*timeouts))
         case "config":
             return OwnConfigFile(area, *details)
         case "hook":
             return UpdateHookFile(area)
         case "stored":
-            path, name, checksum, kept = details
+            path, name, checksum, timeouts = details
             for row in (rows.PACK, rows.LOOSE):  # a retired loose object has the row of a pack
                 with suppress(errors.NotFound):
                     content = area.repository.content(row, name)
-                    file = StoredObjectFile(area, path, name, content, ForgeCacheTimeouts(*kept))
+                    file = StoredObjectFile(area, path, name, content, ForgeCacheTimeouts(*timeouts))
                     if file.checksum == checksum:
                         return file
     return None

@@ -67,10 +67,10 @@ def describe(
     return {
         "inodes": inodes,
         "areas": {area.id: _describe_area(area, files) for area in areas},
-        "places": [(place, drafts.setdefault(one, len(drafts))) for place, one in workspace.drafts()],
-        "drafts": [one.describe() for one in drafts],
-        "files": [one.describe() for one in files],
-        "contents": host.leave_spools([one.spool for one in files]),
+        "places": [(place, drafts.setdefault(draft, len(drafts))) for place, draft in workspace.drafts()],
+        "drafts": [draft.describe() for draft in drafts],
+        "files": [file.describe() for file in files],
+        "contents": host.leave_spools([file.spool for file in files]),
     }
 
 
@@ -80,11 +80,11 @@ def _describe_area(area: MountedRepository, files: dict[LocalFile, int]) -> dict
     return {
         "local": [
             _LocalName(
-                path, files.setdefault(one, len(files)), is_open=bool(one.open), is_copy=bool(one.at_utime)
+                path, files.setdefault(file, len(files)), is_open=bool(file.open), is_copy=bool(file.at_utime)
             )
-            for path, one in local.items()
+            for path, file in local.items()
         ],
-        "work": [(path, files.setdefault(one, len(files))) for path, one in work.items()],
+        "work": [(path, files.setdefault(file, len(files))) for path, file in work.items()],
         "accepted": area.accepted.items(),
         "deletions": list(area.push_deletions.items()),
         "pack names": area.pack_names.items(),
@@ -106,9 +106,9 @@ def resume(
     drafts = list(map(EditorDraft.resumed, description["drafts"]))
     for place, index in description["places"]:
         workspace.keep_draft(place, drafts[index])
-    for identity, described in description["areas"].items():
+    for identity, area_description in description["areas"].items():
         with suppress(errors.Stale):  # the repository was deleted during the pause
-            _resume_area(area_of(identity), described, files)
+            _resume_area(area_of(identity), area_description, files)
     for ino, (identity, kind, detail) in description["inodes"].items():
         with suppress(errors.Stale):
             area = area_of(identity)
@@ -140,9 +140,9 @@ def _resume_area(area: MountedRepository, described: Mapping[str, Any], files: S
     for key, change in described["accepted"]:
         area.accepted.keep(key, RefChange(*change), len(change[0]))
     for push, changes in described["deletions"]:
-        area.push_deletions[push] = [RefChange(*one) for one in changes]
-    for given, stored in described["pack names"]:
-        area.pack_names.keep(given, stored, len(stored))
+        area.push_deletions[push] = [RefChange(*change) for change in changes]
+    for pushed_name, stored in described["pack names"]:
+        area.pack_names.keep(pushed_name, stored, len(stored))
     area.creation.resume(described["creation"])
 
 

@@ -66,7 +66,10 @@ def commit_of(group: Sequence[Pointer]) -> bytes:
     """Returns the input of `git fast-import` for a commit with these pointers, since git-lfs fetches only by
     commit.
     """
-    files = (b"M 644 inline %d\ndata %d\n%b" % (at, len(one.text), one.text) for at, one in enumerate(group))
+    files = (
+        b"M 644 inline %d\ndata %d\n%b" % (at, len(pointer.text), pointer.text)
+        for at, pointer in enumerate(group)
+    )
     return b"commit refs/heads/wanted\ncommitter aspenfs <> 0 +0000\ndata 0\n" + b"".join(files)
 
 

@@ -104,10 +104,10 @@ def page(repository: Repository, cursor: str, limit: int) -> tuple[list[LfsLock]
     if cursor and not _ID.fullmatch(cursor):
         raise errors.InvalidArgument("cursor: must be the next_cursor of an earlier answer")
     limit = limit if 0 < limit < PAGE_LOCKS else PAGE_LOCKS
-    found = repository.store.range(
+    lock_rows = repository.store.range(
         _key(repository, cursor), prefix_end(_key(repository, "")), limit=limit + 1
     )
-    locks = [_read(record.value) for _, record in found]
+    locks = [_read(record.value) for _, record in lock_rows]
     return locks[:limit], locks[limit].id if len(locks) > limit else ""
 
 

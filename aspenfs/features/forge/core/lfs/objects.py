@@ -89,8 +89,10 @@ class LfsObjects:
 
     def oids(self, start: str = "", limit: int = 0) -> list[str]:
         """Returns the oids that begin with `start`, which has an even number of digits."""
-        found = self.store.range(self.key(start), prefix_end(self.key(start)), limit=limit, keys_only=True)
-        return [key[-_OID_BYTES:].hex() for key, _ in found]
+        object_rows = self.store.range(
+            self.key(start), prefix_end(self.key(start)), limit=limit, keys_only=True
+        )
+        return [key[-_OID_BYTES:].hex() for key, _ in object_rows]
 
     async def walk(self) -> AsyncIterator[tuple[str, LfsObject]]:
         """Yields each oid with its object, letting other tasks run between pages."""

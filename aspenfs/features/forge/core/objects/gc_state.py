@@ -50,8 +50,10 @@ class GcCoordinator:
         record = self._store.get(self._key)
         if record is None:
             return GcState(), compare_mod_revision(self._key, EQUAL, 0)
-        given = msgpack.unpackb(record.value, use_list=False)
-        state = GcState(**{one.name: given[one.name] for one in fields(GcState) if one.name in given})
+        values = msgpack.unpackb(record.value, use_list=False)
+        state = GcState(
+            **{field.name: values[field.name] for field in fields(GcState) if field.name in values}
+        )
         return state, compare_mod_revision(self._key, EQUAL, record.mod_revision)
 
     async def write(

@@ -48,9 +48,9 @@ class SeekableZlibStream:
         """
         if number * BLOCK_BYTES >= self.size:
             raise corrupt_pack_error(self._states[0][1], "a delta points beyond the end of its base")
-        while (found := _blocks.get((self._key, number))) is None:
+        while (block := _blocks.get((self._key, number))) is None:
             await self._inflate(min(number, len(self._states) - 1))
-        return found
+        return block
 
     async def _inflate(self, number: int) -> None:
         await self._yield_to_loop()

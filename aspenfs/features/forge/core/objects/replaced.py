@@ -37,8 +37,8 @@ class ReplacedObjects:
             self._rows.clear()
 
     def find(self, name: bytes, since: int) -> StorageRecord | None:
-        found = self._rows.get(name)
-        return found[1] if found and found[0] > since else None
+        replacement = self._rows.get(name)
+        return replacement[1] if replacement and replacement[0] > since else None
 
     def loose(self, first: bytes, since: int) -> list[bytes]:
         """Returns the ids of the loose objects that begin with the bytes `first`."""

@@ -24,12 +24,12 @@ _DELETED_SLOT: Final = 1
 
 def moved_s(repository: Repository, name: bytes) -> int:
     """Returns the date of a branch's last move, or 0 if none is recorded."""
-    found = 0
-    for one in symbolic_ref_chain(repository, name):
-        row = repository.store.get(rows.REF + repository.id + one)
+    latest_s = 0
+    for ref in symbolic_ref_chain(repository, name):
+        row = repository.store.get(rows.REF + repository.id + ref)
         if row and isinstance(start_s := row.attributes.get(_MOVED), int):
-            found = max(found, start_s + row.version)
-    return found
+            latest_s = max(latest_s, start_s + row.version)
+    return latest_s
 
 
 def of_move(repository: Repository, name: bytes, now_ns: int) -> Attributes | None:
@@ -51,5 +51,5 @@ def of_copy(row: Record) -> Attributes | None:
 
 def of_deletions(repository: Repository, changes: Sequence[RefChange]) -> list[Edit]:
     """Returns the edits of the count of changes that keep the dates of the deleted branches."""
-    latest_s = max((moved_s(repository, one.name) for one in changes if one.new is None), default=0)
+    latest_s = max((moved_s(repository, change.name) for change in changes if change.new is None), default=0)
     return [max_(8 * _DELETED_SLOT, latest_s)] if latest_s else []

@@ -59,14 +59,14 @@ async def read(
 
     Only refs that begin with one of `below` count.
     """
-    found: list[ReflogEntry] = []
+    entries: list[ReflogEntry] = []
     for page in pages(repository):
         shown = (entry for entry in page if entry.change.name.startswith(below))
-        found += [entry for entry in shown if not refs or entry.change.name in refs]
-        if len(found) >= limit:
+        entries += [entry for entry in shown if not refs or entry.change.name in refs]
+        if len(entries) >= limit:
             break
         await repository.chunks.yield_to_loop()
-    return found[:limit]
+    return entries[:limit]
 
 
 def change_count(repository: Repository) -> int:
@@ -103,6 +103,6 @@ def _entries(row: Record) -> list[ReflogEntry]:
     """Decodes the entries of one reflog row, newest first."""
     unpacker = msgpack.Unpacker(max_buffer_size=len(row.value))
     unpacker.feed(row.value)
-    return [ReflogEntry._make([*head, RefChange(*one)]) for *head, changes in unpacker for one in changes][
-        ::-1
-    ]
+    return [
+        ReflogEntry._make([*head, RefChange(*change)]) for *head, changes in unpacker for change in changes
+    ][::-1]

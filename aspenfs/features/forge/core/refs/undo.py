@@ -23,7 +23,7 @@ async def undo_change(repository: Repository, change: RefChange, who: Principal,
     name, old, new = change
     if not name.startswith((HEADS, TAGS)):
         raise errors.InvalidArgument(f"{printable_ref(name)} is neither a branch nor a tag")
-    if old == new or not all(_ID_START.fullmatch(one) for one in (old, new) if one is not None):
+    if old == new or not all(_ID_START.fullmatch(digits) for digits in (old, new) if digits is not None):
         raise errors.InvalidArgument("name two different commits, each with at least 7 digits")
     entries = await reflog.read(repository, [name], reflog.CHANGES_KEPT)
     old = _full_id(old, entries, repository.object_format)
@@ -42,11 +42,11 @@ def _full_id(
     if given is None or object_format.is_id(given):
         return given
     values = {value for entry in entries for value in (entry.change.old, entry.change.new)}
-    found = [value for value in values if value and value.startswith(given)]
-    if not found:
+    candidates = [value for value in values if value and value.startswith(given)]
+    if not candidates:
         raise errors.NotFound(
             f"the ref never was at {given.decode()}: `aspen forge reflog` lists its commits"
         )
-    if len(found) > 1:
+    if len(candidates) > 1:
         raise errors.InvalidArgument(f"several commits begin with {given.decode()}: give more digits")
-    return found[0]
+    return candidates[0]

@@ -110,9 +110,9 @@ async def change_refs(
     repository.settings.check_kind(GIT)
     after = _values_after(changes)
     proposals = {
-        one.name: PatchPush(repository, one, who, options, source=source)
-        for one in changes
-        if one.name.startswith(FOR)
+        change.name: PatchPush(repository, change, who, options, source=source)
+        for change in changes
+        if change.name.startswith(FOR)
     }
     retry = retry_of("a ref")
     with recorded_push(repository.settings.name, who, changes, act="git.merge" if merging else "git.push"):
@@ -136,7 +136,7 @@ async def change_refs(
                 attempt.closed.append(number)
         for change in attempt.with_patches:
             attempt.patches += await _mark_contained_patches_merged(repository, change, who, now_ns)
-        for deletion in (one for one in changes if one.new is None):
+        for deletion in (change for change in changes if change.new is None):
             await follow_deletion(IssueStore(repository), deletion, who, now_ns)
     return RefUpdateResult(result.revision, tuple(attempt.patches), tuple(attempt.closed))
 
@@ -151,9 +151,9 @@ async def check_refs(
     """Dry run of `change_refs`: raises what it would raise if the `pending` changes were made first."""
     attempt = _Attempt(repository, who, now_ns, _values_after(changes))
     proposals = {
-        one.name: PatchPush(repository, one, who, (), trial=pending)
-        for one in changes
-        if one.name.startswith(FOR)
+        change.name: PatchPush(repository, change, who, (), trial=pending)
+        for change in changes
+        if change.name.startswith(FOR)
     }
     with recorded_push(repository.settings.name, who, changes, if_failed=True):
         await attempt.plan(changes, proposals, None)
@@ -206,10 +206,10 @@ class _Attempt:
 
     def _expect(self, name: bytes, old: bytes | None) -> None:
         """Makes the transaction compare the ref with `old`. Raises Stale if it has another value already."""
-        found = self._repository.refs.get(name)
+        value_now = self._repository.refs.get(name)
         key = rows.REF + self._repository.id + name
-        if found != old:
-            now, expected = (printable_ref(value or b"absent") for value in (found, old))
+        if value_now != old:
+            now, expected = (printable_ref(value or b"absent") for value in (value_now, old))
             raise errors.Stale(f"{self._settings.name}: {printable_ref(name)} is {now}, not {expected}")
         self._refs_same.append(absent(key) if old is None else compare_value(key, EQUAL, old))
 
@@ -230,9 +230,13 @@ class _Attempt:
                 await self._propose(change, proposals[change.name])
             else:
                 await self._change(change, merging)
-        await check_complete(self._repository, (one.new for one in changes), (one.old for one in changes))
+        await check_complete(
+            self._repository, (change.new for change in changes), (change.old for change in changes)
+        )
         branches = [
-            one for one in changes if one.name.startswith(HEADS) and OBJECT_ID.fullmatch(one.new or b"")
+            change
+            for change in changes
+            if change.name.startswith(HEADS) and OBJECT_ID.fullmatch(change.new or b"")
         ]
         for change in branches if follows else ():
             await self._follow(change)
@@ -267,12 +271,12 @@ class _Attempt:
         """Closes the issues that a merged patch or the new commits of the default branch name."""
         issues = self._issues
         name = change.name
-        merged = [one.number for one in self.patches if (one.ref, one.action) == (name, "merged")]
+        merged = [patch.number for patch in self.patches if (patch.ref, patch.action) == (name, "merged")]
         is_default = change.old != change.new and name == symbolic_ref_chain(self._repository, b"HEAD")[-1]
         if not (merged or is_default) or not OBJECT_ID.fullmatch(change.old or b""):
             return
-        found = await find_closed(issues, change, issues.item(merged[0]) if merged else None)
-        for number, commit in found.items():
+        closing_commits = await find_closed(issues, change, issues.item(merged[0]) if merged else None)
+        for number, commit in closing_commits.items():
             used = max(len(self._plan.operations) + len(self._written), len(self._plan.compares))
             if number in self.closed:
                 continue

@@ -70,20 +70,24 @@ class RefTransaction:
             return
         files = {path: file}
         verified = {}
-        for other, one in self._local.files_of(self._pid) if self._pid else ():
-            if one.uid != file.uid or one.base == _COMMITTED or one.is_lost:
+        for member_path, member in self._local.files_of(self._pid) if self._pid else ():
+            if member.uid != file.uid or member.base == _COMMITTED or member.is_lost:
                 continue
-            if not one.size and other.startswith(b"refs/"):
-                verified[other.removesuffix(b".lock")] = one.base
-            elif one.size and path != NEW_PACKED and (is_ref_lock(other) or other == NEW_PACKED):
-                files[other] = one
+            if not member.size and member_path.startswith(b"refs/"):
+                verified[member_path.removesuffix(b".lock")] = member.base
+            elif (
+                member.size and path != NEW_PACKED and (is_ref_lock(member_path) or member_path == NEW_PACKED)
+            ):
+                files[member_path] = member
         if (lock := self._local.file(b"packed-refs.lock")) and (lock.uid, lock.pid) == (file.uid, self._pid):
             lock.check_kept()  # the deletions were lost with it
-        await self.change([change for one in files.items() for change in self._changes_of(*one)], verified)
-        for one in files.values():
-            one.base = _COMMITTED
-            one.is_sealed = True
-            one.changed()
+        await self.change(
+            [change for entry in files.items() for change in self._changes_of(*entry)], verified
+        )
+        for member in files.values():
+            member.base = _COMMITTED
+            member.is_sealed = True
+            member.changed()
 
     async def change(self, changes: Sequence[RefChange], verified: Mapping[bytes, bytes | None] = {}) -> None:
         """Commits changes, on condition that the `verified` refs have these values.
@@ -93,26 +97,26 @@ class RefTransaction:
         area = self._area
         lock = self._local.file(IMPORT_LOCK.encode())
         is_import = lock is not None and lock.uid == self._who.uid and not is_left(lock, area.host.callers)
-        verified = {**verified, **{one.name: one.old for one in changes}}
+        verified = {**verified, **{change.name: change.old for change in changes}}
         at = 0
         count = CHANGES_MAX
         async with self._undoing():
             await self._check(changes[CHANGES_MAX:])
-            while some := changes[at : at + count]:
+            while batch := changes[at : at + count]:
                 now_ns = area.forge.clock.time_ns()
                 try:
                     result = await change_refs(
-                        area.repository, some, self._who, now_ns, closes=not is_import, verified=verified
+                        area.repository, batch, self._who, now_ns, closes=not is_import, verified=verified
                     )
                 except errors.TxnTooLarge:
-                    if not (count := len(some) // 2):
+                    if not (count := len(batch) // 2):
                         raise
                     continue
-                self._unreported += [one for one in some if one.old != one.new]
-                self._with_patches.update(one.ref for one in result.patches)
+                self._unreported += [change for change in batch if change.old != change.new]
+                self._with_patches.update(patch.ref for patch in result.patches)
                 at += count
                 verified = {}
-        if any(one.new for one in changes):
+        if any(change.new for change in changes):
             self._unreported.clear()
         if len(changes) == 1 and changes[0].new:
             area.work.note_changed(self._who.uid, self._pid, changes[0].new)
@@ -137,9 +141,9 @@ class RefTransaction:
 
     async def _check(self, changes: Sequence[RefChange]) -> None:
         for start in range(0, len(changes), CHANGES_MAX):
-            some = changes[start : start + CHANGES_MAX]
+            batch = changes[start : start + CHANGES_MAX]
             now_ns = self._area.forge.clock.time_ns()
-            await check_refs(self._area.repository, some, self._who, now_ns, self._pending)
+            await check_refs(self._area.repository, batch, self._who, now_ns, self._pending)
 
     def _pending(self, name: bytes) -> RefChange | None:
         lock = self._local.file(name + b".lock")
@@ -148,7 +152,7 @@ class RefTransaction:
     def _changes_of(self, path: bytes, file: LocalFile) -> list[RefChange]:
         name = path.removesuffix(b".lock")
         changes = self._changes_of_packed(file) if path == NEW_PACKED else [_change_of(name, file)]
-        return [one for one in changes if not self._is_mirrored_patch(one)]
+        return [change for change in changes if not self._is_mirrored_patch(change)]
 
     def _is_mirrored_patch(self, change: RefChange) -> bool:
         is_new = change.old is None and change.name.startswith(PATCHES)

@@ -72,9 +72,9 @@ class WorkFiles:
 
     async def _follow_other_hosts(self, caller: Caller) -> None:
         """Replaces an outdated index. Git has looked up HEAD before, which has waited for a barrier."""
-        own = self._index(caller)
-        newer = await self._replicated(caller).replacement(own)
-        if newer is not None and self._index(caller) is own:  # else another git was faster
+        own_index = self._index(caller)
+        newer = await self._replicated(caller).replacement(own_index)
+        if newer is not None and self._index(caller) is own_index:  # else another git was faster
             self._set_index(caller, *newer)
             self._host.indexes.set_base(self._id, caller.uid, b"")
 
@@ -128,7 +128,7 @@ class WorkFiles:
             head = await self._head(caller)
             commit = await history.commit(head if OBJECT_ID.fullmatch(head) else history.ref(head) or b"")
             tree = bytes.fromhex(commit.tree.decode())
-            if any(one and one.names and tree in one.spool.read(0, one.size) for one in indexes):
+            if any(index and index.names and tree in index.spool.read(0, index.size) for index in indexes):
                 self._host.indexes.set_base(self._id, caller.uid, commit.id)
 
     async def note_head(self, caller: Caller) -> None:
@@ -138,8 +138,8 @@ class WorkFiles:
 
     async def _head(self, caller: Caller) -> bytes:
         """Returns the name of the ref that the caller is on, or the commit's id if its HEAD is detached."""
-        own = await self.heads.seen_by(caller)
-        return own.removeprefix(SYMBOLIC) or b"HEAD"
+        own_head = await self.heads.seen_by(caller)
+        return own_head.removeprefix(SYMBOLIC) or b"HEAD"
 
     def is_commit_message(self, file: LocalFile, caller: Caller) -> bool:
         return file is self.table.get(_path(COMMIT_MESSAGE, caller))
@@ -180,7 +180,7 @@ class WorkFiles:
         for page in reflog.pages(repository):
             if value in (base, None):
                 return
-            for entry in (one for one in page if one.change.name == ref):
+            for entry in (entry for entry in page if entry.change.name == ref):
                 is_own = (entry.uid, entry.host) == (caller.uid, self._forge.host())
                 if value not in (base, None):
                     if not is_own:

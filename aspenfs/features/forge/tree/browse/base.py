@@ -140,12 +140,12 @@ class BrowseNode(ForgeNode):
         """Looks up one page of a listing, letting other tasks run. Returns None for each name that
         is gone.
         """
-        found: list[ForgeNode | None] = []
+        nodes: list[ForgeNode | None] = []
         for at in range(0, len(names), 32):
             if at:
                 await self.view.area.forge.chunks.yield_to_loop()
-            found += await super().find_all(names[at : at + 32])
-        return found
+            nodes += await super().find_all(names[at : at + 32])
+        return nodes
 
     async def open(self, flags: int, caller: Caller) -> OpenFile:
         if flags & (os.O_ACCMODE | os.O_TRUNC):

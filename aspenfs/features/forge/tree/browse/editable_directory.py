@@ -80,7 +80,7 @@ class EditableDirectory(BrowseNode):
         return FieldFile(self.new_field(name), object(), now_ns, self._swap(name), (caller.uid, caller.gid))
 
     def _new_draft(self, name: bytes, caller: Caller) -> EditorDraft:
-        files = [self.file(one, field, self.modified_ns) for one, field in self.fields().items()]
+        files = [self.file(file_name, field, self.modified_ns) for file_name, field in self.fields().items()]
         bases = {file.key: file.base_for(caller) for file in files}
         draft = EditorDraft(caller.uid, caller.gid, caller.pid, self.view.area.forge.clock.time_ns(), bases)
         self.view.workspace.keep_draft((self.key, name), draft)

@@ -264,7 +264,9 @@ class VerdictField(PatchCommandField):
         self._reviewer = reviewer
 
     def read(self) -> str:
-        return "".join(f"{one.verdict}\n" for one in self.item.reviews if one.author == self._reviewer)
+        return "".join(
+            f"{review.verdict}\n" for review in self.item.reviews if review.author == self._reviewer
+        )
 
     def check(self, who: Principal) -> None:
         if not self.view.settings.may_administer(who):
@@ -307,9 +309,9 @@ class CheckResultField(EditableField):
         self._name = name
 
     def read(self) -> str:
-        for one in self.view.tracker.checks(self._commit):
-            if one.name == self._name:
-                return " ".join(filter(None, (one.state, one.url, one.description))) + "\n"
+        for check in self.view.tracker.checks(self._commit):
+            if check.name == self._name:
+                return " ".join(filter(None, (check.state, check.url, check.description))) + "\n"
         return ""
 
     def check(self, who: Principal) -> None:

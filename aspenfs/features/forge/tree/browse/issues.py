@@ -59,16 +59,16 @@ class ItemListDirectory(EditableDirectory):
 
     async def other(self, name: bytes, caller: Caller | None) -> ForgeNode:
         tracker = self.view.tracker
-        found = []
+        matches = []
         if matched := _ITEM.fullmatch(name):
-            found = [tracker.item(int(matched[1]), self.kind)]
+            matches = [tracker.item(int(matched[1]), self.kind)]
         elif name == b"last" and caller is not None:
-            found = await tracker.items(self.kind, author=self.view.who(caller).name, limit=1)
-        if not found:
+            matches = await tracker.items(self.kind, author=self.view.who(caller).name, limit=1)
+        if not matches:
             raise errors.NotFound(name)
-        if name == item_name(found[0]):
-            return self.directory(found[0].number)
-        return BrowseSymlink(self.view, (self.key, name), item_name(found[0]), found[0].created_ns)
+        if name == item_name(matches[0]):
+            return self.directory(matches[0].number)
+        return BrowseSymlink(self.view, (self.key, name), item_name(matches[0]), matches[0].created_ns)
 
     async def names(self) -> Sequence[bytes]:
         tracker = self.view.tracker
@@ -155,8 +155,13 @@ class ItemDirectory(ItemNode, EditableDirectory):
     def _events(self) -> ForgeNode:
         stored = self.view.tracker.events(self.number)
         events = (
-            {"time": timestamp(one.created_ns), "author": one.author, "action": one.action, **one.details}
-            for one in stored
+            {
+                "time": timestamp(event.created_ns),
+                "author": event.author,
+                "action": event.action,
+                **event.details,
+            }
+            for event in stored
         )
         text = "".join(json.dumps(event, ensure_ascii=False) + "\n" for event in events)
         return StaticTextFile(

@@ -146,7 +146,7 @@ class RevisionDirectory(ItemNode):
     async def _range_diff(self, former: PatchRevision | None, revision: PatchRevision) -> bytes:
         if former is None:
             return b""
-        old, new = [(one.base.encode(), one.commit.encode()) for one in (former, revision)]
+        old, new = [(side.base.encode(), side.commit.encode()) for side in (former, revision)]
         return await complete_output(self.view.history.range_diff(old, new))
 
 
@@ -156,10 +156,10 @@ class ReviewsDirectory(ItemNode):
     """
 
     async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
-        own = _reviewer(self.view.who(caller).name) if caller is not None else None
-        if name == b"me" and own is not None:
-            return BrowseSymlink(self.view, self.key, own, self.modified_ns)
-        if name != own and name not in await self.names():
+        own_name = _reviewer(self.view.who(caller).name) if caller is not None else None
+        if name == b"me" and own_name is not None:
+            return BrowseSymlink(self.view, self.key, own_name, self.modified_ns)
+        if name != own_name and name not in await self.names():
             raise errors.NotFound(name)
         return ReviewDirectory(self.view, self.number, from_file_name(name))
 

@@ -19,7 +19,7 @@ def slug(title: str) -> str:
 
 def file_name(text: str) -> bytes:
     """Escapes text as a file name: %2F for a slash, %25 for a percent sign and %2E for a leading dot."""
-    return re.sub(r"[/%]|^\.", lambda found: f"%{ord(found[0]):02X}", text).encode()
+    return re.sub(r"[/%]|^\.", lambda matched: f"%{ord(matched[0]):02X}", text).encode()
 
 
 def from_file_name(name: bytes) -> str:

@@ -30,7 +30,10 @@ class ThreadsDirectory(ItemNode, EditableDirectory):
         )
 
     async def names(self) -> Sequence[bytes]:
-        return [b"NEW", *(b"%d" % one for one in range(1, self.view.tracker.thread_count(self.number) + 1))]
+        return [
+            b"NEW",
+            *(b"%d" % number for number in range(1, self.view.tracker.thread_count(self.number) + 1)),
+        ]
 
 
 class ThreadDirectory(ItemNode, EditableDirectory):

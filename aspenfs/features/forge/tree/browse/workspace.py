@@ -42,9 +42,9 @@ class EditorDraft:
 
     def describe(self) -> EditorDraftRecord:
         """Returns the draft with its content, for `resumed`. One with a gap counts as lost."""
-        made = self.uid, self.gid, self.pid, self.time_ns
+        creation = self.uid, self.gid, self.pid, self.time_ns
         content = None if self.is_lost or not self.buffer.is_whole else self.buffer.whole()
-        return EditorDraftRecord(made, tuple(self.bases.items()), content, self.is_saved)
+        return EditorDraftRecord(creation, tuple(self.bases.items()), content, self.is_saved)
 
     @classmethod
     def resumed(cls, description: tuple[Any, ...]) -> "EditorDraft":
@@ -110,7 +110,7 @@ class EditWorkspace:
 
     def drafts(self) -> list[tuple[Hashable, EditorDraft]]:
         """Returns the drafts of all users, with their places."""
-        return [one for drafts in self._drafts.values() for one in drafts.items()]
+        return [entry for drafts in self._drafts.values() for entry in drafts.items()]
 
     def keep_draft(self, place: Hashable, draft: EditorDraft) -> None:
         drafts = self._drafts.setdefault(draft.uid, {})
