@@ -52,10 +52,10 @@ def translate(settings: GlobalOptions, method: str, given: str) -> bytes:
 
 def _in_cluster(client: ControlClient, method: str, given: str) -> bytes:
     def is_in_trash(path: str) -> bool:
-        found: set[bool] = set()
+        page_has_items: set[bool] = set()
         if method.startswith("trash."):
-            client.follow("trash.list", lambda item: found.add(bool(item)), path=os.fsencode(path))
-        return any(found)
+            client.follow("trash.list", lambda item: page_has_items.add(bool(item)), path=os.fsencode(path))
+        return any(page_has_items)
 
     path = path_in_cluster(
         client,

@@ -47,11 +47,11 @@ def set_(
     """
     if size_bytes is None and inodes is None:
         raise click.UsageError("give --bytes, --inodes or both")
-    found = request(settings, "quota.set", path=directory, bytes=size_bytes, inodes=inodes).result
+    quota = request(settings, "quota.set", path=directory, bytes=size_bytes, inodes=inodes).result
     if as_json:
-        print_json(for_json(found))
+        print_json(for_json(quota))
     else:
-        _print([found])
+        _print([quota])
 
 
 @quota.command("list", epilog=f"\b\nExample:\n  aspen quota list --json\n\n{EXIT_CODES_HELP}")
@@ -59,12 +59,12 @@ def set_(
 @click.pass_obj
 def list_(settings: GlobalOptions, as_json: bool) -> None:
     """Show each quota with its usage."""
-    result, found = request(settings, "quota.list")
-    found.sort(key=lambda one: one["path"])
+    result, quotas = request(settings, "quota.list")
+    quotas.sort(key=lambda quota: quota["path"])
     if as_json:
-        print_json({"quotas": [for_json(one) for one in found], **result})
+        print_json({"quotas": [for_json(quota) for quota in quotas], **result})
         return
-    _print(found)
+    _print(quotas)
     if result["counting"]:
         click.echo("a directory is still being counted: its usage may be higher", err=True)
 
@@ -88,11 +88,11 @@ def remove(settings: GlobalOptions, directory: str, as_json: bool) -> None:
 
 def _print(quotas: Sequence[Mapping[str, Any]]) -> None:
     rows = []
-    for one in quotas:
-        row = [escape_bytes(one["path"])]
+    for quota in quotas:
+        row = [escape_bytes(quota["path"])]
         for unit, text in (("bytes", format_size), ("inodes", "{:,}".format)):
-            used = one[unit]
-            limit = one[f"{unit}_max"]
+            used = quota[unit]
+            limit = quota[f"{unit}_max"]
             row += [text(used), text(limit), f"{100 * used // limit}%"] if limit else [text(used), "-", "-"]
         rows.append(row)
     head = "DIRECTORY", "BYTES", "LIMIT", "USE", "INODES", "LIMIT", "USE"

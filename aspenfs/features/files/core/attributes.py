@@ -239,8 +239,8 @@ class AttributeOperations:
             if name in (acl.ACCESS, acl.DEFAULT):
                 entries = acl.parse(value)
                 if name == acl.ACCESS:
-                    kept = ~(0o777 | cleared)
-                    edits.append(patch(MODE, U32(inode.mode & kept | acl.mode_bits(entries))))
+                    kept_bits = ~(0o777 | cleared)
+                    edits.append(patch(MODE, U32(inode.mode & kept_bits | acl.mode_bits(entries))))
                     keep = not acl.is_minimal(entries)
                 elif inode.mode & 0o170000 != 0o040000:
                     raise errors.AccessDenied("only a directory has a default access control list")

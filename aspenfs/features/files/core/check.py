@@ -302,10 +302,10 @@ class FilesystemCheck:
             else:
                 counts = [("allocated", inode.allocated, table.bytes[row], layout.ALLOCATED)]
                 counts.append(("nlink", inode.nlink, table.names[row], layout.NLINK))
-            for what, found, right, field in counts:
-                if found != right:
+            for what, stored_count, right, field in counts:
+                if stored_count != right:
                     mend = [merge(key, patch(field, layout.I64(right)))]
-                    yield Problem(self.path(identifier), f"{what} is {found}, should be {right}", mend)
+                    yield Problem(self.path(identifier), f"{what} is {stored_count}, should be {right}", mend)
 
     def _attributes(self) -> Iterator[Problem]:
         last = 0
@@ -336,12 +336,12 @@ class FilesystemCheck:
     def _chunks(self) -> Iterator[Problem]:
         counted = 0
         for key, record in self._rows(CHUNK_PREFIX):
-            found = int.from_bytes(record.value[:8], "little", signed=True)
+            stored_count = int.from_bytes(record.value[:8], "little", signed=True)
             right = self.references.get(key[3:], 0)
             if right > 0:
                 counted += 1
-            if found != right:
-                text = f"counted {found} times, named {right} times"
+            if stored_count != right:
+                text = f"counted {stored_count} times, named {right} times"
                 mend = merge(key, patch(0, layout.I64(right)))  # the chunk's location follows the count
                 yield Problem(f"blob {key[3:].hex()}", text, [mend])
         if counted == len(self.references):

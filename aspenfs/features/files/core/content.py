@@ -175,8 +175,8 @@ class FileContent:
         """Returns the extents that overlap [start, end), in order; with a `limit`, about that many
         at most.
         """
-        found = self.store.range(extent_key(ino, 0), extent_key(ino, start + 1), limit=1, reverse=True)
-        extents = [unpack_extent(key, record.value) for key, record in found]
+        preceding = self.store.range(extent_key(ino, 0), extent_key(ino, start + 1), limit=1, reverse=True)
+        extents = [unpack_extent(key, record.value) for key, record in preceding]
         if extents and extents[0].offset + extents[0].length <= start:
             extents.clear()
         if end - start > 1:
@@ -193,11 +193,11 @@ class FileContent:
         during the iteration.
         """
         while start < end:
-            found = self.overlapping(ino, start, end, PAGE)
-            yield from found
-            if len(found) < PAGE:
+            page = self.overlapping(ino, start, end, PAGE)
+            yield from page
+            if len(page) < PAGE:
                 return
-            start = found[-1].offset + found[-1].length
+            start = page[-1].offset + page[-1].length
 
     # --- taking bytes away ---
 
@@ -276,8 +276,8 @@ class FileContent:
             references = References()
             step = plan(inode, offset, references)
             same = compare_mod_revision(key, EQUAL, record.mod_revision)
-            then = [*step.operations, *slots.outcome(ino)] if step.reached == goal else step.operations
-            result = await self.volume.write(ino, same, then, growth_charges(inode, -step.freed), fence)
+            operations = [*step.operations, *slots.outcome(ino)] if step.reached == goal else step.operations
+            result = await self.volume.write(ino, same, operations, growth_charges(inode, -step.freed), fence)
             if not result.succeeded:
                 retry.attempt()
                 continue
@@ -300,12 +300,12 @@ class FileContent:
                 surplus = extent.offset + extent.length - size
                 if surplus > 0:
                     freed += surplus
-                    kept = slice_extent(extent, extent.offset, size)
+                    head = slice_extent(extent, extent.offset, size)
                     key = extent_key(ino, extent.offset)
                     operations.append(
-                        merge(key, cut(1 + kept.length))
-                        if kept.data is not None
-                        else put(key, pack_extent(kept))
+                        merge(key, cut(1 + head.length))
+                        if head.data is not None
+                        else put(key, pack_extent(head))
                     )
         return operations, freed, reached
 
@@ -316,8 +316,8 @@ class FileContent:
         # Not from beyond the end: what earlier steps have deleted there costs time until it is applied.
         low, high = extent_key(ino, size), extent_key(ino, end)
         freed = 0
-        while found := self.store.range(low, high, limit=PAGE, reverse=True):
-            for key, record in found:
+        while page := self.store.range(low, high, limit=PAGE, reverse=True):
+            for key, record in page:
                 if (
                     len(references.deltas) == REFERENCES_A_STEP
                     or references.extents == EXTENTS_A_STEP
@@ -332,7 +332,7 @@ class FileContent:
                 references.extents += 1
                 freed += extent.length
                 high = key
-            if len(found) < PAGE:
+            if len(page) < PAGE:
                 break
         return freed, size
 

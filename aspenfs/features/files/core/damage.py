@@ -185,26 +185,28 @@ def replacement_rows(state: Scannable, lost: Collection[bytes], revision: int) -
     A file that lost its inode gets a new one, owned by root with mode 0600. Lost ranges become extents of a
     chunk that does not exist, so reading them gives EIO. `FilesystemCheck` repairs the counts afterwards.
     """
-    found: dict[bytes, bytes] = {}
+    new_rows: dict[bytes, bytes] = {}
     has_names = False
     for key, entry in state.scan(layout.DIRENT_PREFIX, prefix_end(layout.DIRENT_PREFIX)):
         has_names = True
         child, kind = layout.DIRENT.unpack(entry.value)
         if kind in _RECREATABLE_KINDS and state.get(layout.inode_key(child)) is None:
-            found[layout.inode_key(child)] = _new_inode(state, child, kind, _inode(key))
+            new_rows[layout.inode_key(child)] = _new_inode(state, child, kind, _inode(key))
     root = layout.inode_key(layout.ROOT)
     if (has_names or root in lost) and state.get(root) is None:
-        found[root] = _new_inode(state, layout.ROOT, DIRECTORY, layout.ROOT)
+        new_rows[root] = _new_inode(state, layout.ROOT, DIRECTORY, layout.ROOT)
     starts: dict[int, list[int]] = {}  # of the lost extents whose keys are known
     for key in sorted(lost):
         if key.startswith(layout.EXTENT_PREFIX) and state.get(key) is None:
             starts.setdefault(_inode(key), []).append(int.from_bytes(key[11:19], "big"))
     stored = state.scan(layout.INODE_PREFIX, prefix_end(layout.INODE_PREFIX))
-    for key, value in chain(list(found.items()), ((key, record.value) for key, record in stored)):
+    for key, value in chain(list(new_rows.items()), ((key, record.value) for key, record in stored)):
         if len(value) >= layout.INODE.size and stat.S_ISREG((inode := layout.unpack_inode(value)).mode):
             for start, end in _losses(state, _inode(key), inode, starts.get(_inode(key), ())):
-                found.update(_lost_bytes(_inode(key), start, end))
-    return [(key, Record(value, revision, revision, 1, 0, 0, NO_ATTRIBUTES)) for key, value in found.items()]
+                new_rows.update(_lost_bytes(_inode(key), start, end))
+    return [
+        (key, Record(value, revision, revision, 1, 0, 0, NO_ATTRIBUTES)) for key, value in new_rows.items()
+    ]
 
 
 def _losses(state: Scannable, ino: int, inode: layout.Inode, starts: Sequence[int]) -> list[tuple[int, int]]:

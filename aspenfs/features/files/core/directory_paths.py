@@ -88,10 +88,10 @@ class DirectoryPaths:
             return None if item is None else (item.name, item.parent)
         parent = layout.unpack_inode(row.value).parent
         if directory not in self._subdirectories.get(parent, ()):
-            found = self._subdirectories.setdefault(parent, {})
+            names = self._subdirectories.setdefault(parent, {})
             after = None
             while entries := self._names.entries(parent, after, _ENTRIES_A_STEP):
-                found.update((entry.ino, entry.name) for entry in entries if entry.kind == layout.DIRECTORY)
+                names.update((entry.ino, entry.name) for entry in entries if entry.kind == layout.DIRECTORY)
                 after = entries[-1].name
                 await self._names.volume.yield_to_loop()
         return self._subdirectories[parent].get(directory, b"#%d" % directory), parent

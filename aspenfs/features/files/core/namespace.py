@@ -135,9 +135,9 @@ class Namespace:
         """
         prefix = DIRENT_PREFIX + pack_u64(parent)
         start = prefix if after is None else prefix + after + b"\0"
-        found = self.store.range(start, prefix_end(prefix), limit=limit)
+        dirents = self.store.range(start, prefix_end(prefix), limit=limit)
         unpack = DIRENT.unpack
-        return [DirectoryEntry(key[11:], *unpack(record[0])) for key, record in found]
+        return [DirectoryEntry(key[11:], *unpack(record[0])) for key, record in dirents]
 
     async def refresh(self, parent: int, name: bytes | None = None) -> None:
         """Fetches the uncommitted changes that `nowsync` holders have made to `parent`, and to its
@@ -178,8 +178,8 @@ class Namespace:
         await self.refresh(parent)
         retry = Retry()
         while retry.attempt():
-            inode, compares, then = self._making(parent, name, mode, uid, gid, rdev, target, ino, maker)
-            result = await self.volume.txn(compares, then, charges=quota_rows.creation_charges(inode))
+            inode, compares, operations = self._making(parent, name, mode, uid, gid, rdev, target, ino, maker)
+            result = await self.volume.txn(compares, operations, charges=quota_rows.creation_charges(inode))
             if result.succeeded:
                 return ino, inode
 
@@ -215,7 +215,7 @@ class Namespace:
             up = quota
         flags = HAS_XATTRS if inherited else 0
         fields = (*counts, now, now, now, mode_now, uid, gid_now, rdev, up, FORMAT, flags)
-        then = (
+        operations = (
             put(name_key, DIRENT.pack(ino, kind)),
             put(inode_key(ino), INODE.pack(*fields) + target),
             merge(parent_key, *parent_edits(1, 1 if kind == DIRECTORY else 0, now)),
@@ -223,7 +223,7 @@ class Namespace:
             *inherited,
             *slots.outcome(ino),
         )
-        return Inode(*fields), (absent(name_key), *compares), then
+        return Inode(*fields), (absent(name_key), *compares), operations
 
     def inheritance(
         self, parent: int, ino: int, mode: int, gid: int, maker: bytes = b""
@@ -276,13 +276,15 @@ class Namespace:
             now = self.volume.now()
             flags = HAS_XATTRS if inherited else 0
             inode = Inode(0, 0, 0, now, now, now, now, mode_now, uid, gid_now, 0, quota, FORMAT, flags)
-            then = (
+            operations = (
                 put(inode_key(ino), INODE.pack(*inode)),
                 put(orphan_key(ino), ORPHAN_LIVE),
                 merge(USAGE_KEY, add(0, 1)),
                 *inherited,
             )
-            if (await self.volume.txn(compares, then, charges=quota_rows.creation_charges(inode))).succeeded:
+            if (
+                await self.volume.txn(compares, operations, charges=quota_rows.creation_charges(inode))
+            ).succeeded:
                 return inode
 
     async def link(self, ino: int, parent: int, name: bytes, *, first: bool = False) -> Inode:

@@ -161,35 +161,35 @@ class Orphans:
         """Schedules the previous daemon's orphans for deletion when a single node starts, and returns their
         number. In a cluster `_adopt_abandoned` finds them instead.
         """
-        found = [ino for ino, _ in self._rows() if ino not in self.openable] if self.store.alone else []
-        self.to_delete.update(dict.fromkeys(found))
-        return len(found)
+        leftovers = [ino for ino, _ in self._rows() if ino not in self.openable] if self.store.alone else []
+        self.to_delete.update(dict.fromkeys(leftovers))
+        return len(leftovers)
 
     def take_over(self, is_open: Callable[[int], bool]) -> None:
         """Goes on with the session and the orphans of the previous daemon. `is_open` tests its handles."""
         self.session.take_over()
-        found = {ino: row.create_revision for ino, row in self._rows()}
+        orphans = {ino: row.create_revision for ino, row in self._rows()}
         row = self.store.get(self.session.key)
         if row is not None and self.session.created:
             self._decided = self._acknowledged = int.from_bytes(row.value[:8], "little", signed=True)
             holds = set(self.session.held())
-            self.held, self._letting_go = holds & found.keys(), holds - found.keys()
+            self.held, self._letting_go = holds & orphans.keys(), holds - orphans.keys()
         if self.store.alone:
-            self.openable = {ino: at for ino, at in found.items() if is_open(ino) or self.is_known(ino)}
+            self.openable = {ino: at for ino, at in orphans.items() if is_open(ino) or self.is_known(ino)}
             self._letting_go |= self.held - self.openable.keys()
             self.held &= self.openable.keys()
         else:
             seen = self._decided
             self.openable = {
-                ino: at for ino, at in found.items() if at > seen or ino in self.held or is_open(ino)
+                ino: at for ino, at in orphans.items() if at > seen or ino in self.held or is_open(ino)
             }
 
     def state_replaced(self) -> None:
         """Reads the orphans again after the state was replaced as a whole."""
-        found = {ino: row.create_revision for ino, row in self._rows()}
+        orphans = {ino: row.create_revision for ino, row in self._rows()}
         seen = self._decided
-        self.held &= found.keys()
-        self.openable = {ino: at for ino, at in found.items() if at > seen or ino in self.openable}
+        self.held &= orphans.keys()
+        self.openable = {ino: at for ino, at in orphans.items() if at > seen or ino in self.openable}
         row = self.store.get(self.session.key)
         if row is None or row.create_revision != self.session.created:
             self.session.created = 0
@@ -203,9 +203,9 @@ class Orphans:
 
     async def park(self, inos: Iterable[int], ttl_ms: int) -> None:
         """Keeps the orphans among these open inodes for `ttl_ms`, even if this node stops."""
-        if found := [ino for ino in inos if self.may_open(ino)]:
+        if orphans := [ino for ino in inos if self.may_open(ino)]:
             lease = await self.store.lease_grant(ttl_ms)
-            holds = [put(hold_key(ino, _NO_NODE), b"", lease) for ino in found]
+            holds = [put(hold_key(ino, _NO_NODE), b"", lease) for ino in orphans]
             for at in range(0, len(holds), HOLDS_A_STEP):
                 await self.volume.txn([], holds[at : at + HOLDS_A_STEP])
 
@@ -285,9 +285,9 @@ class Orphans:
         for ino in set(due).difference(holding):
             del self.openable[ino]
         while len(holding) > HOLDS_A_STEP:
-            some = holding[:HOLDS_A_STEP]
+            batch = holding[:HOLDS_A_STEP]
             holding = holding[HOLDS_A_STEP:]
-            if not await self._hold(some, None):
+            if not await self._hold(batch, None):
                 return
         if await self._hold(holding, self._decided):
             self._acknowledged = max(self._acknowledged, self._decided)
@@ -324,7 +324,9 @@ class Orphans:
         """Whether this node has the oldest session, and therefore runs the maintenance that only one node
         needs to run.
         """
-        return self.store.alone or all(each.created > self.session.created for each in self.session.others())
+        return self.store.alone or all(
+            other.created > self.session.created for other in self.session.others()
+        )
 
     async def _adopt_abandoned(self) -> None:
         """Repairs other nodes' sessions and, on the node with the oldest session, schedules old orphans for

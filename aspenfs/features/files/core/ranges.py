@@ -202,26 +202,26 @@ def _runs(content: FileContent, ino: int, start: int, end: int) -> Iterator[Exte
     """Yields the extents in [start, end), clipped to that range. Adjacent inline extents are merged, up
     to CHUNK_BYTES_MAX.
     """
-    some: list[bytes] = []
+    pieces: list[bytes] = []
     begin = reached = start
     for extent in content.extents(ino, start, end):
-        found = slice_extent(extent, max(start, extent.offset), min(end, extent.offset + extent.length))
-        if some and (
-            found.data is None
-            or found.offset != reached
-            or found.offset + found.length - begin > CHUNK_BYTES_MAX
+        clipped = slice_extent(extent, max(start, extent.offset), min(end, extent.offset + extent.length))
+        if pieces and (
+            clipped.data is None
+            or clipped.offset != reached
+            or clipped.offset + clipped.length - begin > CHUNK_BYTES_MAX
         ):
-            yield Extent(begin, reached - begin, b"".join(some), 0, b"")
-            some = []
-        if found.data is None:
-            yield found
+            yield Extent(begin, reached - begin, b"".join(pieces), 0, b"")
+            pieces = []
+        if clipped.data is None:
+            yield clipped
             continue
-        if not some:
-            begin = found.offset
-        some.append(found.data)
-        reached = found.offset + found.length
-    if some:
-        yield Extent(begin, reached - begin, b"".join(some), 0, b"")
+        if not pieces:
+            begin = clipped.offset
+        pieces.append(clipped.data)
+        reached = clipped.offset + clipped.length
+    if pieces:
+        yield Extent(begin, reached - begin, b"".join(pieces), 0, b"")
 
 
 def _floor(offset: int) -> int:

@@ -135,7 +135,7 @@ async def replace_together(
             removed.append(names.drop_name(change, new_parent, name, ino, kind, now, True, is_replaced=True))
             change.then.append(merge(inode_key(new_parent), *parent_edits(-1, 0, now)))
         if await names.apply(change):
-            return [one for one in removed if one is not None]
+            return [unlinked for unlinked in removed if unlinked is not None]
 
 
 def _leave_whiteout(

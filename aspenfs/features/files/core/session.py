@@ -207,8 +207,8 @@ class MountSession:
         return bool(self.created) and all(other.created > self.created for other in self.others())
 
     def _rows(self) -> list[tuple[bytes, Record]]:
-        found = self.store.range(SESSION_PREFIX, prefix_end(SESSION_PREFIX))
-        return [(key, row) for key, row in found if key != self.key]
+        sessions = self.store.range(SESSION_PREFIX, prefix_end(SESSION_PREFIX))
+        return [(key, row) for key, row in sessions if key != self.key]
 
     async def repair_peer_sessions(self) -> None:
         """Ends the sessions of removed members, and moves long-leased sessions to a short lease.

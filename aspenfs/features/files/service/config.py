@@ -18,7 +18,7 @@ async def cluster_settings(tree: FilesTree) -> list[Setting]:
     source = DEFAULT if timeout_ms == SESSION_TTL_MS else CLUSTER
     is_early = trash_rows.expires_early(tree.store)
     exempt = [path_text(path) for path in exempt_paths(tree.store)]
-    found = [
+    settings = [
         Setting("locks.timeout_ms", timeout_ms, source, "aspen lock-timeout TIME"),
         Setting("trash.keep_ms", keep_ms, CLUSTER if keep_ms else DEFAULT, "aspen trash keep TIME"),
         Setting("trash.expire_early", is_early, CLUSTER, "aspen trash expire-early on|off"),
@@ -30,5 +30,5 @@ async def cluster_settings(tree: FilesTree) -> list[Setting]:
         limits = quota_rows.limits_of(tree.store, directory) or quota_rows.NOTHING
         for name, limit in limits._asdict().items():
             command = f"aspen quota set {shlex.quote(path)} --{name} N"
-            found.append(Setting(f"quota.{path}.{name}", limit, CLUSTER if limit else DEFAULT, command))
-    return found
+            settings.append(Setting(f"quota.{path}.{name}", limit, CLUSTER if limit else DEFAULT, command))
+    return settings

@@ -48,14 +48,14 @@ class _Revision:
 
     def of_names(self) -> Iterator[StreamEvent]:
         lost = [(change.old, change.key[3:]) for change in self._dirents if change.old]
-        made = [(change.new, change.key[3:]) for change in self._dirents if change.new]
+        added = [(change.new, change.key[3:]) for change in self._dirents if change.new]
         sources = dict(lost)
-        targets = dict(made)
+        targets = dict(added)
         for dirent, name in lost:
             # The file that a rename replaces has no event: its path goes on existing.
             if dirent not in targets and name not in targets.values():
                 yield _event("unlink", [self._path(name, self._revision - 1)], _mode(dirent))
-        for dirent, name in made:
+        for dirent, name in added:
             path = self._path(name, self._revision)
             if dirent in sources:
                 old = self._path(sources[dirent], self._revision - 1)

@@ -27,14 +27,14 @@ class FilesMonitor:
         return [*self._tree.trash_space.warnings(), *self._quota_warnings()]
 
     def series(self) -> dict[str, float]:
-        found: dict[str, float] = {}
+        series: dict[str, float] = {}
         with suppress(errors.Corrupt, errors.Diverged):  # the status reports these
-            found["quotas_full"] = len(self._full_quotas())
-        return found
+            series["quotas_full"] = len(self._full_quotas())
+        return series
 
     def _full_quotas(self) -> list[tuple[int, str, int]]:
         """Returns the percentage, the unit and the directory of each full quota."""
-        found = []
+        full = []
         for directory in self._tree.quotas.directories():
             limits = quota_rows.limits_of(self._tree.store, directory) or quota_rows.NOTHING
             used = quota_rows.usage_of(self._tree.store, directory)
@@ -43,8 +43,8 @@ class FilesMonitor:
                 (_percent(used.inodes, limits.inodes), "inodes"),
             )
             if percent >= _FULL_PERCENT:
-                found.append((percent, unit, directory))
-        return found
+                full.append((percent, unit, directory))
+        return full
 
     def _quota_warnings(self) -> list[conditions.Finding]:
         full = self._full_quotas()

@@ -253,8 +253,8 @@ class FileChanges:
             if entry.is_directory and not is_emptied:
                 stack.append((parent, name, entry, True))
                 absent = entry._replace(ino=0)
-                async for below, _, one in paired_entries(self._rows, absent, self._rows, entry, report):
-                    stack.append((entry.ino, below, one, False))
+                async for below, _, child in paired_entries(self._rows, absent, self._rows, entry, report):
+                    stack.append((entry.ino, below, child, False))
                 continue
             if not self._is_dry_run:
                 await self._remove(parent, name, entry.is_directory)

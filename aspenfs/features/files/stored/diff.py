@@ -40,41 +40,58 @@ async def paired_entries(
 ) -> AsyncIterator[tuple[bytes, Entry, Entry]]:
     """Yields each name of two directories, with its entry in both."""
     sides = (
-        rows_below(rows, layout.dirent_key(one.ino, b""), report)
-        for rows, one in ((old, before), (new, after))
+        rows_below(rows, layout.dirent_key(directory.ino, b""), report)
+        for rows, directory in ((old, before), (new, after))
     )
-    async for name, one, other in paired(*sides):
-        yield name, _entry(before, name, one and one.value), _entry(after, name, other and other.value)
+    async for name, old_row, new_row in paired(*sides):
+        yield (
+            name,
+            _entry(before, name, old_row and old_row.value),
+            _entry(after, name, new_row and new_row.value),
+        )
 
 
 async def is_same(old: FilesReader, before: int, new: FilesReader, after: int, report: Report) -> bool:
     """Whether two inodes have the same type, mode, owner and extended attributes; and unless they are
     directories, the same content and time of modification.
     """
-    one = old.inode(before)
-    other = new.inode(after)
-    if (one.mode, one.uid, one.gid, one.rdev) != (other.mode, other.uid, other.gid, other.rdev):
+    old_inode = old.inode(before)
+    new_inode = new.inode(after)
+    if (old_inode.mode, old_inode.uid, old_inode.gid, old_inode.rdev) != (
+        new_inode.mode,
+        new_inode.uid,
+        new_inode.gid,
+        new_inode.rdev,
+    ):
         return False
-    if old.xattrs(before, one) != new.xattrs(after, other):
+    if old.xattrs(before, old_inode) != new.xattrs(after, new_inode):
         return False
-    if stat.S_ISDIR(one.mode):
+    if stat.S_ISDIR(old_inode.mode):
         return True
-    if (one.size, one.mtime, old.target(before)) != (other.size, other.mtime, new.target(after)):
+    if (old_inode.size, old_inode.mtime, old.target(before)) != (
+        new_inode.size,
+        new_inode.mtime,
+        new.target(after),
+    ):
         return False
     offset = 0
-    while offset < one.size and stat.S_ISREG(one.mode) and (before, one.ctime) != (after, other.ctime):
+    while (
+        offset < old_inode.size
+        and stat.S_ISREG(old_inode.mode)
+        and (before, old_inode.ctime) != (after, new_inode.ctime)
+    ):
         end = offset + CHUNK_BYTES_MAX
         extents = old.content.overlapping(before, offset, end), new.content.overlapping(after, offset, end)
         if extents[0] != extents[1]:
-            arguments = offset, CHUNK_BYTES_MAX, one.size
+            arguments = offset, CHUNK_BYTES_MAX, old_inode.size
             if bytes(await old.read(before, *arguments)) != bytes(await new.read(after, *arguments)):
                 return False
         elif not extents[0]:  # a hole in both
             following = (
-                old.content.overlapping(before, end, one.size, 1),
-                new.content.overlapping(after, end, one.size, 1),
+                old.content.overlapping(before, end, old_inode.size, 1),
+                new.content.overlapping(after, end, old_inode.size, 1),
             )
-            end = max(end, min((some[0].offset for some in following if some), default=one.size))
+            end = max(end, min((side[0].offset for side in following if side), default=old_inode.size))
         offset = end
         await report.pause()
     return True
@@ -127,8 +144,10 @@ class FilesDiff:
                 if kind == layout.DIRECTORY or self._has_changed(ino):
                     await self._compare(_entry(before, name, row.value), _entry(after, name, row.value))
         else:
-            async for _, one, other in paired_entries(job.old, before, job.new, after, self._report):
-                await self._compare(one, other)
+            async for _, old_entry, new_entry in paired_entries(
+                job.old, before, job.new, after, self._report
+            ):
+                await self._compare(old_entry, new_entry)
         self._directories[mark:] = reversed(self._directories[mark:])
 
     async def _compare(self, before: Entry, after: Entry) -> None:

@@ -147,9 +147,9 @@ class FileNode(Node):
         return self.files.target(self.ino)
 
     def xattrs(self) -> Mapping[bytes, bytes]:
-        found = self.files.xattrs(self.ino, self.inode)
-        found.pop(CAPABILITY, None)
-        return found
+        xattrs = self.files.xattrs(self.ino, self.inode)
+        xattrs.pop(CAPABILITY, None)
+        return xattrs
 
 
 class OldFile(OpenFile):
@@ -167,8 +167,8 @@ class OldFile(OpenFile):
         size = self._size
         if offset < size and whence == os.SEEK_HOLE:
             return await ranges.seek_hole(ino, offset, size)
-        if offset < size and (found := ranges.seek_data(ino, offset, size)) < size:
-            return found
+        if offset < size and (data_offset := ranges.seek_data(ino, offset, size)) < size:
+            return data_offset
         raise errors.NoDevice(f"inode {ino} has no data behind {offset}")
 
     async def copy(

@@ -81,15 +81,15 @@ class _Pass:
         done = self._done()
         journals: set[bytes] = set()
         await self._changes.clean(target.ino)
-        async for name, one, other in paired_entries(job.old, source, self._rows, target, self._report):
+        async for name, old, live in paired_entries(job.old, source, self._rows, target, self._report):
             if name in journals:
                 continue
-            if found := await self._restore_unit(source.ino, name, target.ino, (name, one, other)):
-                journals.update(found)
-            elif one.ino and name != TEMPORARY + b"%d" % one.ino:
-                await self._restore(target.ino, name, one, other)
-            elif other.ino and job.deletes:
-                await self._changes.delete(target.ino, name, other, self._report)
+            if unit_names := await self._restore_unit(source.ino, name, target.ino, (name, old, live)):
+                journals.update(unit_names)
+            elif old.ino and name != TEMPORARY + b"%d" % old.ino:
+                await self._restore(target.ino, name, old, live)
+            elif live.ino and job.deletes:
+                await self._changes.delete(target.ino, name, live, self._report)
         self._directories[mark:] = reversed(self._directories[mark:])
         if done != self._done() or source.ino != target.ino or job.overwrites:
             await self._changes.set_times(source.ino, target.ino)
@@ -266,8 +266,8 @@ class FilesRestore(_Pass):
         files = self._with_journals(old_parent, old_name, parent, name, source)
         if not await self._is_database(files):
             return []
-        kept: dict[int, int] = {}
-        plan, planned = await self._pass(parent, files, kept, is_dry_run=True)
+        unchanged: dict[int, int] = {}
+        plan, planned = await self._pass(parent, files, unchanged, is_dry_run=True)
         counts = planned.counts
         if not source.ino and not job.deletes:
             pass  # the database is newer than the snapshot, and keeps its journals
@@ -277,9 +277,9 @@ class FilesRestore(_Pass):
         elif job.is_dry_run or counts[UNCHANGED] == len(files):
             await self._accept(plan, planned)
         else:
-            copy = await self._replace_together(parent, files, kept)
+            copy = await self._replace_together(parent, files, unchanged)
             await self._accept(copy, planned)
-        return [each for each, _, _ in files]
+        return [file_name for file_name, _, _ in files]
 
     def _with_journals(
         self, old_parent: int, old_name: bytes, parent: int, name: bytes, source: Entry
@@ -288,32 +288,32 @@ class FilesRestore(_Pass):
         files: list[_Member] = []
         for suffix in (*units.JOURNALS, b""):
             if suffix or files:
-                one = entry_at(
+                old = entry_at(
                     self._old, self._old.child(old_parent, old_name + suffix), source.path + suffix
                 )
-                other = entry_at(self._live, self._live.child(parent, name + suffix), one.path)
-                if one.ino or other.ino:
-                    files.append((name + suffix, one, other))
+                live = entry_at(self._live, self._live.child(parent, name + suffix), old.path)
+                if old.ino or live.ino:
+                    files.append((name + suffix, old, live))
         return files
 
     async def _is_database(self, files: Sequence[_Member]) -> bool:
         """Whether none of these is a directory, and one has a header of SQLite on either side."""
-        if any(one.is_directory or other.is_directory for _, one, other in files):
+        if any(old.is_directory or live.is_directory for _, old, live in files):
             return False
         headers = [
-            await _has_header(self._old, one.ino) or await _has_header(self._live, other.ino)
-            for _, one, other in files
+            await _has_header(self._old, old.ino) or await _has_header(self._live, live.ino)
+            for _, old, live in files
         ]
         return any(headers)
 
     async def _replace_together(self, parent: int, files: Sequence[_Member], kept: dict[int, int]) -> _Pass:
         """Restores files into a stage, and publishes those that differ. Returns the pass that made them."""
-        changed = [(each, one, other) for each, one, other in files if kept.get(one.ino) != other.ino]
+        changed = [(name, old, live) for name, old, live in files if kept.get(old.ino) != live.ino]
         async with self._changes.stage(parent, files[-1][2]) as stage:
-            made = [(each, one, one._replace(ino=0)) for each, one, _ in files if one.ino]
-            copy, _ = await self._pass(stage, made, kept)
-            moved = [each for each, one, _ in changed if one.ino]
-            replaced = [each for each, _, other in changed if other.ino]
+            to_stage = [(name, old, old._replace(ino=0)) for name, old, _ in files if old.ino]
+            copy, _ = await self._pass(stage, to_stage, kept)
+            moved = [name for name, old, _ in changed if old.ino]
+            replaced = [name for name, _, live in changed if live.ino]
             await self._changes.publish_files(stage, parent, moved, replaced)
         return copy
 
@@ -321,10 +321,10 @@ class FilesRestore(_Pass):
         """If the directory must return in one step, restores or skips it, and returns True."""
         job = self._job
         is_present = _is_unit(self._live, target.ino)
-        kept = dict[int, int]()
+        unchanged = dict[int, int]()
         if not (is_present or _is_unit(self._old, source.ino)):
             return False
-        plan, planned = await self._pass(parent, [(name, source, target)], kept, is_dry_run=True)
+        plan, planned = await self._pass(parent, [(name, source, target)], unchanged, is_dry_run=True)
         counts = planned.counts
         if counts[SKIPPED] or (counts[DELETED] and target.is_directory and not job.deletes):
             await self._report.note(SKIPPED, source.path + b"/", reason=_ONLY_WHOLE)
@@ -334,7 +334,7 @@ class FilesRestore(_Pass):
             return False  # it has nothing of another time, and a program may be using it
         else:
             async with self._changes.stage(parent, target) as stage:
-                copy, _ = await self._pass(stage, [(STAGED, source, source._replace(ino=0))], kept)
+                copy, _ = await self._pass(stage, [(STAGED, source, source._replace(ino=0))], unchanged)
                 await self._changes.publish_directory(stage, parent, name, target)
             await self._accept(copy, planned)
         return True

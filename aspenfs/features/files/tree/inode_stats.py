@@ -130,9 +130,9 @@ class InodeStats:
         inos = list(self.atimes)
         for at in range(0, len(inos), TXN_OPS_MAX):
             # They stay in memory until they are written: else stat(2) would show time going back.
-            some = {ino: self.atimes[ino] for ino in inos[at : at + TXN_OPS_MAX] if ino in self.atimes}
-            if await self.attributes.write_atimes(some):
-                for ino, atime in some.items():
+            batch = {ino: self.atimes[ino] for ino in inos[at : at + TXN_OPS_MAX] if ino in self.atimes}
+            if await self.attributes.write_atimes(batch):
+                for ino, atime in batch.items():
                     if self.atimes.get(ino) == atime:
                         del self.atimes[ino]
             await self.volume.yield_to_loop()

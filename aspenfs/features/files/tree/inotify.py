@@ -63,7 +63,9 @@ class FileChanges(ChangeSource):
         while ino != layout.ROOT:
             parent, name = self._files.volume.directory(ino).parent, self._names.get(ino)
             if name is None or self._child(parent, name) != ino:
-                name = next((one[0] for page in self._pages(parent) for one in page if one[1] == ino), None)
+                name = next(
+                    (entry[0] for page in self._pages(parent) for entry in page if entry[1] == ino), None
+                )
                 if name is None:
                     raise errors.NotFound(f"directory {ino} has no name")
             path.append(name)

@@ -17,9 +17,9 @@ def within_quota(volume: Volume, ino: int, usage: Usage) -> Usage:
         return usage
     used = volume.quota_accounting.usage(quota)
     if limits.bytes:
-        blocks, taken = (-(-size // usage.block_bytes) for size in (limits.bytes, used.bytes))
-        blocks = min(blocks, taken + usage.blocks_free)
-        usage = usage._replace(blocks=blocks, blocks_free=max(0, blocks - taken))
+        blocks, used_blocks = (-(-size // usage.block_bytes) for size in (limits.bytes, used.bytes))
+        blocks = min(blocks, used_blocks + usage.blocks_free)
+        usage = usage._replace(blocks=blocks, blocks_free=max(0, blocks - used_blocks))
     if limits.inodes:
         usage = usage._replace(inodes=limits.inodes, inodes_free=max(0, limits.inodes - used.inodes))
     return usage

@@ -16,5 +16,5 @@ class Removers:
             self._local.note_writer(ino, caller)
 
     def identify(self, caller: Caller | None, ino: int) -> Remover:
-        found = getattr(caller, "remover", None) or self._local.identify(caller, ino)
-        return UNKNOWN_REMOVER if found is None else Remover(*found)
+        remover = getattr(caller, "remover", None) or self._local.identify(caller, ino)
+        return UNKNOWN_REMOVER if remover is None else Remover(*remover)

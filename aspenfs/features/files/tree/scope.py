@@ -72,12 +72,12 @@ class FilesScope:
         """Like `contains`, for the directory of a change. It walks once for all clients that are told."""
         if self._last_walk[0] is not change:
             self._last_walk = change, {}
-        found = self._last_walk[1]
-        if path not in found:
-            found[path] = False
+        answers = self._last_walk[1]
+        if path not in answers:
+            answers[path] = False
             with suppress(errors.AspenError):
-                found[path] = self.contains(path, ino)
-        return found[path]
+                answers[path] = self.contains(path, ino)
+        return answers[path]
 
     def is_removed(self, ino: int) -> bool:
         return self._store.get(layout.orphan_key(ino)) is not None

@@ -168,8 +168,8 @@ def _choose(names: Iterable[list[Version]], wanted_bytes: int) -> list[_Expiry]:
                 wanted_bytes -= version.size
                 older_bytes -= version.size
         for start in range(0, len(chosen), ITEMS_A_STEP):
-            some = chosen[start : start + ITEMS_A_STEP]
-            steps.append(_Expiry([versions[at] for at in some], versions[some[-1] + 1].item))
+            batch = chosen[start : start + ITEMS_A_STEP]
+            steps.append(_Expiry([versions[at] for at in batch], versions[batch[-1] + 1].item))
     return steps
 
 

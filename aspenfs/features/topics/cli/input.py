@@ -54,9 +54,9 @@ class MessageFormat(NamedTuple):
         if not self.separator:
             return self.key, record.content
         try:
-            found = text_encoding.keyed(record.content, self.separator)
-            if found is not None or record.unit != "message":  # an empty argument is an unset variable
-                return found
+            pair = text_encoding.keyed(record.content, self.separator)
+            if pair is not None or record.unit != "message":  # an empty argument is an unset variable
+                return pair
         except ValueError:
             pass
         raise record.failure(
@@ -85,16 +85,16 @@ def lines(descriptor: int, *, is_text: bool, has_keys: bool) -> Iterator[list[In
     codec = text_encoding.marked_encoding(start) or (apparent if is_text or has_keys else "")
     pieces = _pieces(descriptor, start) if start else iter([b""])
     if codec or is_text:
-        for found in _records(map(text_encoding.Recoder(codec).recode, pieces), b"\n", "line"):
-            yield _text_lines(found)
+        for records in _records(map(text_encoding.Recoder(codec).recode, pieces), b"\n", "line"):
+            yield _text_lines(records)
         return
     oddity = "the input looks like UTF-16, and is published as bytes" if apparent else ""
     last = None
-    for found in _records(((data, True) for data in pieces), b"\n", "line"):
-        if last is None and (oddity := oddity or _oddity(found[0].content, has_keys=has_keys)):
+    for records in _records(((data, True) for data in pieces), b"\n", "line"):
+        if last is None and (oddity := oddity or _oddity(records[0].content, has_keys=has_keys)):
             note(f"{oddity}; --text reads the input as text")
-        last = found[-1]
-        yield found
+        last = records[-1]
+        yield records
     if last is not None and not (last.content or oddity or has_keys):
         note(f"line {last.number} is empty, and became an empty message; --text skips such lines")
 
@@ -113,11 +113,11 @@ def _oddity(first: bytes, *, has_keys: bool) -> str:
 
 
 def _text_lines(found: list[InputRecord]) -> list[InputRecord]:
-    cleaned = [one._replace(content=one.content.removeprefix(codecs.BOM_UTF8)) for one in found]
-    for one in cleaned:
-        if b"\0" in one.content:
-            raise one.failure("a NUL byte is no text", "save the input as UTF-8, or publish it with --file")
-    return [one for one in cleaned if one.content.strip()]
+    cleaned = [line._replace(content=line.content.removeprefix(codecs.BOM_UTF8)) for line in found]
+    for line in cleaned:
+        if b"\0" in line.content:
+            raise line.failure("a NUL byte is no text", "save the input as UTF-8, or publish it with --file")
+    return [line for line in cleaned if line.content.strip()]
 
 
 def _pieces(descriptor: int, start: bytes) -> Iterator[bytes]:

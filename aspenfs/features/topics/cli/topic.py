@@ -68,10 +68,10 @@ def _table(found: Sequence[dict[str, Any]], columns: str, as_json: bool, empty: 
         )
 
     if as_json:
-        for one in found:
-            print_json(one)
+        for record in found:
+            print_json(record)
     else:
-        rows = [[cell(name, one[name]) or "-" for name in columns.split()] for one in found]
+        rows = [[cell(name, record[name]) or "-" for name in columns.split()] for record in found]
         print_table(columns.replace("_ms", "").upper().split(), rows, empty=empty)
 
 
@@ -113,12 +113,12 @@ def set_(settings: "GlobalOptions", name: str, as_json: bool, **chosen: Any) -> 
 
 
 def _named(lists: dict[str, list[str]]) -> dict[str, list[str]]:
-    return {role: [options.user_name(one) for one in users] for role, users in lists.items()}
+    return {role: [options.user_name(user) for user in users] for role, users in lists.items()}
 
 
 def _users(settings: "GlobalOptions", name: str) -> dict[str, list[str]]:
-    found = _call(settings, "show", topic=name).result
-    return {role: found[role] for role in ("publishers", "consumers")}
+    topic = _call(settings, "show", topic=name).result
+    return {role: topic[role] for role in ("publishers", "consumers")}
 
 
 @declare(Property.DESTRUCTIVE)
@@ -147,20 +147,20 @@ def list_(settings: "GlobalOptions", as_json: bool) -> None:
 @options.of_topic
 def show(settings: "GlobalOptions", name: str, as_json: bool) -> None:
     """Show the settings and partitions of a topic."""
-    found = _call(settings, "show", topic=name).result
+    topic = _call(settings, "show", topic=name).result
     if as_json:
-        print_json(found)
+        print_json(topic)
         return
     facts = [
-        ("max age", exact_time(found["max_age_ms"]) if found["max_age_ms"] else "no limit"),
-        ("max messages", str(found["max_messages"] or "no limit")),
-        ("max bytes", exact_size(found["max_bytes"]) if found["max_bytes"] else "no limit"),
-        ("publishers", options.shown_users(found["publishers"])),
-        ("consumers", options.shown_users(found["consumers"])),
-        ("groups", ", ".join(found["groups"]) or "none"),
+        ("max age", exact_time(topic["max_age_ms"]) if topic["max_age_ms"] else "no limit"),
+        ("max messages", str(topic["max_messages"] or "no limit")),
+        ("max bytes", exact_size(topic["max_bytes"]) if topic["max_bytes"] else "no limit"),
+        ("publishers", options.shown_users(topic["publishers"])),
+        ("consumers", options.shown_users(topic["consumers"])),
+        ("groups", ", ".join(topic["groups"]) or "none"),
     ]
     click.echo("\n".join(aligned(facts)) + "\n")
-    partitions = [{"partition": index, **one} for index, one in enumerate(found["partitions"])]
+    partitions = [{"partition": index, **partition} for index, partition in enumerate(topic["partitions"])]
     _table(partitions, "partition first end bytes", as_json)
 
 
@@ -236,7 +236,9 @@ def publish(
                 for batch in model.batches(form.messages(records)):
                     for message in batch:
                         model.check_message(message)
-                    answer = link.publish([one._asdict() for one in batch], identity, (sequence or 0) + done)
+                    answer = link.publish(
+                        [message._asdict() for message in batch], identity, (sequence or 0) + done
+                    )
                     done, skipped = done + len(batch), skipped + answer["repeated"]
                     for index, place in enumerate(answer["places"] if as_json else ()):
                         partition, offset = place or (None, None)
@@ -354,14 +356,15 @@ def consume(
             topic_workers.work(job, workers, member, settings.client)
             return
         link = TopicClient(client, name, lambda: follow, note=messages.note)
-        found = link.call("show").result
+        topic = link.call("show").result
         starts = [
-            one["end" if from_end else "first"] if offset is None else offset for one in found["partitions"]
+            bounds["end" if from_end else "first"] if offset is None else offset
+            for bounds in topic["partitions"]
         ]
         if partition is not None and partition >= len(starts):
             raise Failure(f"topic {name} has the partitions 0 to {len(starts) - 1}", name="NotFound")
         offsets = [start if partition in (None, index) else None for index, start in enumerate(starts)]
-        for message in link.read(found, offsets, follow=follow, count=count or 0, after_batch=output.flush):
+        for message in link.read(topic, offsets, follow=follow, count=count or 0, after_batch=output.flush):
             print_message(link, message)
 
 
@@ -376,8 +379,8 @@ def _no_groups(name: str) -> str:
 @options.of_topic
 def groups(settings: "GlobalOptions", name: str, as_json: bool) -> None:
     """Show the groups of a topic."""
-    found = _call(settings, "groups", topic=name).items
-    _table(found, "group mode timeout_ms members leased lag dead skipped", as_json, _no_groups(name))
+    descriptions = _call(settings, "groups", topic=name).items
+    _table(descriptions, "group mode timeout_ms members leased lag dead skipped", as_json, _no_groups(name))
 
 
 @topic.command()
@@ -388,13 +391,13 @@ def groups(settings: "GlobalOptions", name: str, as_json: bool) -> None:
 def lag(settings: "GlobalOptions", name: str, group: str | None, as_json: bool) -> None:
     """Show how far each group is in each partition."""
     rows = []
-    for one in _call(settings, "groups", topic=name, **options.given({"group": group})).items:
+    for state in _call(settings, "groups", topic=name, **options.given({"group": group})).items:
         rows += [
-            {"group": one["group"], "partition": index, **lane}
-            for index, lane in enumerate(one["partitions"])
+            {"group": state["group"], "partition": index, **lane}
+            for index, lane in enumerate(state["partitions"])
         ]
-        if one["redriven"] and not as_json:
-            messages.note(f"group {one['group']} also has redriven messages left: {one['redriven']}")
+        if state["redriven"] and not as_json:
+            messages.note(f"group {state['group']} also has redriven messages left: {state['redriven']}")
     _table(rows, "group partition committed end lag owner", as_json, _no_groups(name))
 
 
@@ -404,13 +407,13 @@ def lag(settings: "GlobalOptions", name: str, group: str | None, as_json: bool) 
 def dead(settings: "GlobalOptions", name: str, group: str, **form: bool) -> None:
     """Print the dead letters of a group that wait for a redrive."""
     print_message = messages.printer(**form)
-    (found,) = _call(settings, "groups", topic=name, group=group).items
-    if found["dead"]:
+    (state,) = _call(settings, "groups", topic=name, group=group).items
+    if state["dead"]:
         with failures(), settings.client() as client:
-            link = TopicClient(client, model.dead_topic(name, found["group"]), note=messages.note)
+            link = TopicClient(client, model.dead_topic(name, state["group"]), note=messages.note)
             shown = link.call("show").result
-            for message in link.read(shown, [found["dead_from"]], follow=False, after_batch=output.flush):
-                if message["offset"] not in found.get("dead_withdrawn", ()):  # 0.5.0 sends none
+            for message in link.read(shown, [state["dead_from"]], follow=False, after_batch=output.flush):
+                if message["offset"] not in state.get("dead_withdrawn", ()):  # 0.5.0 sends none
                     print_message(link, message)
 
 

@@ -54,7 +54,7 @@ def work(job: ConsumeJob, workers: int, name: str | None, connect: Callable[...,
         supervisor = stack.enter_context(closing(CommandSupervisor(stop.set))) if job.command else None
         threads = stack.enter_context(ThreadPoolExecutor(workers))
         has_members = group["mode"] == model.PARTITIONED
-        pool = [_Worker(job, one if has_members else "", stop, supervisor) for one in names]
+        pool = [_Worker(job, member if has_members else "", stop, supervisor) for member in names]
         signal.signal(signal.SIGTERM, finish)
         signal.signal(signal.SIGINT, finish)
         runs = [threads.submit(worker.run, connect) for worker in pool]
@@ -139,5 +139,9 @@ def _environment(job: ConsumeJob, message: Received) -> dict[bytes, bytes]:
     values = {"topic": job.topic.encode(), "group": job.group.encode(), "key": message["key"]}
     values |= {name: b"%d" % message[name] for name in ("partition", "offset", "attempt", "token")}
     values |= {"header_" + re.sub(r"\W", "_", name): value for name, value in message["headers"].items()}
-    own = {f"ASPEN_{name.upper()}".encode(): value.replace(b"\0", b"\\0") for name, value in values.items()}
-    return {name: value for name, value in os.environb.items() if not name.startswith(b"ASPEN_HEADER_")} | own
+    variables = {
+        f"ASPEN_{name.upper()}".encode(): value.replace(b"\0", b"\\0") for name, value in values.items()
+    }
+    return {
+        name: value for name, value in os.environb.items() if not name.startswith(b"ASPEN_HEADER_")
+    } | variables

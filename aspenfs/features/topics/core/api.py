@@ -294,13 +294,13 @@ class Topics(TopicCatalog):
         deadline_ns = self._clock.monotonic_ns() + int(wait_s * 1e9)
         await self.store.barrier()
         with self._consumers.call():
-            found = None
-            while found is None:
+            deliveries = None
+            while deliveries is None:
                 if self.group(topic, group)[0].is_partitioned:
-                    found = await self._receive_partitioned(topic, group, limit, member, deadline_ns)
+                    deliveries = await self._receive_partitioned(topic, group, limit, member, deadline_ns)
                 else:
-                    found = await self._receive_competing(topic, group, limit, deadline_ns, confirm)
-            return found
+                    deliveries = await self._receive_competing(topic, group, limit, deadline_ns, confirm)
+            return deliveries
 
     async def _wait(self, topic: str, group: str, deadline_ns: int) -> bool:
         """Waits for a change of the topic or group. Returns False at once if the deadline has passed."""
@@ -325,11 +325,11 @@ class Topics(TopicCatalog):
             await self._ask("release", topic, group, member)
             await self.store.barrier()
             return None
-        if found := self._owned(state, lanes, member, limit):
+        if deliveries := self._owned(state, lanes, member, limit):
             # A node alone shows messages before they are durable.
             await self.store.committed(self.store.revision)
-            self._hold(topic, group, member, found)
-            return found
+            self._hold(topic, group, member, deliveries)
+            return deliveries
         return None if await self._wait(topic, group, deadline_ns) else []
 
     def _hold(self, topic: str, group: str, member: int, found: Sequence[MessageDelivery]) -> None:
@@ -338,7 +338,7 @@ class Topics(TopicCatalog):
         The member does not wait for this commit, which precedes that of its verdict. If the request fails,
         one delivery is not counted.
         """
-        lasts = {one.id.partition("-")[0]: one.id for one in found}
+        lasts = {delivery.id.partition("-")[0]: delivery.id for delivery in found}
         request = "hold", topic, group, member, list(map(_receipt, lasts.values()))
         with suppress(errors.Overloaded):
             self.batching_client.post(request, 24 * len(lasts), lambda _: None)
@@ -357,19 +357,21 @@ class Topics(TopicCatalog):
             if lane.owner == member and not lane.due_ms
             for head in page(rows.messages(self.store, spans[index], lane.next), 1)
         ]
-        found: list[MessageDelivery] = []
+        deliveries: list[MessageDelivery] = []
         size = 0
         for _, offset, index in sorted(heads)[:limit]:
             lane = state.lanes[index]
-            if lane.failures and found:
+            if lane.failures and deliveries:
                 break
-            for message in page(rows.messages(self.store, spans[index], offset), limit - len(found)):
+            for message in page(rows.messages(self.store, spans[index], offset), limit - len(deliveries)):
                 failures = lane.failures if message.offset == lane.next else 0
-                found.append(_delivery(Receipt(index, message.offset, lane.token), failures + 1, message))
+                deliveries.append(
+                    _delivery(Receipt(index, message.offset, lane.token), failures + 1, message)
+                )
                 size += model.weight(message)
                 if failures or size > model.BATCH_BYTES_MAX:
-                    return found
-        return found
+                    return deliveries
+        return deliveries
 
     async def _receive_competing(
         self,
@@ -386,8 +388,8 @@ class Topics(TopicCatalog):
             int.from_bytes(self._entropy.random_bytes(8), "big") or 1, topic, group, limit
         )
         try:
-            found = await self._await_deliveries(waiter, deadline_ns)
-            if found:
+            deliveries = await self._await_deliveries(waiter, deadline_ns)
+            if deliveries:
                 # A node alone shows deliveries before they are durable.
                 await self.store.committed(self.store.revision)
                 if confirm is not None:
@@ -395,8 +397,8 @@ class Topics(TopicCatalog):
         except BaseException:
             self._consumers.abandon(waiter)
             raise
-        self._consumers.finish(waiter, is_served=bool(found))
-        return found
+        self._consumers.finish(waiter, is_served=bool(deliveries))
+        return deliveries
 
     async def _await_deliveries(
         self, waiter: WaitingConsumer, deadline_ns: int
@@ -427,7 +429,7 @@ class Topics(TopicCatalog):
     def _read_in_flight(
         self, leased: Sequence[tuple[Receipt, int]], spans: Sequence[rows.MessageSpan]
     ) -> list[MessageDelivery]:
-        found = []
+        deliveries = []
         readers: dict[tuple[int, int], Iterator[StoredMessage]] = {}  # by the place that each reads next
         for receipt, attempt in leased:
             lane, offset, _ = receipt
@@ -435,9 +437,9 @@ class Topics(TopicCatalog):
                 reader = readers.pop((lane, offset), None) or rows.messages(self.store, spans[lane], offset)
                 if (message := next(reader, None)) is None:
                     raise rows.damaged(f"offset {offset} of partition {spans[lane].partition} is missing")
-                found.append(_delivery(receipt, attempt, message))
+                deliveries.append(_delivery(receipt, attempt, message))
                 readers[lane, offset + 1] = reader
-        return found
+        return deliveries
 
     async def ack(self, topic: str, group: str, ids: Sequence[str]) -> list[str]:
         """Acknowledges messages. Returns the ids that were refused: handed out again, fenced, or already
@@ -462,8 +464,10 @@ class Topics(TopicCatalog):
         if not isinstance(ids, list | tuple) or len(ids) > model.BATCH_MESSAGES_MAX:
             raise errors.InvalidArgument(f"ids is a list of at most {model.BATCH_MESSAGES_MAX}")
         receipts = list(map(_receipt, ids))
-        taken = await self._ask_group("decide", topic, group, verdict, receipts, delay_ms, size=24 * len(ids))
-        return [one for one, is_taken in zip(ids, taken, strict=True) if not is_taken]
+        validity = await self._ask_group(
+            "decide", topic, group, verdict, receipts, delay_ms, size=24 * len(ids)
+        )
+        return [text for text, is_valid in zip(ids, validity, strict=True) if not is_valid]
 
     async def report_gap(self, topic: str, group: str) -> int:
         """Returns the count of `gap` and resets it. The caller must pass it on to its consumer, because no
@@ -502,7 +506,7 @@ def _delivery(receipt: Receipt, attempt: int, message: StoredMessage) -> Message
 
 
 def _receipt(text: object) -> Receipt:
-    found = _ID.fullmatch(text) if isinstance(text, str) else None
-    if found is None:
+    matched = _ID.fullmatch(text) if isinstance(text, str) else None
+    if matched is None:
         raise errors.InvalidArgument(f"{text!r:.60} is not the id of a delivery, which looks like 0-17-42")
-    return Receipt(*map(int, found.groups()))
+    return Receipt(*map(int, matched.groups()))

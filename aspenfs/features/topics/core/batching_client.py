@@ -124,15 +124,15 @@ class BatchingClient:
         return RequestBatch(self._node, self._serial, self._entropy.random_bytes(12), requests)
 
     def _take(self) -> list[_QueuedRequest]:
-        taken: list[_QueuedRequest] = []
+        batch: list[_QueuedRequest] = []
         size = 0
-        while self._queue and (not taken or size + self._queue[0].size <= BATCH_BYTES_MAX):
-            letter = self._queue.popleft()
-            self._queue_bytes -= letter.size
-            if not letter.is_abandoned:
-                taken.append(letter)
-                size += letter.size
-        return taken
+        while self._queue and (not batch or size + self._queue[0].size <= BATCH_BYTES_MAX):
+            request = self._queue.popleft()
+            self._queue_bytes -= request.size
+            if not request.is_abandoned:
+                batch.append(request)
+                size += request.size
+        return batch
 
     async def _run(
         self, taken: list[_QueuedRequest], envelope: RequestBatch | None = None, cause: str = ""

@@ -28,14 +28,14 @@ _group_of = lru_cache(16)(rows.unpack_group)
 
 def page(messages: Iterable[StoredMessage], limit: int) -> list[StoredMessage]:
     """Returns the first `limit` messages, or fewer once they exceed the size of a batch."""
-    found = []
+    batch = []
     size = 0
     for message in islice(messages, limit):
-        found.append(message)
+        batch.append(message)
         size += model.weight(message)
         if size > model.BATCH_BYTES_MAX:
             break
-    return found
+    return batch
 
 
 class TopicCatalog:
@@ -59,20 +59,20 @@ class TopicCatalog:
         return _topic_of(row.value) if row else None
 
     def topic(self, topic: str) -> TopicState:
-        found = self.find(topic)
-        if found is None:
+        state = self.find(topic)
+        if state is None:
             raise rows.no_topic(topic)
-        return found
+        return state
 
     def group(self, topic: str, group: str) -> tuple[ConsumerGroup, Sequence[rows.MessageSpan]]:
         """Returns a group's state and the range of messages in each of its lanes. Raises NotFound."""
-        found = self.topic(topic)
-        row = self.store.get(rows.group_key(found.id, group))
+        topic_state = self.topic(topic)
+        row = self.store.get(rows.group_key(topic_state.id, group))
         if row is None:
             raise rows.no_group(topic, group)
         state = _group_of(row.value)
         dead = self.find(model.dead_topic(topic, group)) if state.redriven else None
-        return state, rows.lanes(found, state, dead)
+        return state, rows.lanes(topic_state, state, dead)
 
     def gap(self, topic: str, group: str) -> int:
         """Returns how many unacknowledged messages of a group retention has removed since that was last
@@ -104,15 +104,16 @@ class TopicCatalog:
         return page(rows.messages(self.store, spans[partition], offset), limit)
 
     def describe(self, topic: str) -> dict[str, Any]:
-        found = self.topic(topic)
+        state = self.topic(topic)
         return {
             "topic": topic,
-            "id": found.id,
-            "messages": sum(one.end - one.first for one in found.partitions),
-            "bytes": sum(one.size for one in found.partitions),
-            **found.settings._asdict(),
+            "id": state.id,
+            "messages": sum(partition.end - partition.first for partition in state.partitions),
+            "bytes": sum(partition.size for partition in state.partitions),
+            **state.settings._asdict(),
             "partitions": [
-                {"first": one.first, "end": one.end, "bytes": one.size} for one in found.partitions
+                {"first": partition.first, "end": partition.end, "bytes": partition.size}
+                for partition in state.partitions
             ],
             "groups": self.group_names(topic),
         }
@@ -146,7 +147,7 @@ class TopicCatalog:
             "group": group,
             **state.settings._asdict(),
             "lag": sum(lane["lag"] for lane in lanes),
-            "leased": sum(bool(one.token) for one in state.pending.values()),
+            "leased": sum(bool(message.token) for message in state.pending.values()),
             "dead": dead.partitions[0].end - dead_from - len(dead_withdrawn) if dead else 0,
             "dead_from": dead_from,
             "dead_withdrawn": dead_withdrawn,

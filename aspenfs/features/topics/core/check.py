@@ -26,9 +26,12 @@ def faults(state: RowReader) -> Iterator[tuple[str, str]]:
     for key, row in rows.under(state, rows.UPLOAD):
         upload = key.removeprefix(rows.UPLOAD)
         count = int.from_bytes(row.value[:8], "little")
-        found = named.pop(upload, 0)
-        if count != found or (state.get(rows.UNUSED + upload) is None) != bool(found):
-            yield f"topics: payload {upload.hex()}", f"{found} messages name it, which its rows do not record"
+        references = named.pop(upload, 0)
+        if count != references or (state.get(rows.UNUSED + upload) is None) != bool(references):
+            yield (
+                f"topics: payload {upload.hex()}",
+                f"{references} messages name it, which its rows do not record",
+            )
     for upload in named:
         yield f"topics: payload {upload.hex()}", "a message names it, but it is missing"
 

@@ -95,12 +95,12 @@ def assign(former: Sequence[int], members: Iterable[int]) -> list[int]:
         return [0] * len(former)
     share, larger = divmod(len(former), len(ranked))
     room = Counter({member: share + (rank < larger) for rank, member in enumerate(ranked)})
-    kept = []
+    staying = []
     for member in former:
-        kept.append(member if room[member] > 0 else 0)
+        staying.append(member if room[member] > 0 else 0)
         room[member] -= 1
     free = room.elements()
-    return [member or next(free) for member in kept]
+    return [member or next(free) for member in staying]
 
 
 @dataclass(slots=True)
@@ -160,14 +160,14 @@ class ConsumerGroup:
                 lane.due_ms = 0
             elif lane.due_ms <= now_ms:
                 lane.due_ms = 0
-        for place, one in list(self.pending.items()):
-            if one.token and one.due_ms > now_ms:
+        for place, message in list(self.pending.items()):
+            if message.token and message.due_ms > now_ms:
                 continue  # its consumer has it, whatever retention did
             if place[1] < firsts[place[0]]:
                 del self.pending[place]
                 self.skipped += 1
-            elif 0 < one.due_ms <= now_ms:
-                self.pending[place] = PendingMessage(one.key, one.deliveries, waiter=one.token)
+            elif 0 < message.due_ms <= now_ms:
+                self.pending[place] = PendingMessage(message.key, message.deliveries, waiter=message.token)
         self._pass_withdrawn()
         silent = [number for number, member in self.members.items() if member.deadline_ms <= now_ms]
         for number in silent:
@@ -179,7 +179,9 @@ class ConsumerGroup:
         run yet.
         """
         unread = sum(max(0, first - lane.next) for lane, first in zip(self.lanes, firsts, strict=True))
-        waiting = sum(offset < firsts[lane] and not one.token for (lane, offset), one in self.pending.items())
+        waiting = sum(
+            offset < firsts[lane] and not message.token for (lane, offset), message in self.pending.items()
+        )
         return self.skipped + unread + waiting
 
     def due_ms(self, firsts: Sequence[int]) -> int:
@@ -187,11 +189,14 @@ class ConsumerGroup:
         if (
             self.exhausted()
             or any(lane.next < first for lane, first in zip(self.lanes, firsts, strict=True))
-            or any(offset < firsts[lane] and not one.token for (lane, offset), one in self.pending.items())
+            or any(
+                offset < firsts[lane] and not message.token
+                for (lane, offset), message in self.pending.items()
+            )
         ):
             return 0
         times = [member.deadline_ms for member in self.members.values()]
-        times += [lane.due_ms for lane in self.lanes] + [one.due_ms for one in self.pending.values()]
+        times += [lane.due_ms for lane in self.lanes] + [message.due_ms for message in self.pending.values()]
         return min(filter(None, times), default=NEVER)
 
     # --- members of a partitioned group ---
@@ -234,7 +239,7 @@ class ConsumerGroup:
         """Records the messages that a member has received: in each lane of `lasts`, those up to
         that receipt.
         """
-        ends = {(one.lane, one.token): one.offset + 1 for one in lasts}
+        ends = {(last.lane, last.token): last.offset + 1 for last in lasts}
         for index, lane in enumerate(self.lanes):
             if lane.owner == number:
                 lane.held = ends.get((index, lane.token), 0)
@@ -279,11 +284,11 @@ class ConsumerGroup:
         same key is pending.
         """
         seen = set()
-        for place, one in self.pending.items():
-            if not one.due_ms and one.key not in seen and not self._is_exhausted(one):
+        for place, message in self.pending.items():
+            if not message.due_ms and message.key not in seen and not self._is_exhausted(message):
                 yield place
-            if one.key:
-                seen.add(one.key)
+            if message.key:
+                seen.add(message.key)
 
     def _ready_batch(self, limit: int, keys: Keys) -> tuple[list[tuple[int, int]], int]:
         """Returns the first messages of `_ready` that fit into one batch, and their total weight."""
@@ -313,15 +318,15 @@ class ConsumerGroup:
         their key.
         """
         places, size = self._ready_batch(limit, keys)
-        seen = {one.key for one in self.pending.values()}
+        seen = {message.key for message in self.pending.values()}
         unread = {number: keys(number, lane.next) for number, lane in enumerate(self.lanes)}
         while unread and len(places) < limit and size <= BATCH_BYTES_MAX and len(self.pending) < PENDING_MAX:
             number, self.turn = self.turn, (self.turn + 1) % len(self.lanes)
-            found = next(unread[number], None) if number in unread else None
-            if found is None:
+            head = next(unread[number], None) if number in unread else None
+            if head is None:
                 unread.pop(number, None)
                 continue
-            key, weight = found
+            key, weight = head
             size += weight
             place = number, self.lanes[number].next
             self.lanes[number].next += 1
@@ -343,9 +348,9 @@ class ConsumerGroup:
     def in_flight_for(self, waiter: int) -> list[tuple[Receipt, int]]:
         """Returns the receipt and delivery count of each message that is in flight for a waiting consumer."""
         return [
-            (Receipt(*place, one.token), one.deliveries)
-            for place, one in self.pending.items()
-            if one.waiter == waiter and one.token
+            (Receipt(*place, message.token), message.deliveries)
+            for place, message in self.pending.items()
+            if message.waiter == waiter and message.token
         ]
 
     def give_back(self, waiter: int) -> None:
@@ -417,10 +422,10 @@ class ConsumerGroup:
         if self.is_partitioned:
             self.heartbeat(self.lanes[receipt.lane].owner, now_ms)
         else:
-            one = self.pending[place]
+            message = self.pending[place]
             due_ms = now_ms + self.settings.timeout_ms
-            waiter = one.waiter if one.token else 0
-            self.pending[place] = one._replace(token=receipt.token, due_ms=due_ms, waiter=waiter)
+            waiter = message.waiter if message.token else 0
+            self.pending[place] = message._replace(token=receipt.token, due_ms=due_ms, waiter=waiter)
         return True
 
     def seek(self, number: int, offset: int) -> None:
@@ -431,9 +436,9 @@ class ConsumerGroup:
         lane.due_ms = 0
         self._fence(lane)
         self.pending = {
-            place: one
-            for place, one in self.pending.items()
-            if place[0] != number or (place[1] < offset and self._is_exhausted(one))
+            place: message
+            for place, message in self.pending.items()
+            if place[0] != number or (place[1] < offset and self._is_exhausted(message))
         }
 
     # --- dead letters ---
@@ -443,7 +448,7 @@ class ConsumerGroup:
 
         They stay pending until `take_dead_letter`.
         """
-        return [place for place, one in self.pending.items() if self._is_exhausted(one)]
+        return [place for place, message in self.pending.items() if self._is_exhausted(message)]
 
     def take_dead_letter(self, place: tuple[int, int]) -> int:
         """Removes an exhausted message from the group, and returns its delivery count.
@@ -463,7 +468,7 @@ class ConsumerGroup:
                 del overdue[next(at for at in overdue if overdue[at])]
 
     def _withdraw(self, token: int) -> bool:
-        offset = next((at for at, one in self.overdue.items() if one == token != 0), None)
+        offset = next((at for at, last_token in self.overdue.items() if last_token == token != 0), None)
         if offset is not None:
             self.overdue[offset] = 0
             self._pass_withdrawn()

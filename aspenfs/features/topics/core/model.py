@@ -102,7 +102,9 @@ class MessageDelivery(NamedTuple):
             "size": message.size,
             "gap": gap,
             **json_bytes("key", message.key),
-            "headers": [{"name": name, **json_bytes("value", one)} for name, one in message.headers.items()],
+            "headers": [
+                {"name": name, **json_bytes("value", value)} for name, value in message.headers.items()
+            ],
         }
 
 

@@ -60,7 +60,7 @@ class PendingTxn:
 
     def _note_tokens(self) -> None:
         self._token = max(
-            [self._token, *(one.token for one in self._rows.values() if isinstance(one, ConsumerGroup))]
+            [self._token, *(row.token for row in self._rows.values() if isinstance(row, ConsumerGroup))]
         )
 
     def _row(self, key: bytes) -> Any:
@@ -76,26 +76,26 @@ class PendingTxn:
         return value
 
     def topic(self, key: bytes) -> TopicState | None:
-        found: bytes | TopicState | None = self._row(key)
-        if isinstance(found, bytes):
-            found = self._rows[key] = rows.unpack_topic(found)
-        return found
+        topic: bytes | TopicState | None = self._row(key)
+        if isinstance(topic, bytes):
+            topic = self._rows[key] = rows.unpack_topic(topic)
+        return topic
 
     def group(self, key: bytes) -> ConsumerGroup | None:
-        found: bytes | ConsumerGroup | None = self._row(key)
-        if isinstance(found, bytes):
-            found = self._rows[key] = rows.unpack_group(found)
-            self._skipped_before[key] = found.skipped
-            found.reported, held = rows.unpack_notes(self.get(rows.notes_key(key)))
-            found.overdue = rows.unpack_overdue(self.get(rows.overdue_key(key)))
-            for index, lane in enumerate(found.lanes):
+        group: bytes | ConsumerGroup | None = self._row(key)
+        if isinstance(group, bytes):
+            group = self._rows[key] = rows.unpack_group(group)
+            self._skipped_before[key] = group.skipped
+            group.reported, held = rows.unpack_notes(self.get(rows.notes_key(key)))
+            group.overdue = rows.unpack_overdue(self.get(rows.overdue_key(key)))
+            for index, lane in enumerate(group.lanes):
                 lane.held = held.get((index, lane.token), 0)
-        return found
+        return group
 
     def keys(self, prefix: bytes) -> list[bytes]:
-        found = {key for key, _ in rows.under(self.state, prefix)}
-        found.update(key for key in self._rows if key.startswith(prefix))
-        return sorted(key for key in found if self._rows.get(key, b"") is not None)
+        keys = {key for key, _ in rows.under(self.state, prefix)}
+        keys.update(key for key in self._rows if key.startswith(prefix))
+        return sorted(key for key in keys if self._rows.get(key, b"") is not None)
 
     def set(self, key: bytes, value: bytes | TopicState | ConsumerGroup | None) -> None:
         """Sets the value of a row; None deletes the row."""

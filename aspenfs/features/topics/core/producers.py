@@ -58,11 +58,13 @@ class Producer:
         run = self._run
         if self._caller is not None:
             doubtful_end = min(numbers.stop, run.first) if run.caller == self._caller else numbers.stop
-            for block, some in groupby(range(max(sequence, run.unchecked_end), doubtful_end), self._block):
+            for block, block_numbers in groupby(
+                range(max(sequence, run.unchecked_end), doubtful_end), self._block
+            ):
                 known = {slot: hashes for slot, *hashes in self._get(block)}
-                for number in some:
+                for number in block_numbers:
                     self._check(number, messages[number - sequence], *known.get(number % _BLOCK, ()))
-        return [self._places[one - self._begin] if one >= self._begin else None for one in numbers]
+        return [self._places[number - self._begin] if number >= self._begin else None for number in numbers]
 
     def _check(self, number: int, message: Any, caller: bytes | None = None, content: bytes = b"") -> None:
         if caller is None:
@@ -86,8 +88,11 @@ class Producer:
         if sequence > self._end or run.caller != self._caller:
             run = run._replace(first=numbers.start, caller=self._caller)
         self._set(_RUN + self._id, *run._replace(end=numbers.stop))
-        for block, some in groupby(numbers, self._block):
-            added = [(one % _BLOCK, self._caller, self._content(messages[one - sequence])) for one in some]
+        for block, block_numbers in groupby(numbers, self._block):
+            added = [
+                (number % _BLOCK, self._caller, self._content(messages[number - sequence]))
+                for number in block_numbers
+            ]
             self._set(block, *self._get(block), *added)
 
     def _content(self, message: Any) -> bytes:

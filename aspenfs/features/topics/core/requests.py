@@ -88,7 +88,7 @@ def _append(draft: PendingTxn, topic: TopicState, fields: Sequence[Any]) -> list
     messages = list(map(TopicMessage._make, fields))
     count = len(topic.partitions)
     places = []
-    if any(one.upload and draft.get(rows.UPLOAD + one.upload) is None for one in messages):
+    if any(message.upload and draft.get(rows.UPLOAD + message.upload) is None for message in messages):
         raise errors.NotFound("the upload of a payload has expired: publish the message again")
     for message in messages:
         if message.key:
@@ -105,18 +105,21 @@ def _append(draft: PendingTxn, topic: TopicState, fields: Sequence[Any]) -> list
 def create_group(
     draft: PendingTxn, topic: str, name: str, from_end: bool, settings: Mapping[str, Any]
 ) -> None:
-    found = _topic(draft, topic)
-    if draft.group(rows.group_key(found.id, name)):
+    state = _topic(draft, topic)
+    if draft.group(rows.group_key(state.id, name)):
         raise errors.AlreadyExists(
             f"topic {topic} has a group {name}: `aspen topic group set` changes it"
         ).because(Reason.GROUP_EXISTS)
-    if len(draft.keys(rows.group_key(found.id))) >= model.GROUPS_MAX:
+    if len(draft.keys(rows.group_key(state.id))) >= model.GROUPS_MAX:
         raise errors.TooLarge(f"a topic has at most {model.GROUPS_MAX} groups: delete one")
     dead = _dead(draft, topic, name)  # of a former group of that name
     redriven = dead.partitions[0].end if dead else 0
-    lanes = [*(Lane(one.end if from_end else one.first) for one in found.partitions), Lane(redriven)]
+    lanes = [
+        *(Lane(partition.end if from_end else partition.first) for partition in state.partitions),
+        Lane(redriven),
+    ]
     group = ConsumerGroup(GroupSettings(**settings), lanes, draft.new_token(), redriven=redriven)
-    draft.set(rows.group_key(found.id, name), group)
+    draft.set(rows.group_key(state.id, name), group)
 
 
 def _dead(draft: PendingTxn, topic: str, name: str) -> TopicState | None:
@@ -125,11 +128,11 @@ def _dead(draft: PendingTxn, topic: str, name: str) -> TopicState | None:
 
 def _group(draft: PendingTxn, topic: str, name: str) -> tuple[ConsumerGroup, Sequence[rows.MessageSpan]]:
     """Returns a group, advanced to the current log time, and the range of messages in each of its lanes."""
-    found = _topic(draft, topic)
-    group = draft.group(rows.group_key(found.id, name))
+    state = _topic(draft, topic)
+    group = draft.group(rows.group_key(state.id, name))
     if group is None:
         raise rows.no_group(topic, name)
-    lanes = rows.lanes(found, group, _dead(draft, topic, name))
+    lanes = rows.lanes(state, group, _dead(draft, topic, name))
     group.advance(draft.now_ms, [lane.first for lane in lanes])
     return group, lanes
 
@@ -219,11 +222,11 @@ def decide(
             return group.nack(receipt, delay_ms and draft.now_ms + delay_ms)
         return group.ack(receipt) if verdict == "ack" else group.extend(receipt, draft.now_ms)
 
-    taken = [is_taken(Receipt(*fields)) for fields in receipts]
+    validity = [is_taken(Receipt(*fields)) for fields in receipts]
     if verdict == "nack":
         with suppress(errors.NoSpace):  # maintenance makes the dead letters when there is room
             tend(draft, topic, name)
-    return taken
+    return validity
 
 
 def tend(draft: PendingTxn, topic: str, name: str) -> None:

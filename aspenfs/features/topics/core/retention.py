@@ -65,7 +65,7 @@ def trim(draft: PendingTxn, key: bytes) -> bool:
                 partition.first = partition.end  # also past lost rows
         if partition.first > span.first:
             draft.drop(rows.segment_key(*span[:3]), rows.segment_key(*span[:2], partition.first))
-    if deleted and all(one.first == one.end for one in topic.partitions):
+    if deleted and all(partition.first == partition.end for partition in topic.partitions):
         draft.set(key, None)
     return count >= _REMOVED_MAX or size >= _REMOVED_BYTES_MAX
 

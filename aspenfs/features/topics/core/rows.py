@@ -127,13 +127,17 @@ def pack_topic(topic: TopicState) -> bytes:
 
 def unpack_topic(value: bytes) -> TopicState:
     def make(topic_id: int, settings: Any, partitions: Any, turn: int) -> TopicState:
-        return TopicState(topic_id, TopicSettings(*settings), [Partition(*one) for one in partitions], turn)
+        return TopicState(
+            topic_id, TopicSettings(*settings), [Partition(*fields) for fields in partitions], turn
+        )
 
     return _decoded(value, make)
 
 
 def pack_group(group: ConsumerGroup) -> bytes:
-    lanes = [(one.next, one.owner, one.target, one.token, one.failures, one.due_ms) for one in group.lanes]
+    lanes = [
+        (lane.next, lane.owner, lane.target, lane.token, lane.failures, lane.due_ms) for lane in group.lanes
+    ]
     counters = group.token, group.generation, group.redriven, group.skipped, group.turn
     return pack(group.settings, lanes, counters, list(group.members.items()), list(group.pending.items()))
 
@@ -147,7 +151,7 @@ def unpack_group(value: bytes) -> ConsumerGroup:
             [Lane(*lane) for lane in lanes],
             *counters,
             {token: GroupMember._make(member) for token, member in members},
-            {place: PendingMessage._make(one) for place, one in pending},
+            {place: PendingMessage._make(fields) for place, fields in pending},
         )
 
     return _decoded(value, make)
@@ -155,7 +159,7 @@ def unpack_group(value: bytes) -> ConsumerGroup:
 
 def pack_notes(group: ConsumerGroup) -> bytes | None:
     """Encodes a group's NOTES row. Returns None if the group needs none."""
-    held = [(at, one.token, one.held) for at, one in enumerate(group.lanes) if one.held > one.next]
+    held = [(at, lane.token, lane.held) for at, lane in enumerate(group.lanes) if lane.held > lane.next]
     return pack(group.reported, held) if group.reported or group.is_partitioned else None
 
 
@@ -183,7 +187,10 @@ def digests(upload: bytes) -> list[bytes]:
 
 
 def spans(topic: TopicState) -> list[MessageSpan]:
-    return [MessageSpan(topic.id, index, one.first, one.end) for index, one in enumerate(topic.partitions)]
+    return [
+        MessageSpan(topic.id, index, partition.first, partition.end)
+        for index, partition in enumerate(topic.partitions)
+    ]
 
 
 def lanes(topic: TopicState, group: ConsumerGroup, dead: TopicState | None) -> Sequence[MessageSpan]:
@@ -222,8 +229,8 @@ def published_ns(state: RowReader, span: MessageSpan, offset: int) -> int | None
     """
     topic_id, partition, first, end = span
     offset = max(offset, first)
-    found = state.scan(segment_key(topic_id, partition, offset), segment_key(topic_id, partition + 1, 0))
-    if offset >= end or (row := next(found, None)) is None:
+    segments = state.scan(segment_key(topic_id, partition, offset), segment_key(topic_id, partition + 1, 0))
+    if offset >= end or (row := next(segments, None)) is None:
         return None
     head = msgpack.Unpacker(max_buffer_size=_SEGMENT_HEAD_BYTES)
     head.feed(row[1].value[:_SEGMENT_HEAD_BYTES])

@@ -185,18 +185,18 @@ class Sequencer:
     async def _run(self) -> None:
         try:
             while self._waiting:
-                taken = list(self._waiting.values())
+                batch = list(self._waiting.values())
                 self._waiting = {}
                 began_ns = self._clock.monotonic_ns()
-                self._expected = {one.node for one, _ in taken if len(one.requests) > 2}
-                while taken:
+                self._expected = {envelope.node for envelope, _ in batch if len(envelope.requests) > 2}
+                while batch:
                     outcomes: Sequence[object]
                     try:
-                        outcomes = await self._commit([envelope for envelope, _ in taken])
+                        outcomes = await self._commit([envelope for envelope, _ in batch])
                     except Exception as error:  # each caller raises it, and logs it if it is a bug
-                        outcomes = [error] * len(taken)
+                        outcomes = [error] * len(batch)
                     for outcome in outcomes:
-                        taken.pop(0)[1](outcome)
+                        batch.pop(0)[1](outcome)
                 await self._gather(self._clock.monotonic_ns() - began_ns)
         finally:
             self._is_running = False

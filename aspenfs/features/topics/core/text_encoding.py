@@ -76,8 +76,8 @@ def keyed(line: bytes, separator: bytes) -> tuple[bytes, bytes] | None:
 
     A byte order mark is no part of a key: the first message of a file would go to another partition.
     """
-    key, found, payload = line.removeprefix(codecs.BOM_UTF8).partition(separator)
-    if found:
+    key, has_separator, payload = line.removeprefix(codecs.BOM_UTF8).partition(separator)
+    if has_separator:
         return key, payload
     if key.strip():
         raise ValueError("no separator")

@@ -11,28 +11,28 @@ from aspenfs.host.setting import CLUSTER, Setting, settings_of
 
 
 async def cluster_settings(topics: Topics) -> list[Setting]:
-    found = []
+    settings = []
     for name in topics.names():
         with suppress(errors.NotFound):  # deleted meanwhile
-            found += _of_topic(topics, name)
+            settings += _of_topic(topics, name)
         await trio.lowlevel.checkpoint()
-    return found
+    return settings
 
 
 def _of_topic(topics: Topics, name: str) -> list[Setting]:
     topic = topics.topic(name)
     place = f"topic.{name}"
     command = f"aspen topic set {name} OPTIONS"
-    found = settings_of(place, topic.settings._asdict(), command, defaults=TopicSettings()._asdict())
-    found.append(
+    settings = settings_of(place, topic.settings._asdict(), command, defaults=TopicSettings()._asdict())
+    settings.append(
         Setting(f"{place}.partitions", len(topic.partitions), CLUSTER, "fixed by aspen topic create")
     )
     for group in topics.group_names(name):
         values = topics.group(name, group)[0].settings._asdict()
         below = f"{place}.group.{group}"
-        found.append(
+        settings.append(
             Setting(f"{below}.mode", values.pop("mode"), CLUSTER, "fixed by aspen topic group create")
         )
         command = f"aspen topic group set {name} {group} OPTIONS"
-        found += settings_of(below, values, command, defaults=GroupSettings()._asdict())
-    return found
+        settings += settings_of(below, values, command, defaults=GroupSettings()._asdict())
+    return settings

@@ -22,17 +22,19 @@ class TopicsMonitor:
         self._recent = RecentLosses(clock)
 
     def warnings(self) -> list[conditions.Finding]:
-        groups = {f"{topic}/{one['group']}": one for topic in self._names() for one in self._groups(topic)}
+        groups = {
+            f"{topic}/{group['group']}": group for topic in self._names() for group in self._groups(topic)
+        }
         dead = {name: group["dead"] for name, group in groups.items()}
         skipped = self._recently_skipped(groups)
-        found = []
+        findings = []
         if names := ranked_names(dead):
             topic, group = names[0].split("/")
             advice = (
                 f"read them with `aspen topic dead {topic} {group}`; `aspen topic redrive {topic} {group}` "
                 f"tries again, and `aspen topic delete {dead_topic(topic, group)} --yes` gives them up"
             )
-            found.append(
+            findings.append(
                 conditions.TOPIC_DEAD_LETTERS(
                     f"groups have dead letters: {format_counts(dead)}", advice, subject=conditions.HOST
                 )
@@ -42,14 +44,14 @@ class TopicsMonitor:
                 f"add consumers, or raise the limits with `aspen topic set {groups[names[0]]['topic']}`; "
                 "this warning clears a day after the last loss"
             )
-            found.append(
+            findings.append(
                 conditions.TOPIC_MESSAGES_SKIPPED(
                     f"retention took unacknowledged messages from: {format_counts(skipped)}",
                     advice,
                     subject=conditions.HOST,
                 )
             )
-        return found
+        return findings
 
     def _recently_skipped(self, groups: dict[str, dict[str, Any]]) -> dict[str, int]:
         times_ns = {}
@@ -60,22 +62,22 @@ class TopicsMonitor:
         return self._recent.among({name: group["skipped"] for name, group in groups.items()}, times_ns)
 
     def series(self) -> dict[str, float]:
-        found: dict[str, float] = {}
+        series: dict[str, float] = {}
         for topic in self._names():
             with suppress(*_UNREADABLE):
                 for name, value in self._of_topic(topic):
-                    found[f'topic_{name}{{topic="{topic}"}}'] = value
+                    series[f'topic_{name}{{topic="{topic}"}}'] = value
             for group in self._groups(topic):
                 with suppress(*_UNREADABLE):
                     for name, value in self._of_group(group):
-                        found[f'group_{name}{{topic="{topic}",group="{group["group"]}"}}'] = value
-        return found
+                        series[f'group_{name}{{topic="{topic}",group="{group["group"]}"}}'] = value
+        return series
 
     def _of_topic(self, name: str) -> Iterator[tuple[str, float]]:
         topic = self._catalog.topic(name)
-        yield "messages", sum(one.end - one.first for one in topic.partitions)
-        yield "bytes", sum(one.size for one in topic.partitions)
-        yield "published_total", sum(one.end for one in topic.partitions)
+        yield "messages", sum(partition.end - partition.first for partition in topic.partitions)
+        yield "bytes", sum(partition.size for partition in topic.partitions)
+        yield "published_total", sum(partition.end for partition in topic.partitions)
         yield "oldest_message_age_seconds", self._age_s((span, span.first) for span in rows.spans(topic))
 
     def _of_group(self, group: dict[str, Any]) -> Iterator[tuple[str, float]]:
@@ -90,7 +92,9 @@ class TopicsMonitor:
         """Returns the age of the oldest message at or after one of these offsets, or 0 if there is none."""
         now_ns = self._clock.time_ns()
         times = [rows.published_ns(self._catalog.store, span, at) for span, at in places if at < span.end]
-        return round((now_ns - min([now_ns, *(one for one in times if one is not None)])) / 1e9, 3)
+        return round(
+            (now_ns - min([now_ns, *(time_ns for time_ns in times if time_ns is not None)])) / 1e9, 3
+        )
 
     def _names(self) -> list[str]:
         with suppress(*_UNREADABLE):

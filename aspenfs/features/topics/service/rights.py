@@ -23,8 +23,8 @@ class TopicRights(ResourceRights):
             return ()
         settings = self._topics.topic(path.removeprefix("topics/")).settings
         return [
-            one.removeprefix("uid:").replace("gid:", "@")
-            for one in (*settings.publishers, *settings.consumers)
+            user.removeprefix("uid:").replace("gid:", "@")
+            for user in (*settings.publishers, *settings.consumers)
         ]
 
     async def verdicts(self, credential: Credential, path: str) -> Sequence[ActionVerdict]:
@@ -36,13 +36,16 @@ class TopicRights(ResourceRights):
         if (user := credential.user) is not None:
             subject = self._core.local.subject(user.uid, user.gid)
             acts.append(("consume", ""))  # without a group, which HTTP does not offer
-            found = [
+            decisions = [
                 self._tree.decide(subject, topic, act, user.groups.__contains__, group) for act, group in acts
             ]
         elif credential.gives_token:
-            found = [
+            decisions = [
                 decide(credential.subject, *policy_request(topic, *act, "receive"), data=None) for act in acts
             ]
         else:
             return ()
-        return [ActionVerdict("write" if one is found[0] else "read", one.path, one) for one in found]
+        return [
+            ActionVerdict("write" if decision is decisions[0] else "read", decision.path, decision)
+            for decision in decisions
+        ]

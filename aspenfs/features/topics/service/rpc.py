@@ -80,7 +80,7 @@ def _command(
     parameters = dict(inspect.signature(method).parameters)
     takes_call = parameters.pop("call", None)
     takes_settings = parameters.pop("settings", None)
-    required = {name for name, one in parameters.items() if one.default is one.empty}
+    required = {name for name, parameter in parameters.items() if parameter.default is parameter.empty}
     known = {
         *parameters,
         *(model.TopicSettings._fields + model.GroupSettings._fields if takes_settings else ()),
@@ -108,8 +108,8 @@ class _Methods:
 
     async def all(self, call: Call) -> None:
         await self._store.barrier()
-        for described in [self._topics.describe(name) for name in self._topics.names()]:
-            await call.item(described)
+        for description in [self._topics.describe(name) for name in self._topics.names()]:
+            await call.item(description)
 
     async def show(self, topic: str) -> Any:
         await self._store.barrier()
@@ -118,8 +118,8 @@ class _Methods:
     async def groups(self, call: Call, topic: str, group: str | None = None) -> None:
         await self._store.barrier()
         names = [group] if group is not None else self._topics.group_names(topic)
-        for described in [self._topics.describe_group(topic, name) for name in names]:
-            await call.item(described)
+        for description in [self._topics.describe_group(topic, name) for name in names]:
+            await call.item(description)
 
     async def publish(
         self, call: Call, topic: str, messages: Any, producer: bytes = b"", sequence: int = 0
@@ -153,19 +153,21 @@ class _Methods:
         deadline = trio.current_time() + wait_ms / 1000
         await self._store.barrier()
         while True:
-            found = self._topics.topic(topic)
-            if id and id != found.id:
+            state = self._topics.topic(topic)
+            if id and id != state.id:
                 raise errors.NotFound(
                     f"topic {topic} was deleted and created again: read it from its beginning"
                 )
-            if not isinstance(offsets, list) or len(offsets) != len(found.partitions):
+            if not isinstance(offsets, list) or len(offsets) != len(state.partitions):
                 raise errors.InvalidArgument("offsets has a number or nil for each partition")
             readers = []
-            for span, offset in zip(rows.spans(found), offsets, strict=True):
+            for span, offset in zip(rows.spans(state), offsets, strict=True):
                 if offset is not None:
                     check_number("an offset", offset)
                     readers.append(rows.messages(self._store, span, offset))
-            messages = page(heapq.merge(*readers, key=lambda one: (one.log_ms, one.offset)), limit)
+            messages = page(
+                heapq.merge(*readers, key=lambda message: (message.log_ms, message.offset)), limit
+            )
             del readers  # they must not walk the state across an await
             left_s = deadline - trio.current_time()
             if messages or left_s <= 0:
@@ -177,8 +179,15 @@ class _Methods:
         self, call: Call, topic: str, group: str, limit: int = 1, wait_ms: int = 0, member: int = 0
     ) -> Any:
         check_number("wait_ms", wait_ms, 0, model.WAIT_MS_MAX)
-        for one in await self._topics.receive(topic, group, limit, wait_ms / 1000, member):
-            await call.item({"id": one.id, "attempt": one.attempt, "token": one.token, **_wire(one.message)})
+        for delivery in await self._topics.receive(topic, group, limit, wait_ms / 1000, member):
+            await call.item(
+                {
+                    "id": delivery.id,
+                    "attempt": delivery.attempt,
+                    "token": delivery.token,
+                    **_wire(delivery.message),
+                }
+            )
         with suppress(errors.NotFound):  # it was deleted meanwhile, which the next request reports
             if gap := self._topics.gap(topic, group):
                 return {"gap": gap}

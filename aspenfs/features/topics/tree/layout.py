@@ -117,10 +117,10 @@ class TopicPath(NamedTuple):
         That holds even if a new topic has the same name, because that one has other offsets and perhaps other
         users.
         """
-        found = catalog.topic(self.topic)
-        if found.id != self.topic_id:
+        topic = catalog.topic(self.topic)
+        if topic.id != self.topic_id:
             raise errors.NotFound(f"topic {self.topic} was deleted")
-        return found
+        return topic
 
     @property
     def parent(self) -> "TopicPath":

@@ -177,10 +177,10 @@ class LineFile(LineWriter):
             raise errors.Stale(f"the message of {refused[0]} was handed out again, or has had its verdict")
 
     def _verdict(self, line: bytes) -> tuple[str, int]:
-        found = _VERDICT.fullmatch(line.removeprefix(codecs.BOM_UTF8).strip())
-        if found is None or (found[2] and self._place.kind is not TopicPathKind.NACK):
+        matched = _VERDICT.fullmatch(line.removeprefix(codecs.BOM_UTF8).strip())
+        if matched is None or (matched[2] and self._place.kind is not TopicPathKind.NACK):
             raise errors.InvalidArgument("each line is the id of a delivery; nack takes seconds after it")
-        return found[1].decode(), round(float(found[2] or 0) * 1000)
+        return matched[1].decode(), round(float(matched[2] or 0) * 1000)
 
     async def sync(self, data_only: bool) -> None:
         """Raises the error that has cost the beginning of a line."""

@@ -106,10 +106,10 @@ class NextFile(OpenFile):
 
     async def _lease(self, done: Signal) -> None:
         try:
-            found = await self._topics.receive(self._place.topic, self._place.group)
+            deliveries = await self._topics.receive(self._place.topic, self._place.group)
             self._place.find(self._topics)
-            if found:
-                self._head, self._delivery = await self._head_of(found[0]), found[0]
+            if deliveries:
+                self._head, self._delivery = await self._head_of(deliveries[0]), deliveries[0]
         except Exception as error:  # the reader raises it
             self._failure = error
         finally:

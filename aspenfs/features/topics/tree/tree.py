@@ -92,8 +92,8 @@ class TopicsTree(Tree):
                 return above._replace(kind=TopicPathKind.PARTITION, partition=int(name))
             case TopicPathKind.PARTITION if _NUMBER.fullmatch(name):
                 return above._replace(kind=TopicPathKind.MESSAGE, number=int(name))
-            case TopicPathKind.GROUP if found := _RECEIVE.fullmatch(name):
-                if (wait_s := int(found[1] or _RECEIVE_S)) <= _RECEIVE_S_MAX:
+            case TopicPathKind.GROUP if matched := _RECEIVE.fullmatch(name):
+                if (wait_s := int(matched[1] or _RECEIVE_S)) <= _RECEIVE_S_MAX:
                     return above._replace(kind=TopicPathKind.RECEIVE, number=wait_s * 1000)
             case TopicPathKind.TMP:
                 return above._replace(
@@ -133,10 +133,10 @@ class TopicsTree(Tree):
         return Attr(self._inodes.number(place), mode, 1, *owner, 0, size, -(-size // 512), *(time_ns,) * 3)
 
     def _message(self, place: TopicPath) -> StoredMessage:
-        found = self.topics.read(place.topic, place.partition, place.number)
-        if not found or found[0].offset != place.number:
+        messages = self.topics.read(place.topic, place.partition, place.number)
+        if not messages or messages[0].offset != place.number:
             raise errors.NotFound(f"no message {place.partition}/{place.number}")
-        return found[0]
+        return messages[0]
 
     def _text(self, place: TopicPath) -> bytes:
         topics = self.topics
@@ -393,12 +393,12 @@ class TopicsTree(Tree):
         places = {ino: TopicPath(TopicPathKind[kind], *rest) for ino, (kind, *rest) in described.items()}
         # An open stream keeps its number only with its window. Without one it would look empty for ever.
         is_open = self._resources.mount.is_open
-        kept = {
-            ino: one
-            for ino, one in places.items()
-            if one.kind is not TopicPathKind.STREAM or not is_open(ino)
+        adopted = {
+            ino: place
+            for ino, place in places.items()
+            if place.kind is not TopicPathKind.STREAM or not is_open(ino)
         }
-        self._inodes.adopt(kept, max([last_ino, *places]))
+        self._inodes.adopt(adopted, max([last_ino, *places]))
         serials = [place.number for place in places.values() if place.kind is TopicPathKind.DRAFT]
         self._drafts.adopt(max(serials, default=0))
 
@@ -409,7 +409,7 @@ class TopicsTree(Tree):
 
     def hand_over(self) -> dict[str, Any]:
         streams = [
-            (self._inodes.number(one), one[1:], state) for one, state in self._streams.states().items()
+            (self._inodes.number(place), place[1:], state) for place, state in self._streams.states().items()
         ]
         return {"drafts": self._drafts.hand_over(), "streams": streams}
 

@@ -45,13 +45,13 @@ async def _answer(topics: Topics, exchange: ApiExchange) -> None:
     path = exchange.path
     fields = exchange.fields
     update = SecretsOperation.UPDATE
-    if (found := _PATH.fullmatch(path)) is None:
+    if (matched := _PATH.fullmatch(path)) is None:
         raise errors.NotFound(
             "the paths are topics/TOPIC/publish and topics/TOPIC/groups/GROUP/receive, ack, nack and extend"
         )
-    topic = found[1]
-    group = found[2]
-    action = found[3] or "publish"
+    topic = matched[1]
+    group = matched[2]
+    action = matched[3] or "publish"
     check_fields(fields, _FIELDS[action], action)
     permit = await exchange.permit(update, path, lambda caller: caller.may(update, path, fields))
     if action == "receive":
@@ -86,13 +86,13 @@ async def _publish(topics: Topics, topic: str, fields: JSON, identity: CallerIde
 
 def _message(fields: Any) -> TopicMessage:
     check_fields(fields, _MESSAGE_FIELDS, "a message")
-    given = fields.get("headers", [])
+    header_list = fields.get("headers", [])
     headers = {}
-    if isinstance(given, dict):
-        given = [{"name": name, "value": value} for name, value in given.items()]
-    if not isinstance(given, list):
+    if isinstance(header_list, dict):
+        header_list = [{"name": name, "value": value} for name, value in header_list.items()]
+    if not isinstance(header_list, list):
         raise errors.InvalidArgument("headers must be an object, or a list of {name, value}")
-    for header in given:
+    for header in header_list:
         check_fields(header, ("name", "value", "value_encoding"), "a header")
         model.check_name("header", name := header.get("name"))
         if name in headers:

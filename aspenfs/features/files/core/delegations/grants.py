@@ -130,8 +130,10 @@ class OwnGrants:
         """Returns the ids of this node's closed grants, as many as one transaction can delete. These include
         any grant whose creation took effect after it had timed out.
         """
-        own = (grant.number for grant in read_all(self._store) if self.is_own(grant))
-        return [number for number in own if number not in self.open and number != self._opening][:TXN_OPS_MAX]
+        own_ids = (grant.number for grant in read_all(self._store) if self.is_own(grant))
+        return [number for number in own_ids if number not in self.open and number != self._opening][
+            :TXN_OPS_MAX
+        ]
 
     async def delete(self, numbers: list[int]) -> None:
         """Deletes closed grants. The changes accepted under them must already be committed."""

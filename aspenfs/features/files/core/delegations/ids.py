@@ -147,10 +147,10 @@ def write(ino: int, number: int) -> Operation:
 def with_delegation_id(then: Sequence[Operation], number: int) -> list[Operation]:
     """Returns the operations with this delegation id set in each inode that they create."""
     return [
-        put(each[1], each[2][:DELEGATION_ID] + _pack(number) + each[2][TARGET:])
-        if each[0] == PUT and each[1].startswith(INODE_PREFIX)
-        else each
-        for each in then
+        put(operation[1], operation[2][:DELEGATION_ID] + _pack(number) + operation[2][TARGET:])
+        if operation[0] == PUT and operation[1].startswith(INODE_PREFIX)
+        else operation
+        for operation in then
     ]
 
 

@@ -124,7 +124,7 @@ class DelegationPolicy:
         if now < self._paused_until_ns:
             return []
         backs_off = now < self._backoff_until_ns
-        taken = list[int]()
+        chosen = list[int]()
         file = 0
         for ino in footprint.existing:
             if ino in self._contended:
@@ -136,13 +136,13 @@ class DelegationPolicy:
                 if backs_off and (row.version < _BUSY_VERSION or len(footprint.existing) > 1):
                     continue
                 file = ino
-            taken.append(ino)
+            chosen.append(ino)
         if file and not backs_off and all(self._contended.get(ino, 0) <= now for ino in footprint.existing):
             self._series = self._series + 1 if now < self._series_until_ns else 1
             self._series_until_ns = now + _SERIES_NS
             if self._series >= _SERIES_MIN:
-                taken += self._neighbours(file, footprint, then, now)
-        return taken
+                chosen += self._neighbours(file, footprint, then, now)
+        return chosen
 
     def _free_row(self, ino: int, now: int) -> Record | None:
         """Returns an inode's row if no node holds it and no other node has changed it recently, else None."""
@@ -151,14 +151,14 @@ class DelegationPolicy:
 
     def _neighbours(self, file: int, footprint: Footprint, then: Sequence[Operation], now: int) -> list[int]:
         """Returns the free inodes that `rm -r` or `chmod -R` will probably change next."""
-        found: dict[int, None] = {}
+        neighbours: dict[int, None] = {}
         for ino in chain(self._next_names(then), self._created_with(file)):
             row = None if ino in footprint.existing else self._free_row(ino, now)
             if row is not None and unpack_inode(row.value).nlink:
-                found[ino] = None
-                if len(found) == NEIGHBOURS_MAX:
+                neighbours[ino] = None
+                if len(neighbours) == NEIGHBOURS_MAX:
                     break
-        return list(found)
+        return list(neighbours)
 
     def _next_names(self, then: Sequence[Operation]) -> Iterator[int]:
         """Yields the inodes of the directory entries that follow an entry which the transaction removes."""

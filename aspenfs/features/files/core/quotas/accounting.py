@@ -63,7 +63,8 @@ class QuotaAccounting:
         the transaction, or is about to be freed by it.
         """
         wanted = {
-            quota: _growth(one.plus(allowance.get(quota, NOTHING), -1)) for quota, one in charges.items()
+            quota: _growth(charge.plus(allowance.get(quota, NOTHING), -1))
+            for quota, charge in charges.items()
         }
         for quota, amount in wanted.items():
             if _growth(charges[quota]) != NOTHING:

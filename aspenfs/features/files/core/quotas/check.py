@@ -39,8 +39,8 @@ def faults(state: Scannable, parent_of: Callable[[int], int]) -> Iterator[Fault]
                 mend.append(put(quota_rows.pending_key(ino), b""))
             yield ino, f"counts for quota {inode.quota}, should count for {right}", mend
     for quota, total in sums.items():
-        if (found := quota_rows.usage_of(state, quota)) != total:
-            text = "its quota counts {} bytes and {} inodes, should count {} and {}".format(*found, *total)
+        if (usage := quota_rows.usage_of(state, quota)) != total:
+            text = "its quota counts {} bytes and {} inodes, should count {} and {}".format(*usage, *total)
             yield quota, text, [put(quota_rows.usage_key(quota), AMOUNT.pack(*total))]
 
 

@@ -124,8 +124,8 @@ class Quotas:
                 await self._volume.txn([compare_value(key, EQUAL, row.value)], [delete(key)])
 
     def _first_pending(self) -> tuple[bytes, Record] | None:
-        found = self._store.range(layout.PENDING_PREFIX, prefix_end(layout.PENDING_PREFIX), limit=1)
-        return found[0] if found else None
+        pending = self._store.range(layout.PENDING_PREFIX, prefix_end(layout.PENDING_PREFIX), limit=1)
+        return pending[0] if pending else None
 
     async def _walk_directory(self, key: bytes, row: Record, progress: Progress) -> None:
         """Tags the entries of one pending directory. Stops early if its pending row changes, which happens

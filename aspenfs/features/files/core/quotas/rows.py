@@ -71,7 +71,10 @@ def creation_charges(inode: Inode) -> Charges:
 
 
 def charge_operations(charges: Charges) -> list[Operation]:
-    return [merge(usage_key(quota), add(0, one.bytes), add(8, one.inodes)) for quota, one in charges.items()]
+    return [
+        merge(usage_key(quota), add(0, charge.bytes), add(8, charge.inodes))
+        for quota, charge in charges.items()
+    ]
 
 
 def same_tag(ino: int, inode: Inode) -> Compare:

@@ -67,8 +67,8 @@ def on_link(volume: Volume, change: Transaction, ino: int, inode: Inode, parent:
     if inode.quota == above.quota:
         return
     if inode.nlink:
-        own = inode.quota if limits_of(volume.store, inode.quota) else 0
-        if own != quota_over(volume, parent):
+        file_quota = inode.quota if limits_of(volume.store, inode.quota) else 0
+        if file_quota != quota_over(volume, parent):
             raise errors.CrossTree("a hard link cannot cross the border of a quota")
     inherit_tag(volume, change, ino, inode._replace(nlink=inode.nlink + 1), above.quota, is_limited=True)
 

@@ -98,8 +98,8 @@ class Trash:
         paths = DirectoryPaths(self.names)
         items = list[TrashItem]()
         while items := await self.items_after(items):
-            found = [(await paths.path(item.parent) + b"/" + item.name, item) for item in items]
-            await visit([(path, item) for path, item in found if is_within(path, top)])
+            listing = [(await paths.path(item.parent) + b"/" + item.name, item) for item in items]
+            await visit([(path, item) for path, item in listing if is_within(path, top)])
 
     async def empty(
         self, top: bytes, before_ns: int | None, progress: Callable[[int], Awaitable[None]]

@@ -35,7 +35,7 @@ def obstacle(rows: RowLookup, item: TrashItem, directory: int) -> str:
 
     if new.birth_time < item.removed_ns - _CLOCKS_APART_NS:  # as after `rm -r app; mv app.new app`
         return "another directory was moved there"
-    if any(_is_unit(rows, one) for one in way_to(rows, directory)):
+    if any(_is_unit(rows, ancestor) for ancestor in way_to(rows, directory)):
         return "it belongs to a newer repository or database"
     if (new.uid, new.gid, new.mode) != (old.uid, old.gid, old.mode):
         return f"the removed directory had the owner {old.uid}:{old.gid} and the mode {old.mode & 0o7777:04o}"

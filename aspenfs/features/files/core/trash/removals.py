@@ -86,10 +86,10 @@ class Removals:
         only if the choice `is_by_time`, which spans several removals. `paths` has those of the directories.
         """
         removers: dict[bytes, set[int]] = {}
-        async for each in self._each(self._all):
-            if each.item.name in units.NAMES:
-                removers.setdefault(paths[each.parent] + b"/" + each.item.name, set()).add(
-                    each.item.remover.id
+        async for entry in self._each(self._all):
+            if entry.item.name in units.NAMES:
+                removers.setdefault(paths[entry.parent] + b"/" + entry.item.name, set()).add(
+                    entry.item.remover.id
                 )
 
         exists = cache(exists)
@@ -105,11 +105,11 @@ class Removals:
             return units.is_unit(was_left)
 
         self._all = [
-            each
-            async for each in self._each(self._all)
-            if each.item.remover.is_command
-            or not each.item.remover.id
-            or not any(is_work(each.item.remover.id, path) for path in _up_to(top, paths[each.parent]))
+            entry
+            async for entry in self._each(self._all)
+            if entry.item.remover.is_command
+            or not entry.item.remover.id
+            or not any(is_work(entry.item.remover.id, path) for path in _up_to(top, paths[entry.parent]))
         ]
 
     async def since(self, since_ns: int) -> list[RestorableItem]:
@@ -120,18 +120,18 @@ class Removals:
 
     async def last_item(self, directories: Collection[int]) -> TrashItem | None:
         """Returns an item of the last removal from these directories; None if programs only cleaned up."""
-        found = [
-            each
-            async for each in self._each(self._all)
-            if each.parent in directories
-            and not _is_journal_or_lock(each.item)
-            and not self._is_cleanup(each)
+        candidates = [
+            entry
+            async for entry in self._each(self._all)
+            if entry.parent in directories
+            and not _is_journal_or_lock(entry.item)
+            and not self._is_cleanup(entry)
         ]
         # A program that goes on making and deleting files must not hide the accident before it.
         foreign_ns = max(
-            (each.item.removed_ns for each in found if not each.item.remover.is_writer), default=0
+            (entry.item.removed_ns for entry in candidates if not entry.item.remover.is_writer), default=0
         )
-        items = (each.item for each in found if not 0 < foreign_ns < each.born_ns)
+        items = (entry.item for entry in candidates if not 0 < foreign_ns < entry.born_ns)
         return max(items, key=lambda item: item.removed_ns, default=None)
 
     async def around(self, last: TrashItem, existing: Collection[int]) -> list[RestorableItem]:
@@ -141,11 +141,15 @@ class Removals:
         run = await self._where(lambda item: item.remover.id == last.remover.id)
         run = await self._without_cleanup(_without_pause(run, last))
         made_ns = max(
-            (each.born_ns for each in run if each.item.remover.is_writer and each.born_ns < last.removed_ns),
+            (
+                entry.born_ns
+                for entry in run
+                if entry.item.remover.is_writer and entry.born_ns < last.removed_ns
+            ),
             default=0,
         )
         # What a process deleted of its own files while it was still making others was part of its work.
-        run = [each for each in run if not each.item.remover.is_writer or each.item.removed_ns >= made_ns]
+        run = [entry for entry in run if not entry.item.remover.is_writer or entry.item.removed_ns >= made_ns]
         if not last.remover.id:
             run = _without_lone_locks(run, existing)
         return run + await self._of_other_removers(run, last, existing)
@@ -157,23 +161,23 @@ class Removals:
         removal.
         """
         others: dict[int, list[RestorableItem]] = {}
-        async for each in self._each(self._all):
-            remover = each.item.remover
-            if remover.id != last.remover.id and not remover.is_writer and each.parent not in existing:
-                others.setdefault(remover.id, []).append(each)
-        first = min((last, *(each.item for each in run)), key=lambda item: item.removed_ns)
-        if all(each.item.directory_row for each in run):  # as in `rm dir/*; rmdir dir`
-            before = [each for items in others.values() for each in _unless_only_locks(items)]
+        async for entry in self._each(self._all):
+            remover = entry.item.remover
+            if remover.id != last.remover.id and not remover.is_writer and entry.parent not in existing:
+                others.setdefault(remover.id, []).append(entry)
+        first = min((last, *(entry.item for entry in run)), key=lambda item: item.removed_ns)
+        if all(entry.item.directory_row for entry in run):  # as in `rm dir/*; rmdir dir`
+            before = [entry for items in others.values() for entry in _unless_only_locks(items)]
             return _without_earlier_work(_without_pause(before, first, TRASH_PAUSE_S), first)
-        found: list[RestorableItem] = []
+        related: list[RestorableItem] = []
         for items in others.values():
             meanwhile = (
-                each.item for each in items if first.removed_ns < each.item.removed_ns < last.removed_ns
+                entry.item for entry in items if first.removed_ns < entry.item.removed_ns < last.removed_ns
             )
             if item := next(meanwhile, None):
-                found += _unless_only_locks(_without_earlier_work(_without_pause(items, item), first))
+                related += _unless_only_locks(_without_earlier_work(_without_pause(items, item), first))
                 await self._yield_to_loop()
-        return found
+        return related
 
     def _is_cleanup(self, candidate: RestorableItem) -> bool:
         """Whether the item is a journal or lock file that was deleted by a process that had written it."""
@@ -185,16 +189,16 @@ class Removals:
         """Filters out the journals and lock files that their own writers deleted. A write-ahead log is kept
         if its database was removed unchanged, because it may hold commits.
         """
-        modified_ns = {(each.parent, each.item.name + b"-wal"): each.modified_ns for each in candidates}
+        modified_ns = {(entry.parent, entry.item.name + b"-wal"): entry.modified_ns for entry in candidates}
         return [
-            each
-            async for each in self._each(candidates)
-            if not self._is_cleanup(each)
-            or 0 < modified_ns.get((each.parent, each.item.name), 0) <= each.item.removed_ns
+            entry
+            async for entry in self._each(candidates)
+            if not self._is_cleanup(entry)
+            or 0 < modified_ns.get((entry.parent, entry.item.name), 0) <= entry.item.removed_ns
         ]
 
     async def _where(self, is_wanted: Callable[[TrashItem], bool]) -> list[RestorableItem]:
-        return [each async for each in self._each(self._all) if is_wanted(each.item)]
+        return [entry async for entry in self._each(self._all) if is_wanted(entry.item)]
 
     async def _each(self, candidates: Iterable[RestorableItem]) -> AsyncIterator[RestorableItem]:
         for count, candidate in enumerate(candidates, 1):
@@ -207,10 +211,10 @@ def doubtful(chosen: Collection[RestorableItem]) -> set[TrashItem]:
     """Returns the items of unknown removers that a program may have deleted before the removal: journals,
     lock files, and those that were gone when the last of the others was made or written.
     """
-    files = (each for each in chosen if not each.item.directory_row)
-    written = (each.modified_ns for each in files if each.modified_ns < each.item.removed_ns)
-    worked_ns = max((0, *written, *(each.born_ns for each in chosen)))
-    unknown = (each.item for each in chosen if not each.item.remover.id)
+    files = (entry for entry in chosen if not entry.item.directory_row)
+    written = (entry.modified_ns for entry in files if entry.modified_ns < entry.item.removed_ns)
+    worked_ns = max((0, *written, *(entry.born_ns for entry in chosen)))
+    unknown = (entry.item for entry in chosen if not entry.item.remover.id)
     return {item for item in unknown if item.removed_ns < worked_ns or _is_journal_or_lock(item)}
 
 
@@ -230,15 +234,17 @@ def _unless_only_locks(candidates: list[RestorableItem]) -> list[RestorableItem]
     """Returns the candidates, or none if all are journals or lock files: a script releases its lock with a
     separate `rm`.
     """
-    return [] if all(_is_journal_or_lock(each.item) for each in candidates) else candidates
+    return [] if all(_is_journal_or_lock(entry.item) for entry in candidates) else candidates
 
 
 def _without_earlier_work(candidates: list[RestorableItem], first: TrashItem) -> list[RestorableItem]:
     """Filters out what known programs deleted before the `first` item of a removal, such as finished jobs."""
     return [
-        each
-        for each in candidates
-        if each.item.remover.is_command or not each.item.remover.id or each.item.removed_ns > first.removed_ns
+        entry
+        for entry in candidates
+        if entry.item.remover.is_command
+        or not entry.item.remover.id
+        or entry.item.removed_ns > first.removed_ns
     ]
 
 
@@ -246,13 +252,13 @@ def _without_lone_locks(candidates: list[RestorableItem], existing: Collection[i
     """Filters out journals and lock files of existing directories, unless their database is among the
     candidates. Used when the remover is unknown.
     """
-    names = {(each.parent, each.item.name) for each in candidates}
+    names = {(entry.parent, entry.item.name) for entry in candidates}
     return [
-        each
-        for each in candidates
-        if each.parent not in existing
-        or not _is_journal_or_lock(each.item)
-        or (each.parent, each.item.name.rpartition(b"-")[0]) in names
+        entry
+        for entry in candidates
+        if entry.parent not in existing
+        or not _is_journal_or_lock(entry.item)
+        or (entry.parent, entry.item.name.rpartition(b"-")[0]) in names
     ]
 
 
@@ -263,10 +269,10 @@ def _without_pause(
     default the gap depends on the item's remover.
     """
     pause_s = pause_s or (COMMAND_PAUSE_S if item.remover.is_command else TRASH_PAUSE_S)
-    seconds = {each.item.removed_ns // _NS_PER_S for each in candidates}
+    seconds = {entry.item.removed_ns // _NS_PER_S for entry in candidates}
     first = last = item.removed_ns // _NS_PER_S
     while earlier := seconds.intersection(range(first - pause_s, first)):
         first = min(earlier)
     while later := seconds.intersection(range(last + 1, last + pause_s + 1)):
         last = max(later)
-    return [each for each in candidates if first <= each.item.removed_ns // _NS_PER_S <= last]
+    return [entry for entry in candidates if first <= entry.item.removed_ns // _NS_PER_S <= last]

@@ -135,8 +135,8 @@ def successor(store: Store, directory: int) -> tuple[int, TrashItem | None]:
     """Returns a directory's current inode number, which changes each time it is restored, and its item if it
     is in the trash.
     """
-    while found := store.range(*span(directory), limit=1):
-        item = unpack(*found[0])
+    while item_rows := store.range(*span(directory), limit=1):
+        item = unpack(*item_rows[0])
         if not item.restored_as:
             return directory, item
         directory = item.restored_as
