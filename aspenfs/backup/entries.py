@@ -48,11 +48,11 @@ class BackupEntries:
             entry = self._state.directory(b"", lambda: [_READERS[names[0]].backup(self._state)])
         for depth, name in enumerate(names):
             wanted = (name, name + b".git") if names[0] == b"forge" else (name,)
-            found = next((child for child in entry.children() if child.name in wanted), None)
-            if found is None:
+            below = next((child for child in entry.children() if child.name in wanted), None)
+            if below is None:
                 above, path = (os.fsdecode(b"/".join(part)) for part in (names[:depth], names))
                 if entry.target:
                     raise errors.NotFound(f"{above} is a link to {os.fsdecode(entry.target)}: name that path")
                 raise errors.NotFound(f"the backup has no {path}; --list --path {above} shows what is there")
-            entry = found
+            entry = below
         return entry

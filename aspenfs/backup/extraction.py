@@ -179,7 +179,7 @@ def extract(
     """
     with ExitStack() as always, ExitStack() as on_failure:
         plan = always.enter_context(closing(sqlite3.connect("")))
-        for missing in reversed([each for each in (directory, *directory.parents) if not each.exists()]):
+        for missing in reversed([path for path in (directory, *directory.parents) if not path.exists()]):
             missing.mkdir()
             on_failure.callback(_remove_if_empty, missing)
 
@@ -382,8 +382,12 @@ class _Copy:
         for key, value in reversed(entry.xattrs):  # user.* before an ACL, which may forbid writing them
             self._set(key, partial(os.setxattr, path, key, value, follow_symlinks=False))
         if not stat.S_ISLNK(attr.mode):
-            kept = 0o7777 if is_owned or stat.S_ISDIR(attr.mode) else 0o1777  # no set-ID for another owner
-            self._set(b"mode", partial(os.chmod, path, attr.mode & kept, follow_symlinks=not is_owned))
+            allowed_bits = (
+                0o7777 if is_owned or stat.S_ISDIR(attr.mode) else 0o1777
+            )  # no set-ID for another owner
+            self._set(
+                b"mode", partial(os.chmod, path, attr.mode & allowed_bits, follow_symlinks=not is_owned)
+            )
         times = attr.atime_ns, attr.mtime_ns
         self._set(b"times", partial(os.utime, path, ns=times, follow_symlinks=False))
 

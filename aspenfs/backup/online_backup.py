@@ -302,8 +302,8 @@ class _Run:
         names.seek(0)
         parts: list[tuple[bytes, bytes]] = []
         size = 0
-        while found := names.read(_DIGESTS_A_TURN * DIGEST_BYTES):
-            digests = list(_cut(found))
+        while packed := names.read(_DIGESTS_A_TURN * DIGEST_BYTES):
+            digests = list(_cut(packed))
             for following, digest in enumerate(digests, 1):
                 data = await self._chunk(digest, digests[following : following + _CHUNKS_AHEAD])
                 if parts and size + len(data) > TRANSFER_BLOCK_BYTES:
@@ -337,11 +337,11 @@ class _Run:
         frames = []
         for digest, data in parts:
             if data:
-                found = blake3(data).digest()
-                if found != digest:
+                actual = blake3(data).digest()
+                if actual != digest:
                     cause = f"{digest.hex()} became another one"
                     raise errors.Corrupt("a chunk in memory", 0, cause, "try again")
-                frames.append(self._writer.frame(BackupFrameKind.CHUNK, data, found))
+                frames.append(self._writer.frame(BackupFrameKind.CHUNK, data, actual))
                 self._chunks += 1
                 self._chunk_bytes += len(data)
             else:

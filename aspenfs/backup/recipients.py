@@ -82,12 +82,12 @@ class ClusterRecipients:
     async def offer(self, formerly: Sequence[str] | None = None) -> None:
         """Offers this host's recipients. `formerly` are those that it has last published for its schedule."""
         stored = self._stored()
-        own = self._own()
+        offered = self._own()
         # Editing the file of a schedule that had the cluster's key is another way to replace that key.
-        was_edited = own.origin == Origin.SCHEDULE and formerly == stored.recipients != own.recipients
-        if own.origin > stored.origin or was_edited:
+        was_edited = offered.origin == Origin.SCHEDULE and formerly == stored.recipients != offered.recipients
+        if offered.origin > stored.origin or was_edited:
             unchanged = compare_mod_revision(_ROW, EQUAL, stored.revision)
-            await self._write(own.recipients, Origin.NAMED if was_edited else own.origin, [unchanged])
+            await self._write(offered.recipients, Origin.NAMED if was_edited else offered.origin, [unchanged])
 
     async def _write(self, recipients: list[str], origin: int, compares: Sequence[Compare] = ()) -> None:
         value = msgpack.packb({"recipients": recipients, "origin": int(origin)})

@@ -126,13 +126,13 @@ def restore(
 
 
 def _require_empty(directory: Path) -> None:
-    found = sorted(entry.name for entry in directory.iterdir() if entry.name not in _IGNORED_NAMES)
-    if identity.FILE_NAME in found:
+    names = sorted(entry.name for entry in directory.iterdir() if entry.name not in _IGNORED_NAMES)
+    if identity.FILE_NAME in names:
         node = identity.read(directory)
         assert node is not None
         raise errors.AlreadyExists(f"{directory} holds a node of the cluster {node.name!r} already")
-    if found:
-        raise errors.AlreadyExists(f"{directory} is not empty: it has {', '.join(found[:5])}")
+    if names:
+        raise errors.AlreadyExists(f"{directory} is not empty: it has {', '.join(names[:5])}")
 
 
 class _RestoreSink:

@@ -79,8 +79,8 @@ def files(start: str, plan: BackupSchedule, form: str = "{}", suffix: str = SUFF
 
 def foreign_files(start: str, plan: BackupSchedule) -> list[Path]:
     """Returns the scheduled backups without the prefix `start`: those of other nodes and clusters."""
-    found = Path(plan.directory).glob(f"*-n*-*Z{SUFFIX}")
-    return [file for file in found if not file.name.startswith(start)]
+    files = Path(plan.directory).glob(f"*-n*-*Z{SUFFIX}")
+    return [file for file in files if not file.name.startswith(start)]
 
 
 def taken_ns(file: Path) -> int:
@@ -110,11 +110,11 @@ def read(state: Path) -> BackupSchedule | None:
     """Returns the schedule, or None if there is none. Raises InvalidArgument if the file is unusable."""
     try:
         fields = _SINCE_0_6 | json.loads((state / FILE_NAME).read_bytes())
-        found = BackupSchedule(*(fields[name] for name in BackupSchedule._fields))
+        plan = BackupSchedule(*(fields[name] for name in BackupSchedule._fields))
         if (
-            [*map(type, found)] != [*map(type, BackupSchedule())]
-            or found.every not in PERIODS_S
-            or found.keep < 1
+            [*map(type, plan)] != [*map(type, BackupSchedule())]
+            or plan.every not in PERIODS_S
+            or plan.keep < 1
         ):
             raise ValueError("a value is out of range")
     except FileNotFoundError:
@@ -122,7 +122,7 @@ def read(state: Path) -> BackupSchedule | None:
     except (OSError, ValueError, KeyError, TypeError) as error:
         advice = "run `aspen backup schedule --off`, and set the schedule again"
         raise errors.InvalidArgument(f"{state / FILE_NAME} cannot be read ({error}): {advice}") from None
-    return found
+    return plan
 
 
 def write(state: Path, schedule: BackupSchedule) -> None:

@@ -91,17 +91,17 @@ def attach(
     ):  # scripts give it to each command
         click.echo("warning: attach ignores --state-dir; a client's own is -o state_dir=", err=True)
     with failures():
-        given = _given(line, method, LoginOptions(**login))
-        path = (file or _default_file(given, directory)).absolute()
-        spec = given.cluster + ("" if subtree == "/" else f":/{subtree.lstrip('/')}")
+        attached = _given(line, method, LoginOptions(**login))
+        path = (file or _default_file(attached, directory)).absolute()
+        spec = attached.cluster + ("" if subtree == "/" else f":/{subtree.lstrip('/')}")
         words = [join_options([f"client={path}"]), *option_lists]
         options = parse_mount(spec, os.path.abspath(directory), words, environ=os.environ, uid=os.geteuid())
-        is_mounted = _is_mounted(given, path, options)
+        is_mounted = _is_mounted(attached, path, options)
         skip_if(
-            lambda: is_mounted and credentials_file.read(path).token == given.token,
+            lambda: is_mounted and credentials_file.read(path).token == attached.token,
             f"{options.mountpoint} is mounted already",
         )
-        (_renew if is_mounted else _save_and_mount)(given, path, options)
+        (_renew if is_mounted else _save_and_mount)(attached, path, options)
     fstab = " ".join(
         map(
             _escaped,
@@ -109,7 +109,7 @@ def attach(
         )
     )
     if as_json:
-        facts = {"cluster": given.cluster, "export": given.export, "client": given.client}
+        facts = {"cluster": attached.cluster, "export": attached.export, "client": attached.client}
         print_json(facts | {"mountpoint": options.mountpoint, "file": str(path), "fstab": f"{fstab} 0 0"})
         return
     if is_mounted:
@@ -121,11 +121,11 @@ def attach(
                 "warning: it keeps its options and subtree; to change them, unmount it first", err=True
             )
         return
-    click.echo(f"the export {given.export} of {given.cluster} is mounted at {options.mountpoint}")
-    if given.login is not None:
-        click.echo(f"  this host logs in at {given.login}; its settings are in {path}")
+    click.echo(f"the export {attached.export} of {attached.cluster} is mounted at {options.mountpoint}")
+    if attached.login is not None:
+        click.echo(f"  this host logs in at {attached.login}; its settings are in {path}")
     else:
-        click.echo(f"  this host is the client {given.client}; its credentials are in {path}")
+        click.echo(f"  this host is the client {attached.client}; its credentials are in {path}")
     if os.geteuid() == 0:
         click.echo(f"  for /etc/fstab: {fstab} 0 0")
     else:
@@ -136,20 +136,20 @@ def attach(
 def _given(line: str | None, method: str | None, options: LoginOptions) -> ClientCredentials:
     """Returns the credentials on standard input, or a public line with its login."""
     if line is None and method is None and not any(options):
-        given = credentials.decode(_read_input())
-        if given.token:
-            return given
+        parsed = credentials.decode(_read_input())
+        if parsed.token:
+            return parsed
     if line is None or method is None:
         raise click.UsageError("a login needs --method, and --line with what `aspen export line` prints")
-    given = credentials.decode(os.fsencode(line))
-    if given.token:
+    parsed = credentials.decode(os.fsencode(line))
+    if parsed.token:
         raise click.UsageError("that line has a token: give it on standard input, without --method")
     options.check(method)
     source = tuple(options.source(method) or ())
     login = ClientLogin(
         method, options.mount(method), options.role or "", source, options.certificate_files()
     )
-    return given._replace(login=login)
+    return parsed._replace(login=login)
 
 
 def _read_input() -> bytes:

@@ -119,10 +119,10 @@ class _BackupCommand(LazyGroup):
     def make_context(
         self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
     ) -> click.Context:
-        own = click.Context(self, parent, info_name)
+        own_context = click.Context(self, parent, info_name)
         is_subcommand = bool(args) and args[0] in self.table and "--verify" not in args
-        if is_subcommand and (below := self.get_command(own, args[0])):
-            return below.make_context(args[0], args[1:], own, **extra)
+        if is_subcommand and (below := self.get_command(own_context, args[0])):
+            return below.make_context(args[0], args[1:], own_context, **extra)
         return super().make_context(info_name, args, parent, **extra)
 
 
@@ -269,19 +269,19 @@ def read_recipients(texts: Sequence[str], files: Sequence[str]) -> "list[AgeReci
     """Parses the recipients. An empty argument or file is an error, or the backup would be plain."""
     sources = [("--encrypt-to", text) for text in texts]
     sources += [(file, user_files.read_text(file, MIB)) for file in files]
-    found: list[AgeRecipient] = []
+    recipients: list[AgeRecipient] = []
     for place, text in sources:
         from aspenfs.crypto.age.keys import read_recipients as parse
 
         try:
-            if not (some := parse(text)):
+            if not (parsed := parse(text)):
                 raise errors.InvalidArgument("there is no recipient")
         except errors.InvalidArgument as error:
             cause = str(error) if place in files else str(error).removeprefix("line 1: ")
             advice = "`age-keygen -o KEY` makes a key, and `age-keygen -y KEY` prints its recipient"
             raise Failure(f"{place}: {cause}", advice=advice, name=type(error).__name__) from None
-        found += some
-    return found
+        recipients += parsed
+    return recipients
 
 
 def read_identities(files: Sequence[str]) -> "Sequence[AgeIdentity]":
@@ -454,7 +454,9 @@ def interrupted_by_signals() -> Generator[None, None, None]:
         caught.append(number)
         raise KeyboardInterrupt
 
-    numbers = [one for one in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(one) == signal.SIG_DFL]
+    numbers = [
+        number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) == signal.SIG_DFL
+    ]
     if threading.current_thread() is not threading.main_thread():  # no other thread may set handlers
         numbers = []
     try:

@@ -149,9 +149,9 @@ def _locked(state: Path) -> AbstractContextManager[None]:
 
 
 def _required(state: Path) -> BackupSchedule:
-    if (found := schedule_file.read(state)) is None:
+    if (plan := schedule_file.read(state)) is None:
         raise Failure("no backups are scheduled on this host", advice="aspen backup schedule DIR")
-    return found
+    return plan
 
 
 def _change(settings: GlobalOptions, changes: dict[str, Any], reporter: ProgressReporter) -> None:
@@ -381,22 +381,22 @@ def _disk_of(directory: Path) -> str:
 
 def _show(state: Path, elsewhere: list[dict[str, Any]], recipients: list[str], as_json: bool) -> None:
     plan = schedule_file.read(state)
-    own = schedule_file.recipients_of(state, plan)
+    own_recipients = schedule_file.recipients_of(state, plan)
     files = [str(file) for file in _own_files(state, plan)] if plan else []
     timer = f"{backup_timer.name(state)}.timer" if plan and plan.has_timer else None
     if as_json:
         names = "directory", "every", "at", "keep", "failure"
         shown = (
             {name: getattr(plan, name) for name in names}
-            | {"timer": timer, "moved_away": plan.is_moved_away, "recipients": own}
+            | {"timer": timer, "moved_away": plan.is_moved_away, "recipients": own_recipients}
             if plan
             else None
         )
         print_json({"schedule": shown, "backups": files, "elsewhere": elsewhere, "recipients": recipients})
         return
-    for one in elsewhere:
-        takes = "was removed, and took" if one["removed"] else "takes"
-        click.echo(f"{one['member']} {takes} a backup every {one['every']} into {one['directory']}")
+    for other in elsewhere:
+        takes = "was removed, and took" if other["removed"] else "takes"
+        click.echo(f"{other['member']} {takes} a backup every {other['every']} into {other['directory']}")
     if plan is None:
         click.echo("no backups are scheduled on this host; `aspen backup schedule DIR` schedules them")
     else:
@@ -420,9 +420,9 @@ def _show(state: Path, elsewhere: list[dict[str, Any]], recipients: list[str], a
             click.echo(f"  warning: {'; '.join(warning)}")
         if plan.failure:
             click.echo(f"  the last run has failed: {plan.failure}")
-    used = {one["member"]: one.get("recipients") for one in elsewhere if not one["removed"]}
+    used = {other["member"]: other.get("recipients") for other in elsewhere if not other["removed"]}
     if plan is not None:
-        used["this host"] = own
+        used["this host"] = own_recipients
     if recipients:
         _show_keys(recipients, used)
 
@@ -437,5 +437,5 @@ def _show_keys(recipients: list[str], used: dict[str, list[str] | None]) -> None
         else:
             click.echo(f"  {host} still has another key: {', '.join(keys) or 'none that it can read'}")
     if differing:
-        options = shlex.join(word for one in recipients for word in ("--encrypt-to", one))
+        options = shlex.join(word for recipient in recipients for word in ("--encrypt-to", recipient))
         click.echo(f"  to give it the cluster's key, run there: aspen backup schedule {options}")

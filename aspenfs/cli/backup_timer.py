@@ -86,8 +86,8 @@ def follow_move(state: Path) -> str:
         if (schedule := schedule_file.read(state)) and schedule.has_timer:
             install(state, schedule)
             for service in sorted(UNITS.glob("aspenfs-backup*.service")):
-                found = re.search(r' --state-dir "([^"]+)"', service.read_text(errors="replace"))
-                if found and (former := Path(found[1])) != state and name(former) == service.stem:
+                match = re.search(r' --state-dir "([^"]+)"', service.read_text(errors="replace"))
+                if match and (former := Path(match[1])) != state and name(former) == service.stem:
                     with suppress(errors.Corrupt):
                         if identity.read(former) in (None, identity.read(state)):
                             remove(former)

@@ -146,17 +146,17 @@ class NodePlan:
     def create(self, options: MountOptions | None = None) -> identity.NodeIdentity:
         """Creates and mounts the first node of a new cluster. A failure leaves nothing behind."""
         with StateDirectorySetup(self.directory) as making:
-            made = self.write_first_node()
+            node = self.write_first_node()
             making.hand_over()
             self.mount(options=options)
-        return made
+        return node
 
     def write_first_node(self) -> identity.NodeIdentity:
         """Writes the files of a new cluster's first node. Call it within a `StateDirectorySetup`."""
-        made = identity.create(self.directory.path, self.options.name, SystemEntropy())
+        node = identity.create(self.directory.path, self.options.name, SystemEntropy())
         credentials.establish(self.directory.path, SystemClock(), SystemEntropy())
         peer_settings.write(self.directory.path, self.settings)
-        return made
+        return node
 
     def mount(
         self, meanwhile: Callable[[], object] | None = None, options: MountOptions | None = None
@@ -180,8 +180,8 @@ def _checked(options: MountOptions) -> MountOptions:
 def mounted_node(directory: StateDirectory, mountpoint: str) -> identity.NodeIdentity | None:
     """Returns the directory's node if it runs, and is mounted at `mountpoint`, which may be NO_MOUNT."""
     if not mountpoint:
-        kept = KeptMount.find(directory)
-        return identity.read(directory.path) if kept and not kept.options.mountpoint else None
+        kept_mount = KeptMount.find(directory)
+        return identity.read(directory.path) if kept_mount and not kept_mount.options.mountpoint else None
     last = last_mount.find(directory)
     mounted = mounts.find_mount(os.path.abspath(mountpoint))
     if not (last and mounted and mounted.mountpoint == last.mountpoint and is_serving(directory)):
@@ -196,13 +196,13 @@ def refuse_existing_node(directory: StateDirectory, mountpoint: str, *, joining:
     """
     path = directory.path
     try:
-        found = identity.read(path)
+        node = identity.read(path)
     except errors.Corrupt as error:
         raise Failure(str(error)) from None
-    if found is not None:
-        again = mount_line(found.name, directory, mountpoint)
+    if node is not None:
+        again = mount_line(node.name, directory, mountpoint)
         raise Failure(
-            f"{path} holds node {found.node_id} of the cluster {found.name!r} already: nothing was changed",
+            f"{path} holds node {node.node_id} of the cluster {node.name!r} already: nothing was changed",
             advice=f"`aspen status` shows whether it is mounted; {again} mounts it; "
             "aspen ticket create lets others join; another node needs another --state-dir",
             name="AlreadyExists",
@@ -240,10 +240,10 @@ def check_listen(listeners: Sequence[str], option: str = "--listen HOST:PORT") -
         addresses.require_extra([text])
         where = addresses.parse(text, listen=True)
         try:
-            found = socket.getaddrinfo(
+            resolved = socket.getaddrinfo(
                 where.host or None, where.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
             )
-            for family, _, _, _, address in found:
+            for family, _, _, _, address in resolved:
                 if family == socket.AF_INET6 and not where.host:
                     continue  # every interface: IPv4 tells, and IPv6 may be off
                 if where.is_iroh:
@@ -269,7 +269,7 @@ class StateDirectorySetup:
     def __init__(self, directory: StateDirectory) -> None:
         self._path = directory.path
         self._kept = False
-        self._made = [each for each in (self._path, *self._path.parents) if not each.exists()]
+        self._made = [path for path in (self._path, *self._path.parents) if not path.exists()]
         self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._before = {entry.name for entry in self._path.iterdir()}
         self._lock = StateLock.acquire(directory)

@@ -70,13 +70,13 @@ def check(
     if repair and not offline:
         raise click.UsageError("--repair needs --offline: unmount first, then aspen check --offline --repair")
     findings, totals = _offline(settings, repair) if offline else _online(settings, quick)
-    left = [one for one in findings if not one["mended"]]
+    unmended = [finding for finding in findings if not finding["mended"]]
     leftovers = {} if offline else _leftovers(settings, as_json)
     if as_json:
-        print_json({"clean": not left, "findings": findings, "totals": totals, **leftovers})
+        print_json({"clean": not unmended, "findings": findings, "totals": totals, **leftovers})
     else:
         _show(findings, totals, offline)
-    if left:
+    if unmended:
         sys.exit(EXIT_REFUSED)
 
 
@@ -91,13 +91,15 @@ def _offline(settings: GlobalOptions, repair: bool) -> tuple[list[dict[str, obje
     totals: list[CheckTotals] = []
     with failures():
         try:
-            found = [one._asdict() for one in check_offline(directory, repair=repair, done=totals.append)]
+            findings = [
+                finding._asdict() for finding in check_offline(directory, repair=repair, done=totals.append)
+            ]
         except errors.Busy as error:
             raise Failure(
                 f"{directory.path} is in use by the daemon with pid {holder_pid(directory)}",
                 advice="leave --offline away to have the daemon check itself, or unmount first",
             ) from error
-    return found, totals[0]._asdict() if totals else {}
+    return findings, totals[0]._asdict() if totals else {}
 
 
 def _call_with_progress(client: ControlClient, method: str, **params: bool) -> ControlResponse:
@@ -130,10 +132,10 @@ def _check_objects_and_secrets(
     """
     findings: list[dict[str, object]] = []
     totals: dict[str, int] = {}
-    for method, given in (("chunks.check", params), ("secrets.check", {})):
+    for method, arguments in (("chunks.check", params), ("secrets.check", {})):
         with failures(), settings.client() as client:
             try:
-                answer = _call_with_progress(client, method, **given)
+                answer = _call_with_progress(client, method, **arguments)
             except errors.NotSupported:  # the daemon runs an older release
                 continue
             except errors.Sealed:
@@ -176,12 +178,12 @@ def _compare(settings: GlobalOptions, quick: bool, as_json: bool) -> None:
     answered. It exits with 1 then, and also if a member differs or a finding is not mended.
     """
     with failures(), settings.client() as client:
-        found = client.follow("state.compare", lambda _: None)
-    members = found["members"]
-    digest = found["digest"] or None
+        comparison = client.follow("state.compare", lambda _: None)
+    members = comparison["members"]
+    digest = comparison["digest"] or None
     is_same = digest is not None and not any(member["differs"] for member in members)
     findings, totals = _check_objects_and_secrets(settings, quick=quick, cluster=True)
-    clean = is_same and all(one["mended"] for one in findings)
+    clean = is_same and all(finding["mended"] for finding in findings)
     leftovers = _leftovers(settings, as_json)
     if as_json:
         shown = [
@@ -189,7 +191,9 @@ def _compare(settings: GlobalOptions, quick: bool, as_json: bool) -> None:
             for member in members
         ]
         objects = {"findings": findings, "totals": totals, **leftovers} if totals or findings else {}
-        print_json({"clean": clean, "index": found["index"], "digest": digest, "members": shown, **objects})
+        print_json(
+            {"clean": clean, "index": comparison["index"], "digest": digest, "members": shown, **objects}
+        )
     else:
         rows = [
             (member["name"], str(member["id"]), _digest(member["digest"]), _verdict(member, digest))
@@ -197,10 +201,10 @@ def _compare(settings: GlobalOptions, quick: bool, as_json: bool) -> None:
         ]
         print_table(("NAME", "ID", "DIGEST", "STATE"), rows)
         everybody = "all members" if all(member["digest"] for member in members) else "all that answered"
-        told = f"{everybody} have the same state" if is_same else "PROBLEM: the states differ"
+        summary = f"{everybody} have the same state" if is_same else "PROBLEM: the states differ"
         if digest is None and not any(member["differs"] for member in members):
-            told = "too few members answered: aspen status shows who is missing"
-        click.echo(f"{told}, at entry {found['index']}")
+            summary = "too few members answered: aspen status shows who is missing"
+        click.echo(f"{summary}, at entry {comparison['index']}")
         if totals or findings:
             _show(findings, totals, offline=False)
     if not clean:
@@ -220,15 +224,15 @@ def _verdict(member: Mapping[str, Any], majority: str | None) -> str:
 
 
 def _show(findings: list[dict[str, object]], totals: dict[str, int], offline: bool) -> None:
-    for one in findings:
-        what = "repaired" if one["mended"] else "can be repaired" if one["mendable"] else "PROBLEM"
-        click.echo(f"{what}: {one['part']}: {one['where']}: {one['text']}".replace(": :", ":"))
+    for finding in findings:
+        what = "repaired" if finding["mended"] else "can be repaired" if finding["mendable"] else "PROBLEM"
+        click.echo(f"{what}: {finding['part']}: {finding['where']}: {finding['text']}".replace(": :", ":"))
     if totals:
         counts = ", ".join(f"{count} {name}" for name, count in totals.items())
         click.echo(f"checked {counts.replace('_', ' ')}")
     if not findings:
         click.echo("clean")
-    elif any(one["mendable"] and not one["mended"] for one in findings):
+    elif any(finding["mendable"] and not finding["mended"] for finding in findings):
         click.echo(
             "to repair what can be repaired: "
             + ("" if offline else "unmount, then ")

@@ -55,9 +55,9 @@ def chunks() -> None:
 def status(settings: GlobalOptions, as_json: bool) -> None:
     """Show where the chunks are, and how far a move is."""
     with failures(), settings.client() as client:
-        found = _status(client)
-    _show(found, as_json)
-    if found["problems"]:
+        report = _status(client)
+    _show(report, as_json)
+    if report["problems"]:
         sys.exit(EXIT_REFUSED)
 
 
@@ -89,11 +89,11 @@ def move(settings: GlobalOptions, target: str, no_wait: bool, force: bool, as_js
         reporter.say(f"preparing the move to {target}")
         client.call("chunks.move", **params)
         try:
-            found = _status(client) if no_wait else follow_move(client, target.rstrip("/"), reporter)
+            report = _status(client) if no_wait else follow_move(client, target.rstrip("/"), reporter)
         except KeyboardInterrupt:
             click.echo(_GOES_ON, err=True)
             sys.exit(EXIT_INTERRUPTED)
-    _show(found, as_json)
+    _show(report, as_json)
 
 
 def follow_move(
@@ -107,19 +107,19 @@ def follow_move(
     since = time.monotonic()
     while True:
         begun = time.monotonic()
-        found = _status(client)
-        if found["target"] != target:
-            raise Failure(f"another command has redirected the move to {found['target']}")
-        if not found["left"]:
-            return found
-        causes = "".join(f"; {one['cause']}" for one in found["problems"])
-        if found["left"] != left:
-            left = found["left"]
+        report = _status(client)
+        if report["target"] != target:
+            raise Failure(f"another command has redirected the move to {report['target']}")
+        if not report["left"]:
+            return report
+        causes = "".join(f"; {problem['cause']}" for problem in report["problems"])
+        if report["left"] != left:
+            left = report["left"]
             since = time.monotonic()
         elif begun - since > stalled_s * (1 if causes else _SLOW_STALLS):
             raise Failure(f"no chunk has moved for {begun - since:.0f} s{causes}", advice=_GOES_ON)
-        moved = found["moved"]
-        total = found["chunks"]
+        moved = report["moved"]
+        total = report["chunks"]
         reporter.say(
             f"moved {100 * moved // total} %{causes}", moved, total, f"({moved:,} of {total:,} chunks)"
         )

@@ -46,23 +46,25 @@ def config(settings: GlobalOptions, prefix: str, mountpoint: str | None, as_json
     scope = prefix.partition(".")[0]
     if prefix and scope not in ("host", "cluster"):
         raise click.UsageError(f"names begin with host or cluster; to search: aspen config | grep {prefix}")
-    found = []
+    listed = []
     missing = []
     for mount in settings.mounts(mountpoint):
         with failures(), mount.client() as client:
             result, items = client.call("config.list", scope=scope or None)
-        chosen = [one for one in items if one and one["name"].startswith(prefix)]
-        found += sorted(chosen, key=lambda one: (not one["name"].startswith("host."), one["name"].split(".")))
+        chosen = [row for row in items if row and row["name"].startswith(prefix)]
+        listed += sorted(
+            chosen, key=lambda row: (not row["name"].startswith("host."), row["name"].split("."))
+        )
         missing += result["missing"]
-    for one in found:
+    for setting in listed:
         if as_json:
-            print_json(one)
+            print_json(setting)
         else:
-            print_bytes(f"{escape_bytes(line.encode())}\n".encode() for line in _lines(one))
+            print_bytes(f"{escape_bytes(line.encode())}\n".encode() for line in _lines(setting))
     flush()
     if missing:
         raise Failure(f"some settings are missing: {'; '.join(missing)}", name="Incomplete")
-    if not found:
+    if not listed:
         raise Failure(f"no setting begins with {prefix}", advice="`aspen config` lists all", name="NotFound")
 
 

@@ -102,7 +102,7 @@ class _DemoCluster:
             "ASPEN_STATE_DIR": str(top / "state/a"),
             "GIT_CONFIG_NOSYSTEM": "1",
         }
-        self._addresses = _free_addresses([(one, use) for one in _MEMBERS for use in ("listen", "http")])
+        self._addresses = _free_addresses([(name, use) for name in _MEMBERS for use in ("listen", "http")])
         self._has_mounts = True
         self._has_git = shutil.which("git") is not None
         self._key = top / "state/unseal.key"
@@ -172,8 +172,8 @@ class _DemoCluster:
         options = [f"{use}={self._addresses[name, use]}" for use in ("listen", "http")]
         # With allow_other, a member would have a socket outside the temporary directory.
         options += [f"unseal={self._key}", "noallow_other"]
-        own = f"--name={_MEMBERS[name]}", f"--state-dir=state/{name}", "-o", join_options(options)
-        self._run("aspen", *command, self._place(name), *own)
+        arguments = f"--name={_MEMBERS[name]}", f"--state-dir=state/{name}", "-o", join_options(options)
+        self._run("aspen", *command, self._place(name), *arguments)
 
     def _join(self, name: str) -> None:
         self._add_member(name, "join", self._run("aspen", "ticket", "create", "--quiet"))

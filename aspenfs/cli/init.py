@@ -69,7 +69,9 @@ def init(
     """
     with failures():
         skip_if(
-            lambda: (found := mounted_node(node.directory(settings), directory)) and found.name == cluster,
+            lambda: (
+                (mounted := mounted_node(node.directory(settings), directory)) and mounted.name == cluster
+            ),
             f"{cluster} is mounted at {directory} already" if directory else f"{cluster} is running already",
         )
         wanted = NodePlan(settings, cluster, directory, node)
@@ -79,7 +81,7 @@ def init(
             with ProgressReporter(quiet=as_json) as reporter:
                 reporter.say(f"trying {bucket_login.located(chunks)}")
                 bucket_login.vet(chunks)
-        made = wanted.create(options)
+        first_node = wanted.create(options)
         if chunks is not None:
             _use_store(wanted, chunks, settings.timeout_s)
     name, listen, advertise, _ = wanted.addressed()
@@ -87,9 +89,9 @@ def init(
     if as_json:
         print_json(
             {
-                "cluster": made.name,
-                "cluster_id": made.cluster_id.hex(),
-                "node": made.node_id,
+                "cluster": first_node.name,
+                "cluster_id": first_node.cluster_id.hex(),
+                "node": first_node.node_id,
                 "name": name,
                 "mountpoint": wanted.options.mountpoint,
                 "state_directory": str(wanted.directory.path),
@@ -98,7 +100,7 @@ def init(
             }
         )
         return
-    click.echo(f"{made.name} is {wanted.options.place}; this host is its only node, {name}")
+    click.echo(f"{first_node.name} is {wanted.options.place}; this host is its only node, {name}")
     click.echo(f"  listens on {listen}, is found at {', '.join(advertise)}; state in {wanted.directory.path}")
     if chunks is not None:
         click.echo(f"  chunks in {chunks}; only this cluster and its backups have their key: aspen backup")

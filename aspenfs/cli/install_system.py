@@ -160,13 +160,13 @@ def remove_local_files(root: Path) -> None:
 
     Edited and foreign files stay, and are named. Enabled instances of the unit stay enabled.
     """
-    own = {place: _is_our_program(root / place) for place in LINKS if place != debian_path(place)}
-    own |= {
+    is_own_by_place = {place: _is_our_program(root / place) for place in LINKS if place != debian_path(place)}
+    is_own_by_place |= {
         copy.path: _is_our_copy(root / copy.path, copy)
         for copy in copies()
         if os.path.lexists(root / copy.path)
     }
-    for place, is_own in own.items():
+    for place, is_own in is_own_by_place.items():
         path = root / place
         packaged = f"/{debian_path(place)}"
         if not os.path.lexists(path):
@@ -240,9 +240,9 @@ def _closed_to_others(folders: set[Path], needed_bits: int) -> list[str]:
 def _changeable_by_others(program: Path) -> Path | None:
     """Returns the first component of the program's path that a user other than root can modify, or None."""
     for path in (*reversed(program.parents), program):
-        found = path.stat()
-        shared = found.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not found.st_mode & stat.S_ISVTX
-        if found.st_uid != 0 or shared:
+        status = path.stat()
+        shared = status.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not status.st_mode & stat.S_ISVTX
+        if status.st_uid != 0 or shared:
             return path
     return None
 

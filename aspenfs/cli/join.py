@@ -167,8 +167,8 @@ def join(
 
 
 def _has_joined(ticket: JoinTicket, directory: StateDirectory, mountpoint: str) -> bool:
-    found = mounted_node(directory, mountpoint)
-    if found is None or found.cluster_id != ticket.cluster_id:
+    node = mounted_node(directory, mountpoint)
+    if node is None or node.cluster_id != ticket.cluster_id:
         return False
     with ControlClient(str(directory.control_socket)) as client:
         is_member = any(row["state"] == "here" for row in client.call("member.list").result["members"])
@@ -187,19 +187,19 @@ def _resume_setup(
     directory = node.directory(settings)
     if has_unit:
         unit.check(ticket.cluster_name, directory)
-    found = identity.read(directory.path)
-    if found is None or found.cluster_id != ticket.cluster_id:
+    existing = identity.read(directory.path)
+    if existing is None or existing.cluster_id != ticket.cluster_id:
         return False
     with ProgressReporter(quiet=as_json) as reporter:
         reporter.say("mounting; `aspen status` shows what it waits for")
-        mount_existing(directory, found.name, mountpoint, node, has_unit)
+        mount_existing(directory, existing.name, mountpoint, node, has_unit)
     with ControlClient(str(directory.control_socket), timeout_s=settings.timeout_s) as client:
         _log_in_to_store(client, client.call("status").result)
     result, notes = finish_join(settings, node, ticket.encode(), has_unit)
     if as_json:
-        print_json({**result, "node": found.node_id})
+        print_json({**result, "node": existing.node_id})
     else:
-        click.echo(f"{found.name} is mounted at {result['mountpoint']}; this host had joined already")
+        click.echo(f"{existing.name} is mounted at {result['mountpoint']}; this host had joined already")
         print_notes(notes)
     return True
 
@@ -284,7 +284,7 @@ def _wait_until_caught_up(
     """Waits until the node has caught up with the leader, and returns its role. Raises Failure if progress
     stalls.
     """
-    told: Any = None
+    last_row: Any = None
     since = time.monotonic()
     while True:
         try:
@@ -294,8 +294,8 @@ def _wait_until_caught_up(
             sys.exit(EXIT_INTERRUPTED)
         if row is not None and _is_caught_up(row, learner or _stays_learner(wanted.directory)):
             return str(row["role"])
-        if row != told:
-            told = row
+        if row != last_row:
+            last_row = row
             since = time.monotonic()
         if time.monotonic() - since > _PATIENCE_S:
             raise Failure(
@@ -344,14 +344,14 @@ def _warnings(members: Sequence[Mapping[str, Any]], name: str) -> list[str]:
     absent = [*filter(_is_absent_voter, voters)]
     spare = len(voters) - len(absent) - (len(voters) // 2 + 1)
     survives = f"the cluster survives the failure of {spare if spare > 0 else 'none'} of the"
-    found = [
+    warnings = [
         f"{'another' if row['name'] == name else 'the'} voter {row['name']} is unreachable, and {survives} "
         f"running voters; if it is gone for good, run `aspen member remove {row['id']}`"
         for row in absent
     ]
     if not absent and len(voters) == 2:
-        found.append("with two voters, the failure of either stops the cluster: add a third host")
-    return found
+        warnings.append("with two voters, the failure of either stops the cluster: add a third host")
+    return warnings
 
 
 class _MountMonitor:
@@ -390,10 +390,10 @@ def _status(directory: StateDirectory) -> Mapping[str, Any] | None:
     """Returns the new node's status, or None if it does not respond yet."""
     try:
         with ControlClient(str(directory.control_socket), timeout_s=5) as client:
-            found: Mapping[str, Any] = client.call("status").result
+            status: Mapping[str, Any] = client.call("status").result
     except errors.ControlError:
         return None
-    return found
+    return status
 
 
 def _show_status(wanted: NodePlan, reporter: "_JoinReporter") -> dict[str, Any] | None:

@@ -84,8 +84,8 @@ With --json: [{{"name", "id", "role", "state", "lag", "addresses", "topology", "
 def list_(settings: GlobalOptions, removed: bool, as_json: bool) -> None:
     """List the members."""
     with failures(), settings.client() as client:
-        found = client.call("member.list", removed=removed).result["members"]
-    rows = [member_for_display(row) for row in found]
+        members = client.call("member.list", removed=removed).result["members"]
+    rows = [member_for_display(row) for row in members]
     if as_json:
         print_json(rows)
     else:

@@ -263,24 +263,26 @@ def _rejoin(options: MountOptions) -> bool:
     True if a successor serves the mount with these options, and False if it has to be mounted anew.
     """
     directory = StateDirectory(Path(options.state_dir))
-    if (kept := KeptMount.find(directory)) and kept.is_mounted and not kept.was_interrupted:
-        mounts.probe(kept.options.mountpoint)  # the keeper may be about to learn of a crash
-        kept = KeptMount.find(directory)
-    if kept is None or not kept.was_interrupted:
+    if (kept_mount := KeptMount.find(directory)) and kept_mount.is_mounted and not kept_mount.was_interrupted:
+        mounts.probe(kept_mount.options.mountpoint)  # the keeper may be about to learn of a crash
+        kept_mount = KeptMount.find(directory)
+    if kept_mount is None or not kept_mount.was_interrupted:
         return False
-    if kept.options.mountpoint and not kept.is_mounted:  # after `umount -l`, files may still be open
-        kept.stop()
+    if (
+        kept_mount.options.mountpoint and not kept_mount.is_mounted
+    ):  # after `umount -l`, files may still be open
+        kept_mount.stop()
         return False
-    options = kept.at_same_place(options)
-    if options.mountpoint != kept.options.mountpoint or (report := kept.wait()) is None:
+    options = kept_mount.at_same_place(options)
+    if options.mountpoint != kept_mount.options.mountpoint or (report := kept_mount.wait()) is None:
         return False
     outlived = f"{options.mountpoint}: the mount" if options.mountpoint else "the member"
     print(f"mount.aspen: {outlived} has outlived its daemon", file=sys.stderr)
-    if kept.is_same(options):
+    if kept_mount.is_same(options):
         readiness.print_warnings(report.get("warning", ""))
     else:
         print("mount.aspen: it had other options, so its daemon is replaced once more", file=sys.stderr)
-        _restart(kept, options)
+        _restart(kept_mount, options)
     return True
 
 
@@ -325,12 +327,12 @@ def _wait_for_addresses(options: MountOptions, directory: StateDirectory) -> Non
     from aspenfs.host.listeners import is_own_address
 
     try:
-        own = settings.read(directory.path)
+        saved = settings.read(directory.path)
     except errors.Corrupt:
         return
     end = time.monotonic() + ADDRESS_S
     http = options.http if _is_new(options, "http") else None  # otherwise the daemon retries it
-    for where in filter(None, (options.listen or (own and own.listen), http)):
+    for where in filter(None, (options.listen or (saved and saved.listen), http)):
         host = addresses.parse(where, listen=True).host
         while host and not is_own_address(host) and time.monotonic() < end:
             readiness.sd_notify(f"STATUS=waiting until this host has the address {host}")
@@ -343,8 +345,8 @@ def _exec_in_namespace(arguments: argparse.Namespace) -> NoReturn:
     """
     namespace = arguments.namespace
     path = f"/proc/{namespace}/ns/mnt" if namespace.isdecimal() else namespace
-    given = {"-f": arguments.foreground, "-s": arguments.sloppy, "-v": arguments.verbose}
-    given["--restart"] = arguments.restart
+    flags = {"-f": arguments.foreground, "-s": arguments.sloppy, "-v": arguments.verbose}
+    flags["--restart"] = arguments.restart
     os.execvp(
         "nsenter",
         [
@@ -354,7 +356,7 @@ def _exec_in_namespace(arguments: argparse.Namespace) -> NoReturn:
             *module_command("aspenfs.cli.mount"),
             arguments.spec,
             arguments.mountpoint or "--no-mount",
-            *(word for word, is_given in given.items() if is_given),
+            *(word for word, is_given in flags.items() if is_given),
             *(["--unit", arguments.unit] if arguments.unit else []),
             *(word for options in arguments.options for word in ("-o", options)),
         ],
@@ -577,12 +579,12 @@ def _check_private(directory: StateDirectory, path: Path) -> None:
 
     They could obtain the node's keys, and redirect files that this process writes by name.
     """
-    found = path.stat()
-    if found.st_uid not in (0, os.geteuid()) or found.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+    status = path.stat()
+    if status.st_uid not in (0, os.geteuid()) or status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
         raise Refused(
             ExitCode.SYSTEM,
-            f"{directory.path}: others may change the state directory (owner {found.st_uid}, mode "
-            f"{stat.S_IMODE(found.st_mode):o}); look who has been in there, then: chown {os.geteuid()} "
+            f"{directory.path}: others may change the state directory (owner {status.st_uid}, mode "
+            f"{stat.S_IMODE(status.st_mode):o}); look who has been in there, then: chown {os.geteuid()} "
             f"{directory.path}; chmod 700 {directory.path}",
         )
 

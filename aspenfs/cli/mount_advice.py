@@ -59,9 +59,9 @@ def boot_advice(options: MountOptions) -> str:
     """Returns the instructions, including the fstab line, for mounting this node at every boot."""
     if not options.mountpoint:
         serve = [_program("aspen"), "serve", "--no-mount", "--state-dir", options.state_dir]
-        own = join_options(word for word in options.words if not is_remembered(word))
-        if own:
-            serve += ["-o", own]
+        not_remembered = join_options(word for word in options.words if not is_remembered(word))
+        if not_remembered:
+            serve += ["-o", not_remembered]
         return f"at boot: have a container or a service run: {shlex.join(serve)}"
     words = ["_netdev", "nofail", *options.words, *_state_option(StateDirectory(Path(options.state_dir)))]
     words += [f"x-systemd.requires-mounts-for={path}" for path in _needed_paths(options)]
@@ -84,8 +84,8 @@ def _needed_paths(options: MountOptions) -> Iterator[str]:
             continue
         for form in (path, os.path.realpath(path)):
             is_needed = path == options.state_dir or any(map(os.path.ismount, Path(form).parents[:-1]))
-            if is_needed and (found := _PLAIN_PATH.match(form)):
-                yield f'"{found[0]}"' if " " in found[0] else found[0] or "/"
+            if is_needed and (match := _PLAIN_PATH.match(form)):
+                yield f'"{match[0]}"' if " " in match[0] else match[0] or "/"
 
 
 def _spec(cluster: str, subtree: str) -> str:
@@ -102,7 +102,7 @@ def _escaped(field: str) -> str:
 
 
 def _unescaped(field: str) -> str:
-    return re.sub(r"\\([0-3][0-7]{2})", lambda found: chr(int(found[1], 8)), field)
+    return re.sub(r"\\([0-3][0-7]{2})", lambda match: chr(int(match[1], 8)), field)
 
 
 def fstab_entries(cluster: str, directory: StateDirectory) -> Iterator[tuple[str, Sequence[str]]]:

@@ -55,12 +55,12 @@ def mute(
         _list_mutes(settings, as_json)
         return
     with failures(), settings.client() as client:
-        made = client.call("mute.set", name=warning, member=member, for_ms=for_ms, reason=reason).result
+        new_mute = client.call("mute.set", name=warning, member=member, for_ms=for_ms, reason=reason).result
     if as_json:
-        print_json(made)
+        print_json(new_mute)
     else:
-        how_long = f"until {made['until']}" if made["until"] else "for good"
-        click.echo(f"{warning} is muted on {_place(made)} {how_long}")
+        how_long = f"until {new_mute['until']}" if new_mute["until"] else "for good"
+        click.echo(f"{warning} is muted on {_place(new_mute)} {how_long}")
 
 
 def _list_mutes(settings: GlobalOptions, as_json: bool) -> None:
@@ -69,7 +69,7 @@ def _list_mutes(settings: GlobalOptions, as_json: bool) -> None:
     if as_json:
         print_json(mutes)
     elif mutes:
-        rows = [(one["name"], _place(one), one["until"] or "for good", one["reason"] or "-") for one in mutes]
+        rows = [(row["name"], _place(row), row["until"] or "for good", row["reason"] or "-") for row in mutes]
         print_table(("WARNING", "ON", "UNTIL", "REASON"), rows)
     else:
         click.echo("no warning is muted")

@@ -60,12 +60,14 @@ def restart_mounts(processes: Sequence[NodeProcess], aspen: Sequence[str]) -> bo
 
     Returns whether every restart has succeeded.
     """
-    keepers = {one.pid: one for one in processes if one.module == _KEEPER and one.arguments}
-    daemons = [one for one in processes if one.module == _DAEMON]
+    keepers = {
+        process.pid: process for process in processes if process.module == _KEEPER and process.arguments
+    }
+    daemons = [process for process in processes if process.module == _DAEMON]
     succeeded = True
     for keeper in sorted(keepers.values()):
         # The daemon counts, if one runs: `aspen restart` may have moved it to another installation.
-        python = next((one.python for one in daemons if one.parent == keeper.pid), keeper.python)
+        python = next((daemon.python for daemon in daemons if daemon.parent == keeper.pid), keeper.python)
         command = [*aspen, "--state-dir", keeper.arguments[0], "restart"]
         mount = f"the mount of {_user(keeper.uid)} with its state in {keeper.arguments[0]}"
         if not python.startswith(installed.PACKAGE_BUILDS):

@@ -85,13 +85,13 @@ def recover(
             raise Failure(str(error), advice="a node that runs is not recovered: unmount it first") from error
         with lock:
             if not yes:
-                found = inspect(path)
+                inspection = inspect(path)
             else:
-                made = _force(path, reporter)
+                recovered = _force(path, reporter)
     if yes:
-        _print_result(made, path, as_json)
+        _print_result(recovered, path, as_json)
     else:
-        _warn(found, path, own_state_dir, as_json)
+        _warn(inspection, path, own_state_dir, as_json)
         sys.exit(EXIT_REFUSED)
 
 

@@ -97,9 +97,9 @@ def _set_flags(mountpoint: str, flags: int) -> None:
 
 
 def _check_unchanged(mountpoint: str, words: Sequence[str]) -> None:
-    given = given_options([join_options(words)])
+    requested = given_options([join_options(words)])
     served = running_options(mountpoint)
-    for field, value in given.items():
+    for field, value in requested.items():
         if field == "acl" and served is not None and served.acl is None:  # the cluster has decided
             served = replace(served, acl=has_acl(served))
         if field != "create" and served is not None and getattr(served, field) != value:
@@ -126,8 +126,8 @@ def running_options(mountpoint: str) -> MountOptions | None:
     for process in filter(str.isdecimal, os.listdir("/proc")):
         try:
             with open(f"/proc/{process}/environ", "rb") as environ:
-                found = [each for each in environ.read().split(b"\0") if each.startswith(variable)]
-            options = MountOptions.from_json(found[0].removeprefix(variable).decode()) if found else None
+                entries = [entry for entry in environ.read().split(b"\0") if entry.startswith(variable)]
+            options = MountOptions.from_json(entries[0].removeprefix(variable).decode()) if entries else None
         except (OSError, ValueError, TypeError):
             continue  # it has ended, is not ours to look at, or of another release
         if options is not None and options.mountpoint == mountpoint:

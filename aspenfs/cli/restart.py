@@ -49,8 +49,8 @@ def restart(
 
     MOUNTPOINT chooses a mount. Without it, a host that is no member restarts all its clients.
     """
-    for one in settings.mounts(mountpoint):
-        _restart_and_report(one.directory, option_lists, as_json)
+    for of_mount in settings.mounts(mountpoint):
+        _restart_and_report(of_mount.directory, option_lists, as_json)
 
 
 def _restart_and_report(directory: StateDirectory, option_lists: tuple[str, ...], as_json: bool) -> None:
@@ -78,10 +78,10 @@ def _restart_and_report(directory: StateDirectory, option_lists: tuple[str, ...]
 def replace_daemon(directory: StateDirectory, option_lists: Sequence[str]) -> tuple[MountOptions, Message]:
     """Returns the options and the report of the new daemon."""
     while True:
-        kept = KeptMount.require(directory)
-        options = kept.at_same_place(_changed(kept, option_lists))
+        kept_mount = KeptMount.require(directory)
+        options = kept_mount.at_same_place(_changed(kept_mount, option_lists))
         try:
-            return options, kept.restart(options, plan(options))
+            return options, kept_mount.restart(options, plan(options))
         except errors.Conflict:
             continue  # another restart came first, and its options stay too
         except errors.Unavailable as error:

@@ -169,25 +169,25 @@ def restore(
             if own_state_dir:
                 directory = state_directory(os.environ, os.geteuid(), os.path.abspath(own_state_dir))
             with ProgressReporter(quiet=as_json) as reporter:
-                made = _restore(source, file, directory, name, chunks, reporter, pause_hooks)
+                restored = _restore(source, file, directory, name, chunks, reporter, pause_hooks)
     if as_json:
         print_json(
             {
                 "state_directory": str(directory.path),
-                "cluster": made.node.name,
-                "cluster_id": made.node.cluster_id.hex(),
-                "node": made.node.node_id,
-                "revision": made.index,
-                "backup": describe_backup(made.header, made.end, made.lost),
+                "cluster": restored.node.name,
+                "cluster_id": restored.node.cluster_id.hex(),
+                "node": restored.node.node_id,
+                "revision": restored.index,
+                "backup": describe_backup(restored.header, restored.end, restored.lost),
             }
         )
         click.echo(_REVIVED, err=True)
     else:
-        _print_result(made, directory.path, chunks, pause_hooks)
+        _print_result(restored, directory.path, chunks, pause_hooks)
     # A backup with --keep-objects lacks the chunks of the object store, which keeps them only for a time.
-    if 0 < made.header.kept_until_ns < time.time_ns():
+    if 0 < restored.header.kept_until_ns < time.time_ns():
         click.echo("this backup's objects are not kept any more: aspen check shows what is left", err=True)
-    if made.lost:
+    if restored.lost:
         sys.exit(EXIT_REFUSED)
 
 
@@ -212,7 +212,7 @@ def _restore(
             raise Failure(f"a daemon is using {directory.path}", advice=advice) from error
         with making:
             reporter.say("reading")
-            made = restore_from(
+            restored = restore_from(
                 source,
                 file,
                 directory.path,
@@ -224,9 +224,9 @@ def _restore(
                 pauses_hooks=pause_hooks,
             )
             making.keep()
-            own = [destination.address] if destination is not None else []
-            bucket_login.save_login(directory.path, [*made.borrowed, *own])
-    return made
+            own_stores = [destination.address] if destination is not None else []
+            bucket_login.save_login(directory.path, [*restored.borrowed, *own_stores])
+    return restored
 
 
 def _print_result(made: RestoreResult, path: Path, chunks: str | None, pause_hooks: bool) -> None:
@@ -272,51 +272,60 @@ def _print_entry(entry: Entry, as_json: bool) -> None:
     attr = entry.attr
     name = escape_bytes(entry.name)
     target = escape_bytes(entry.target)
-    uid, gid = (None if each == NO_OWNER else each for each in (attr.uid, attr.gid))
+    uid, gid = (None if number == NO_OWNER else number for number in (attr.uid, attr.gid))
     mode = stat.filemode(attr.mode)
     size = 0 if stat.S_ISDIR(attr.mode) else attr.size
     if as_json:
         fields = {"name": name, "mode": mode, "uid": uid, "gid": gid, "size": size}
         print_json({**fields, "modified": utc(attr.mtime_ns), "target": target or None})
     else:
-        owner = " ".join(f"{'-' if each is None else each:>5}" for each in (uid, gid))
+        owner = " ".join(f"{'-' if number is None else number:>5}" for number in (uid, gid))
         link = f" -> {target}" if target else ""
         click.echo(f"{mode} {owner} {size:>13,} {local_time(attr.mtime_ns)} {name}{link}")
 
 
 def _extract(source: Readable, file: str, names: list[bytes], directory: Path, as_json: bool) -> None:
     with ProgressReporter(quiet=as_json) as reporter:
-        made, header, end = extraction.extract(source, file, names, directory, progress_callback(reporter))
-    path = escape_bytes(os.fsencode(made.path))
-    left_out = [{"path": escape_bytes(each), "cause": cause} for each, cause in made.left_out.items()]
-    unset = {escape_bytes(what): count for what, count in made.unset.items()}
+        extracted, header, end = extraction.extract(
+            source, file, names, directory, progress_callback(reporter)
+        )
+    path = escape_bytes(os.fsencode(extracted.path))
+    left_out = [{"path": escape_bytes(name), "cause": cause} for name, cause in extracted.left_out.items()]
+    unset = {escape_bytes(what): count for what, count in extracted.unset.items()}
     if as_json:
-        counts = {"entries": made.entries, "bytes": made.file_bytes, "left_out": left_out, "unset": unset}
-        repositories = [one._asdict() for one in made.repositories]
-        backup = describe_backup(header, end, made.lost)
+        counts = {
+            "entries": extracted.entries,
+            "bytes": extracted.file_bytes,
+            "left_out": left_out,
+            "unset": unset,
+        }
+        repositories = [advice._asdict() for advice in extracted.repositories]
+        backup = describe_backup(header, end, extracted.lost)
         print_json({"path": path, **counts, "repositories": repositories, "backup": backup})
     else:
-        if made.entries:
-            count = f"{made.entries:,} {'entry' if made.entries == 1 else 'entries'}"
+        if extracted.entries:
+            count = f"{extracted.entries:,} {'entry' if extracted.entries == 1 else 'entries'}"
             click.echo(
-                f"{path}: {count}, {format_size(made.file_bytes)}, as of {local_time(header.created_ns)}"
+                f"{path}: {count}, {format_size(extracted.file_bytes)}, as of {local_time(header.created_ns)}"
             )
-        _print_advice(made.repositories)
+        _print_advice(extracted.repositories)
         for what, number in unset.items():
             click.echo(f"  not set: {what}, on {number:,}; it needs root or another file system", err=True)
-        for each in left_out:
-            click.echo(f"LEFT OUT: {each['path']}: {each['cause']}", err=True)
+        for omission in left_out:
+            click.echo(f"LEFT OUT: {omission['path']}: {omission['cause']}", err=True)
     if left_out:
         sys.exit(EXIT_REFUSED)
 
 
 def _print_advice(repositories: list[RepositoryAdvice]) -> None:
-    lines = [f"not in the copy of {one.name}: {', '.join(one.lacks)}" for one in repositories if one.lacks]
+    lines = [
+        f"not in the copy of {repo.name}: {', '.join(repo.lacks)}" for repo in repositories if repo.lacks
+    ]
     if lines:
         lines.append("`aspen snapshot restore` brings issues and reviews back too, if a snapshot has them")
     if repositories:
         lines.append("check policy.toml: it lacks later revocations, and a name means whoever has it now")
         lines.append("then run on a member:")
-        lines += [f"  {command}" for one in repositories for command in one.commands]
+        lines += [f"  {command}" for repo in repositories for command in repo.commands]
     for line in lines:
         click.echo(f"  {line}", err=True)

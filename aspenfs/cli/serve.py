@@ -105,11 +105,11 @@ def serve(
         lists = node.option_lists(settings) if names_directory else list(node.mount_options)
     words = [
         *([f"listen={node.listen}"] if node.listen else []),
-        *(f"advertise={one}" for one in node.advertise),
+        *(f"advertise={address}" for address in node.advertise),
     ]
     with suppress(OSError):  # it exists, perhaps as a dead mount; the mount reports anything else
         os.makedirs(directory)
-    options = (word for one in (*lists, join_options(words)) if one for word in ("-o", one))
+    options = (word for listed in (*lists, join_options(words)) if listed for word in ("-o", listed))
     prepare = partial(_protect, is_wanted=not writable_mountpoint)
     sys.exit(mount.main(["-f", create or mount.OWN_CLUSTER, directory or "--no-mount", *options], prepare))
 
@@ -156,8 +156,8 @@ def _prepare(
 ) -> None:
     """Makes sure that the state directory holds a node."""
     path = node.directory(settings).path
-    if (found := identity.read(path)) is not None:
-        if create == found.name:
+    if (existing := identity.read(path)) is not None:
+        if create == existing.name:
             advice = "remove --create, which would make a new cluster if this state directory were lost"
             click.echo(f"aspen: {create} exists, and continues; {advice}", err=True)
     elif create is not None:

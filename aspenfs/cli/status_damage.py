@@ -20,12 +20,12 @@ _CHECK: Final = "`aspen check --offline` shows what is affected, and how to repa
 
 def find_damage(directory: StateDirectory) -> list[ClusterProblem]:
     try:
-        found = _scan(directory)
+        problems = _scan(directory)
     except errors.Corrupt as error:
-        found = [conditions.STATE_DAMAGED(f"the state is damaged: {error.file}: {error.finding}", _CHECK)]
+        problems = [conditions.STATE_DAMAGED(f"the state is damaged: {error.file}: {error.finding}", _CHECK)]
     except (errors.AspenError, OSError):  # it cannot be read just now, or by this user or release
         return []
-    return [] if is_locked(directory) else found  # a daemon that has started meanwhile changes the file
+    return [] if is_locked(directory) else problems  # a daemon that has started meanwhile changes the file
 
 
 def _scan(directory: StateDirectory) -> list[ClusterProblem]:

@@ -60,8 +60,8 @@ def diagnose(directory: StateDirectory) -> ClusterProblem:
         )
     if cluster is None:
         missing = f"{path} holds no cluster" if path.exists() else f"{path} does not exist"
-        found = _diagnose_other_node(missing) or _diagnose_saved_client(missing)
-        return found or ClusterProblem(f"no node here yet: {missing}", _MAKE)
+        problem = _diagnose_other_node(missing) or _diagnose_saved_client(missing)
+        return problem or ClusterProblem(f"no node here yet: {missing}", _MAKE)
     start = f"start one: {mount_line(cluster.name, directory, _stale_mountpoint(directory))}"
     if words := _last_line(directory.log, _LAST_WORDS):
         return ClusterProblem(
@@ -167,8 +167,8 @@ def _last_line(log: Path, pattern: re.Pattern[str]) -> str:
             lines = file.read().decode(errors="replace").splitlines()
     except OSError:
         return ""
-    found = pattern.search(lines[-1]) if lines else None
-    return found[1] if found else ""
+    match = pattern.search(lines[-1]) if lines else None
+    return match[1] if match else ""
 
 
 # --- nodes in other state directories ---
@@ -200,7 +200,7 @@ def _diagnose_other_node(missing: str) -> ClusterProblem | None:
 
 def running_nodes() -> list[Path]:
     """Returns the state directories of all users' daemons that listen in this network namespace."""
-    found = set()
+    directories = set()
     for line in UNIX_SOCKETS.read_text(encoding="utf-8", errors="surrogateescape").splitlines():
         fields = line.split(maxsplit=7)  # Num RefCount Protocol Flags Type St Inode Path
         # Any user can make a socket with such a name, and it is printed on root's terminal.
@@ -210,8 +210,8 @@ def running_nodes() -> list[Path]:
             and fields[7].isprintable()
             and fields[7].endswith(_BOUND)
         ):
-            found.add(Path(fields[7].removesuffix(_BOUND)))
-    return sorted(found)
+            directories.add(Path(fields[7].removesuffix(_BOUND)))
+    return sorted(directories)
 
 
 def _status_command(path: Path) -> str:

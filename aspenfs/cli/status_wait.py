@@ -48,7 +48,7 @@ def _find_obstacle(settings: GlobalOptions) -> str:
     except errors.NotSupported as error:
         advice = "run it on a member, whose daemon has release 0.8.0 or later"
         raise Failure("this daemon cannot check the voters for --wait", advice=advice) from error
-    causes = [one["cause"] for one in [*status["problems"], *incomplete]]
+    causes = [problem["cause"] for problem in [*status["problems"], *incomplete]]
     # The warning outlasts the copying by a moment, and the status that follows should not show it.
-    behind = [one for one in status["conditions"] if one["name"] == conditions.CHUNKS_BEHIND.name]
-    return "; ".join(causes or [f"{one['member']}: {one['cause']}" for one in behind])
+    behind = [row for row in status["conditions"] if row["name"] == conditions.CHUNKS_BEHIND.name]
+    return "; ".join(causes or [f"{condition['member']}: {condition['cause']}" for condition in behind])

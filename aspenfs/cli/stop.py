@@ -22,15 +22,15 @@ def stop(settings: GlobalOptions) -> None:
     """
     directory = settings.directory
     with failures():
-        kept = KeptMount.require(directory)
-        if kept.options.unit:
-            advice = shlex.join(["systemctl", "stop", kept.options.unit])
+        kept_mount = KeptMount.require(directory)
+        if kept_mount.options.unit:
+            advice = shlex.join(["systemctl", "stop", kept_mount.options.unit])
             raise Failure("systemd runs this member, so nothing was stopped", advice=advice)
-        if kept.options.client:
-            advice = shlex.join(["umount", kept.options.mountpoint])
+        if kept_mount.options.client:
+            advice = shlex.join(["umount", kept_mount.options.mountpoint])
             raise Failure("this is a client, so nothing was stopped", advice=advice)
-        cause = kept.stop()
-    again = f"to start it again: {mount_line(kept.options.name, directory)}"
+        cause = kept_mount.stop()
+    again = f"to start it again: {mount_line(kept_mount.options.name, directory)}"
     if cause:
         raise Failure(
             f"the daemon has not stopped in order, so unsynced writes may be lost: {cause}",

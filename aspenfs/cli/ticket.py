@@ -103,39 +103,39 @@ def create(
     with failures(), settings.client() as client:
         if sets_up:
             _share_setup(client, settings)
-        made = client.call("ticket.create", **wanted).result
+        created = client.call("ticket.create", **wanted).result
         if sets_up:
-            client.call("ticket.grant", id=made["id"], ticket=made["ticket"])
-            made["ticket"] = tickets.decode(made["ticket"])._replace(sets_up=True).encode()
+            client.call("ticket.grant", id=created["id"], ticket=created["ticket"])
+            created["ticket"] = tickets.decode(created["ticket"])._replace(sets_up=True).encode()
             click.echo("warning: this ticket opens all secrets to the one host that joins with it", err=True)
-    warn_of_loopback_names(made["listen"], made["advertise"])
-    command = ["aspen", "join", made["ticket"], "/mnt/aspen", *(["--learner"] if learner else [])]
+    warn_of_loopback_names(created["listen"], created["advertise"])
+    command = ["aspen", "join", created["ticket"], "/mnt/aspen", *(["--learner"] if learner else [])]
     if as_json:
         print_json(
             {
-                "ticket": made["ticket"],
-                "id": made["id"],
-                "expires": utc(made["expires_ns"]),
+                "ticket": created["ticket"],
+                "id": created["id"],
+                "expires": utc(created["expires_ns"]),
                 "command": command,
                 "learner": learner,
                 "setup": sets_up,
-                "began": made["began"],
-                "listen": made["listen"],
-                "advertise": list(made["advertise"]),
+                "began": created["began"],
+                "listen": created["listen"],
+                "advertise": list(created["advertise"]),
             }
         )
     elif quiet:
-        click.echo(made["ticket"])
+        click.echo(created["ticket"])
     else:
-        if made["began"]:
+        if created["began"]:
             click.echo(
-                f"this node listens on {made['listen']} from now on, and is found at "
-                f"{', '.join(made['advertise'])}"
+                f"this node listens on {created['listen']} from now on, and is found at "
+                f"{', '.join(created['advertise'])}"
             )
-        until = local_time(made["expires_ns"], zone=True)
-        click.echo(f"ticket {made['id']}, good for one node until {until}; on the new host run:")
+        until = local_time(created["expires_ns"], zone=True)
+        click.echo(f"ticket {created['id']}, good for one node until {until}; on the new host run:")
         click.echo(f"  {shlex.join(command)}")
-        if all(addresses.parse(each).is_loopback for each in made["advertise"]):
+        if all(addresses.parse(address).is_loopback for address in created["advertise"]):
             click.echo(
                 "it works on this host alone: others do not find this node until it is mounted with "
                 "-o listen=HOST:PORT"
@@ -159,16 +159,16 @@ def _share_setup(client: ControlClient, settings: GlobalOptions) -> None:
 def warn_of_loopback_names(listen: str, advertise: Sequence[str]) -> None:
     """Warns if a node has only loopback because of a host name, as with Debian's 127.0.1.1 in /etc/hosts."""
     where = addresses.parse(listen, listen=True)
-    hosts = [addresses.parse(one, own=True).host for one in advertise]
+    hosts = [addresses.parse(address, own=True).host for address in advertise]
     names = [host for host in hosts if not is_loopback(host)]
-    own = socket.gethostname().partition(".")[0]
-    if found := _loopback_of(where.host):
+    own_name = socket.gethostname().partition(".")[0]
+    if loopback := _loopback_of(where.host):
         click.echo(
-            f"warning: {where.host} resolves to the loopback address {found}, so no other host can join; "
+            f"warning: {where.host} resolves to the loopback address {loopback}, so no other host can join; "
             f'set "listen" to "*:{where.port}" in peer.json of the state directory, and run `aspen restart`',
             err=True,
         )
-    elif names and all(name.partition(".")[0] == own and _loopback_of(name) for name in names):
+    elif names and all(name.partition(".")[0] == own_name and _loopback_of(name) for name in names):
         click.echo(
             f"warning: {names[0]} resolves to a loopback address here; another host can join only if it "
             "resolves that name to an address of this host",
@@ -181,10 +181,10 @@ def _loopback_of(host: str) -> str:
     if not host or is_loopback(host):
         return ""
     try:
-        found = [str(one[4][0]) for one in socket.getaddrinfo(host, None)]
+        resolved = [str(entry[4][0]) for entry in socket.getaddrinfo(host, None)]
     except OSError:
         return ""
-    return found[0] if all(map(is_loopback, found)) else ""
+    return resolved[0] if all(map(is_loopback, resolved)) else ""
 
 
 @ticket.command("list", epilog=EXIT_CODES_HELP)
@@ -193,22 +193,24 @@ def _loopback_of(host: str) -> str:
 def list_(settings: GlobalOptions, as_json: bool) -> None:
     """List the valid tickets, and those that were recently used or have expired."""
     with failures(), settings.client() as client:
-        found = client.call("ticket.list").items
+        listed = client.call("ticket.list").items
     if as_json:
         print_json(
             [
                 {
-                    "id": one["id"],
-                    "state": one["state"],
-                    "created": utc(one["created_ns"]),
-                    "expires": utc(one["expires_ns"]),
-                    "node": one["node"] or None,
+                    "id": row["id"],
+                    "state": row["state"],
+                    "created": utc(row["created_ns"]),
+                    "expires": utc(row["expires_ns"]),
+                    "node": row["node"] or None,
                 }
-                for one in found
+                for row in listed
             ]
         )
     else:
-        rows = [(one["id"], one["state"], _when(one["expires_ns"]), str(one["node"] or "-")) for one in found]
+        rows = [
+            (row["id"], row["state"], _when(row["expires_ns"]), str(row["node"] or "-")) for row in listed
+        ]
         empty = "no tickets: aspen ticket create makes one"
         print_table(("ID", "STATE", "EXPIRES", "USED BY NODE"), rows, empty=empty)
     flush()

@@ -22,12 +22,12 @@ def exclude_mounts(root: Path, *, undo: bool = False) -> None:
     if not path.is_file() or not path.is_relative_to(root.resolve()):  # an image's link may lead out of it
         return
     text = path.read_bytes()
-    found = _PRUNEFS.search(text)
-    if undo != bool(found and _TYPE in found[1].split()):
+    match = _PRUNEFS.search(text)
+    if undo != bool(match and _TYPE in match[1].split()):
         return
-    if found:
-        types = re.sub(b" ?" + re.escape(_TYPE), b"", found[1]) if undo else found[1] + b" " + _TYPE
-        text = text[: found.start(1)] + types + text[found.end(1) :]
+    if match:
+        types = re.sub(b" ?" + re.escape(_TYPE), b"", match[1]) if undo else match[1] + b" " + _TYPE
+        text = text[: match.start(1)] + types + text[match.end(1) :]
     else:
         text += b'\nPRUNEFS="%s"\n' % _TYPE
     fresh = Path(shutil.copy2(path, path.with_name(f".{path.name}.new")))

@@ -21,8 +21,8 @@ else:
     def __getattr__(name: str) -> object:
         if name in __all__:
             for module in ("connection", "keys", "leases", "locks", "api"):
-                if name in (found := vars(importlib.import_module(f"{__name__}.{module}"))):
-                    return found[name]
+                if name in (exported := vars(importlib.import_module(f"{__name__}.{module}"))):
+                    return exported[name]
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

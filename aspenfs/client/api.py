@@ -80,8 +80,8 @@ class Client:
 
     def get(self, key: Data, *, revision: int = 0) -> bytes | None:
         """Returns the value of a key, now or at `revision`, or None if the key is absent."""
-        found = self.record(key, revision=revision)
-        return None if found is None else found.value
+        record = self.record(key, revision=revision)
+        return None if record is None else record.value
 
     def record(self, key: Data, *, revision: int = 0) -> KeyRecord | None:
         """Returns the value of a key with its revisions, version and lease, or None if the key is absent."""
@@ -161,7 +161,7 @@ class Client:
         """
         return self._pool.stream(
             lambda connection: (
-                {key: one.value or b"" for key, one in records.items()}
+                {key: record.value or b"" for key, record in records.items()}
                 for records in follow_records(
                     connection, to_bytes(prefix), is_patient=connection.has_answered, tracks_rights=True
                 )
@@ -198,7 +198,9 @@ class Client:
         """Yields what `leader` returns: now, and after each change of leader."""
         prefix = queue_prefix(ELECTIONS, to_bytes(name))
         return self._pool.stream(
-            lambda one: (claim and claim.value for claim in holders(one, prefix, is_patient=one.has_answered))
+            lambda client: (
+                claim and claim.value for claim in holders(client, prefix, is_patient=client.has_answered)
+            )
         )
 
     # --- topics ---
@@ -240,7 +242,9 @@ class Topic:
     ) -> list[tuple[int, int]]:
         """Publishes each payload as a message, all or none, and returns their (partition, offset)."""
         encoded = {name: to_bytes(value) for name, value in (headers or {}).items()}
-        messages = [{"payload": to_bytes(one), "key": to_bytes(key), "headers": encoded} for one in payloads]
+        messages = [
+            {"payload": to_bytes(payload), "key": to_bytes(key), "headers": encoded} for payload in payloads
+        ]
         with self._pool.writing() as connection:
             answer = self._link(connection).publish(messages, *connection.number_messages(len(messages)))
         return [(partition, offset) for partition, offset in answer["places"]]
@@ -253,7 +257,7 @@ class Topic:
         def messages(connection: ControlClient) -> Iterator[Message]:
             link = self._link(connection, waits=follow)
             shown = link.call("show").result
-            offsets = [one["end" if from_end else "first"] for one in shown["partitions"]]
+            offsets = [partition["end" if from_end else "first"] for partition in shown["partitions"]]
             return _whole(link, link.read(shown, offsets, follow=follow))
 
         return self._pool.stream(messages)
@@ -270,18 +274,20 @@ class Topic:
     def _consume(self, group: str, connection: ControlClient) -> Iterator[Message]:
         link = self._link(connection, waits=True)
         ended = threading.Event()
-        described = link.open_group(group)
-        consumer = GroupConsumer(self.name, group, member_name() if described["mode"] != "competing" else "")
+        group_status = link.open_group(group)
+        consumer = GroupConsumer(
+            self.name, group, member_name() if group_status["mode"] != "competing" else ""
+        )
         beside = self._pool.connect()
 
         def renew() -> None:
-            period_s = renewal_period_s(described)
+            period_s = renewal_period_s(group_status)
             with beside:
                 while not ended.wait(period_s):
                     with suppress(errors.AspenError):  # the loop meets it too, and reports it
                         consumer.renew(beside)
-                        found = beside.call("topic.groups", topic=self.name, group=group).items[0]
-                        period_s = renewal_period_s(found)
+                        latest_status = beside.call("topic.groups", topic=self.name, group=group).items[0]
+                        period_s = renewal_period_s(latest_status)
 
         threading.Thread(target=renew, daemon=True).start()
         try:
@@ -315,13 +321,13 @@ class Topic:
 
 def _whole(link: TopicClient, received: Iterable[Received], group: str = "") -> Iterator[Message]:
     """Yields messages with their payloads, and leaves out those whose payload retention has removed."""
-    for one in received:
+    for message in received:
         try:
-            payload = link.payload(one)
+            payload = link.payload(message)
         except errors.NotFound as error:
-            link.note(f"partition {one['partition']}, offset {one['offset']}: {error}")
+            link.note(f"partition {message['partition']}, offset {message['offset']}: {error}")
             continue
-        fields = {name: one[name] for name in Message._fields if name in one}
+        fields = {name: message[name] for name in Message._fields if name in message}
         yield Message(**{**fields, "payload": payload, "group": group})
 
 

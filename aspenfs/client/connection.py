@@ -271,8 +271,8 @@ class ControlClient:
         return self.write("kv.txn", compares=compares, then=then, **{"else": else_ or []})
 
     def get(self, key: bytes, *, revision: int = 0) -> KeyRecord | None:
-        found = list(self.range(key, key + b"\0", revision=revision))
-        return found[0] if found else None
+        records = list(self.range(key, key + b"\0", revision=revision))
+        return records[0] if records else None
 
     def range(
         self,
@@ -306,9 +306,9 @@ class ControlClient:
                 while True:
                     item = next(exchange)
                     for fields in item["records"]:
-                        found = record(fields)
-                        yield found
-                        start = found.key + b"\0"
+                        key_record = record(fields)
+                        yield key_record
+                        start = key_record.key + b"\0"
                     revision = item["revision"]
                     if limit:
                         left -= len(item["records"])

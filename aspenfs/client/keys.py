@@ -112,7 +112,7 @@ class TxnResult(NamedTuple):
 def txn_result(answer: ControlResponse) -> TxnResult:
     """Decodes the answer to `kv.txn`."""
     result = answer.result
-    results = [OpResult(one and one["count"], []) for one in result["responses"]]
+    results = [OpResult(response and response["count"], []) for response in result["responses"]]
     for item in answer.items:
         results[item["response"]].records.extend(map(record, item["records"]))
     return TxnResult(result["succeeded"], result["revision"], results)
@@ -143,7 +143,7 @@ def follow_records(
     while True:
         try:
             revision = client.call("kv.range", start=prefix, end=end, limit=1).result["revision"]
-            former, records = records, {one.key: one for one in client.range(prefix, end, revision=revision)}
+            former, records = records, {row.key: row for row in client.range(prefix, end, revision=revision)}
             is_patient = True
             if records != former:
                 yield records

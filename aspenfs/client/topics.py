@@ -92,26 +92,26 @@ class TopicClient:
         It stops at the ends in `shown`, the result of `topic.show`, unless `follow` is set, and after `count`
         messages unless that is 0.
         """
-        ends = [_ENDLESS if follow else one["end"] for one in shown["partitions"]]
+        ends = [_ENDLESS if follow else partition["end"] for partition in shown["partitions"]]
         left = count or _ENDLESS
         wait_ms = self.wait_ms if follow else 0
         while left:
             offsets = [None if at is None or at >= end else at for at, end in zip(offsets, ends, strict=True)]
             limit = min(left, TOPIC_BATCH_MESSAGES_MAX)
-            found = self.call("read", offsets=offsets, limit=limit, wait_ms=wait_ms, id=shown["id"]).result
-            if not found and not follow:
+            messages = self.call("read", offsets=offsets, limit=limit, wait_ms=wait_ms, id=shown["id"]).result
+            if not messages and not follow:
                 for partition, (at, end) in enumerate(zip(offsets, ends, strict=True)):
                     if at is not None:
                         self._note_removed(partition, at, end)
                 return
-            for message in found:
+            for message in messages:
                 partition = message["partition"]
                 offset = message["offset"]
                 if offset != offsets[partition]:
                     self._note_removed(partition, offsets[partition], offset)
                 offsets[partition] = offset + 1
                 yield message
-            left -= len(found)
+            left -= len(messages)
             after_batch()
 
     def _note_removed(self, partition: int, first: int, end: int) -> None:

@@ -55,10 +55,10 @@ class Size(click.ParamType[int]):
     name = "size"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        found = re.fullmatch("([0-9]{1,18}) ?([A-Za-z]*)", str(value))
-        if found is None or found[2] not in _UNITS_BYTES:
+        match = re.fullmatch("([0-9]{1,18}) ?([A-Za-z]*)", str(value))
+        if match is None or match[2] not in _UNITS_BYTES:
             self.fail(f"{value!r} is not a size like 4096, 500M or 2GiB", param, ctx)
-        if (amount := int(found[1]) * _UNITS_BYTES[found[2]]) > _AMOUNT_MAX:
+        if (amount := int(match[1]) * _UNITS_BYTES[match[2]]) > _AMOUNT_MAX:
             self.fail(f"{value!r} is too large; 0 stands for no limit", param, ctx)
         return amount
 

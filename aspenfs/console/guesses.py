@@ -18,11 +18,11 @@ SYNONYMS: Final = (("ls", "list"), ("rm", "remove", "delete"))
 
 def aliases(names: Collection[str]) -> dict[str, str]:
     """Maps each synonym that a group with these commands lacks to the command that it means."""
-    found: dict[str, str] = {}
+    meanings: dict[str, str] = {}
     for kind in SYNONYMS:
         if present := [name for name in kind if name in names]:
-            found |= {name: present[0] for name in kind if name not in names}
-    return found
+            meanings |= {name: present[0] for name in kind if name not in names}
+    return meanings
 
 
 def add_hidden_commands(group: click.Group) -> None:
@@ -54,13 +54,13 @@ def no_such_command(ctx: click.Context, name: str) -> click.UsageError:
     assert isinstance(group, click.Group)
     names = group.list_commands(ctx)
     similar = click.NoSuchCommand(name, possibilities=[*names, *aliases(names)]).possibilities or ()
-    harmless = [one for one in similar if not is_destructive(group.get_command(ctx, one))]
+    harmless = [guess for guess in similar if not is_destructive(group.get_command(ctx, guess))]
     error = click.NoSuchCommand(name, possibilities=harmless, ctx=ctx)
     meant = {name, *aliases([name])}
     paths = (
         []
         if harmless
-        else [f"\n  {one.command_path}" for one in commands_below(ctx) if one.info_name in meant]
+        else [f"\n  {below.command_path}" for below in commands_below(ctx) if below.info_name in meant]
     )
     message = f"{error.message} Did you mean:{''.join(paths)}" if paths else error.format_message()
     return click.UsageError(message, ctx)

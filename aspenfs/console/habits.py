@@ -55,7 +55,7 @@ def translate(root: click.Context, typed: Sequence[str], error: click.UsageError
     elif _lacks_repository(context.command, line):
         line.arguments.insert(0, FROM_ORIGIN + "".join(line.arguments[:1]))
         is_changed = True
-    is_login_by_fields = _names(context) == ["login"] and any("=" in one for one in line.arguments)
+    is_login_by_fields = _names(context) == ["login"] and any("=" in word for word in line.arguments)
     if is_changed and not is_login_by_fields:
         return [*top.options, *_names(context), *line.words()]
     for spelling, habit in _spellings():
@@ -65,7 +65,7 @@ def translate(root: click.Context, typed: Sequence[str], error: click.UsageError
 
 
 def _naming(context: click.Context, cause: str, ours: Iterable[str]) -> click.UsageError:
-    lines = "".join(f"\n  {spelled_out(one)}" for one in ours)
+    lines = "".join(f"\n  {spelled_out(command)}" for command in ours)
     return click.UsageError(f"{cause} Did you mean:{lines}", context)
 
 
@@ -109,14 +109,14 @@ def _with_our_command(root: click.Context, words: list[str]) -> list[str]:
     """Replaces the longest habit that reaches beyond our own names, repeatedly: `pr view` takes two steps."""
     context, rest = _resolve(root, words)
     known = len(words) - len(rest)
-    found = [
+    matches = [
         (len(spelling), habit)
         for spelling, habit in _spellings()
         if len(spelling) > known and spelling == _plain(words[: len(spelling)])
     ]
-    if not found:
+    if not matches:
         return words
-    length, habit = max(found)
+    length, habit = max(matches)
     if not habit.is_same:
         raise _naming(context, f"No such command {' '.join(words[known:length])!r}.", habit.ours)
     return _with_our_command(root, [*habit.ours[0].split(), *words[length:]])
@@ -124,14 +124,16 @@ def _with_our_command(root: click.Context, words: list[str]) -> list[str]:
 
 def _refuse_vault_kv(context: click.Context, words: list[str]) -> None:
     """Names the command for secrets. Running it would teach that `aspen kv` encrypts."""
-    has_flag = any(_is_flag(one) and one.lstrip("-").partition("=")[0] in VAULT_KV_FLAGS for one in words)
-    has_path = any(one.startswith("secret/") for one in words)
-    has_fields = sum("=" in one and not _is_flag(one) for one in words) > 1
+    has_flag = any(_is_flag(word) and word.lstrip("-").partition("=")[0] in VAULT_KV_FLAGS for word in words)
+    has_path = any(word.startswith("secret/") for word in words)
+    has_fields = sum("=" in word and not _is_flag(word) for word in words) > 1
     for of_keys, of_secrets in VAULT_KV.items():
         if _is_within(context, of_keys) and (has_flag or has_path or has_fields):
             line = _read(_resolve(context.find_root(), of_secrets.split())[0], words)
             # Errors get into logs. `secrets put` asks for the value of a bare name.
-            line.arguments[1:] = [one.split("=")[0] if "=" in one else "value" for one in line.arguments[1:]]
+            line.arguments[1:] = [
+                word.split("=")[0] if "=" in word else "value" for word in line.arguments[1:]
+            ]
             cause = "`aspen kv` is for unencrypted keys, and does not take these arguments."
             raise _naming(context, cause, [f"{of_secrets} {shlex.join(line.words())}"])
 
@@ -189,7 +191,7 @@ def _take_habit(context: click.Context, word: str, pending: list[str], line: _Li
         ours = habit.ours[0].split()
         # A switch with a value, as in --squash=false, must not count as set.
         fits = bool(values) and (wanted[0].isupper() or wanted == values) if wanted else not has_value
-        lacks_ours = any(_is_flag(one) and one not in _options(context) for one in ours)
+        lacks_ours = any(_is_flag(part) and part not in _options(context) for part in ours)
         if not fits or lacks_ours:
             continue
         if wanted and not has_value:
@@ -197,7 +199,7 @@ def _take_habit(context: click.Context, word: str, pending: list[str], line: _Li
         if ours and not _is_flag(ours[0]):
             line.named[ours[0]] = values[0]
         else:
-            line.options += [values[0] if one.isupper() else one for one in ours]
+            line.options += [values[0] if part.isupper() else part for part in ours]
         return True
     return False
 
@@ -208,14 +210,14 @@ def _place_named(context: click.Context, line: _Line) -> None:
             line.arguments.insert(0, value)
         elif name != "MOUNT/PATH":
             line.arguments.append(value)
-        elif [one.name for one in _arguments(context.command)][:1] == ["path"]:
+        elif [argument.name for argument in _arguments(context.command)][:1] == ["path"]:
             line.arguments[:1] = [f"{value.rstrip('/')}/{''.join(line.arguments[:1])}"]
         else:
             raise click.NoSuchOption("-mount", ctx=context)
 
 
 def _arguments(command: click.Command) -> list[click.Argument]:
-    return [one for one in command.params if isinstance(one, click.Argument) and one.required]
+    return [param for param in command.params if isinstance(param, click.Argument) and param.required]
 
 
 def _lacks_repository(command: click.Command, line: _Line) -> bool:
@@ -226,7 +228,7 @@ def _lacks_repository(command: click.Command, line: _Line) -> bool:
     if not needs_one or "REPO" in line.named:
         return False
     is_short = len(line.arguments) < len(required)
-    if line.arguments and [one.name for one in required[1:2]] == ["number"]:
+    if line.arguments and [argument.name for argument in required[1:2]] == ["number"]:
         # A count cannot decide for `issue label 1 bug urgent`.
         return line.arguments[0].isdigit() and (is_short or not line.arguments[1].isdigit())
     return is_short

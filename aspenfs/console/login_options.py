@@ -46,7 +46,7 @@ class LoginOptions(NamedTuple):
 
     def check(self, method: str) -> None:
         """Raises UsageError unless the options suit the method."""
-        count = sum(one is not None for one in (self.proof_file, self.proof_env, self.proof_command))
+        count = sum(source is not None for source in (self.proof_file, self.proof_env, self.proof_command))
         if count > (method in _PROOFS):
             takes = "one" if method in _PROOFS else "none"
             raise click.UsageError(f"{method} takes {takes} of --proof-file, --proof-env and --proof-command")

@@ -37,7 +37,9 @@ def path_in_cluster(
         return ""
     status = client.call("status").result
     here = _working_directory()
-    now, *views = (_MountView(status["mountpoint"], status["subtree"], one) for one in (None, *times))
+    now, *views = (
+        _MountView(status["mountpoint"], status["subtree"], snapshot) for snapshot in (None, *times)
+    )
     local = os.path.join(here, given)
     meanings = []
     if trees.match(given):
@@ -63,7 +65,7 @@ def path_in_cluster(
         if not local or not (given.endswith(("/", "/.")) or ".." in given.split("/")):
             return path
     for view in views:
-        itself, behind = (view.in_cluster(view.resolve(one)) for one in (local.rstrip("/"), local))
+        itself, behind = (view.in_cluster(view.resolve(spelling)) for spelling in (local.rstrip("/"), local))
         # Completion puts a slash behind a link to a directory. A branch of forge/ is meant either way.
         meanings += [itself] if itself.startswith("forge/") else [itself or behind, behind]
     first, *others = dict.fromkeys(meanings)
@@ -95,8 +97,8 @@ class _MountView:
 
     def in_cluster(self, path: str) -> str:
         """Returns a resolved path from the top of the cluster, which itself is "."; "" outside the mount."""
-        found = _rebased(path, self._mountpoint, self._subtree)
-        return found and (found.strip("/") or ".")
+        rebased = _rebased(path, self._mountpoint, self._subtree)
+        return rebased and (rebased.strip("/") or ".")
 
     def local(self, path: str) -> str:
         """Returns where the mount shows a path of the cluster, or ""."""
@@ -109,18 +111,18 @@ class _MountView:
 
     def resolve(self, path: str) -> str:
         """Follows the symbolic links before the last slash, and `..` as the kernel does."""
-        found = "/"
+        resolved = "/"
         names = path.split("/")[::-1]
         links = 0
         while names:
-            found = os.path.normpath(os.path.join(found, names.pop()))
+            resolved = os.path.normpath(os.path.join(resolved, names.pop()))
             with suppress(OSError):  # it is no link
                 if names and links < _LINKS_MAX:
-                    target = os.readlink(self.shown(found))
+                    target = os.readlink(self.shown(resolved))
                     links += 1
-                    found = "/" if target.startswith("/") else os.path.dirname(found)
+                    resolved = "/" if target.startswith("/") else os.path.dirname(resolved)
                     names += target.split("/")[::-1]
-        return found
+        return resolved
 
 
 def _rebased(path: str, top: str, new_top: str) -> str:

@@ -87,7 +87,7 @@ def _warning(tree: str, name: str, meant: Place) -> list[str]:
     """Returns the lines about a creation, whose commands put it right in their order."""
     wrong = quote(name)
     right = quote(meant.name)
-    made = f"warning: the {_TREES[tree][0]} {wrong} is taken as it is. If you meant {right}:"
+    heading = f"warning: the {_TREES[tree][0]} {wrong} is taken as it is. If you meant {right}:"
     match tree, meant.tree:
         case "kv", "secrets":
             return [
@@ -98,15 +98,15 @@ def _warning(tree: str, name: str, meant: Place) -> list[str]:
             ]
         case "kv", "kv":
             return [
-                made,
+                heading,
                 f"run `aspen kv put {right} VALUE` and `aspen kv delete {wrong}`",
                 "keys are not encrypted, so store passwords as secrets",
             ]
         case "secrets", "secrets":
             return [
-                made,
+                heading,
                 f"run `aspen secrets put {right} NAME=VALUE` and `aspen secrets rm {wrong} --all`",
             ]
         case "forge", "forge":
-            return [made, f"run `aspen forge rename {wrong} {right}`"]
+            return [heading, f"run `aspen forge rename {wrong} {right}`"]
     return []  # nobody tries to make a topic with `kv put`, so topics/a is an ordinary key

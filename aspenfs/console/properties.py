@@ -56,7 +56,7 @@ PLACES: Final = {
 
 def place_of(properties: frozenset[Property]) -> Property:
     """Returns where a command works that has these properties, with those of its groups."""
-    return next((one for one in PLACES if one in properties), Property.NEEDS_MEMBER)
+    return next((place for place in PLACES if place in properties), Property.NEEDS_MEMBER)
 
 
 def declare(*properties: Property) -> Callable[[C], C]:

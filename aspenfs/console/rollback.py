@@ -31,9 +31,9 @@ deleted_option = click.option(
 
 def parse_span(text: str, option: str) -> tuple[int, int]:
     """Returns both ends of FIRST or FIRST-LAST."""
-    if found := re.fullmatch(r"(\d{1,19})(?:-(\d{1,19}))?", text, re.ASCII):
-        first = int(found[1])
-        last = int(found[2] or first)
+    if match := re.fullmatch(r"(\d{1,19})(?:-(\d{1,19}))?", text, re.ASCII):
+        first = int(match[1])
+        last = int(match[2] or first)
         if 0 < first <= last < 2**63:
             return first, last
     raise click.BadParameter(
@@ -43,9 +43,9 @@ def parse_span(text: str, option: str) -> tuple[int, int]:
 
 def require_one_target(options: Mapping[str, object]) -> None:
     """Raises UsageError if several of these options, by name, have a value other than None."""
-    given = [name for name, value in options.items() if value is not None]
-    if len(given) > 1:
-        raise click.UsageError(f"give only one of {' and '.join(given)}")
+    given_names = [name for name, value in options.items() if value is not None]
+    if len(given_names) > 1:
+        raise click.UsageError(f"give only one of {' and '.join(given_names)}")
 
 
 def for_this_node(command: str) -> str:

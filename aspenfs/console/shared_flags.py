@@ -22,7 +22,9 @@ def may_get_foreign_flags(command: click.Command) -> bool:
 
     Such a command must refuse a flag that it lacks, or else the program would silently run without it.
     """
-    takes_program = any(isinstance(one, click.Argument) and one.name == "command" for one in command.params)
+    takes_program = any(
+        isinstance(param, click.Argument) and param.name == "command" for param in command.params
+    )
     return takes_program and command.context_settings.get("allow_interspersed_args", True)
 
 

@@ -46,7 +46,7 @@ def blocks(text: str, field: str) -> list[PemBlock]:
         raise errors.InvalidArgument(f"{field}: {len(text)} characters; {TEXT_CHARS_MAX} are possible")
     if _BEGIN not in text:
         return [PemBlock("", _decoded(text.lstrip("\ufeff"), f"{field}: is neither PEM nor DER in base64"))]
-    found: list[PemBlock] = []
+    parsed: list[PemBlock] = []
     start = text.find(_BEGIN)
     while start >= 0:
         label, dashes, _ = text[start + len(_BEGIN) : start + 100].partition(_DASHES)
@@ -54,11 +54,11 @@ def blocks(text: str, field: str) -> list[PemBlock]:
         end = text.find(f"{_DASHES}END {label}{_DASHES}", body) if dashes else -1
         if end < 0:
             raise errors.InvalidArgument(f"{field}: a PEM block that begins has no end")
-        if len(found) == BLOCKS_MAX:
+        if len(parsed) == BLOCKS_MAX:
             raise errors.InvalidArgument(f"{field}: more than {BLOCKS_MAX} PEM blocks")
-        found.append(PemBlock(label, _decoded(_body(text[body:end]), f"{field}: the {label} is not base64")))
+        parsed.append(PemBlock(label, _decoded(_body(text[body:end]), f"{field}: the {label} is not base64")))
         start = text.find(_BEGIN, end)
-    return found
+    return parsed
 
 
 def _body(text: str) -> str:
@@ -78,10 +78,10 @@ def _decoded(text: str, message: str) -> bytes:
 
 def certificates(text: str, field: str) -> list[x509.Certificate]:
     """Returns the certificates of a PEM bundle in order, and ignores its other blocks."""
-    found = [block.der for block in blocks(text, field) if block.label in _CERTIFICATES]
-    if not found:
+    encodings = [block.der for block in blocks(text, field) if block.label in _CERTIFICATES]
+    if not encodings:
         raise errors.InvalidArgument(f"{field}: holds no certificate")
-    return [certificate_of(der, field) for der in found]
+    return [certificate_of(der, field) for der in encodings]
 
 
 def certificate_of(der: bytes, field: str) -> x509.Certificate:
@@ -108,13 +108,13 @@ def request(text: str, field: str = "csr") -> x509.CertificateSigningRequest:
     """Parses the single CSR in `text` and verifies its signature, which proves that the sender has
     the key.
     """
-    found = [block.der for block in blocks(text, field) if block.label in _REQUESTS]
-    if len(found) != 1:
+    encodings = [block.der for block in blocks(text, field) if block.label in _REQUESTS]
+    if len(encodings) != 1:
         raise errors.InvalidArgument(
-            f"{field}: holds {len(found) or 'no'} certificate requests; one is needed"
+            f"{field}: holds {len(encodings) or 'no'} certificate requests; one is needed"
         )
     try:
-        csr = x509.load_der_x509_csr(found[0])
+        csr = x509.load_der_x509_csr(encodings[0])
         _touch(csr.subject, csr.extensions, csr.public_key())
         signed = csr.is_signature_valid
     except UNREADABLE as error:

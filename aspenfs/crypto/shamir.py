@@ -31,7 +31,9 @@ def split(secret: bytes, shares: int, threshold: int, entropy: Entropy) -> list[
         )
     random = entropy.random_bytes(len(secret) * (threshold - 1))
     polynomials = [(byte, *random[at :: len(secret)]) for at, byte in enumerate(secret)]
-    return [bytes([*(_evaluate(each, x) for each in polynomials), x]) for x in range(1, shares + 1)]
+    return [
+        bytes([*(_evaluate(polynomial, x) for polynomial in polynomials), x]) for x in range(1, shares + 1)
+    ]
 
 
 def combine(shares: Sequence[bytes]) -> bytes:

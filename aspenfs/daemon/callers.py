@@ -45,8 +45,8 @@ class DaemonCallers(Callers):
             return None
         with trio.move_on_after(_SEARCH_S), suppress(OSError, errors.Unavailable):
             async with self._turn:
-                found: list[str] | None = await self._child.request(tuple(search))
-                return found
+                descriptors: list[str] | None = await self._child.request(tuple(search))
+                return descriptors
         return None
 
 
@@ -55,7 +55,7 @@ def warnings(has_other_users: bool, *, has_hidden_callers: bool = True) -> list[
     namespace until a program outside it has used the mount.
     """
     able = callers.abilities()
-    found = []
+    findings = []
     if not able.has_proc:
         cause = f"/proc is not that of the daemon's PID namespace, so it sees no caller: {_UNKNOWN}"
         return [
@@ -63,7 +63,7 @@ def warnings(has_other_users: bool, *, has_hidden_callers: bool = True) -> list[
         ]
     if has_hidden_callers and not able.sees_all:
         cause = f"the daemon cannot see programs outside its PID namespace: {_UNKNOWN}"
-        found.append(
+        findings.append(
             conditions.CALLERS_HIDDEN(
                 cause, f"share the namespace (docker run --pid=host, hostPID: true), {_SYNC}"
             )
@@ -73,8 +73,10 @@ def warnings(has_other_users: bool, *, has_hidden_callers: bool = True) -> list[
             "the daemon lacks CAP_SYS_PTRACE, so it cannot see the open files of other users: their keys and "
             "secrets are stored just after close(2), which reports no error"
         )
-        found.append(conditions.CALLERS_HIDDEN(cause, f"grant it (docker run --cap-add SYS_PTRACE), {_SYNC}"))
+        findings.append(
+            conditions.CALLERS_HIDDEN(cause, f"grant it (docker run --cap-add SYS_PTRACE), {_SYNC}")
+        )
     if not able.sees_children:
         cause = f"this kernel does not list the children of callers: {_UNKNOWN}"
-        found.append(conditions.CALLERS_HIDDEN(cause, f"use a kernel with CONFIG_PROC_CHILDREN, {_SYNC}"))
-    return found
+        findings.append(conditions.CALLERS_HIDDEN(cause, f"use a kernel with CONFIG_PROC_CHILDREN, {_SYNC}"))
+    return findings

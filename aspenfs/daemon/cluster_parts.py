@@ -78,9 +78,9 @@ class ClusterParts:
         self.members = MemberManager(store, consensus, peers, chunks.replicator.lacking)
         self.lags = ReplicationLag(consensus)
         settings = peer_settings.effective(path, options.listen, options.advertise)
-        own = self.members.table().get(store.node_id)
-        if settings is None and own is not None and not store.alone:
-            settings = peer_settings.recreate(path, own.name, own.addresses)
+        own_member = self.members.table().get(store.node_id)
+        if settings is None and own_member is not None and not store.alone:
+            settings = peer_settings.recreate(path, own_member.name, own_member.addresses)
         self.has_network = has_network
         self.peering = PeerService(
             path, store, self.members, self.lags, peers, incarnation, clock, entropy, settings, listeners
@@ -174,7 +174,7 @@ class ClusterParts:
     def summary(self) -> Mapping[str, Any]:
         """Returns the part of the status that `cluster/events` needs besides `view`."""
         status = self.describe()
-        problems = [one.public() for one in status.conditions if one.severity == PROBLEM]
+        problems = [condition.public() for condition in status.conditions if condition.severity == PROBLEM]
         return {**status.fields, **status_fields(problems, self._store.node_id)}
 
     def view(self) -> cluster_events.ObservedCluster:
@@ -200,24 +200,29 @@ class ClusterParts:
         return {node: name_of(self.members, node) for node in self.members.configuration.members}
 
     def is_member(self, node_id: int) -> bool:
-        now = self._store.consensus.configuration
-        return any(node_id in some for some in (now.voters, now.outgoing, now.learners, now.learners_next))
+        current = self._store.consensus.configuration
+        return any(
+            node_id in group
+            for group in (current.voters, current.outgoing, current.learners, current.learners_next)
+        )
 
     def was_removed(self) -> bool:
         return WAS_REMOVED in self.describe().problems
 
     def is_removal_final(self) -> bool:
         table = self.members.table()
-        own = table.get(self._store.node_id)
-        return own is not None and is_removal_final(own, self.peering.network, table)
+        own_member = table.get(self._store.node_id)
+        return own_member is not None and is_removal_final(own_member, self.peering.network, table)
 
     def removed_since_ca(self) -> list[str]:
         """Returns the names of removed members whose disks may have the key of a CA that is still trusted."""
-        found = read_row(self._store)
-        rotated_at = found[1] if found is not None and len(found[0].certificates) == 1 else 0
+        ca_row = read_row(self._store)
+        rotated_at = ca_row[1] if ca_row is not None and len(ca_row[0].certificates) == 1 else 0
         rows = ((member, self._store.get(key_of(node))) for node, member in self.members.table().items())
         return [
-            one.name for one, row in rows if one.state == "removed" and row and row.mod_revision > rotated_at
+            member.name
+            for member, row in rows
+            if member.state == "removed" and row and row.mod_revision > rotated_at
         ]
 
     def acl_problems(self) -> list[ClusterProblem]:
@@ -253,8 +258,8 @@ class ClusterParts:
 
     async def _digest(self, call: Call) -> Mapping[str, Any]:
         """Returns the digest of the applied state, which is equal on all nodes at the same index."""
-        found = await self.transfers.digest(self._store.node_id, None)
-        return {**found, "digest": found["digest"].hex()}
+        answer = await self.transfers.digest(self._store.node_id, None)
+        return {**answer, "digest": answer["digest"].hex()}
 
     async def _compare(self, call: Call) -> Mapping[str, Any]:
         """Handles `aspen check --cluster`: has all members compare their states. The streamed items only

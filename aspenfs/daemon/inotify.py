@@ -65,7 +65,7 @@ class Inotify:
         self._store = fs.coherence.store if store is None else store
         self._writers = writers
         trees = [(tree, tree.inotify) for tree in fs.inodes.trees if tree.inotify is not None]
-        self._trees = [Watches(fs.inodes, *each, trio.lowlevel.checkpoint) for each in trees]
+        self._trees = [Watches(fs.inodes, *pair, trio.lowlevel.checkpoint) for pair in trees]
         self._origins = [tree.origin for tree, _ in trees if tree.origin is not None]
         self._facts = fs.inodes.table("inotify")
         self._batches: list[Batch] = []
@@ -167,9 +167,9 @@ class Inotify:
         now_s = time.monotonic()
         inodes = self._fs.inodes
         self._client_names = {name: at_s for name, at_s in names.items() if now_s < at_s + _CLIENT_NAME_S}
-        found, cost_s = await echo.search()
+        with_watches, cost_s = await echo.search()
         watched: dict[Tree, set[int]] = {watches.tree: set() for watches in self._trees}
-        for inode in filter(inodes.knows, found):
+        for inode in filter(inodes.knows, with_watches):
             watched.get(inodes.locate(inode)[0], set()).add(inode)
         self._is_watched = any(watched.values())
         for watches in self._trees:
@@ -196,7 +196,7 @@ class Inotify:
             self._writers.tick()
             for watches in self._trees:
                 await self._close_files(echo, watches)
-            last_s = max((at_s for one in self._trees for at_s in one.unclosed.values()), default=0)
+            last_s = max((at_s for watches in self._trees for at_s in watches.unclosed.values()), default=0)
             with trio.move_on_after(min(_IDLE_S, _WRITERS_S + (time.monotonic() - last_s) / 10)):
                 await self._changed.wait()
             if self._changed.is_set():
@@ -234,20 +234,22 @@ class Inotify:
         echo.reached.clear()
         with suppress(errors.AspenError, trio.TooSlowError):  # they wait for a majority, or an unseal
             for start in range(0, len(places), _CLOSES_MAX):
-                some = {one: (watches.ino(one[0]), one[1]) for one in places[start : start + _CLOSES_MAX]}
-                entries = {place: await source.entry(*own) for place, own in some.items()}
-                names = {place: source.shared_name(*own) for place, own in some.items()}
+                ino_and_name = {
+                    place: (watches.ino(place[0]), place[1]) for place in places[start : start + _CLOSES_MAX]
+                }
+                entries = {place: await source.entry(*pair) for place, pair in ino_and_name.items()}
+                names = {place: source.shared_name(*pair) for place, pair in ino_and_name.items()}
                 busy = await self._writers.find(
-                    watches.tree.name, {names[one]: unclosed[one] for one in some}
+                    watches.tree.name, {names[place]: unclosed[place] for place in ino_and_name}
                 )
-                for place in (place for place in some if names[place] not in busy):
+                for place in (place for place in ino_and_name if names[place] not in busy):
                     if (entry := entries[place]) is not None:
                         is_inode = source.has_links or watches.tree.is_remote
                         gate = watches.tree.read_gate if is_inode else None
                         with trio.fail_after(ANSWER_S):
                             await (gate.before_read(entry.number) if gate else self._store.barrier())
                         await self._wait_invalidated()
-                        if await source.entry(*some[place]) != entry:
+                        if await source.entry(*ino_and_name[place]) != entry:
                             continue
                         await _send(echo, watches, InotifyEvent("close_write", place, entry.mode))
                     elif self._changed.is_set():  # the next round may find it renamed

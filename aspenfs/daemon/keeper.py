@@ -47,17 +47,17 @@ class _Daemon:
         self.report: readiness.ReadinessReport | None = None
         self.format = 0
         self.process: subprocess.Popen[bytes] | None = None
-        self.channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        own = {readiness.OPTIONS_VARIABLE: plan["options"], CHANNEL_VARIABLE: str(theirs.fileno())}
-        variables = {**os.environ, **plan["variables"], **own}
-        with theirs:
+        self.channel, daemon_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        for_daemon = {readiness.OPTIONS_VARIABLE: plan["options"], CHANNEL_VARIABLE: str(daemon_end.fileno())}
+        variables = {**os.environ, **plan["variables"], **for_daemon}
+        with daemon_end:
             signal.pthread_sigmask(signal.SIG_BLOCK, readiness.HARMLESS_SIGNALS)  # the daemon inherits that
             try:
                 self.process = subprocess.Popen(
                     plan["command"],
                     env={name: value for name, value in variables.items() if value is not None},
                     cwd="/",
-                    pass_fds=[theirs.fileno()],
+                    pass_fds=[daemon_end.fileno()],
                     stdout=output,
                     stderr=output,
                 )
@@ -292,7 +292,9 @@ class Keeper:
                 timeouts_s.append(self._watch(self._watchdog_s))
             if not self._daemon.serves_since_s and self._kept:
                 timeouts_s.append(RETRY_S / 10)  # for `_is_abandoned`
-            self._daemons = [one for one in self._daemons if not one.is_gone or one.status(0) is None]
+            self._daemons = [
+                daemon for daemon in self._daemons if not daemon.is_gone or daemon.status(0) is None
+            ]
             daemons = {daemon.channel: daemon for daemon in self._daemons if not daemon.is_gone}
             sockets = [*daemons, self._signals, *self._clients, *filter(None, [self._listener])]
             for ready in select.select(sockets, [], [], min(timeouts_s, default=None))[0]:

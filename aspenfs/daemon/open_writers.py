@@ -59,7 +59,7 @@ class OpenWriters:
 
     async def find(self, tree: str, changed_s: Mapping[bytes, float]) -> set[bytes]:
         """Returns the files that may be open for writing, of those that last changed at these times."""
-        found = set[bytes]()
+        open_files = set[bytes]()
         now_s = time.monotonic()
 
         async def ask(node: int) -> None:
@@ -72,15 +72,15 @@ class OpenWriters:
             for name, at_s in changed_s.items():
                 if answer is None:
                     if now_s - _SILENT_S < at_s < self._connected_s.get(node, 0) + 2 * ANSWER_S:
-                        found.add(name)
+                        open_files.add(name)
                 elif name in answer:
                     self._open_s[node, tree, name] = now_s
                 else:
                     self._open_s.pop((node, tree, name), None)
                 if (node, tree, name) in self._open_s:
-                    found.add(name)
+                    open_files.add(name)
 
         async with trio.open_nursery() as nursery:
             for node in self._members():
                 nursery.start_soon(ask, node)
-        return found | self._here(tree, changed_s)
+        return open_files | self._here(tree, changed_s)

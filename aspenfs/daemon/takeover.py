@@ -182,10 +182,10 @@ class Takeover:
             return {}
         with open(descriptor, "rb") as file:
             file.seek(0)
-            generation, described = msgpack.unpackb(
+            generation, drafts = msgpack.unpackb(
                 file.read(), use_list=False, strict_map_key=False, unicode_errors="surrogateescape"
             )
-        return described if generation == self.generation - 1 else {}  # else a daemon has served since
+        return drafts if generation == self.generation - 1 else {}  # else a daemon has served since
 
     # --- messages ---
 
@@ -203,9 +203,9 @@ class Takeover:
             # Without a mount the keeper holds a descriptor on which nothing ever happens.
             if (device := tap.device()) < 0:
                 device = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM).detach()
-            kept = device, lock, *self._memory, listener.fileno()
+            descriptors = device, lock, *self._memory, listener.fileno()
             message = {"is": "serving", "connection": connection}
-            send(self._channel, message, dict(zip(names, kept, strict=True)))
+            send(self._channel, message, dict(zip(names, descriptors, strict=True)))
 
     def report(self, report: ReadinessReport) -> None:
         while self._inherited:  # what no feature has taken
@@ -250,15 +250,15 @@ class Takeover:
 
     def warnings(self) -> list[conditions.Finding]:
         """Returns a cause and advice for each warning."""
-        found = [_KEEPER_GONE] if self.is_keeper_gone else []
+        findings = [_KEEPER_GONE] if self.is_keeper_gone else []
         if time.time_ns() - (crashed_ns := self.facts.get("crashed at", 0)) < _CRASH_WARNING_NS:
             cause = f"the daemon crashed or was killed, and a successor took over at {utc(crashed_ns)}"
-            found.append(
+            findings.append(
                 conditions.DAEMON_CRASHED(
                     cause, "daemon.log has the cause; this warning clears after an hour"
                 )
             )
-        return found
+        return findings
 
 
 def _write_pid(path: Path, pid: int) -> None:

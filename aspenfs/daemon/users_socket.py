@@ -94,7 +94,7 @@ class UsersSocket:
 def _may_search(user: LocalUser, path: Path) -> bool:
     """Whether a directory of the host lets the user pass, by its mode or its ACL (acl(5))."""
     try:
-        found = path.stat()
+        status = path.stat()
     except OSError:
         return False
     try:
@@ -103,4 +103,4 @@ def _may_search(user: LocalUser, path: Path) -> bool:
         if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
             return False
         entries = []
-    return user.may(os.X_OK, found.st_mode, found.st_uid, found.st_gid, entries)
+    return user.may(os.X_OK, status.st_mode, status.st_uid, status.st_gid, entries)

@@ -70,7 +70,7 @@ def _parse_user(fields: list[str]) -> pwd.struct_passwd:
 
 def _parse_group(fields: list[str]) -> grp.struct_group:
     name, _, gid, members = [*fields, ""][:4]
-    return grp.struct_group((name, "x", int(gid), [one.strip() for one in members.split(",") if one]))
+    return grp.struct_group((name, "x", int(gid), [user.strip() for user in members.split(",") if user]))
 
 
 _USERS: Final = _AccountFile("passwd", _parse_user)
@@ -114,7 +114,9 @@ def getgrgid(gid: int) -> grp.struct_group:
 def getgrouplist(user: str, gid: int) -> list[int]:
     if not directory():
         return os.getgrouplist(user, gid)
-    return list(dict.fromkeys([gid, *(one.gr_gid for one in _GROUPS.index().values() if user in one.gr_mem)]))
+    return list(
+        dict.fromkeys([gid, *(group.gr_gid for group in _GROUPS.index().values() if user in group.gr_mem)])
+    )
 
 
 class HostAccount(NamedTuple):

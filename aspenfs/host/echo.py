@@ -95,19 +95,19 @@ class _WatchSearch:
         return set[int]().union(*self._known.values())
 
     def _of_process(self, pid: int) -> set[int]:
-        found = set[int]()
+        inodes = set[int]()
         directory = os.open(f"/proc/{pid}/fd", os.O_RDONLY)
         try:
             for number in os.listdir(directory):
                 try:
                     if os.readlink(number, dir_fd=directory) == "anon_inode:inotify":
                         text = _read(f"/proc/{pid}/fdinfo/{number}")
-                        found.update(int(inode, 16) for inode in self._watch.findall(text))
+                        inodes.update(int(inode, 16) for inode in self._watch.findall(text))
                 except OSError:
                     continue  # it was closed
         finally:
             os.close(directory)
-        return found
+        return inodes
 
 
 class _MountCopy:
@@ -142,8 +142,8 @@ class _MountCopy:
         for name in route[0]:  # one by one, so that no symbolic link leads out of the mount
             at = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_DIRECTORY, dir_fd=at)
             stack.callback(os.close, at)
-        found = os.fstat(at)
-        if (found.st_dev, found.st_ino) != (os.makedev(0, self._device), route[1]):
+        status = os.fstat(at)
+        if (status.st_dev, status.st_ino) != (os.makedev(0, self._device), route[1]):
             raise OSError(errno.ESTALE, "the directory has been moved")
         return at
 

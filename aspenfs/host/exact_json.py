@@ -34,7 +34,7 @@ def loads(text: str | bytes) -> Any:
 
 def long_numbers(value: Any) -> list[int | float]:
     """Returns the fractions and integers in a document that do not fit into 64 bits."""
-    found: list[int | float] = []
+    numbers: list[int | float] = []
     pending: list[Any] = [(value,)]
     while pending:
         for item in pending.pop():
@@ -45,8 +45,8 @@ def long_numbers(value: Any) -> list[int | float]:
             elif kind is list or kind is tuple:
                 pending.append(item)
             elif kind is _LongFraction or (kind is int and item not in _PACKED_INTEGERS):
-                found.append(item)
-    return found
+                numbers.append(item)
+    return numbers
 
 
 def dumps(value: Any, encoder: json.JSONEncoder = _ENCODER) -> str:

@@ -22,9 +22,11 @@ def upcoming() -> trio.Event:
 async def receive() -> None:
     """Sets that event at each SIGHUP, until cancelled. All threads must have the signal blocked."""
     global _next
-    own = trio.CapacityLimiter(1)
+    limiter = trio.CapacityLimiter(1)
     while True:
-        await trio.to_thread.run_sync(signal.sigwait, [signal.SIGHUP], abandon_on_cancel=True, limiter=own)
+        await trio.to_thread.run_sync(
+            signal.sigwait, [signal.SIGHUP], abandon_on_cancel=True, limiter=limiter
+        )
         log.info("checking the certificates signal=SIGHUP")
         received, _next = _next, trio.Event()
         received.set()

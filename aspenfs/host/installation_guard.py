@@ -113,10 +113,10 @@ def _require(path: str, stamp: _Stamp) -> None:
 
 def _stamp(path: str) -> _Stamp:
     try:
-        found = os.stat(path)
+        status = os.stat(path)
     except OSError:
         return None
-    return found.st_size, found.st_mtime_ns
+    return status.st_size, status.st_mtime_ns
 
 
 def _folders(path: str) -> set[str]:

@@ -23,7 +23,7 @@ def own_addresses() -> list[str]:
 
     Loopback, link-local and IPv6's temporary addresses are left out.
     """
-    found = []
+    addresses = []
     with suppress(OSError):
         for body in _dump():
             family, flags, scope = _ADDRESS.unpack_from(body)
@@ -32,8 +32,8 @@ def own_addresses() -> list[str]:
             if family == socket.AF_INET or not flags & _IFA_F_TEMPORARY:
                 fields = dict(_parts(body[_ADDRESS.size :], _ATTRIBUTE))
                 # On a point-to-point link, IFA_ADDRESS is that of the other end.
-                found.append(socket.inet_ntop(family, fields.get(_IFA_LOCAL) or fields[_IFA_ADDRESS]))
-    return found
+                addresses.append(socket.inet_ntop(family, fields.get(_IFA_LOCAL) or fields[_IFA_ADDRESS]))
+    return addresses
 
 
 def _dump() -> Iterator[bytes]:

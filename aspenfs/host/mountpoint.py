@@ -22,7 +22,7 @@ def first_names(path: str) -> list[str]:
     names: list[str] = []
     with suppress(OSError):
         # A listing of an automount point would wait for the very mount that is starting.
-        if not any((one.mountpoint, one.fs_type) == (path, "autofs") for one in read_mounts()):
+        if not any((mount.mountpoint, mount.fs_type) == (path, "autofs") for mount in read_mounts()):
             names = sorted(os.listdir(path))
     shown = [repr(name) for name in names[:_NAMES_SHOWN]]
     if len(names) > _NAMES_SHOWN:

@@ -142,8 +142,8 @@ def choose_socket(environ: Mapping[str, str], uid: int, override: str | None = N
         state = find_node(environ, uid, override).path
     else:
         with contextlib.suppress(errors.InvalidArgument):  # a service may have no home
-            if os.path.exists((own := state_directory(environ, uid)).lock):
-                return own.control_socket
+            if os.path.exists((own_state := state_directory(environ, uid)).lock):
+                return own_state.control_socket
         state = _roots_node()
     owner = next(path for path in (state, *state.parents) if os.path.exists(path)).stat().st_uid
     if uid not in (0, owner):

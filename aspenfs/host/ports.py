@@ -58,11 +58,13 @@ class Ports:
 
     def described(self) -> list[dict[str, str]]:
         """Returns the field `listeners` of the status."""
-        return [{"service": name, "address": one} for name in sorted(self.open) for one in self.open[name]]
+        return [
+            {"service": name, "address": where} for name in sorted(self.open) for where in self.open[name]
+        ]
 
     def _open(self, name: str, family: int, address: Any, dualstack: bool) -> socket.socket:
-        found = self._inherited.get(name)
-        if found is not None and found.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+        inherited = self._inherited.get(name)
+        if inherited is not None and inherited.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
             return self._inherited.pop(name)
         for other_name, other in self._inherited.items():
             if other_name.startswith(f"{PREFIX}{address[1]} "):  # the option has another host now

@@ -8,11 +8,11 @@ from pathlib import Path
 
 def figures() -> dict[str, float]:
     usage = resource.getrusage(resource.RUSAGE_SELF)
-    found = {
+    gauges = {
         "cpu_seconds_total": round(usage.ru_utime + usage.ru_stime, 3),
         "peak_memory_bytes": usage.ru_maxrss * 1024,
     }
     with suppress(OSError):  # the status must answer also when no descriptor is left
         _, resident, shared, *_ = map(int, Path("/proc/self/statm").read_bytes().split())
-        found["memory_bytes"] = (resident - shared) * mmap.PAGESIZE
-    return found
+        gauges["memory_bytes"] = (resident - shared) * mmap.PAGESIZE
+    return gauges

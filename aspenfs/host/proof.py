@@ -30,10 +30,10 @@ class ProofSource(NamedTuple):
     def read(self) -> str:
         """Returns the present proof without its line end. It blocks. Raises InvalidArgument."""
         try:
-            found = self._bytes()
-            if len(found) > PROOF_BYTES_MAX:
+            content = self._bytes()
+            if len(content) > PROOF_BYTES_MAX:
                 raise errors.TooLarge
-            text = user_files.decode(found, repr(self)).rstrip("\r\n")
+            text = user_files.decode(content, repr(self)).rstrip("\r\n")
         except OSError as error:
             raise errors.InvalidArgument(f"{self}: {error.strerror}") from None
         except errors.TooLarge:

@@ -24,10 +24,12 @@ def prepare(module: str, *arguments: object, variables: Sequence[str] = (), **op
     """
     installation_guard.check()
     prefixes = *_PREFIXES, *variables
-    kept = {name: value for name, value in os.environ.items() if name in _NAMES or name.startswith(prefixes)}
-    if kept.get("PYTHONPATH"):
-        kept["PYTHONPATH"] = ":".join(map(os.path.abspath, kept["PYTHONPATH"].split(":")))
-    return {"args": [*module_command(module), *map(str, arguments)], "env": kept, **_APART, **options}
+    environ = {
+        name: value for name, value in os.environ.items() if name in _NAMES or name.startswith(prefixes)
+    }
+    if environ.get("PYTHONPATH"):
+        environ["PYTHONPATH"] = ":".join(map(os.path.abspath, environ["PYTHONPATH"].split(":")))
+    return {"args": [*module_command(module), *map(str, arguments)], "env": environ, **_APART, **options}
 
 
 def prepare_bare(

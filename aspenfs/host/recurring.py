@@ -42,7 +42,7 @@ class _Outcomes:
         return bool(self.deadlines_s) and min(self.deadlines_s.values()) < trio.current_time()
 
     def failure(self) -> str | None:
-        return _HANGS if self.hangs() else next((one.cause for one in self.failures.values()), None)
+        return _HANGS if self.hangs() else next((failure.cause for failure in self.failures.values()), None)
 
 
 _of_loop: Final = trio.lowlevel.RunVar[defaultdict[str, _Outcomes]]("outcomes of tasks")
@@ -61,9 +61,9 @@ class RecurringTask(NamedTuple):
     summary: str
 
     def succeeded(self, part: str = "", *, at_ns: int = 0) -> None:
-        own = _outcomes()[self.name]
-        own.succeeded_ns = at_ns or time.time_ns()
-        own.failures.pop(part or trio.lowlevel.current_task(), None)
+        outcome = _outcomes()[self.name]
+        outcome.succeeded_ns = at_ns or time.time_ns()
+        outcome.failures.pop(part or trio.lowlevel.current_task(), None)
 
     def failed(self, error: Exception | str, part: str = "", *, has_condition: bool = False) -> None:
         """Records a failure until the part succeeds. It raises `task_failing` unless it `has_condition`."""
@@ -93,29 +93,29 @@ class RecurringTask(NamedTuple):
         run_s_max: float = RUN_S_MAX,
     ) -> None:
         """Runs `periodic.repeat`, and records each outcome. `work` may call `failed` in place of raising."""
-        own = _outcomes()[self.name]
+        outcome = _outcomes()[self.name]
         part = trio.lowlevel.current_task()
 
         async def attempt() -> float | None:
-            earlier = own.failures.get(part)
-            own.deadlines_s[part] = trio.current_time() + run_s_max
+            earlier = outcome.failures.get(part)
+            outcome.deadlines_s[part] = trio.current_time() + run_s_max
             try:
                 pause_s = await work()
             except Exception as error:
                 self.failed(error)
                 raise
             finally:
-                del own.deadlines_s[part]
-            if own.failures.get(part) is earlier:
-                own.failures.pop(part, None)
-            if not own.failures and not own.hangs():
-                own.succeeded_ns = time.time_ns()
+                del outcome.deadlines_s[part]
+            if outcome.failures.get(part) is earlier:
+                outcome.failures.pop(part, None)
+            if not outcome.failures and not outcome.hangs():
+                outcome.succeeded_ns = time.time_ns()
             return pause_s
 
         try:
-            await periodic.repeat(period_s, attempt, when and (lambda: when() or part in own.failures))
+            await periodic.repeat(period_s, attempt, when and (lambda: when() or part in outcome.failures))
         finally:
-            own.failures.pop(part, None)
+            outcome.failures.pop(part, None)
 
     async def repeat_unbounded(self, period_s: float, work: Callable[[], Awaitable[float | None]]) -> None:
         """Like `repeat`, for work that may last for ever, for example because it waits for a change."""
@@ -133,17 +133,18 @@ def warnings() -> list[conditions.Finding]:
             "check the disks and the object store; `aspen restart` starts the task anew",
             subject=conditions.HOST,
         )
-        for name, own in _outcomes().items()
-        if own.hangs()
+        for name, outcome in _outcomes().items()
+        if outcome.hangs()
     ]
     return hanging + [
         conditions.TASK_FAILING(
-            f"the task {name} fails ({last_success(own.succeeded_ns)}): {causes[0]}",
+            f"the task {name} fails ({last_success(outcome.succeeded_ns)}): {causes[0]}",
             "fix that cause, of which daemon.log may have more; the task is tried again by itself",
             subject=conditions.HOST,
         )
-        for name, own in _outcomes().items()
-        if own.failures and (causes := [one.cause for one in own.failures.values() if one.is_condition])
+        for name, outcome in _outcomes().items()
+        if outcome.failures
+        and (causes := [failure.cause for failure in outcome.failures.values() if failure.is_condition])
     ]
 
 
@@ -152,21 +153,21 @@ def for_status() -> list[dict[str, Any]]:
     return [
         {
             "name": name,
-            "last_success": utc(own.succeeded_ns) if own.succeeded_ns else None,
-            "failure": own.failure(),
+            "last_success": utc(outcome.succeeded_ns) if outcome.succeeded_ns else None,
+            "failure": outcome.failure(),
         }
-        for name, own in sorted(_outcomes().items())
-        if own.succeeded_ns or own.failure()
+        for name, outcome in sorted(_outcomes().items())
+        if outcome.succeeded_ns or outcome.failure()
     ]
 
 
 def series() -> Mapping[str, int]:
-    found = {}
-    for name, own in sorted(_outcomes().items()):
-        if own.succeeded_ns or own.failure():
-            found[f'task_last_success_timestamp_seconds{{task="{name}"}}'] = own.succeeded_ns // 10**9
-            found[f'task_failing{{task="{name}"}}'] = int(bool(own.failure()))
-    return found
+    gauges = {}
+    for name, outcome in sorted(_outcomes().items()):
+        if outcome.succeeded_ns or outcome.failure():
+            gauges[f'task_last_success_timestamp_seconds{{task="{name}"}}'] = outcome.succeeded_ns // 10**9
+            gauges[f'task_failing{{task="{name}"}}'] = int(bool(outcome.failure()))
+    return gauges
 
 
 AUDIT_CONDENSING = RecurringTask("audit_condensing", "condenses the files that leave the audit trail")

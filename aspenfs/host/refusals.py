@@ -46,5 +46,5 @@ def read(body: Mapping[str, Any]) -> tuple[str, int]:
         return code, node
     text = str(body.get("message"))
     code = next((code for code, words in WORDS.items() if words in text), "")
-    found = _NODE.search(text) if code else None
-    return (code, int(found[1])) if found is not None else ("", 0)
+    match = _NODE.search(text) if code else None
+    return (code, int(match[1])) if match is not None else ("", 0)

@@ -101,6 +101,6 @@ class Supervisor:
 
 def _next_exit() -> Exited | None:
     with suppress(ChildProcessError):
-        if found := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-            return Exited(found.si_pid, found.si_status * (1 if found.si_code == os.CLD_EXITED else -1))
+        if child := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+            return Exited(child.si_pid, child.si_status * (1 if child.si_code == os.CLD_EXITED else -1))
     return None

@@ -15,14 +15,14 @@ def is_running(root: Path = Path("/")) -> bool:
 
 def unit_states(configuration: Path) -> set[Path]:
     """Returns the state directories that the readable files in this directory name."""
-    found = set()
+    directories = set()
     for file in configuration.glob("*.conf"):
         values = read_variables(file)
         options = re.findall(r'(?:^|,)state_dir=("[^"]*"|[^,]*)', values.get("ASPEN_OPTIONS", ""))
         state = options[-1].strip('"') if options else values.get("ASPEN_STATE_DIR", "")
         if state.startswith("/"):
-            found.add(Path(os.path.normpath(state)))
-    return found
+            directories.add(Path(os.path.normpath(state)))
+    return directories
 
 
 def read_variables(file: Path) -> dict[str, str]:
@@ -32,9 +32,12 @@ def read_variables(file: Path) -> dict[str, str]:
     except OSError:
         return {}
     text = re.sub(r"(?m)^[ \t]*[#;].*|\\\n", "", text)  # comments, and the breaks in continued lines
-    found = re.findall(r"""(?m)^\s*(\w+)[ \t]*=[ \t]*(["']?)(.*?)\2[ \t\r]*$""", text)
+    assignments = re.findall(r"""(?m)^\s*(\w+)[ \t]*=[ \t]*(["']?)(.*?)\2[ \t\r]*$""", text)
     escapes = {"": r"\\(.)", '"': r'\\(["\\`$])'}
-    return {name: one if quote == "'" else re.sub(escapes[quote], r"\1", one) for name, quote, one in found}
+    return {
+        name: value if quote == "'" else re.sub(escapes[quote], r"\1", value)
+        for name, quote, value in assignments
+    }
 
 
 def assignment(name: str, value: str) -> str:

@@ -70,10 +70,10 @@ def _seconds(words: str, now: datetime, now_s: int) -> float | None:
 def _age_s(words: str, now: datetime) -> float | None:
     """Returns the seconds of `2 hours ago`, `last week`, `-2h` or `2h`."""
     words = re.sub(r"^(an?|last) ", "1 ", words.removesuffix(" ago").removeprefix("-"))
-    if (found := re.fullmatch(r"([0-9]+) ?(month|year)s?", words)) is not None:
-        year, month = divmod(now.year * 12 + now.month - 1 - int(found[1]) * _MONTHS[found[2]], 12)
-        then = now.replace(year=year, month=month + 1, day=1) + timedelta(days=now.day - 1)
-        return now.timestamp() - then.timestamp()
+    if (match := re.fullmatch(r"([0-9]+) ?(month|year)s?", words)) is not None:
+        year, month = divmod(now.year * 12 + now.month - 1 - int(match[1]) * _MONTHS[match[2]], 12)
+        earlier = now.replace(year=year, month=month + 1, day=1) + timedelta(days=now.day - 1)
+        return now.timestamp() - earlier.timestamp()
     short = re.sub(f"({'|'.join(_UNITS)})s?", lambda unit: _UNITS[unit[1]], words).replace(" ", "")
     return parse_duration_s(short) if short[-1:].isalpha() else None
 
@@ -86,5 +86,5 @@ def _day(words: str, now: datetime) -> datetime:
         if words.removeprefix("last ") in (weekday, weekday[:3]):
             days = (now.weekday() - number - 1) % 7 + 1
             return datetime.combine(now - timedelta(days=days), time(), now.tzinfo)
-    found = datetime.fromisoformat(words.upper().replace(" UTC", "Z").replace(" +", "+").replace(" -", "-"))
-    return found if found.tzinfo else found.replace(tzinfo=now.tzinfo)
+    moment = datetime.fromisoformat(words.upper().replace(" UTC", "Z").replace(" +", "+").replace(" -", "-"))
+    return moment if moment.tzinfo else moment.replace(tzinfo=now.tzinfo)

@@ -123,12 +123,14 @@ class SimCluster:
     def members(self) -> list[SimProcess]:
         """The running processes of the members of the newest configuration."""
         members = self.newest_configuration().members
-        return [one for one in self.processes() if one.node in members]
+        return [process for process in self.processes() if process.node in members]
 
     def leader(self) -> SimProcess | None:
         """The leader with the highest term among the processes that are not paused."""
-        leading = [one for one in self.processes() if one.raft.role is Role.LEADER and not one.paused]
-        return max(leading, key=lambda one: one.raft.term, default=None)
+        leading = [
+            process for process in self.processes() if process.raft.role is Role.LEADER and not process.paused
+        ]
+        return max(leading, key=lambda process: process.raft.term, default=None)
 
     def source(self, node: int, to: int) -> SimMachine | None:
         """Returns the machine of `node` if its process can exchange requests with node `to` now, otherwise
@@ -224,7 +226,7 @@ def format_message(message: Message) -> str:
     numbers = ("log_term", "index", "commit", "reject", "reject_hint")
     parts += [f"{name}={int(fields[name])}" for name in numbers if fields[name]]
     if message.entries:
-        parts.append("entries=" + ",".join(f"{one.index}@{one.term}" for one in message.entries))
+        parts.append("entries=" + ",".join(f"{entry.index}@{entry.term}" for entry in message.entries))
     if message.context:
         parts.append(f"context={message.context.hex()}")
     if message.position is not None:

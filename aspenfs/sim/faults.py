@@ -254,13 +254,13 @@ class FaultInjector:
             return ""
         rng.shuffle(nodes)
         process = self._some_process(rng)
-        one = process.node if process is not None else nodes[0]
+        center = process.node if process is not None else nodes[0]
         shapes: dict[str, Sequence[network.Link]] = {
             "halves": network.halves(nodes, nodes[: rng.randint(1, len(nodes) - 1)]),
-            "isolated": network.halves(nodes, [one]),
-            "deaf": network.one_way(nodes, one),
-            "dumb": [(to, sender) for sender, to in network.one_way(nodes, one)],
-            "bridge": network.bridge(nodes, one),
+            "isolated": network.halves(nodes, [center]),
+            "deaf": network.one_way(nodes, center),
+            "dumb": [(to, sender) for sender, to in network.one_way(nodes, center)],
+            "bridge": network.bridge(nodes, center),
             "ring": network.ring(nodes),
             "pair": network.between(nodes[:1], nodes[1:2]),
         }
@@ -268,14 +268,16 @@ class FaultInjector:
         links = shapes[shape]
         self.cluster.network.block(links)
         lasts = self._later(rng, 100 * MS, 8 * SECOND, lambda: self.cluster.network.unblock(links))
-        return f"{shape} of {nodes} around {one} for {lasts} ms"
+        return f"{shape} of {nodes} around {center} for {lasts} ms"
 
     def _strand(self, rng: random.Random) -> str:
         """Partitions the leader and one holder of a read lease from the rest, a case that `_partition` rarely
         produces.
         """
         leader = self.cluster.leader()
-        holders = [one.node for one in self.cluster.processes() if one.replica.reads.has_read_lease()]
+        holders = [
+            process.node for process in self.cluster.processes() if process.replica.reads.has_read_lease()
+        ]
         if leader is None or not holders:
             return ""
         pair = [leader.node, rng.choice(holders)]
@@ -290,21 +292,23 @@ class FaultInjector:
         """
         links = self.cluster.network
         nodes = list(self.cluster.machines)
-        holders = [one.node for one in self.cluster.processes() if writers.find(one.engine, one.node)]
+        holders = [
+            process.node for process in self.cluster.processes() if writers.find(process.engine, process.node)
+        ]
         if not holders or not all(links.reachable(*link) for link in network.between(nodes, nodes)):
             return ""
-        cut = network.halves(nodes, [one := rng.choice(holders)])
+        cut = network.halves(nodes, [exiled := rng.choice(holders)])
         links.block(cut)
-        return f"node {one} for {self._later(rng, 2 * SECOND, 6 * SECOND, lambda: links.unblock(cut))} ms"
+        return f"node {exiled} for {self._later(rng, 2 * SECOND, 6 * SECOND, lambda: links.unblock(cut))} ms"
 
     def _slow(self, rng: random.Random) -> str:
         nodes = list(self.cluster.machines)
-        one = rng.choice(nodes)
+        node = rng.choice(nodes)
         delay = int(log_uniform(rng, 10 * MS, SECOND))
         quality = replace(self.cluster.network.quality, delay_mean_ns=delay)
-        self.cluster.network.slow(network.halves(nodes, [one]), quality)
+        self.cluster.network.slow(network.halves(nodes, [node]), quality)
         lasts = self._later(rng, 100 * MS, 8 * SECOND, self.cluster.network.restore)
-        return f"node {one} by {delay // MS} ms for {lasts} ms"
+        return f"node {node} by {delay // MS} ms for {lasts} ms"
 
     def _lossy(self, rng: random.Random) -> str:
         before = self.cluster.network.quality
@@ -327,13 +331,13 @@ class FaultInjector:
         nodes = list(self.cluster.machines)
         if len(nodes) < 2:
             return ""
-        one, other = rng.sample(nodes, 2)
-        self.cluster.network.reset(one, other)
-        for node, peer in ((one, other), (other, one)):
+        first, second = rng.sample(nodes, 2)
+        self.cluster.network.reset(first, second)
+        for node, peer in ((first, second), (second, first)):
             process = self.cluster.running.get(node)
             if process is not None:
                 process.do(process.raft.report_unreachable, peer)
-        return f"the connection of {one} and {other} breaks"
+        return f"the connection of {first} and {second} breaks"
 
     # --- clocks ---
 
@@ -402,13 +406,13 @@ class FaultInjector:
         self.cluster.down(machine.node, power=False)
         machine.disk.restart()
         # Behind the last place that the log itself calls durable, damage looks like a torn tail.
-        found = recover(machine.disk, "wal", CLUSTER_ID)
-        found.close()
-        number, offset = found.synced
+        log = recover(machine.disk, "wal", CLUSTER_ID)
+        log.close()
+        number, offset = log.synced
         ends = [
-            (one.name, offset if one.number == number else one.end)
-            for one in found.segments
-            if one.number <= number
+            (segment.name, offset if segment.number == number else segment.end)
+            for segment in log.segments
+            if segment.number <= number
         ]
         if ends:
             name, end = rng.choice(ends)

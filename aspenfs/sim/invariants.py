@@ -292,7 +292,9 @@ class Invariants:
 
         Only a node that was removed earlier may: it stops, and no quorum depends on it.
         """
-        was_member = any(node in found.members for at, found in self.configurations.items() if at <= index)
+        was_member = any(
+            node in earlier.members for at, earlier in self.configurations.items() if at <= index
+        )
         if node in self.configuration_at(index).members or not was_member:
             self._wrong("level", f"node {node} has an older release, and gets the feature level of {index}")
 
@@ -441,7 +443,7 @@ class Invariants:
         """Records the first commit of an entry of `term`, by a leader of `in_term`. Checks that a majority
         has it on disk.
         """
-        have = {one for one, record in self.nodes.items() if record.holds_durably(index, term)}
+        have = {node for node, record in self.nodes.items() if record.holds_durably(index, term)}
         # The configuration may have changed in the very event in which this was committed.
         if not any(majority(configuration, have) for configuration in configurations):
             self._wrong(
@@ -559,6 +561,6 @@ def majority(configuration: Configuration, nodes: Iterable[int]) -> bool:
 
     It deliberately shares no code with the Raft core that it checks.
     """
-    some = set(nodes)
+    present = set(nodes)
     halves = [set(configuration.voters), set(configuration.outgoing)]
-    return all(2 * len(half & some) > len(half) for half in halves if half)
+    return all(2 * len(half & present) > len(half) for half in halves if half)

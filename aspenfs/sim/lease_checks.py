@@ -25,24 +25,26 @@ class LeaseChecks:
         self._requests: Counter[int] = Counter()  # that have arrived, by sender
 
     def _holders(self) -> list[SimProcess]:
-        return [one for one in self._running.values() if one.replica.reads.has_read_lease()]
+        return [process for process in self._running.values() if process.replica.reads.has_read_lease()]
 
     def first_applied(self, entry: Entry) -> None:
         """Checks, when the first node applies `entry`, that no other node can still serve a local read that
         misses it.
         """
-        for one in self._running.values():
-            if one.revision < entry.index and one.replica.can_read() and one.affects(entry, None):
-                self._invariants.may_read(one.node, one.revision, entry.index, "any read under its lease")
+        for process in self._running.values():
+            if process.revision < entry.index and process.replica.can_read() and process.affects(entry, None):
+                self._invariants.may_read(
+                    process.node, process.revision, entry.index, "any read under its lease"
+                )
 
     def elected(self, leader: SimProcess) -> None:
         """Checks that each member's read lease from an earlier term has ended, unless the new leader waits
         for it.
         """
         awaited = leader.raft.as_leader().leases.holders
-        for one in self._holders():
-            if one.term < leader.term and one.node in leader.configuration.members - awaited.keys():
-                self._invariants.lease_outlives(one.node, f"the election of node {leader.node}")
+        for holder in self._holders():
+            if holder.term < leader.term and holder.node in leader.configuration.members - awaited.keys():
+                self._invariants.lease_outlives(holder.node, f"the election of node {leader.node}")
 
     def delivered(self, receiver: SimProcess, message: Message) -> None:
         if message.type is MessageType.LEASE:
@@ -53,9 +55,9 @@ class LeaseChecks:
         elif message.type is MessageType.LEASE_GRANT:
             receiver.do(self._check_log, receiver)
         elif message.type is MessageType.TIMEOUT_NOW:
-            for one in self._holders():
-                if one.term == message.term:
-                    self._invariants.lease_outlives(one.node, f"the transfer to node {receiver.node}")
+            for holder in self._holders():
+                if holder.term == message.term:
+                    self._invariants.lease_outlives(holder.node, f"the transfer to node {receiver.node}")
 
     def _check_expired(self, node: int, request_count: int) -> None:
         if self._requests[node] == request_count and self._running.get(node) in self._holders():

@@ -94,7 +94,9 @@ class SimProcess(Consensus):
         if not wal.first_index - 1 <= applied <= wal.last_index:
             cause = f"the log has {wal.first_index} to {wal.last_index}, the state is at {applied}"
             raise Corrupt("wal", 0, cause, "see cluster/state/recovery.py")
-        entries = [Entry(one.term, one.index, one.kind, one.payload) for one in wal.replay(wal.first_index)]
+        entries = [
+            Entry(frame.term, frame.index, frame.kind, frame.payload) for frame in wal.replay(wal.first_index)
+        ]
         self.engine = engine = Engine(state, machine.clock, _Entropy(machine), SimSignal, index=applied)
         engine.observe(self.evaluated.changed)
         self.wal = wal
@@ -254,14 +256,14 @@ class SimProcess(Consensus):
             self.world.elected(self.node, raft.term)
 
     def _plan_tick(self) -> None:
-        own = _IDLE_TICK_NS if self.replica.alone else TICK_MS * MS
+        period_ns = _IDLE_TICK_NS if self.replica.alone else TICK_MS * MS
         late = self.machine.rng.randrange(2 * MS)
-        self.scheduler.after(self.machine.clock.virtual_ns(own) + late, self._tick_due, "tick")
+        self.scheduler.after(self.machine.clock.virtual_ns(period_ns) + late, self._tick_due, "tick")
 
     def _tick_due(self) -> None:
         if self.paused:
             # A timer of a stopped process is looked at when the process goes on.
-            if all(one != self._tick_when_resumed for one, _ in self._deferred):
+            if all(step != self._tick_when_resumed for step, _ in self._deferred):
                 self._deferred.append((self._tick_when_resumed, ()))
             return
         self._tick_when_resumed()
@@ -376,8 +378,8 @@ class SimProcess(Consensus):
         if message.commit > self.invariants.node(self.node).commit:
             self.report_state()
         if message.type == MessageType.PRE_VOTE_RESP and not message.reject:
-            given = (self.raft.term, self.raft.vote) == (message.term, to)  # a vote may be repeated
-            if not given and not self._only_voter():
+            has_voted_so = (self.raft.term, self.raft.vote) == (message.term, to)  # a vote may be repeated
+            if not has_voted_so and not self._only_voter():
                 self.invariants.grants(self.node, to, self.raft.term, own_ns)
         self.invariants.sent(self.node, message)
         self.world.network.send(self.node, to, message)
@@ -414,7 +416,7 @@ class SimProcess(Consensus):
     def _tell_committed(self) -> None:
         committed = self.engine.committed_revision
         due = [call for index, call in self._when_committed if index <= committed]
-        self._when_committed = [one for one in self._when_committed if one[0] > committed]
+        self._when_committed = [waiter for waiter in self._when_committed if waiter[0] > committed]
         for call in due:
             call()
 
@@ -536,5 +538,5 @@ class _Entropy:
 
 
 def hard_state_of(wal: Wal) -> HardState:
-    found = wal.hard_state
-    return HardState(found[0], int.from_bytes(found[1], "little")) if found else HardState(0, 0)
+    stored = wal.hard_state
+    return HardState(stored[0], int.from_bytes(stored[1], "little")) if stored else HardState(0, 0)

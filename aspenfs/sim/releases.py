@@ -37,7 +37,7 @@ class SimReleases:
 
     def outdated(self) -> list[SimMachine]:
         machines = self._cluster.machines.values()
-        return [one for one in machines if one.knows_level < levels.KNOWN and not one.gone]
+        return [machine for machine in machines if machine.knows_level < levels.KNOWN and not machine.gone]
 
     def upgrade(self, machine: SimMachine) -> None:
         """Installs the newest release on a machine, and kills its process so that it restarts."""
@@ -59,7 +59,7 @@ class SimReleases:
     def _raise_levels(self) -> None:
         for process in self._cluster.processes():
             process.do(self._raise_level, process)
-        if all(one.engine.level < levels.KNOWN for one in self._cluster.processes()):
+        if all(process.engine.level < levels.KNOWN for process in self._cluster.processes()):
             self._plan()
 
     def _raise_level(self, process: SimProcess) -> None:

@@ -176,7 +176,7 @@ def _no_sync_for_votes(self: Raft) -> Ready:
 def _count_learners(self: ProgressTracker, figure: Callable[[Any], int]) -> int:
     progress = self.progress
     configuration = self.configuration
-    figures = [figure(progress[one]) for one in (*configuration.voters, *configuration.learners)]
+    figures = [figure(progress[node]) for node in (*configuration.voters, *configuration.learners)]
     return sorted(figures, reverse=True)[len(configuration.voters) // 2]
 
 
@@ -290,7 +290,7 @@ def _take_repetitions(self: Replica, message: Message) -> None:
     leader = self.raft.leadership
     if message.type is MessageType.PROP and leader is not None and message.term == leader.term:
         last = self.queue.last_accepted(message.sender)
-        if repeated := [(one.kind, one.data) for one in message.entries if one.index <= last]:
+        if repeated := [(entry.kind, entry.data) for entry in message.entries if entry.index <= last]:
             leader.propose(repeated)
     _right_receive(self, message)
 
@@ -406,7 +406,9 @@ def _drop_for_all(
     state: State, index: int, outcome: Outcome, step: Event, revisions: Sequence[int]
 ) -> Outcome:
     deleted = int.from_bytes(step.key[3:], "big")
-    return _right_dropping(state, index, outcome, step, [one for one in revisions if one > deleted])
+    return _right_dropping(
+        state, index, outcome, step, [revision for revision in revisions if revision > deleted]
+    )
 
 
 def _drop_nothing(
@@ -844,4 +846,4 @@ _ALL: Final = (
     ),
 )
 
-SABOTAGES: Final[dict[str, Sabotage]] = {one.name: one for one in _ALL}
+SABOTAGES: Final[dict[str, Sabotage]] = {sabotage.name: sabotage for sabotage in _ALL}

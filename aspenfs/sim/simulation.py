@@ -272,7 +272,7 @@ class Simulation:
                 return
             if scheduler.now_ns > deadline or scheduler.step() is None:
                 break
-        states = [f"node {one.node}: {one.described()}" for one in self.cluster.processes()]
+        states = [f"node {process.node}: {process.described()}" for process in self.cluster.processes()]
         raise Violation(
             f"liveness-{what}",
             f"not within {within_ns // SECOND} s after all faults ended; " + "; ".join(states),
@@ -291,7 +291,7 @@ class Simulation:
 
         def answered() -> bool:
             """Returns whether all members have answered. A node that was removed meanwhile does not count."""
-            members = {str(one.node) for one in self.cluster.members()}
+            members = {str(process.node) for process in self.cluster.members()}
             return not any(mark.split()[1] in members for mark in waiting)
 
         self._until("probe", ANSWERED_WITHIN_NS, answered)
@@ -330,7 +330,7 @@ class Simulation:
         configuration = self.cluster.newest_configuration()
         if len(members) == 1 or (configuration.outgoing and not configuration.auto_leave):
             return True
-        return all(one.engine.level == levels.KNOWN for one in members)
+        return all(member.engine.level == levels.KNOWN for member in members)
 
     def _converged(self) -> bool:
         """Returns whether every member has applied all committed entries and written them to its state
@@ -338,7 +338,9 @@ class Simulation:
         """
         commit = self.cluster.invariants.commit
         members = self.cluster.members()
-        return all(one.engine.revision == commit == one.machine.state.applied_index for one in members)
+        return all(
+            member.engine.revision == commit == member.machine.state.applied_index for member in members
+        )
 
     def report(self, result: SimResult) -> None:
         cluster = self.cluster
@@ -365,23 +367,23 @@ def shrink(
     best = runner(failing)
     assert best.failed, "only a run that fails can be shrunk"
     left_out = failing.left_out
-    kept = [number for number, _ in best.faults]
+    remaining = [number for number, _ in best.faults]
     runs = 1
-    size = len(kept)
+    size = len(remaining)
     while size >= 1:
         at = 0
-        while at < len(kept):
-            trial = replace(failing, left_out=left_out | frozenset(kept[at : at + size]))
+        while at < len(remaining):
+            trial = replace(failing, left_out=left_out | frozenset(remaining[at : at + size]))
             result = runner(trial)
             runs += 1
             if result.check == best.check and len(result.faults) < len(best.faults):
                 best = result
                 left_out = trial.left_out
-                kept = [number for number, _ in result.faults]
+                remaining = [number for number, _ in result.faults]
             else:
                 at += size
             if progress is not None:
-                progress(len(kept), runs)
+                progress(len(remaining), runs)
         size = size // 2 if size > 1 else 0
     return replace(failing, left_out=left_out), best
 

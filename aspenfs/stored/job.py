@@ -53,8 +53,8 @@ class Report:
         self._entries = []
         self._beat_at = trio.current_time()
         parts = [self, self._staged] if self._staged else [self]
-        done = sum(one.counts.total() for one in parts)
-        size = sum(one.bytes for one in parts)
+        done = sum(part.counts.total() for part in parts)
+        size = sum(part.bytes for part in parts)
         await self._call.item({"entries": entries, "done": done, "bytes": size})
 
     def show_staged(self, staged: "Report | None") -> None:
@@ -154,11 +154,11 @@ async def paired(
     left: AsyncIterator[tuple[bytes, Record]], right: AsyncIterator[tuple[bytes, Record]]
 ) -> AsyncIterator[tuple[bytes, Record | None, Record | None]]:
     """Joins two results of `rows_below`. A row is None on the side that lacks its key."""
-    one = await anext(left, None)
-    other = await anext(right, None)
-    while both := [item[0] for item in (one, other) if item is not None]:
+    left_row = await anext(left, None)
+    right_row = await anext(right, None)
+    while both := [item[0] for item in (left_row, right_row) if item is not None]:
         key = min(both)
-        rows = [item[1] if item is not None and item[0] == key else None for item in (one, other)]
+        rows = [item[1] if item is not None and item[0] == key else None for item in (left_row, right_row)]
         yield key, rows[0], rows[1]
-        one = one if rows[0] is None else await anext(left, None)
-        other = other if rows[1] is None else await anext(right, None)
+        left_row = left_row if rows[0] is None else await anext(left, None)
+        right_row = right_row if rows[1] is None else await anext(right, None)

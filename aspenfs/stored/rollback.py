@@ -70,14 +70,14 @@ def last_removal(deleted: Sequence[Deleted]) -> set[bytes]:
     """Returns the names of a folder's last removal. `rm -r` deletes them one by one, so these are the last
     deletions with neither a write nor a pause between them.
     """
-    last_write = max((one.written for one in deleted), default=0)
+    last_write = max((deletion.written for deletion in deleted), default=0)
     names = set[bytes]()
     next_ns = 0
-    for one in sorted(deleted, reverse=True):
-        if names and (one.deleted <= last_write or one.time_ns < next_ns - _PAUSE_NS_MAX):
+    for deletion in sorted(deleted, reverse=True):
+        if names and (deletion.deleted <= last_write or deletion.time_ns < next_ns - _PAUSE_NS_MAX):
             break
-        names.add(one.name)
-        next_ns = one.time_ns
+        names.add(deletion.name)
+        next_ns = deletion.time_ns
     return names
 
 

@@ -203,14 +203,14 @@ class BackupControl:
                     "name another bucket, so that one loss does not take both"
                 )
         login = await self._with_saved_credentials(address, login)
-        own = former if former is not None and not self._backups.is_paused(former) else None
+        active = former if former is not None and not self._backups.is_paused(former) else None
         identity = self._store.identity
         entropy = self._backups.node.entropy
         with open_bucket(address, login) as bucket:
             marker = await target.read_marker(bucket)
-            is_at_former_address = own is not None and str(own.address) == str(address)
-            if own is not None and (marker.mark == own.mark if marker else is_at_former_address):
-                chosen = own._replace(address=address)
+            is_at_former_address = active is not None and str(active.address) == str(address)
+            if active is not None and (marker.mark == active.mark if marker else is_at_former_address):
+                chosen = active._replace(address=address)
                 await target.add_marker(bucket, target.marker_of(chosen, identity.name))
             else:
                 mark = entropy.random_bytes(_MARK_BYTES).hex()

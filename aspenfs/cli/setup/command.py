@@ -106,36 +106,36 @@ def setup(
         # run has left, and only then from a question. The checks come next, before a node is created or
         # mounted. `HostSetup` does the rest on the running node.
         directory = node.directory(settings)
-        found = identity.read(directory.path)
+        existing = identity.read(directory.path)
         before = choices.read(directory.path)
-        given = {name: value for name, value in flags.items() if value not in (None, ())}
+        given_flags = {name: value for name, value in flags.items() if value not in (None, ())}
         asks = before is None and not (yes or as_json) and sys.stdin.isatty()
         last = last_mount.find(directory)
         cluster = cluster or (
-            found.name if found else _answer("Name of the cluster", "aspen", asks, identity.check_name)
+            existing.name if existing else _answer("Name of the cluster", "aspen", asks, identity.check_name)
         )
         # A member that last ran without a mount can get one, but only if it is stopped and DIR is given.
         if last and not last.mountpoint and (not mountpoint or KeptMount.find(directory)):
             advice = "run `aspen stop`, and then `aspen setup NAME DIR`"
             raise Failure("this member has no mount, and `aspen setup` needs one", advice=advice)
         mountpoint = mountpoint or (last.mountpoint if last else _answer("Mountpoint", "/mnt/aspen", asks))
-        if found and found.name != cluster:
+        if existing and existing.name != cluster:
             advice = "give that name, or another --state-dir"
-            raise Failure(f"{directory.path} holds the cluster {found.name!r}", advice=advice)
+            raise Failure(f"{directory.path} holds the cluster {existing.name!r}", advice=advice)
         skip_if(
             lambda: choices.is_finished(directory.path) and mounted_node(directory, mountpoint),
             "this host is set up already",
         )
 
         def check_keys(file: str) -> None:
-            if found is None:
+            if existing is None:
                 keys_file.check_new(Path(file).absolute(), mountpoint, directory.path)
 
-        chosen = _chosen(_with_options(before, node), given, cluster, asks, check_keys)
+        chosen = _chosen(_with_options(before, node), given_flags, cluster, asks, check_keys)
         if chosen.has_unit:
             unit.check(cluster, directory)
         check_keys(chosen.keys)
-        if found is None:
+        if existing is None:
             NodePlan(settings, cluster, mountpoint, _with_acls(node)).create()
         mount_existing(directory, cluster, mountpoint, node, chosen.has_unit)
         steps = HostSetup(directory, settings.timeout_s, chosen)
@@ -248,13 +248,13 @@ def _arrange_network(directory: StateDirectory, node: NodeOptions) -> None:
     """Gives a node without a network its addresses. Raises Failure if it has others than those of `node`."""
     last = last_mount.find(directory)
     options = given_options([join_options(last.options if last else ()), *node.mount_options])
-    found = peer_settings.effective(directory.path, options.get("listen"), options.get("advertise", ()))
+    network = peer_settings.effective(directory.path, options.get("listen"), options.get("advertise", ()))
     wanted = peer_settings.decide(node.node_name or "", node.listen or "", node.advertise)
-    if found is None:
+    if network is None:
         check_listen(wanted.listeners)
-        peer_settings.write(directory.path, found := wanted)
+        peer_settings.write(directory.path, network := wanted)
     for name, flag in {"name": node.node_name, "listen": node.listen, "advertise": node.advertise}.items():
-        if flag and getattr(wanted, name) != getattr(found, name):
+        if flag and getattr(wanted, name) != getattr(network, name):
             advice = f"leave --{name} out, or change it in {directory.path / peer_settings.FILE_NAME}"
             raise Failure(f"this node was created with another --{name}", advice=advice)
-    warn_of_loopback_names(found.listen, found.advertise)
+    warn_of_loopback_names(network.listen, network.advertise)

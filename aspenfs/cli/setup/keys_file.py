@@ -29,7 +29,7 @@ def check_new(file: Path, *closed: str | Path) -> None:
     require_outside_mounts(file, advice)
     if os.path.lexists(file):
         raise Failure(f"{file} exists, and is never overwritten", advice=advice, name="AlreadyExists")
-    if any(file.resolve().is_relative_to(Path(one).resolve()) for one in closed):
+    if any(file.resolve().is_relative_to(Path(directory).resolve()) for directory in closed):
         raise Failure(f"{file} would lie beside the data that it protects", advice=advice)
     if not (file.parent.is_dir() and os.access(file.parent, os.W_OK)):
         raise Failure(f"{file.parent} is not a writable directory", advice=advice)
@@ -55,7 +55,7 @@ def shares(file: Path) -> list[str]:
 def _public_keys(file: Path) -> set[str]:
     private = re.findall(r"AGE-SECRET-KEY-[\w-]+", user_files.read_text(file, KEYS_BYTES_MAX))
     try:
-        return {str(one.recipient) for one in read_identities("\n".join(private).encode())}
+        return {str(identity.recipient) for identity in read_identities("\n".join(private).encode())}
     except errors.InvalidArgument:  # it has no key, or a damaged one
         return set()
 

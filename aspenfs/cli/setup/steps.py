@@ -64,14 +64,14 @@ def ensure_mounted(
     options = parse_mount(spec, mountpoint, [join_options(words)], environ=os.environ, uid=os.geteuid())
     if not options.keeper:
         raise Failure("a node with the option nokeeper cannot be set up", advice="mount it with -o keeper")
-    kept = KeptMount.find(directory)
-    if kept is None or not kept.is_mounted:
+    kept_mount = KeptMount.find(directory)
+    if kept_mount is None or not kept_mount.is_mounted:
         try:
             mount.start(mount.check(options))
         except mount.Refused as refusal:
             raise Failure(str(refusal)) from None
-    elif kept.at_same_place(options).mountpoint != kept.options.mountpoint:
-        raise Failure(f"this node is mounted at {kept.options.mountpoint}, not at {mountpoint}")
+    elif kept_mount.at_same_place(options).mountpoint != kept_mount.options.mountpoint:
+        raise Failure(f"this node is mounted at {kept_mount.options.mountpoint}, not at {mountpoint}")
     elif last and (new := {*options.words} - {*last.options}):
         advice = "leave -o out; `aspen restart -o OPTIONS` changes the options of a running node"
         raise Failure(f"this node runs without {join_options(sorted(new))}", advice=advice)
@@ -91,9 +91,9 @@ class HostSetup:
         used = {os.path.dirname(file) for file in (running.http_cert, running.of_features["unseal"]) if file}
         self._files = Path(chosen.files) if chosen.files in used else unit.host_files(running.mountpoint)
         self._key = self._files / "unseal.key"
-        found = identity.read(directory.path)
-        assert found is not None
-        self._node = found.node_id
+        node = identity.read(directory.path)
+        assert node is not None
+        self._node = node.node_id
         self.notes: dict[str, str] = {}
 
     def run(self, ticket: str = "", *, new_port: int | None = None) -> dict[str, Any]:
@@ -160,7 +160,7 @@ class HostSetup:
         return ask(self._settings, operation, path, data)["data"]
 
     def _check_membership(self) -> None:
-        if any(one["cause"] == WAS_REMOVED.cause for one in self._call("status")["problems"]):
+        if any(problem["cause"] == WAS_REMOVED.cause for problem in self._call("status")["problems"]):
             running = self._running
             stop = ["systemctl", "stop", running.unit] if running.unit else ["umount", running.mountpoint]
             advice = f"run `{shlex.join(stop)}`, delete {running.state_dir}, and join with an unused ticket"
@@ -189,14 +189,14 @@ class HostSetup:
     def _hand_over(self, file: Path, **request: Any) -> None:
         needs_key = not cluster_recipients.read(self._settings)
         try:
-            made = self._ask("update", "sys/init", **request)
+            initialized = self._ask("update", "sys/init", **request)
         except Failure as failure:
             if request["again"] and failure.name == "InvalidArgument":
                 record = self._directory.path / choices.FILE_NAME
                 failure.advice = f"{file} is missing; if you have the shares, delete {record} and repeat this"
             raise
         try:
-            keys_file.write(file, self._running.name, made, with_key=needs_key)
+            keys_file.write(file, self._running.name, initialized, with_key=needs_key)
         except OSError as error:
             self._ask("update", "sys/seal")  # so that nothing is stored under shares that nobody has
             advice = "nothing is lost: fix that or choose another --keys FILE, and repeat this command"
@@ -234,9 +234,9 @@ class HostSetup:
         file = self._running.of_features["unseal"] or str(self._key)
         node = self._node
         openers = self._ask("list", "sys/openers")["keys"]
-        own = {f"sys/openers/{name}" for name in openers if node_of(name) == node}
+        own_paths = {f"sys/openers/{name}" for name in openers if node_of(name) == node}
         if not self._chosen.unseals:
-            for path in own:
+            for path in own_paths:
                 self._ask("delete", path)
             self.notes["secrets"] = "sealed after each boot, until you run `aspen secrets unseal`"
             for key in (*self._files.glob("unseal.key"), *self._files.glob("unseal.key.*.old")):
@@ -248,11 +248,11 @@ class HostSetup:
         self.notes["secrets"] = f"unsealed at boot by {file}; so {TRADE}"
         self._key = Path(file)
         if self._key.parent == self._files or not self._key.exists():  # else it is the administrator's own
-            if self._key.exists() and self._recipient()[KEY_END] not in [name[KEY_END] for name in own]:
+            if self._key.exists() and self._recipient()[KEY_END] not in [name[KEY_END] for name in own_paths]:
                 self._retire_key()
             recipient = self._recipient()
             self._ask("update", path := opener_path(self._network.name, node, recipient), recipient=recipient)
-            for former in own - {path}:
+            for former in own_paths - {path}:
                 self._ask("delete", former)
         return [f"unseal={file}"]
 
@@ -310,8 +310,10 @@ class HostSetup:
         if self._chosen.has_unit and not running.unit:
             self._spare_quorum()
             last = last_mount.find(self._directory) or last_mount.LastMount.of(running)
-            kept = tuple(word for word in changed_words(last.options, changes) if not word.endswith("="))
-            last_mount.write(self._directory, last._replace(options=kept))
+            new_options = tuple(
+                word for word in changed_words(last.options, changes) if not word.endswith("=")
+            )
+            last_mount.write(self._directory, last._replace(options=new_options))
             unit.take_over(running)
         else:
             if not {*words} <= {*running.words}:

@@ -20,7 +20,7 @@ _WITHOUT: Final = "--no-unit does everything else, and leaves the mount at boot 
 def instance(mountpoint: str) -> str:
     """Returns what `systemd-escape --path` prints, also on a host without systemd."""
     path = os.fsencode(mountpoint.strip("/"))
-    return re.sub(rb"^\.|[^\w:./]", lambda found: b"\\x%02x" % found[0][0], path).decode().replace("/", "-")
+    return re.sub(rb"^\.|[^\w:./]", lambda match: b"\\x%02x" % match[0][0], path).decode().replace("/", "-")
 
 
 def name(mountpoint: str) -> str:

@@ -26,11 +26,11 @@ def decode(text: str) -> tuple[str, bytes]:
     """
     if text not in (text.lower(), text.upper()):
         raise errors.InvalidArgument("capitals and small letters are mixed")
-    found = _FORM.fullmatch(text.lower())
-    if found is None:
+    match = _FORM.fullmatch(text.lower())
+    if match is None:
         raise errors.InvalidArgument("there are characters that no key has")
-    prefix = found[1]
-    values = [_CHARSET.index(char) for char in found[2]]
+    prefix = match[1]
+    values = [_CHARSET.index(char) for char in match[2]]
     if _polymod([*_expanded(prefix), *values]) != 1:
         raise errors.InvalidArgument("the checksum is wrong: a character was changed or is missing")
     del values[-_CHECKSUM_CHARS:]

@@ -29,10 +29,10 @@ def encrypt(
     """
     if not recipients:
         raise errors.InvalidArgument("nobody to encrypt for")
-    if len(recipients) > 1 and any(isinstance(each, scrypt.ScryptRecipient) for each in recipients):
+    if len(recipients) > 1 and any(isinstance(recipient, scrypt.ScryptRecipient) for recipient in recipients):
         raise errors.InvalidArgument("a passphrase goes with no other recipient")
     file_key = entropy.random_bytes(FILE_KEY_BYTES)
-    head = header.encode([each.wrap(file_key, entropy) for each in recipients], file_key)
+    head = header.encode([recipient.wrap(file_key, entropy) for recipient in recipients], file_key)
     body = payload.encrypt(pieces, file_key, entropy.random_bytes(payload.NONCE_BYTES))
     whole = _chained(head, body)
     return armor.encode(whole) if armored else whole

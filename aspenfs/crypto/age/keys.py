@@ -42,10 +42,10 @@ def read_identities(data: bytes, passphrase: Callable[[], str] | None = None) ->
             data = b"".join(file.decrypt([data], [scrypt.ScryptIdentity(passphrase())]))
         except errors.AccessDenied:
             raise errors.AccessDenied("this passphrase does not open the identities") from None
-    found = [identity(text, number) for number, text in _lines(decode_text(data))]
-    if not found:
+    identities = [identity(text, number) for number, text in _lines(decode_text(data))]
+    if not identities:
         raise errors.InvalidArgument("there is no identity in it")
-    return found
+    return identities
 
 
 def read_recipients(text: str) -> list[KeyRecipient]:
@@ -55,7 +55,7 @@ def read_recipients(text: str) -> list[KeyRecipient]:
     return [
         recipient(part, number)
         for number, line in _lines(text)
-        for part in (each.strip() for each in line.split(","))
+        for part in (piece.strip() for piece in line.split(","))
         if part
     ]
 
@@ -100,5 +100,5 @@ def _decoded(text: str, line: int, kind: str) -> tuple[str, bytes]:
 
 def secret_text(kind: type[KeyIdentity], secret: bytes) -> str:
     """Encodes a secret key as the identity line that `age-keygen` would write."""
-    prefix = next(prefix for prefix, each in _IDENTITIES.items() if each is kind)
+    prefix = next(prefix for prefix, class_ in _IDENTITIES.items() if class_ is kind)
     return bech32.encode(prefix, secret).upper()

@@ -21,9 +21,9 @@ class ByteStreamReader:
 
     def read(self, size: int) -> bytes:
         """Consumes and returns `size` bytes, or fewer at the end of the input."""
-        taken = self.peek(size)
-        del self._buffer[: len(taken)]
-        return taken
+        data = self.peek(size)
+        del self._buffer[: len(data)]
+        return data
 
     def line(self, limit: int) -> bytes:
         """Reads a line including its line feed. It has none if the input ends or `limit` bytes are reached

@@ -20,8 +20,8 @@ def for_file(path: str, rules: bytes, groups: Sequence[Group] = ()) -> SopsMetad
     NotFound if no rule matches, or InvalidArgument with the number of an invalid rule.
     """
     sheet = formats.read_encrypted("yaml", rules)
-    found = formats.data(sheet, [slot.value for slot in sheet.slots]).get("creation_rules") or []
-    for number, rule in enumerate(found if isinstance(found, list) else [None], 1):
+    listed = formats.data(sheet, [slot.value for slot in sheet.slots]).get("creation_rules") or []
+    for number, rule in enumerate(listed if isinstance(listed, list) else [None], 1):
         if not isinstance(rule, Mapping):
             raise errors.InvalidArgument(f"creation_rules: number {number} is not a mapping")
         pattern = str(rule.get("path_regex") or rule.get("filename_regex") or "")
@@ -35,9 +35,11 @@ def for_file(path: str, rules: bytes, groups: Sequence[Group] = ()) -> SopsMetad
 
 def _metadata(rule: Mapping[str, Any]) -> SopsMetadata:
     listed = rule.get("key_groups") or [rule]
-    if not isinstance(listed, list) or not all(isinstance(each, Mapping) for each in listed):
+    if not isinstance(listed, list) or not all(isinstance(group, Mapping) for group in listed):
         raise errors.InvalidArgument("key_groups: is not a list of mappings")
-    return metadata([_group(each) for each in listed], EncryptionRule.of(rule), rule.get("shamir_threshold"))
+    return metadata(
+        [_group(group) for group in listed], EncryptionRule.of(rule), rule.get("shamir_threshold")
+    )
 
 
 def metadata(groups: Sequence[Group], selection: EncryptionRule, threshold: Any = None) -> SopsMetadata:
@@ -64,4 +66,4 @@ def _group(data: Mapping[str, Any]) -> Group:
 def age_group(recipients: Any) -> Group:
     """Builds a key group from age recipients, given as a list or as a comma-separated string."""
     text = "\n".join(map(str, recipients)) if isinstance(recipients, list) else str(recipients)
-    return [MasterKey("age", {"recipient": str(each)}) for each in age_keys.read_recipients(text)]
+    return [MasterKey("age", {"recipient": str(key)}) for key in age_keys.read_recipients(text)]

@@ -29,17 +29,19 @@ def data_key(
     """Unwraps and returns a file's data key. Raises AccessDenied, naming its recipients, if too few groups
     unwrap.
     """
-    found = [share for group in metadata.groups if (share := _open_group(group, identities, unwrap))]
-    if len(found) < metadata.threshold:
-        raise errors.AccessDenied(_access_denied_message(metadata, len(found), len(identities)))
-    key = found[0] if len(metadata.groups) == 1 else shamir.combine(found)
+    shares = [share for group in metadata.groups if (share := _open_group(group, identities, unwrap))]
+    if len(shares) < metadata.threshold:
+        raise errors.AccessDenied(_access_denied_message(metadata, len(shares), len(identities)))
+    key = shares[0] if len(metadata.groups) == 1 else shamir.combine(shares)
     if len(key) != DATA_KEY_BYTES:
         raise errors.InvalidArgument(f"sops: a data key of {len(key)} bytes, not {DATA_KEY_BYTES}")
     return key
 
 
 def _open_group(group: Group, identities: Sequence[age.AgeIdentity], unwrap: Unwrap) -> bytes | None:
-    for key in sorted(group, key=lambda each: each.kind != "age"):  # those that need no other program first
+    for key in sorted(
+        group, key=lambda master: master.kind != "age"
+    ):  # those that need no other program first
         share = _open_age(key, identities) if key.kind == "age" else unwrap(key)
         if share:
             return share
@@ -75,7 +77,7 @@ def wrap_data_key(metadata: SopsMetadata, key: bytes, entropy: Entropy) -> Seque
     else:
         shares = shamir.split(key, len(metadata.groups), metadata.threshold, entropy)
     return [
-        [_wrap(each, share, entropy) for each in group]
+        [_wrap(master, share, entropy) for master in group]
         for group, share in zip(metadata.groups, shares, strict=True)
     ]
 

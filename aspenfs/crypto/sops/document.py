@@ -120,7 +120,7 @@ def apply_text_edits(text: str, edits: Sequence[TextEdit]) -> str:
     """Applies non-overlapping edits to `text`. Edits at the same position are applied in the order given."""
     parts = []
     at = 0
-    for edit in sorted(edits, key=lambda each: each.start):
+    for edit in sorted(edits, key=lambda edit: edit.start):
         parts += [text[at : edit.start], edit.text]
         at = max(at, edit.end)
     return "".join([*parts, text[at:]])
@@ -162,11 +162,11 @@ def _container(containers: dict[tuple[str | int, ...], Any], place: tuple[str | 
         missing.append((place, kind))
         place, kind = place[:-1], type(place[-1])
     for below, kind in reversed(missing):
-        made: Any = [] if kind in (int, list) else {}
+        container: Any = [] if kind in (int, list) else {}
         parent = containers[below[:-1]]
         if isinstance(parent, list):
-            parent.append(made)
+            parent.append(container)
         else:
-            parent[below[-1]] = made
-        containers[below] = made
+            parent[below[-1]] = container
+        containers[below] = container
     return containers[place if not missing else missing[0][0]]

@@ -92,8 +92,8 @@ def data(sheet: SopsDocument, values: Sequence[Value]) -> dict[str, Any]:
     document.
     """
     first = [at for at, slot in enumerate(sheet.slots) if not slot.document]
-    found = tree([sheet.slots[at] for at in first], [values[at] for at in first])
-    return dict(yaml_document.resolve_merge_keys(found)) if sheet.format == "yaml" else found
+    nested = tree([sheet.slots[at] for at in first], [values[at] for at in first])
+    return dict(yaml_document.resolve_merge_keys(nested)) if sheet.format == "yaml" else nested
 
 
 def write(format: str, found: Any) -> bytes:

@@ -95,10 +95,10 @@ def _read_value(text: str, at: int) -> _ParsedValue | None:
         end = at
         quote = ""
         while True:  # a line that ends with a backslash goes on
-            found = _PLAIN.match(text, end)
-            assert found is not None
-            value = value + found[0].strip()
-            end = found.end()
+            match = _PLAIN.match(text, end)
+            assert match is not None
+            value = value + match[0].strip()
+            end = match.end()
             if not value.endswith("\\") or end + 1 >= len(text):
                 break
             value = value[:-1]
@@ -134,17 +134,17 @@ class _Reader:
         at = metadata_from = 0
         while at < len(self.text):
             start = at
-            if found := _BLANK.match(self.text, at):
-                at = max(found.end(), at + 1)
-            elif found := _COMMENTS.match(self.text, at):
-                at = found.end()
-                self.comments.append(Slot(*found.span(1), (), SopsComment(found[1])))
-            elif found := _SECTION.match(self.text, at):
-                at = found.end()
+            if match := _BLANK.match(self.text, at):
+                at = max(match.end(), at + 1)
+            elif match := _COMMENTS.match(self.text, at):
+                at = match.end()
+                self.comments.append(Slot(*match.span(1), (), SopsComment(match[1])))
+            elif match := _SECTION.match(self.text, at):
+                at = match.end()
                 if self.section == METADATA:
                     self.sheet.cuts.append(TextEdit(metadata_from, start, ""))
                 metadata_from = start - self.text.endswith("\n\n", 0, start)  # `attach` adds an empty line
-                self._begin(found[1].strip(), start)
+                self._begin(match[1].strip(), start)
             else:
                 at = self._key(at)
         self._place_comments()
@@ -180,23 +180,25 @@ class _Reader:
             raise self._refused(at, "neither a section, a key with a value, nor a comment")
         key = name[1]
         start = name.end()
-        found = _read_value(self.text, start)
-        if found is None:
+        parsed = _read_value(self.text, start)
+        if parsed is None:
             raise self._refused(at, f"the value of {key[:80]!r}: something follows its quotes")
         if key in self.keys[self.section]:
             raise self._refused(at, f"the key {key[:80]!r} is there twice")
         self.keys[self.section].add(key)
         if self.section == METADATA:
-            self.metadata[key] = found.value
-            return found.next
+            self.metadata[key] = parsed.value
+            return parsed.next
         above: list[Comments] = [([str(slot.value)], 1) for slot in self.comments]
         self._place_comments()
-        slot = Slot(start, found.end, (self.section, key), found.value, above, found.quote, clear=found.clear)
-        if found.clear is not None and not found.quote:
+        slot = Slot(
+            start, parsed.end, (self.section, key), parsed.value, above, parsed.quote, clear=parsed.clear
+        )
+        if parsed.clear is not None and not parsed.quote:
             slot.doubt = "holds # or ;, where a comment begins for some readers: put the value in quotes"
         self.sheet.add(slot)
-        if found.comment:
-            comment = SopsComment(self.text[slice(*found.comment)])
+        if parsed.comment:
+            comment = SopsComment(self.text[slice(*parsed.comment)])
             slot.above.append(([comment], 1))
-            self.sheet.add(Slot(*found.comment, (self.section,), comment))
-        return found.next
+            self.sheet.add(Slot(*parsed.comment, (self.section,), comment))
+        return parsed.next

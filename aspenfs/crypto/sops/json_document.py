@@ -29,8 +29,8 @@ class JsonDocument(SopsDocument):
         return TextEdit(slot.start, slot.end, write(value))
 
     def attach(self, metadata: Mapping[str, Any]) -> Sequence[TextEdit]:
-        found = _INDENT.match(self.text.lstrip())
-        indent = found[1] if found else "\t"
+        match = _INDENT.match(self.text.lstrip())
+        indent = match[1] if match else "\t"
         text = json.dumps({METADATA: metadata}, indent=indent, ensure_ascii=False)[1:-1].rstrip()
         comma = "" if self.text[: self.end].endswith("{") else ","
         return [TextEdit(self.end, self.end, comma + text)]
@@ -104,8 +104,8 @@ class _Reader:
         if self._next():
             raise self._refused("something follows the end of the JSON object")
         if self.metadata:
-            found = tree(self.metadata, [slot.value for slot in self.metadata])[METADATA]
-            self.sheet.metadata = found if isinstance(found, Mapping) else {}
+            section = tree(self.metadata, [slot.value for slot in self.metadata])[METADATA]
+            self.sheet.metadata = section if isinstance(section, Mapping) else {}
         return self.sheet
 
     def _open(self) -> None:
@@ -156,11 +156,11 @@ class _Reader:
         """Parses a number, true, false or null. Returns the value, and the `clear` and `doubt` of
         its slot.
         """
-        found = _WORD.match(self.text, self.at)
-        if found is None:
+        match = _WORD.match(self.text, self.at)
+        if match is None:
             raise self._refused("no JSON: a value is missing")
-        self.at = found.end()
-        text = found[0]
+        self.at = match.end()
+        text = match[0]
         if text in _WORDS:
             return _WORDS[text], None, ""
         number = float(text)

@@ -66,7 +66,7 @@ class SopsMetadata:
         groups = [_group(data, "sops")] if any(data.get(kind) for kind in KINDS) else []
         if not groups:
             listed = _list(data, "key_groups", "sops")
-            groups = [_group(each, f"sops.key_groups.{at}") for at, each in enumerate(listed)]
+            groups = [_group(group, f"sops.key_groups.{at}") for at, group in enumerate(listed)]
         if not any(groups):
             raise errors.InvalidArgument("sops: there is nobody who could open the file")
         if sum(map(len, groups)) > KEYS_MAX:

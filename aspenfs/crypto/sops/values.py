@@ -123,15 +123,15 @@ def unseal(text: str, key: bytes, path: str) -> Value:
 
     if not text:
         return text  # an empty text has no sealed form
-    found = _SEALED.fullmatch(text.strip())
-    if found is None:
+    match = _SEALED.fullmatch(text.strip())
+    if match is None:
         raise errors.InvalidArgument("is not encrypted, and should be")
     try:
-        data, iv, tag = (base64.b64decode(part, validate=True) for part in found.groups()[:3])
+        data, iv, tag = (base64.b64decode(part, validate=True) for part in match.groups()[:3])
         if len(tag) != _TAG_BYTES:
             raise ValueError
         plain = AESGCM(key).decrypt(iv, data + tag, path.encode("utf-8", "surrogateescape"))
-        return _typed(plain.decode("utf-8", "surrogateescape"), found[4])
+        return _typed(plain.decode("utf-8", "surrogateescape"), match[4])
     except (InvalidTag, binascii.Error, ValueError, KeyError):
         raise errors.InvalidArgument("does not open: it was changed, or moved from another place") from None
 

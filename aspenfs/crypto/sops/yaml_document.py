@@ -47,9 +47,9 @@ class YamlDocument(SopsDocument):
         self._hollow: set[tuple[str | int, ...]] = set()  # lists of which comments alone are left
 
     def render(self, values: Sequence[Value], metadata: Mapping[str, Any] | None = None) -> str:
-        found = list(zip(self.slots, values, strict=True))
-        comments = {slot.place[:-1] for slot, value in found if _is_listed_comment(slot, value)}
-        others = (slot.place for slot, value in found if comments and not isinstance(value, SopsComment))
+        filled = list(zip(self.slots, values, strict=True))
+        comments = {slot.place[:-1] for slot, value in filled if _is_listed_comment(slot, value)}
+        others = (slot.place for slot, value in filled if comments and not isinstance(value, SopsComment))
         self._hollow = comments - {place[:length] for place in others for length in range(len(place))}
         return super().render(values, metadata)
 
@@ -114,21 +114,21 @@ class _Container:
 def resolve_merge_keys(data: Any) -> Any:
     """Returns `data` with YAML merge keys (`<<`) resolved recursively."""
     if isinstance(data, list):
-        return [resolve_merge_keys(each) for each in data]
+        return [resolve_merge_keys(element) for element in data]
     if not isinstance(data, Mapping):
         return data
-    found: dict[str, Any] = {key: resolve_merge_keys(value) for key, value in data.items()}
-    others = found.pop(_MERGE, {})
+    merged: dict[str, Any] = {key: resolve_merge_keys(value) for key, value in data.items()}
+    others = merged.pop(_MERGE, {})
     for other in others if isinstance(others, list) else [others]:
-        found = {**(other if isinstance(other, Mapping) else {_MERGE: other}), **found}
-    return found
+        merged = {**(other if isinstance(other, Mapping) else {_MERGE: other}), **merged}
+    return merged
 
 
 def read(text: str) -> YamlDocument:
     """Parses a YAML file. Raises InvalidArgument with the number of a malformed line."""
-    text, found = expand_aliases(text if text.endswith("\n") else text + "\n")
+    text, parsed_events = expand_aliases(text if text.endswith("\n") else text + "\n")
     reader = _Reader(text)
-    for event in found:
+    for event in parsed_events:
         reader.take(event)
     return reader.finish()
 
@@ -151,8 +151,8 @@ class _Reader:
             raise errors.InvalidArgument("an empty file")
         sheet.documents = len(sheet.ends)
         if self.metadata:
-            found = tree(self.metadata, [slot.value for slot in self.metadata])[METADATA]
-            sheet.metadata = found if isinstance(found, Mapping) else {}
+            section = tree(self.metadata, [slot.value for slot in self.metadata])[METADATA]
+            sheet.metadata = section if isinstance(section, Mapping) else {}
         return sheet
 
     def take(self, event: Event) -> None:
@@ -286,24 +286,24 @@ class _Reader:
         """Adds a slot for each comment between the last key or value and the offset `end`."""
         blanks = _BLANKS.match(self.text, self.at)
         part = blanks.end() if blanks else self.at  # where no comment begins, but a colon or a dash, say
-        for found in _COMMENT.finditer(self.text, self.at, end):
-            line = self.text.rfind("\n", 0, found.start()) + 1
-            before = self.text[line : found.start()]
-            chain = self.around if self.around and found.start() < part else self.stack
+        for match in _COMMENT.finditer(self.text, self.at, end):
+            line = self.text.rfind("\n", 0, match.start()) + 1
+            before = self.text[line : match.start()]
+            chain = self.around if self.around and match.start() < part else self.stack
             if before.strip("- "):
                 chain = self.around  # behind a key or value
             else:
                 column = len(before) - len(before.lstrip(" "))
                 chain = chain[: self._depth(chain, column, _ITEM.match(self.text, part) is not None)]
-            comment = SopsComment(found[1])
+            comment = SopsComment(match[1])
             above = _comments(chain)
-            if chain and (found.start() >= part or not before.strip()):
+            if chain and (match.start() >= part or not before.strip()):
                 chain[-1].comments.append(comment)
             else:  # behind a value: it counts for that one
                 for slot in self.sheet.slots[slice(*self.behind)]:
                     slot.above.append(([comment], 1))
             place = chain[-1].place if chain else ()
-            self._add(Slot(found.start(1), found.end(1), place, comment, above))
+            self._add(Slot(match.start(1), match.end(1), place, comment, above))
         self.at = max(self.at, end)
 
     def _depth(self, chain: Sequence[_Container], column: int, goes_on: bool) -> int:

@@ -67,10 +67,10 @@ def expand_aliases(text: str) -> tuple[str, Sequence[Event]]:
     """Replaces each alias in `text` by its anchor's value. Returns the new text and its parser events."""
     if len(text) > TEXT_CHARS_MAX:
         raise errors.InvalidArgument(f"more than {TEXT_CHARS_MAX:,} characters of YAML")
-    found = list(events(text))
-    edits = [*_expansions(text, found), *_header_comments(text, found)]
+    parsed = list(events(text))
+    edits = [*_expansions(text, parsed), *_header_comments(text, parsed)]
     if not edits:
-        return text, found
+        return text, parsed
     text = apply_text_edits(text, edits)
     return text, list(events(text))
 

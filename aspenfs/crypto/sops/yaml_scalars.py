@@ -46,8 +46,8 @@ def plain(text: str) -> Value:
     if text.startswith("_"):
         return text
     digits = text.replace("_", "")
-    if found := _INT.fullmatch(digits):
-        sign, hexadecimal, binary, octal, decimal = found.groups()
+    if match := _INT.fullmatch(digits):
+        sign, hexadecimal, binary, octal, decimal = match.groups()
         parts = ((hexadecimal, 16), (binary, 2), (octal, 8), (decimal, 10))
         number = next(_int(part, base) for part, base in parts if part)
         if number <= INT_MAX:
@@ -63,10 +63,10 @@ def _int(digits: str, base: int) -> int:
 
 
 def _time(text: str) -> YamlTime | None:
-    found = _TIME.fullmatch(text)
-    if found is None or (found["blank"] and found["zone"]):
+    match = _TIME.fullmatch(text)
+    if match is None or (match["blank"] and match["zone"]):
         return None
-    year, month, day, _, hour, minute, second, fraction, zone = found.groups()
+    year, month, day, _, hour, minute, second, fraction, zone = match.groups()
     try:
         at = datetime(*(int(part or 0) for part in (year, month, day, hour, minute, second)))  # type: ignore[arg-type]  # noqa: DTZ001 – only to check and write it
     except ValueError:
@@ -136,7 +136,7 @@ def quoted(text: str) -> str:
     """
     if re.search("[\ud800-\udfff]", text):
         raise errors.InvalidArgument("holds bytes that are no text")
-    return _UNPRINTABLE.sub(lambda found: f"\\u{ord(found[0]):04x}", json.dumps(text, ensure_ascii=False))
+    return _UNPRINTABLE.sub(lambda match: f"\\u{ord(match[0]):04x}", json.dumps(text, ensure_ascii=False))
 
 
 def _literal(text: str, column: int) -> str:
@@ -153,13 +153,13 @@ def block(data: Any, column: int = 0) -> str:
     """Formats a mapping or list in block style, one entry a line, indented to `column`."""
     indent = " " * column
     if isinstance(data, Mapping):
-        entries = ((f"{write(key)}:", each) for key, each in data.items())
+        entries = ((f"{write(key)}:", value) for key, value in data.items())
     else:
-        entries = (("-", each) for each in data)
+        entries = (("-", value) for value in data)
     is_list = not isinstance(data, Mapping)
     lines = []
-    for start, each in entries:
-        text = below(each, column, is_list)
+    for start, value in entries:
+        text = below(value, column, is_list)
         lines.append(f"{indent}{start}{'' if text.startswith(chr(10)) else ' '}{text}\n")
     return "".join(lines)
 
@@ -179,7 +179,7 @@ def below(data: Any, column: int, is_list: bool) -> str:
 
 def _flow(data: Any) -> str:
     if isinstance(data, Mapping):
-        return "{" + ", ".join(f"{write(key)}: {_flow(each)}" for key, each in data.items()) + "}"
+        return "{" + ", ".join(f"{write(key)}: {_flow(value)}" for key, value in data.items()) + "}"
     return "[" + ", ".join(map(_flow, data)) + "]" if isinstance(data, list) else write(data)
 
 

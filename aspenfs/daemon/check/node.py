@@ -262,12 +262,12 @@ class OnlineCheck:
             await call.item([*finding])
         chunks = 0
         total = self.chunk_store.stats().chunks
-        for found, damage in self.chunk_store.verify():
+        for chunk_digest, damage in self.chunk_store.verify():
             call.report("checking chunks", chunks, total)
             chunks += 1
             if damage is not None:
-                lost = await self._fetched(found, "") if found else "its digest is unreadable"
-                where = found.hex() if found else damage.file
+                lost = await self._fetched(chunk_digest, "") if chunk_digest else "its digest is unreadable"
+                where = chunk_digest.hex() if chunk_digest else damage.file
                 await call.item([*CheckFinding("blobs", where, str(damage), True, mended=not lost)])
             await trio.lowlevel.checkpoint()
         return {"keys": seen.keys, "inodes": inodes, "chunks": chunks}
@@ -294,8 +294,12 @@ class OnlineCheck:
         """Returns a finding for each file that contains one of the lost chunks. Runs in a thread."""
         with self.store.read_view() as read_view:
             known = set(TreesCheck(read_view, None).findings())
-            found = TreesCheck(read_view, lambda digest: digest not in gone).findings()
-            return [one._replace(text=f"{one.text}; {_LOST_ADVICE}") for one in found if one not in known]
+            findings = TreesCheck(read_view, lambda digest: digest not in gone).findings()
+            return [
+                finding._replace(text=f"{finding.text}; {_LOST_ADVICE}")
+                for finding in findings
+                if finding not in known
+            ]
 
     def _walk(self) -> TreesCheck:
         """Checks the rows of all trees. Runs in a thread, so the caller looks up the chunks afterwards: only

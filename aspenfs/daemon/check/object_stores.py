@@ -67,4 +67,4 @@ class ObjectsCheck:
         names = {digest.hex() for digest in lost}
         with self._store.read_view() as read_view:
             look = TreesCheck(read_view, lambda digest: digest not in lost)
-        return [one for one in look.findings() if one.text.rpartition(" ")[2] in names]
+        return [finding for finding in look.findings() if finding.text.rpartition(" ")[2] in names]

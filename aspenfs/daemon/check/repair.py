@@ -80,25 +80,25 @@ def repair_state(directory: Path, open_store: Callable[[], NodeStore]) -> Iterat
                 return
         except Corrupt as error:
             damage = error
-    found = collect(file)
+    salvaged = collect(file)
     with closing(_open_log(directory, node)) as wal:
         last = wal.last_index
-    if not last and found.index and (directory / identity.NODE_CERTIFICATE_FILE).exists():
+    if not last and salvaged.index and (directory / identity.NODE_CERTIFICATE_FILE).exists():
         advice = f"mount its disk if that is missing; else {_rejoin_advice(directory)}"
         raise Corrupt(
             state_swap.WAL_DIRECTORY, 0, "the log that the node's certificate names is gone", advice
         )
-    if last < found.index:  # the log is missing, or damage of its last frames looks like a torn end
-        cause = f"it ends with entry {last}, the state has entry {found.index}"
+    if last < salvaged.index:  # the log is missing, or damage of its last frames looks like a torn end
+        cause = f"it ends with entry {last}, the state has entry {salvaged.index}"
         yield from _replace_log(directory, node, Corrupt(state_swap.WAL_DIRECTORY, 0, cause, LOG_ADVICE))
         yield from repair_state(directory, open_store)
         return
     with closing(_open_log(directory, node)) as wal:
-        if damage is not None and seen is not None and not _continues(wal, found):
+        if damage is not None and seen is not None and not _continues(wal, salvaged):
             raise damage  # both are sound, but they do not belong together
-        if not _is_alone(directory, node.node_id, found, wal):
-            raise _member_error(directory, node.node_id, found, None if seen else damage)
-        changes = list(_replace(directory, node.node_id, _best_base(file, found, wal), wal, damage))
+        if not _is_alone(directory, node.node_id, salvaged, wal):
+            raise _member_error(directory, node.node_id, salvaged, None if seen else damage)
+        changes = list(_replace(directory, node.node_id, _best_base(file, salvaged, wal), wal, damage))
     yield from changes
 
 
@@ -118,32 +118,32 @@ def _find_log_damage(directory: Path, node: NodeIdentity) -> Corrupt | None:
 
 def _replace_log(directory: Path, node: NodeIdentity, damage: Corrupt) -> Iterator[RepairNote]:
     disk = RealDisk(directory)
-    found = collect(salvage.file_of(directory))
-    left = collect_entries(disk, state_swap.WAL_DIRECTORY, node.cluster_id, found.index)
-    if found.is_whole and left.base > found.index:
+    salvaged = collect(salvage.file_of(directory))
+    remains = collect_entries(disk, state_swap.WAL_DIRECTORY, node.cluster_id, salvaged.index)
+    if salvaged.is_whole and remains.base > salvaged.index:
         raise damage  # a sound state that does not belong to this log
     if (directory / identity.NODE_CERTIFICATE_FILE).exists() and (
-        not found.has_meta
-        or decode_configuration(found.meta[CONFIGURATION]) != Configuration((node.node_id,))
-        or any(frame.kind == EntryKind.CONFIGURATION for frame in left.entries)
+        not salvaged.has_meta
+        or decode_configuration(salvaged.meta[CONFIGURATION]) != Configuration((node.node_id,))
+        or any(frame.kind == EntryKind.CONFIGURATION for frame in remains.entries)
     ):  # a member that has forgotten entries or votes must not come back
         raise Corrupt(damage.file, damage.offset, "the log of a member is damaged", _rejoin_advice(directory))
     try:
-        _write_log(directory, node, found, left)
-        kept = _keep_log(directory)
+        _write_log(directory, node, salvaged, remains)
+        old_log = _keep_log(directory)
     except OSError as error:
         raise storage_error(error, f"making a new log in {directory}") from error
     state_swap.commit(disk, state_swap.Swap((state_swap.WAL_DIRECTORY,)))
     state_swap.carry_out(disk)
     state_swap.finish(disk)
-    last = left.base + len(left.entries)
-    lost = f"entries {last + 1} to {left.last_index}" if left.last_index > last else "any later ones"
+    last = remains.base + len(remains.entries)
+    lost = f"entries {last + 1} to {remains.last_index}" if remains.last_index > last else "any later ones"
     yield state_swap.WAL_DIRECTORY, f"{damage.file}: {damage.finding}"
     yield (
         state_swap.WAL_DIRECTORY,
         (
             f"a new log was made. All entries up to {last} are kept, {lost} are given up. "
-            f"The old log is kept as {kept}: delete it when you no longer need "
+            f"The old log is kept as {old_log}: delete it when you no longer need "
             "it"
         ),
     )
@@ -170,10 +170,10 @@ def _write_log(directory: Path, node: NodeIdentity, found: SalvagedRows, left: S
 def _keep_log(directory: Path) -> Path:
     """Keeps the old log as `wal.damaged.N`, using hard links that take no space, and returns that path."""
     names = (directory / f"{state_swap.WAL_DIRECTORY}.damaged.{number}" for number in count(1))
-    kept = next(name for name in names if not name.exists())
-    shutil.copytree(directory / state_swap.WAL_DIRECTORY, kept, copy_function=os.link)
-    RealDisk(directory).sync_directory(kept.name)
-    return kept
+    old_log = next(name for name in names if not name.exists())
+    shutil.copytree(directory / state_swap.WAL_DIRECTORY, old_log, copy_function=os.link)
+    RealDisk(directory).sync_directory(old_log.name)
+    return old_log
 
 
 def _rejoin_advice(directory: Path) -> str:
@@ -279,7 +279,7 @@ def _replace(
             term = frame.term
         entries.close(term, Configuration((node,)))
 
-    kept = salvage.rebuild(directory, found, index, {}, complete)
+    old_file = salvage.rebuild(directory, found, index, {}, complete)
     if damage is not None:
         yield file, damage.finding
     is_whole = found.is_whole and index == found.index
@@ -287,7 +287,7 @@ def _replace(
         file,
         (
             f"a new state was made of {len(found.rows)} rows and {wal.last_index - index} entries of "
-            f"the log{', and nothing is lost' if is_whole else ''}. The old file is kept as {kept}: "
+            f"the log{', and nothing is lost' if is_whole else ''}. The old file is kept as {old_file}: "
             "delete it when you no longer need it"
         ),
     )

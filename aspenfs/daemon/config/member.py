@@ -36,7 +36,7 @@ class MemberSettings:
     async def _mount(self) -> list[Setting]:
         """Returns the options. One that is not given has the value that holds in its place."""
         chunks = chunk_settings.read(self._store)
-        found = []
+        settings = []
         others: dict[str, tuple[Any, str]] = {
             "acl": (self._parts.acl.is_on, CLUSTER),
             "upload": (chunks.upload, CLUSTER),
@@ -46,52 +46,52 @@ class MemberSettings:
             file = str(self._state / peer_settings.FILE_NAME)
             others["listen"] = peer.listen, file
             others["advertise"] = peer.advertise, "detected" if peer.found else file
-            found.append(Setting("name", peer.name, file, "remove the member, and join with --name NAME"))
-        for one in await mount_settings(self._options):
-            other = others.get(one.name.removeprefix("option.")) if one.source == DEFAULT else None
-            found.append(one if other is None else one._replace(value=other[0], source=other[1]))
-        return found
+            settings.append(Setting("name", peer.name, file, "remove the member, and join with --name NAME"))
+        for setting in await mount_settings(self._options):
+            other = others.get(setting.name.removeprefix("option.")) if setting.source == DEFAULT else None
+            settings.append(setting if other is None else setting._replace(value=other[0], source=other[1]))
+        return settings
 
     async def _backup(self) -> list[Setting]:
         command = "aspen backup schedule DIR [OPTIONS]"
         file = self._state / schedule.RECIPIENTS_FILE
-        found = [Setting("backup.directory", None, DEFAULT, command)]
+        settings = [Setting("backup.directory", None, DEFAULT, command)]
         if (plan := schedule.read(self._state)) is not None:
             chosen = (name for name in plan._fields if not name.startswith(("last_", "failure", "disk")))
             values = {name: getattr(plan, name) for name in chosen}
-            found = settings_of("backup", values, command, source=str(self._state / schedule.FILE_NAME))
+            settings = settings_of("backup", values, command, source=str(self._state / schedule.FILE_NAME))
         with suppress(FileNotFoundError):
             public_keys = re.findall(r"(?m)^\s*(age1\w+)", decode_text(file.read_bytes()))
-            found.append(Setting("backup.default_recipients", public_keys, str(file), "edit that file"))
-        return found
+            settings.append(Setting("backup.default_recipients", public_keys, str(file), "edit that file"))
+        return settings
 
     async def _logins(self) -> list[Setting]:
-        found = []
+        settings = []
         file = str(self._state / logins.FILE_NAME)
         for place in chunk_settings.read(self._store).places.values():
             url = place.address.url
             login = without_secrets(logins.find(self._state, place.address))
             command = f"aspen chunks login {shlex.quote(url)}"
-            found += settings_of(f"chunks.login.{url}", login, command, source=file)
-        return found
+            settings += settings_of(f"chunks.login.{url}", login, command, source=file)
+        return settings
 
     async def _members(self) -> list[Setting]:
         members = self._parts.members
         is_on = self._parts.acl.is_recorded
-        found = [Setting("acl", is_on, CLUSTER if is_on else DEFAULT, "mount a member with -o acl")]
+        settings = [Setting("acl", is_on, CLUSTER if is_on else DEFAULT, "mount a member with -o acl")]
         for node, member in members.table().items():
             if self._parts.is_member(node):
                 name = member.name
                 role = members.role(node).replace("leader", "voter")
                 change = f"aspen member {'demote' if role == 'voter' else 'promote'} {name}"
                 move = f"on {name}: aspen restart -o advertise=HOST:PORT"
-                found.append(Setting(f"member.{name}.role", role, CLUSTER, change))
-                found.append(Setting(f"member.{name}.addresses", member.addresses, CLUSTER, move))
+                settings.append(Setting(f"member.{name}.role", role, CLUSTER, change))
+                settings.append(Setting(f"member.{name}.addresses", member.addresses, CLUSTER, move))
         for plan in self._schedules.active():
             values = {name: getattr(plan, name) for name in ("directory", "every", "at", "keep")}
             command = f"on {plan.member}: aspen backup schedule DIR [OPTIONS]"
-            found += settings_of(f"member.{plan.member}.backup", values, command)
-        return found
+            settings += settings_of(f"member.{plan.member}.backup", values, command)
+        return settings
 
     async def _recipients(self) -> list[Setting]:
         recipients = self._schedules.recipients.current()
@@ -105,9 +105,9 @@ class MemberSettings:
         if (place := now.places.get(now.target)) is not None:
             address = place.address
             target = {"target": address.url, "endpoint": address.endpoint, "region": address.region}
-        found = settings_of("chunks", target, "aspen chunks move URL", defaults={"target": "local"})
+        settings = settings_of("chunks", target, "aspen chunks move URL", defaults={"target": "local"})
         for name in ("upload", "cache_bytes"):
             value = getattr(now, name)
             source = DEFAULT if value == getattr(usual, name) else CLUSTER
-            found.append(Setting(f"chunks.{name}", value, source, f"aspen chunks set {name}=VALUE"))
-        return found
+            settings.append(Setting(f"chunks.{name}", value, source, f"aspen chunks set {name}=VALUE"))
+        return settings

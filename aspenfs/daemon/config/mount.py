@@ -18,7 +18,7 @@ _NO_SECRETS: Final = re.compile(r"\w+_(DIR|FILE|BUNDLE|PROFILE|REGION|ARN|DISABL
 
 def without_secrets(variables: Mapping[str, str]) -> dict[str, str]:
     """Hides all values but those that are known to be harmless. Even a proxy's URL may have a password."""
-    return {name: one if _NO_SECRETS.fullmatch(name) else "(hidden)" for name, one in variables.items()}
+    return {name: text if _NO_SECRETS.fullmatch(name) else "(hidden)" for name, text in variables.items()}
 
 
 async def mount_settings(options: MountOptions) -> list[Setting]:
@@ -39,7 +39,7 @@ async def mount_settings(options: MountOptions) -> list[Setting]:
         "path": options.mountpoint,
         "unit": options.unit,
     }
-    found = settings_of("mount", place, anew, source="command line")
+    settings = settings_of("mount", place, anew, source="command line")
     flags = _kernel_flags(options.mountpoint)
     for option in options.described():
         name = option.name
@@ -62,9 +62,9 @@ async def mount_settings(options: MountOptions) -> list[Setting]:
         else:
             target = f" {shlex.quote(options.mountpoint)}" if options.client else ""
             command = f"aspen restart{target} -o {change}"
-        found.append(Setting(f"option.{name}", value, source, command))
+        settings.append(Setting(f"option.{name}", value, source, command))
     variables = {name: value for name, value in os.environ.items() if _VARIABLES.fullmatch(name)}
-    return found + settings_of("variable", without_secrets(variables), anew, source="daemon's environment")
+    return settings + settings_of("variable", without_secrets(variables), anew, source="daemon's environment")
 
 
 def _kernel_flags(mountpoint: str) -> dict[str, bool]:
@@ -76,7 +76,7 @@ def _kernel_flags(mountpoint: str) -> dict[str, bool]:
 
 
 async def client_settings(options: MountOptions, known: ClientCredentials, export: Export) -> list[Setting]:
-    own = {
+    of_client = {
         "name": known.client,
         "login": known.login and repr(known.login),
         "pinned_addresses": known.addresses if known.is_pinned else (),
@@ -84,6 +84,6 @@ async def client_settings(options: MountOptions, known: ClientCredentials, expor
     change = f"on a member: aspen export create --replace {known.export} PATH... [OPTIONS]"
     return [
         *await mount_settings(options),
-        *settings_of("client", own, "aspen attach LINE DIR", source=str(options.client)),
+        *settings_of("client", of_client, "aspen attach LINE DIR", source=str(options.client)),
         *settings_of("export", export.described(), change),
     ]

@@ -35,12 +35,12 @@ def config_commands(
         async def send(scope: str, sources: Sequence[Source]) -> None:
             for source in sources:
                 try:
-                    found = await source()
+                    settings = await source()
                 except (errors.AspenError, OSError) as error:
                     missing.add(str(error))
                     continue
-                for one in found:
-                    await call.item(one._asdict() | {"name": f"{scope}.{one.name}"})
+                for setting in settings:
+                    await call.item(setting._asdict() | {"name": f"{scope}.{setting.name}"})
 
         if wanted != "cluster":
             await send("host", host)

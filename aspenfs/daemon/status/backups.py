@@ -149,8 +149,8 @@ class ClusterSchedules:
     def counted(self, last_ns: int) -> int:
         """Returns the time of the last backup, or if its file is gone, that of the newest that remains."""
         active = self._read()[0].values()
-        if any(last_ns <= (one.gone_ns or 0) for one in active):
-            return max(one.kept_ns or 0 for one in active)
+        if any(last_ns <= (shared.gone_ns or 0) for shared in active):
+            return max(shared.kept_ns or 0 for shared in active)
         return last_ns
 
     async def publish(self, *, forgets: bool = False) -> None:
@@ -160,15 +160,15 @@ class ClusterSchedules:
         except errors.InvalidArgument:  # a warning reports it
             return
         (active, orphaned), key = self._read(), self._key(self._store.node_id)
-        own = plan and SharedSchedule(self._name(), plan.directory, plan.every, plan.at, plan.keep)
-        if own:
-            own = own._replace(recipients=schedule.recipients_of(self._state, plan))
-        others = (one.gone_ns for at, one in active.items() if at != key)
-        if own and self.files.plan == plan and (self.files.gone_ns or any(others)):
-            own = own._replace(gone_ns=self.files.gone_ns, kept_ns=self.files.kept_ns)
-        changes = [delete(one) for one in orphaned if forgets]
-        if own != active.get(key) and self._is_member(self._store.node_id):
-            changes.append(put(key, msgpack.packb(own._asdict())) if own else delete(key))
+        own_schedule = plan and SharedSchedule(self._name(), plan.directory, plan.every, plan.at, plan.keep)
+        if own_schedule:
+            own_schedule = own_schedule._replace(recipients=schedule.recipients_of(self._state, plan))
+        others = (shared.gone_ns for at, shared in active.items() if at != key)
+        if own_schedule and self.files.plan == plan and (self.files.gone_ns or any(others)):
+            own_schedule = own_schedule._replace(gone_ns=self.files.gone_ns, kept_ns=self.files.kept_ns)
+        changes = [delete(orphan) for orphan in orphaned if forgets]
+        if own_schedule != active.get(key) and self._is_member(self._store.node_id):
+            changes.append(put(key, msgpack.packb(own_schedule._asdict())) if own_schedule else delete(key))
         if self._is_member(self._store.node_id):
             with suppress(errors.Corrupt, errors.Diverged):  # the status reports these
                 await self.recipients.offer(active[key].recipients if key in active else None)
@@ -188,8 +188,8 @@ class ClusterSchedules:
                 await self.publish()
         active, orphaned = self._read()
         return [
-            {name: getattr(one, name) for name in _SHOWN} | {"removed": key in orphaned}
-            for key, one in (active | orphaned).items()
+            {name: getattr(shared, name) for name in _SHOWN} | {"removed": key in orphaned}
+            for key, shared in (active | orphaned).items()
             if key != self._key(self._store.node_id)
         ]
 
@@ -209,17 +209,17 @@ class ClusterSchedules:
     def warnings(self, age_ns: int) -> list[conditions.Finding]:
         """Returns the warnings for a host without a schedule. `age_ns` is that of the last backup, or 0."""
         active, orphaned = self._read()
-        for one in active.values():
-            if schedule.is_late(one.every, age_ns):
+        for shared in active.values():
+            if schedule.is_late(shared.every, age_ns):
                 return [
                     conditions.BACKUP_OVERDUE(
-                        f"the scheduled backup of {one.member} is overdue",
+                        f"the scheduled backup of {shared.member} is overdue",
                         "run `aspen status` on that host",
-                        members=[one.member],
+                        members=[shared.member],
                     )
                 ]
         if orphaned and not active and not self._has_continuous_backups():
-            hosts = ", ".join(sorted({one.member for one in orphaned.values()}))
+            hosts = ", ".join(sorted({shared.member for shared in orphaned.values()}))
             return [
                 conditions.BACKUP_UNSCHEDULED(
                     f"no member takes backups: their schedule has ended with the member {hosts}", _ADVICE
@@ -324,8 +324,8 @@ class BackupStatus:
                 conditions.BACKUP_OVERDUE("the scheduled backup is overdue", advice, subject=conditions.HOST)
             ]
         age_ns = self._last_ns and now_ns - self._last_ns
-        if plan is None and self._schedules is not None and (found := self._schedules.warnings(age_ns)):
-            return found
+        if plan is None and self._schedules is not None and (of_others := self._schedules.warnings(age_ns)):
+            return of_others
         last_ns = max(self._last_ns, self._credible(self._point_ns()))
         if last_ns and (days := (now_ns - last_ns) // (86_400 * 10**9)) >= OLD_DAYS:
             return [
@@ -340,5 +340,7 @@ class BackupStatus:
     def figures(self) -> dict[str, int]:
         return {
             "backup_last_timestamp_seconds": self._counted_ns() // 10**9,
-            "backup_overdue": int(any(one.kind != conditions.BACKUP_IN_CONTAINER for one in self.warnings())),
+            "backup_overdue": int(
+                any(warning.kind != conditions.BACKUP_IN_CONTAINER for warning in self.warnings())
+            ),
         }

@@ -42,18 +42,22 @@ class CertificateExpiry:
             await trio.sleep(RETRY_S)
 
     def _served(self) -> dict[str, ValidityPeriod]:
-        return {name: one.validity for name, one in (("http", self._http()), ("etcd", self._etcd)) if one}
+        return {
+            name: certificate.validity
+            for name, certificate in (("http", self._http()), ("etcd", self._etcd))
+            if certificate
+        }
 
     def _ending(self, *, has_expired: bool) -> list[ClusterProblem]:
         now_s = self._clock.time_ns() / 1e9
         kind = conditions.CERTIFICATE_EXPIRED if has_expired else conditions.CERTIFICATE_EXPIRING
         return [
             kind(
-                f"the certificate of {name}_cert= {one.describe(now_s)}",
+                f"the certificate of {name}_cert= {validity.describe(now_s)}",
                 f"renew {self._files[name][0]}; the node loads it by itself",
             )
-            for name, one in self._served().items()
-            if one.is_ending(now_s) and has_expired == (one.end_s <= now_s)
+            for name, validity in self._served().items()
+            if validity.is_ending(now_s) and has_expired == (validity.end_s <= now_s)
         ]
 
     def problems(self) -> list[ClusterProblem]:
@@ -63,10 +67,10 @@ class CertificateExpiry:
         return self._ending(has_expired=False)
 
     def series(self) -> dict[str, float]:
-        ends = {name: one.end_s for name, one in self._served().items()} | {
+        ends = {name: validity.end_s for name, validity in self._served().items()} | {
             "node": self._node_expiry_ns() // 10**9
         }
-        found = {
+        expiries = {
             f'certificate_expiry_timestamp_seconds{{use="{use}"}}': end for use, end in ends.items() if end
         }
-        return found | {"certificates_expiring": len(self.problems() + self.warnings())}
+        return expiries | {"certificates_expiring": len(self.problems() + self.warnings())}

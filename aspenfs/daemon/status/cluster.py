@@ -82,7 +82,8 @@ class ClusterStatus(NamedTuple):
     @property
     def problems(self) -> list[ClusterProblem]:
         return [
-            ClusterProblem(**one) for one in status_fields(self.conditions, self.fields["node"])["problems"]
+            ClusterProblem(**problem)
+            for problem in status_fields(self.conditions, self.fields["node"])["problems"]
         ]
 
 
@@ -127,7 +128,7 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
     is_copying = chunk_store.is_behind and not chunk_store.waiting_for_room  # that is reported as a full disk
     if is_copying and members.is_voter(facts.node):
         warnings.append(_BEHIND)
-    found = facts.conditions.update(problems + warnings, reports)
+    current = facts.conditions.update(problems + warnings, reports)
     shown = [member_for_display(row) for row in rows if row["state"] != "removed"]
     fields: dict[str, Any] = {
         "node": facts.node,
@@ -158,7 +159,7 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
         **_clock_metrics(facts.clocks),
     }
     lag = facts.lags.of(facts.node)
-    return ClusterStatus(fields, found, figures if lag is None else {**figures, "lag": lag})
+    return ClusterStatus(fields, current, figures if lag is None else {**figures, "lag": lag})
 
 
 def _occasional_fields(

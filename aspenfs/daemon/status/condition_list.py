@@ -35,21 +35,23 @@ class ConditionStarts:
         """Returns the conditions for all that `node` finds now."""
         dated = []
         now_ns = self._time_ns()
-        for found in map(OTHER_PROBLEM.by_default, findings):
-            kind = found.kind
-            subject = found.subject
-            reporter = 0 if kind.is_shared or found.members else node
-            for member in found.members or ["" if kind.is_shared else name(node)]:
+        for finding in map(OTHER_PROBLEM.by_default, findings):
+            kind = finding.kind
+            subject = finding.subject
+            reporter = 0 if kind.is_shared or finding.members else node
+            for member in finding.members or ["" if kind.is_shared else name(node)]:
                 since_ns = self._since_ns.get((kind.name, member, subject), now_ns)
-                dated.append(Condition(kind.name, member, kind.severity, since_ns, *found, subject, reporter))
-        self._since_ns = {_key(one): one.since_ns for one in dated}
+                dated.append(
+                    Condition(kind.name, member, kind.severity, since_ns, *finding, subject, reporter)
+                )
+        self._since_ns = {_key(condition): condition.since_ns for condition in dated}
         return dated
 
     def adopt(self, reported: Iterable[Condition]) -> None:
         """Takes the start of a member that has found the same condition earlier."""
-        for one in reported:
-            if one.since_ns < self._since_ns.get(_key(one), 0):
-                self._since_ns[_key(one)] = one.since_ns
+        for condition in reported:
+            if condition.since_ns < self._since_ns.get(_key(condition), 0):
+                self._since_ns[_key(condition)] = condition.since_ns
 
 
 class ConditionList:
@@ -59,7 +61,7 @@ class ConditionList:
         name: Callable[[int], str],
         checks: Callable[[], Sequence[tuple[str, str]]],
         time_ns: Callable[[], int],
-        mark_muted: Callable[[Iterable[Condition]], list[Condition]] = lambda found: list(found),
+        mark_muted: Callable[[Iterable[Condition]], list[Condition]] = lambda unmarked: list(unmarked),
     ) -> None:
         self._mark_muted = mark_muted
         self._node = node
@@ -84,16 +86,20 @@ class ConditionList:
             if report.conditions is None:
                 reported += self._of_older[node].date(report.problems, node, self._name)
             else:
-                self._starts.adopt(one for one in report.conditions if not one.node)
-                reported += (one for one in report.conditions if one.node == node)
-        first_hand = {(one.name, one.member) for one in reported}
-        own = [one for one in self.own() if one.node or (one.name, one.member) not in first_hand]
-        self.latest = _ranked(self._mark_muted(own + reported))
+                self._starts.adopt(condition for condition in report.conditions if not condition.node)
+                reported += (condition for condition in report.conditions if condition.node == node)
+        first_hand = {(condition.name, condition.member) for condition in reported}
+        own_conditions = [
+            condition
+            for condition in self.own()
+            if condition.node or (condition.name, condition.member) not in first_hand
+        ]
+        self.latest = _ranked(self._mark_muted(own_conditions + reported))
         return self.latest
 
 
 def _ranked(conditions: Iterable[Condition]) -> list[Condition]:
-    return sorted(conditions, key=lambda one: one.severity != PROBLEM)
+    return sorted(conditions, key=lambda condition: condition.severity != PROBLEM)
 
 
 def status_fields(conditions: Sequence[Condition], own: int = 0) -> dict[str, list[dict[str, Any]]]:
@@ -101,19 +107,19 @@ def status_fields(conditions: Sequence[Condition], own: int = 0) -> dict[str, li
 
     Those two name another member in their texts, and do not repeat a cause that the node `own` has found too.
     """
-    fields = {"conditions": [one.fields() for one in conditions], "problems": [], "warnings": []}
+    fields = {"conditions": [condition.fields() for condition in conditions], "problems": [], "warnings": []}
     known = set()
-    for one in conditions:
-        cause = one.cause
-        advice = one.advice
+    for condition in conditions:
+        cause = condition.cause
+        advice = condition.advice
         if cause in known:
             continue
-        if one.node in (0, own):
+        if condition.node in (0, own):
             known.add(cause)
         else:
-            cause = f"{one.member}: {cause}"
-            advice = f"on {one.member}: {advice}"
-        fields["problems" if one.severity == PROBLEM else "warnings"].append(
+            cause = f"{condition.member}: {cause}"
+            advice = f"on {condition.member}: {advice}"
+        fields["problems" if condition.severity == PROBLEM else "warnings"].append(
             {"cause": cause, "advice": advice}
         )
     return fields
@@ -121,10 +127,12 @@ def status_fields(conditions: Sequence[Condition], own: int = 0) -> dict[str, li
 
 def series(conditions: Iterable[Condition]) -> Mapping[str, int]:
     quoted = json.JSONEncoder(ensure_ascii=False).encode
-    found = Counter[str]()
-    for one in conditions:
-        labels = f'{{name="{one.name}",member={quoted(one.member)},severity="{one.severity}"}}'
-        found[f"condition{labels}"] += 1
-        if one.is_muted:
-            found[f"condition_muted{labels}"] += 1
-    return found
+    counts = Counter[str]()
+    for condition in conditions:
+        labels = (
+            f'{{name="{condition.name}",member={quoted(condition.member)},severity="{condition.severity}"}}'
+        )
+        counts[f"condition{labels}"] += 1
+        if condition.is_muted:
+            counts[f"condition_muted{labels}"] += 1
+    return counts

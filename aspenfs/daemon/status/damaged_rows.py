@@ -49,12 +49,12 @@ class DamagedRows:
             if not new:
                 continue
             try:
-                found = await trio.to_thread.run_sync(self._find, new)
+                new_places = await trio.to_thread.run_sync(self._find, new)
             except errors.AspenError as error:  # the state is being replaced, or is too damaged to read
                 log.error("damaged on disk: %d rows of the state; they have no names: %s", len(new), error)
                 continue
-            self._places |= found
-            for place in found.values():
+            self._places |= new_places
+            for place in new_places.values():
                 log.error("damaged on disk: %s: %s", place, self._advice)
 
     def _find(self, new: list[bytes]) -> dict[bytes, RowDescription]:

@@ -88,11 +88,13 @@ class NodeStatus:
         chunks = self._chunk_store.stats()
         notified = self._notifier.statistics()
         others = self._cluster()
-        found = [one if with_paths else one.public() for one in others.conditions]
+        visible = [condition if with_paths else condition.public() for condition in others.conditions]
         detailed = condition_list.status_fields(others.conditions, self._store.node_id)
-        listed = condition_list.status_fields(found, self._store.node_id)
-        problems = self._failing_health(found)
-        worst = {one.node: one.cause for one in reversed(found) if fails_health(one)}
+        listed = condition_list.status_fields(visible, self._store.node_id)
+        problems = self._failing_health(visible)
+        worst = {
+            condition.node: condition.cause for condition in reversed(visible) if fails_health(condition)
+        }
         members = [{**row, "cause": worst.get(row["id"], row["cause"])} for row in others.fields["members"]]
         state = str(figures.pop("state"))
         name = str(figures["cluster"])

@@ -108,31 +108,31 @@ class HealthChecks:
 
     def findings(self) -> list[conditions.Finding]:
         """Returns this node's problems and warnings."""
-        found = [*map(conditions.OTHER_PROBLEM.by_default, self._of_node())]
+        findings = [*map(conditions.OTHER_PROBLEM.by_default, self._of_node())]
         now_s = self._clock.monotonic_ns() / 1e9
         for check in self._checks:
             if check.due_s <= now_s:
                 check.run(now_s)
-            found += check.found
-        return found
+            findings += check.found
+        return findings
 
     def __call__(self) -> list[ClusterProblem]:
         """Returns the problems for members of older releases, whose `/health` each of them fails."""
-        return [one for one in self.findings() if conditions.fails_health(one.kind)]
+        return [finding for finding in self.findings() if conditions.fails_health(finding.kind)]
 
     def _space(self) -> list[conditions.Finding]:
         return [] if self._store.condition == "full" else disk.check_space(self._directory)
 
     def _of_node(self) -> list[ClusterProblem]:
-        found = self._condition()
+        problems = self._condition()
         certificates = self._peering.certificates
         if (problem := self._damaged.problem()) is not None:
-            found.append(problem)
+            problems.append(problem)
         if damaged := self._chunks.stats().damaged:
-            found.append(conditions.CHUNKS_DAMAGED(f"{damaged} blobs are damaged on disk", _DAMAGED))
+            problems.append(conditions.CHUNKS_DAMAGED(f"{damaged} blobs are damaged on disk", _DAMAGED))
         if (waiting := self._missing().waiting_for_room) and self._store.condition != "full":
             # The count changes all the time; the cause is the same as long as it lasts.
-            found.append(
+            problems.append(
                 conditions.DISK_FULL(
                     "the disk is full: chunks of files are to be fetched when there is space",
                     f"free some space on it: {waiting} are waiting; meanwhile those files are read "
@@ -140,7 +140,7 @@ class HealthChecks:
                 )
             )
         if not self._has_network and not self._store.is_only_member:
-            found.append(
+            problems.append(
                 conditions.MOUNT_WITHOUT_LOCKS(
                     "an earlier release mounted it without a network: its kernel keeps flock and fcntl "
                     "locks, and on other hosts they fail with ENOLCK",
@@ -150,10 +150,10 @@ class HealthChecks:
         if certificates is not None and (
             problem := certificate_problem(certificates.expires_ns, self._clock.time_ns())
         ):
-            found.append(problem)
+            problems.append(problem)
         if (network := self._peering.network) is not None:
-            found += duplicate_process_problems(network.refused, partial(name_of, self._members))
-        return found
+            problems += duplicate_process_problems(network.refused, partial(name_of, self._members))
+        return problems
 
     def _condition(self) -> list[ClusterProblem]:
         match self._store.condition:

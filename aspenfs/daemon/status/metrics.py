@@ -62,20 +62,20 @@ def timing_series(timings: Timings) -> dict[str, float]:
     """Returns a histogram for each group of requests, and counters for their details and errors."""
     series: dict[str, float] = {}
     groups = new_timings()
-    for (kind, group, detail), one in timings.items():
+    for (kind, group, detail), histogram in timings.items():
         if kind not in _TIMED:
             continue
         _, group_label, counter, detail_label = _TIMED[kind]
         labels = _labels({group_label: group, detail_label: detail})
         if counter:
-            series[counter + labels] = one.count
+            series[counter + labels] = histogram.count
         if kind not in ("http", "sync"):  # HTTP has its codes, and a failed sync stops the node
-            series[f"{kind}_errors_total{labels}"] = one.errors
+            series[f"{kind}_errors_total{labels}"] = histogram.errors
         if detail not in LOCK_WAITS:
-            groups[kind, group, ""] += one
-    for (kind, group, _), one in groups.items():
+            groups[kind, group, ""] += histogram
+    for (kind, group, _), histogram in groups.items():
         name, group_label, *_ = _TIMED[kind]
-        series |= _histogram_series(name + _HISTOGRAM, {group_label: group}, one)
+        series |= _histogram_series(name + _HISTOGRAM, {group_label: group}, histogram)
     return series
 
 
@@ -95,9 +95,9 @@ def _labels(labels: Mapping[str, str]) -> str:
 
 def with_types(figures: Mapping[str, float]) -> Metrics:
     """Returns the status field `metrics`: each value with its type, plus `aspen_build_info`."""
-    found = {f"aspen_{name}": {"type": _type(name), "value": value} for name, value in figures.items()}
+    metrics = {f"aspen_{name}": {"type": _type(name), "value": value} for name, value in figures.items()}
     release = {"type": "gauge", "labels": {"release": installed.release()}, "value": 1}
-    return {**found, "aspen_build_info": release}
+    return {**metrics, "aspen_build_info": release}
 
 
 def for_prometheus(figures: Mapping[str, float]) -> Metrics:

@@ -84,7 +84,7 @@ class Mutes:
         except (errors.Corrupt, errors.Diverged):  # the status must still report just that
             return []
         members = self._members() if rows else {}
-        found = []
+        mutes = []
         for key, row in rows:
             node_and_name = key.removeprefix(_ROWS)
             node = int.from_bytes(node_and_name[:8])
@@ -95,35 +95,37 @@ class Mutes:
             has_expired = mute.until_ns is not None and mute.until_ns <= self._time_ns()
             member_has_left = node != _ALL and node not in members
             if not has_expired and not member_has_left:
-                found.append(mute)
-        return found
+                mutes.append(mute)
+        return mutes
 
     def mark(self, found: Iterable[Condition]) -> list[Condition]:
         """Returns the conditions, with `is_muted` set in those that a mute covers."""
         mutes = self.in_force()
-        return [one._replace(is_muted=any(mute.covers(one) for mute in mutes)) for one in found]
+        return [
+            condition._replace(is_muted=any(mute.covers(condition) for mute in mutes)) for condition in found
+        ]
 
     def series(self) -> dict[str, int]:
         """Returns the metrics by which the alert rules apply mutes to this node's other gauges."""
-        own = self._store.node_id
-        own_name = json.dumps(self._members().get(own, ""), ensure_ascii=False)
-        found = {f"member_info{{member={own_name}}}": 1}
+        own_node = self._store.node_id
+        own_name = json.dumps(self._members().get(own_node, ""), ensure_ascii=False)
+        gauges = {f"member_info{{member={own_name}}}": 1}
         for mute in self.in_force():
-            if mute.node in (_ALL, own):
-                found[f'warning_muted{{name="{mute.name}"}}'] = 1
-        return found
+            if mute.node in (_ALL, own_node):
+                gauges[f'warning_muted{{name="{mute.name}"}}'] = 1
+        return gauges
 
     async def settings(self) -> list[Setting]:
         """Returns the mutes for `aspen config`."""
-        found = []
+        settings = []
         for mute in self.in_force():
             name = f"mute.{mute.name}"
             command = f"aspen unmute {mute.name}"
             if mute.member is not None:
                 name = f"member.{mute.member}.{name}"
                 command += f" --member {shlex.quote(mute.member)}"
-            found.append(Setting(name, mute.fields()["until"] or "for good", CLUSTER, command))
-        return found
+            settings.append(Setting(name, mute.fields()["until"] or "for good", CLUSTER, command))
+        return settings
 
     # --- control methods ---
 
@@ -178,12 +180,12 @@ class Mutes:
     def _node_of(self, member: object) -> int:
         if member is None:
             return _ALL
-        found = [node for node, name in self._members().items() if member in (name, str(node))]
-        if not found:
+        nodes = [node for node, name in self._members().items() if member in (name, str(node))]
+        if not nodes:
             raise errors.NotFound(f"no member {member!r}: `aspen member list` shows them")
-        if len(found) > 1:
-            raise errors.InvalidArgument(f"{len(found)} members are called {member!r}: name one by its id")
-        return found[0]
+        if len(nodes) > 1:
+            raise errors.InvalidArgument(f"{len(nodes)} members are called {member!r}: name one by its id")
+        return nodes[0]
 
 
 def _warning_named(name: object) -> conditions.ConditionKind:

@@ -52,11 +52,11 @@ class NextStart:
         renewal replaces one file after the other.
         """
         checks = self._of_state(), self._of_listeners(), self._of_stores(self._stores()), self._of_boot()
-        found = await trio.to_thread.run_sync(
-            lambda: [one for check in checks for one in check], abandon_on_cancel=True
+        findings = await trio.to_thread.run_sync(
+            lambda: [finding for check in checks for finding in check], abandon_on_cancel=True
         )
-        self._last, self._confirmed = found, [one for one in found if one in self._last]
-        return LOOK_S if found == self._confirmed else _SOON_S
+        self._last, self._confirmed = findings, [finding for finding in findings if finding in self._last]
+        return LOOK_S if findings == self._confirmed else _SOON_S
 
     def warnings(self) -> list[conditions.Finding]:
         return [
@@ -82,7 +82,7 @@ class NextStart:
     def _of_listeners(self) -> Iterator[_Finding]:
         wanted = {name: getattr(self._options, name) for name in ("listen", "http", "etcd", "metrics")}
         with suppress(errors.Corrupt, OSError):  # `_of_state` reports it
-            wanted["listen"] = wanted["listen"] or ((own := settings.read(self._state)) and own.listen)
+            wanted["listen"] = wanted["listen"] or ((saved := settings.read(self._state)) and saved.listen)
         for name, where in wanted.items():
             if where and (host := addresses.parse(where, listen=True).host) and not is_own_address(host):
                 yield f"{name} would fail: this host lacks the address {host}", f"change the option {name}="

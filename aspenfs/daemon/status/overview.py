@@ -38,20 +38,20 @@ class LastHour:
 
     def _sample(self) -> tuple[Histogram, Histogram]:
         timings = self._timings()
-        requests = sum((one for key, one in timings.items() if key[0] in _ENTRANCES), Histogram())
+        requests = sum((histogram for key, histogram in timings.items() if key[0] in _ENTRANCES), Histogram())
         return requests, timings["commit", "", ""]
 
     def minutes(self) -> list[dict[str, float]]:
         """Returns the figures of each minute, the unfinished one first."""
-        found: list[dict[str, float]] = []
+        minutes: list[dict[str, float]] = []
         for end, start in pairwise([self._sample(), *reversed(self._samples)]):
             requests = end[0] - start[0]
             commits = end[1] - start[1]
             mean_ns = commits.count and commits.sum_ns / commits.count
             bound_ns = commits.count and (commits.bound_ns(0.99) or max(BOUNDS_NS[-1], mean_ns))
-            found.append({"requests": requests.count, "failed": requests.errors})
-            found[-1] |= {"commit_mean_ms": mean_ns / 1e6, "commit_p99_ms": bound_ns / 1e6}
-        return found
+            minutes.append({"requests": requests.count, "failed": requests.errors})
+            minutes[-1] |= {"commit_mean_ms": mean_ns / 1e6, "commit_p99_ms": bound_ns / 1e6}
+        return minutes
 
 
 class MemberFigures:
@@ -67,13 +67,13 @@ class MemberFigures:
 
     async def collect(self) -> dict[int, Any]:
         """Returns the figures of the members that answer, by node id."""
-        found = {self._node: await self._answer(self._node, None)}
+        by_node = {self._node: await self._answer(self._node, None)}
 
         async def ask(node: int) -> None:
             with suppress(errors.AspenError):  # it is gone, or has an older release
-                found[node] = await self._peers.request(node, KIND, None, timeout_s=_ANSWER_S)
+                by_node[node] = await self._peers.request(node, KIND, None, timeout_s=_ANSWER_S)
 
         async with trio.open_nursery() as nursery:
             for node in self._peers.connected():
                 nursery.start_soon(ask, node)
-        return found
+        return by_node

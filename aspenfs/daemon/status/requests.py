@@ -127,7 +127,7 @@ class RequestMonitor:
 
     def all_timings(self) -> Timings:
         """Returns a copy of all timings."""
-        copied = {key: Histogram(one.words) for key, one in self.timings.items()}
+        copied = {key: Histogram(histogram.words) for key, histogram in self.timings.items()}
         return copied if self._counts is None else self._counts.timings() | copied
 
     def count_of_users(self) -> int:
@@ -235,13 +235,17 @@ class RequestMonitor:
     def _waiting_rows(self) -> list[dict[str, Any]]:
         """Returns the requests that have waited longest. Those that wait for a lock come last."""
         now_ns = time.monotonic_ns()
-        found = [
-            (now_ns - one.began_ns, *_labels(one.key), one.requester) for one in self.entrances.unanswered
+        waiting = [
+            (now_ns - request.began_ns, *_labels(request.key), request.requester)
+            for request in self.entrances.unanswered
         ]
         of_mount = self._counts.unanswered() if self._counts else []
-        found += [(one.age_ns, one.tree, one.operation, Requester(one.uid, one.thread)) for one in of_mount]
-        late = [one for one in found if one[0] >= _WAITING_NS]
-        late.sort(key=lambda one: (one[2] in LOCK_WAITS, -one[0]))
+        waiting += [
+            (request.age_ns, request.tree, request.operation, Requester(request.uid, request.thread))
+            for request in of_mount
+        ]
+        late = [row for row in waiting if row[0] >= _WAITING_NS]
+        late.sort(key=lambda row: (row[2] in LOCK_WAITS, -row[0]))
         return [
             {
                 **self._program_of(who).fields(),
@@ -279,7 +283,7 @@ class RequestMonitor:
                 past = loads
                 loads = {}
                 seconds = now_s - began_s
-                changes = {key: one - before.get(key, Histogram()) for key, one in now.items()}
+                changes = {key: histogram - before.get(key, Histogram()) for key, histogram in now.items()}
                 before = now
                 began_s = now_s
                 await call.item(
@@ -329,13 +333,13 @@ def _request_rows(changes: Timings) -> list[dict[str, Any]]:
             "kind": kind,
             "group": group,
             "detail": detail,
-            "count": one.count,
-            "errors": one.errors,
-            "seconds": one.sum_ns / 1e9,
-            "p99_seconds": (bound_ns := one.bound_ns(0.99)) and bound_ns / 1e9,
+            "count": histogram.count,
+            "errors": histogram.errors,
+            "seconds": histogram.sum_ns / 1e9,
+            "p99_seconds": (bound_ns := histogram.bound_ns(0.99)) and bound_ns / 1e9,
         }
-        for (kind, group, detail), one in sorted(changes.items(), key=lambda item: -item[1].count)
-        if one.count
+        for (kind, group, detail), histogram in sorted(changes.items(), key=lambda item: -item[1].count)
+        if histogram.count
     ]
 
 
@@ -348,13 +352,13 @@ async def _caller_rows(loads: dict[_Program, _Load]) -> list[dict[str, Any]]:
     for number, (program, load) in enumerate(loads.items(), 1):
         if not number % _PAGE:
             await trio.lowlevel.checkpoint()
-        own = program
+        counted_for = program
         process = CALLERS.process(program.pid)
         if process is not None and not process.is_exiting:
-            own = _program(program.pid, program.uid)  # it may have run another program since
+            counted_for = _program(program.pid, program.uid)  # it may have run another program since
         elif (parent := _program(program.parent, program.uid)).command:
-            children.setdefault(own := parent, Counter())[program.command] += load.groups.total()
-        total = rows.setdefault(own, _Load())
+            children.setdefault(counted_for := parent, Counter())[program.command] += load.groups.total()
+        total = rows.setdefault(counted_for, _Load())
         total.groups += load.groups
         total.errors += load.errors
         total.sum_ns += load.sum_ns
@@ -420,12 +424,12 @@ class _Paths:
         if isinstance(inode, bytes):
             return b"/".join([inode, *names])
         while inode != ROOT_INODE:
-            if len(names) > _DEPTH_MAX or (found := self._name_of(inode)) is None:
+            if len(names) > _DEPTH_MAX or (link := self._name_of(inode)) is None:
                 names.append(b"#%d" % inode)
                 if self._inodes.root_number == ROOT_INODE:  # the mount shows all trees
                     names.append(self._inodes.locate(inode)[0].name.encode())
                 break
-            inode, name = found
+            inode, name = link
             names.append(name)
         return b"/".join(reversed(names)) or b"."
 
@@ -434,8 +438,8 @@ class _Paths:
         tree, ino = inodes.locate(inode)
         if ino == tree.root and tree in inodes.trees:
             return ROOT_INODE, tree.name.encode()
-        if found := inodes.names.directories.get(inode) or self._names.get(inode):
-            return found
+        if link := inodes.names.directories.get(inode) or self._names.get(inode):
+            return link
         if entries := inodes.names.of(inode):
             return entries[-1].name
         if tree.inotify is not None and inodes.knows(inode):

@@ -89,10 +89,10 @@ def _start(from_revision: int | None, after: str | None) -> StreamPosition | Non
         return None if from_revision is None else StreamPosition(from_revision)
     if from_revision is not None:
         raise click.UsageError("give either --after or --from-revision.")
-    found = StreamPosition.after(after)
-    if found is None:
+    position = StreamPosition.after(after)
+    if position is None:
         raise click.UsageError("--after takes the id of an event, such as 1207.0.")
-    return found
+    return position
 
 
 def _print(event: StreamEvent, as_json: bool) -> None:
@@ -102,7 +102,7 @@ def _print(event: StreamEvent, as_json: bool) -> None:
     fields = [f"{name}={to_json(value)}" for name, value in event.data.items() if name not in _IN_SUBJECT]
     words = [
         escape_bytes(event.subject.encode()),
-        *(escape_bytes(one.encode(), limit=_FIELD_SHOWN_MAX) for one in fields),
+        *(escape_bytes(field.encode(), limit=_FIELD_SHOWN_MAX) for field in fields),
     ]
     print_bytes([" ".join([event.id, event.type, *words]).encode(), b"\n"])
 

@@ -60,10 +60,10 @@ async def log_changes(store: Store, seen: ObservedCluster) -> None:
     reached = dict(logged.members)
     for node, member in sorted({**logged.members, **seen.members}.items()):
         old, new = logged.members.get(node), seen.members.get(node)
-        found = [_notice(kind, node, member, data) for kind, data in member_changes(old, new)]
-        if len(notices) + len(found) >= TXN_OPS_MAX:
+        of_member = [_notice(kind, node, member, data) for kind, data in member_changes(old, new)]
+        if len(notices) + len(of_member) >= TXN_OPS_MAX:
             break  # the next call logs the rest
-        notices += found
+        notices += of_member
         if new is None:
             del reached[node]
         else:

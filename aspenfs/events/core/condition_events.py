@@ -52,8 +52,12 @@ class ConditionLog:
             self.reset()
             return
         raised = _read_raised(head, row)
-        current = {(one.name, one.member): one for one in conditions if not one.is_muted}
-        muted = {(one.name, one.member) for one in conditions if one.is_muted}
+        current = {
+            (condition.name, condition.member): condition
+            for condition in conditions
+            if not condition.is_muted
+        }
+        muted = {(condition.name, condition.member) for condition in conditions if condition.is_muted}
         begun = [key for key in current if key not in raised][: _RAISED_MAX - len(raised)]
         changed = _ended(raised, current, muted, seen) + begun
         notices = []
@@ -65,7 +69,9 @@ class ConditionLog:
                 raised[key] = _data(current[key])
                 notices.append(("condition.raise", raised[key]))
         if notices:
-            puts = [put(NOTICE + bytes([place]), msgpack.packb(one)) for place, one in enumerate(notices)]
+            puts = [
+                put(NOTICE + bytes([place]), msgpack.packb(notice)) for place, notice in enumerate(notices)
+            ]
             await self._store.txn(
                 [exists(HEAD), compare_mod_revision(RAISED, EQUAL, row.mod_revision if row else 0)],
                 [*puts, put(RAISED, msgpack.packb([*raised.values()]))],
@@ -81,7 +87,7 @@ def _read_raised(head: Record, row: Record | None) -> dict[_Key, dict[str, Any]]
     """Returns the data of the `condition.raise` of each condition that is raised in the present journal."""
     # A leader of an older release leaves the row behind when it stops the journal.
     rows = msgpack.unpackb(row.value) if row and row.mod_revision > head.create_revision else ()
-    return {(one["name"], one["member"] or ""): one for one in rows}
+    return {(data["name"], data["member"] or ""): data for data in rows}
 
 
 def _ended(

@@ -51,10 +51,10 @@ class StreamPosition(NamedTuple):
     @classmethod
     def after(cls, id_: str) -> "StreamPosition | None":
         """Returns the position after an event's id or a `preceding_id`, or None if the text is neither."""
-        found = re.fullmatch(r"([0-9]{1,18})\.([0-9]{1,9}|gap|end)", id_.strip())
-        if found is None:
+        match = re.fullmatch(r"([0-9]{1,18})\.([0-9]{1,9}|gap|end)", id_.strip())
+        if match is None:
             return None
-        return cls(int(found[1]), int(found[2]) + 1) if found[2].isdigit() else cls(int(found[1]) + 1)
+        return cls(int(match[1]), int(match[2]) + 1) if match[2].isdigit() else cls(int(match[1]) + 1)
 
     @property
     def preceding_id(self) -> str:
@@ -153,4 +153,4 @@ def _attribute(envelope: object, name: str, kind: type) -> Any:
 
 def subject_of(path: bytes) -> str:
     r"""Returns `path` as text, with \xNN for control characters and for bytes that are not UTF-8."""
-    return _CONTROLS.sub(lambda found: f"\\x{ord(found[0]):02x}", path.decode(errors="backslashreplace"))
+    return _CONTROLS.sub(lambda match: f"\\x{ord(match[0]):02x}", path.decode(errors="backslashreplace"))

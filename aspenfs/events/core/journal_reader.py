@@ -63,13 +63,13 @@ def page(store: Store, first: int, last: int) -> list[JournalEntry]:
     """Returns the earliest journal entries of the revisions [first, last]: a bounded number, each of them
     whole.
     """
-    found: list[JournalEntry] = []
+    entries: list[JournalEntry] = []
     count = 0
     rows = store.scan(journal.row_key(first), journal.row_key(last + 1))
     for _, group in groupby(rows, key=lambda row: row[1].mod_revision):
         parts = [journal.unpack(record) for _, record in group]
-        found.append(parts[0]._replace(changes=[change for part in parts for change in part.changes]))
-        count += len(found[-1].changes)
+        entries.append(parts[0]._replace(changes=[change for part in parts for change in part.changes]))
+        count += len(entries[-1].changes)
         if count >= _PAGE_CHANGES:
             break
-    return found
+    return entries

@@ -49,13 +49,13 @@ class EventSelection:
 
 
 def _matching(pattern: str) -> list[str]:
-    found = [name for name in TYPES if fnmatchcase(name, pattern)]
-    if not found:
+    names = [name for name in TYPES if fnmatchcase(name, pattern)]
+    if not names:
         area = pattern.partition(".")[0] + "."
         offers = [name for name in TYPES if name.startswith(area)] or dict.fromkeys(
             name.partition(".")[0] + ".*" for name in TYPES if name != GAP
         )
         raise errors.InvalidArgument(f"no event type matches {pattern!r:.80}: use {', '.join(offers)}")
-    if len(found) > 1 and CHECK_REPORTED in found:
-        found.remove(CHECK_REPORTED)
-    return found
+    if len(names) > 1 and CHECK_REPORTED in names:
+        names.remove(CHECK_REPORTED)
+    return names

@@ -107,24 +107,24 @@ class EventStream:
 
     async def _read(self, position: StreamPosition, selection: EventSelection) -> EventPage:
         rows = tuple(prefix for decoder in self._needed(selection) for prefix in decoder.rows)
-        found: list[StreamEvent] = []
+        selected: list[StreamEvent] = []
         end_ns = self.clock.monotonic_ns() + _PAGE_NS
         committed = await self._committed()
         leap = journal_reader.next_leap(self.store, position.revision)
         page = journal_reader.page(self.store, position.revision, leap.start - 1 if leap else committed)
         if leap and not page:
-            return EventPage(found, StreamPosition(leap.start))
+            return EventPage(selected, StreamPosition(leap.start))
         for entry in page:
             if any(change.key.startswith(rows) for change in entry.changes):
                 first = position.ordinal if entry.revision == position.revision else 0
                 for event in filter(selection.matches, (await self._events(entry))[first:]):
-                    found.append(event)
-                    if len(found) == PAGE_EVENTS_MAX:
-                        return EventPage(found, event.following)
+                    selected.append(event)
+                    if len(selected) == PAGE_EVENTS_MAX:
+                        return EventPage(selected, event.following)
             position = StreamPosition(entry.revision + 1)
             if self.clock.monotonic_ns() > end_ns:
                 break
-        return EventPage(found, position)
+        return EventPage(selected, position)
 
     async def _events(self, entry: JournalEntry) -> list[StreamEvent]:
         """Decodes an entry with all decoders, because ordinals must not depend on a selection. The result is
@@ -132,10 +132,10 @@ class EventStream:
         """
         if (cached := self._decoded.get(entry.revision)) is not None:
             return cached
-        found: list[StreamEvent] = []
+        decoded: list[StreamEvent] = []
         for decoder in self._decoders:
             if changes := [change for change in entry.changes if change.key.startswith(decoder.rows)]:
-                found += await decoder.decode(entry._replace(changes=changes))
+                decoded += await decoder.decode(entry._replace(changes=changes))
         events = [
             replace(
                 event,
@@ -143,9 +143,9 @@ class EventStream:
                 ordinal=ordinal,
                 time_ns=entry.time_ns,
                 source=self.source,
-                is_last=ordinal == len(found) - 1,
+                is_last=ordinal == len(decoded) - 1,
             )
-            for ordinal, event in enumerate(found)
+            for ordinal, event in enumerate(decoded)
         ]
         # A revision with more events than the cache holds is read in many pages, so it is kept all the same.
         return self._decoded.keep(entry.revision, events, min(len(events) or 1, _CACHED_EVENTS_MAX))
@@ -178,8 +178,10 @@ class EventStream:
     def shows(self, user: LocalUser, selection: EventSelection, event: StreamEvent) -> bool:
         """Returns whether a local user may see an event of `selection`. Raises Compacted."""
         return any(
-            one.shows and event.type.startswith(one.types) and one.shows(user, selection.prefix, event)
-            for one in self._decoders
+            decoder.shows
+            and event.type.startswith(decoder.types)
+            and decoder.shows(user, selection.prefix, event)
+            for decoder in self._decoders
         )
 
     async def check_user_start(self, user: LocalUser, selection: EventSelection, revision: int) -> None:
@@ -189,7 +191,7 @@ class EventStream:
                 await decoder.check_start(user, selection.prefix, revision)
 
     def _needed(self, selection: EventSelection) -> list[EventDecoder]:
-        return [one for one in self._decoders if selection.may_match(one.types, one.subjects)]
+        return [decoder for decoder in self._decoders if selection.may_match(decoder.types, decoder.subjects)]
 
     async def _committed(self) -> int:
         """Returns the revision that is already committed. Waiting for a later one would force a sync for each

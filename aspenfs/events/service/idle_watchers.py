@@ -82,7 +82,7 @@ class IdleWatchers:
             return  # a watcher of other events came meanwhile: read again
         count = self._sizes.total()
         for event in page.events:
-            self._wake([one for one in self._near(event) if one.selection.matches(event)])
+            self._wake([watcher for watcher in self._near(event) if watcher.selection.matches(event)])
         self._position = page.following
         self._report_s = min(self._report_s, trio.current_time() + REPORT_S * self._sizes.total())
         if count == self._sizes.total() and not self._stream.has_more(self._position, committed):

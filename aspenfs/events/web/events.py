@@ -65,8 +65,8 @@ def _single(exchange: ApiExchange, name: str) -> str | None:
 
 
 def _types(exchange: ApiExchange) -> list[str]:
-    given = exchange.fields.get("type", [])
-    patterns: list[str] = [given] if isinstance(given, str) else given
+    field = exchange.fields.get("type", [])
+    patterns: list[str] = [field] if isinstance(field, str) else field
     if any(len(pattern) > _PATTERN_CHARS_MAX for pattern in patterns):
         raise errors.InvalidArgument(f"a type has at most {_PATTERN_CHARS_MAX} characters")
     return patterns

@@ -124,9 +124,9 @@ def save(operations: Iterable[HistoryOperation], file: TextIO) -> None:
     """Writes operations as JSON lines, so that histories recorded by several real processes can be merged and
     checked.
     """
-    for one in operations:
-        returned = one.returned if one.known else None
-        row = (one.process, one.name, one.arguments, one.result, one.called, returned)
+    for call in operations:
+        returned = call.returned if call.known else None
+        row = (call.process, call.name, call.arguments, call.result, call.called, returned)
         file.write(json.dumps(_to_json(row)) + "\n")
 
 

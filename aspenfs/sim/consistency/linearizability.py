@@ -108,8 +108,8 @@ class _Timeline:
 
     def __init__(self, operations: Sequence[HistoryOperation]) -> None:
         # At one time calls come before returns: what touches overlaps.
-        events = [(one.called, 0, number) for number, one in enumerate(operations)]
-        events += [(one.returned, 1, number) for number, one in enumerate(operations)]
+        events = [(call.called, 0, number) for number, call in enumerate(operations)]
+        events += [(call.returned, 1, number) for number, call in enumerate(operations)]
         events.sort()
         size = len(events)
         self.operation = [-1] + [number for _, _, number in events]
@@ -125,16 +125,16 @@ class _Timeline:
         """Unlinks the call at `place` and its return from the list."""
         following = self.next
         previous = self.previous
-        for one in (place, self.return_of[self.operation[place]]):
-            before, after = previous[one], following[one]
+        for event in (place, self.return_of[self.operation[place]]):
+            before, after = previous[event], following[event]
             following[before] = after
             previous[after] = before
 
     def unlift(self, place: int) -> None:
         following = self.next
         previous = self.previous
-        for one in (self.return_of[self.operation[place]], place):
-            following[previous[one]] = previous[following[one]] = one
+        for event in (self.return_of[self.operation[place]], place):
+            following[previous[event]] = previous[following[event]] = event
 
 
 class _Frame(NamedTuple):
@@ -168,9 +168,9 @@ class _Search:
 
     def __init__(self, operations: Sequence[HistoryOperation], model: SequentialModel) -> None:
         self.model = model = model.within(operations)
-        self.known = [one for one in operations if one.known]
-        loose = [one for one in operations if not one.known and model.changes(one)]
-        self.loose = sorted(loose, key=lambda one: one.called)
+        self.known = [call for call in operations if call.known]
+        loose = [call for call in operations if not call.known and model.changes(call)]
+        self.loose = sorted(loose, key=lambda call: call.called)
         self.line = _Timeline(self.known)
         self.steps = 0
         self.state: Any = model.initial()
@@ -196,9 +196,9 @@ class _Search:
             if self.steps > steps_max:
                 return self._verdict("unknown")
             if is_call[place]:
-                one = known[number := operation_at[place]]
+                call = known[number := operation_at[place]]
                 self.steps += 1
-                fits, after = model.step(self.state, one, one.result)
+                fits, after = model.step(self.state, call, call.result)
                 if fits and self._visit(placed := self.placed | 1 << number, after, self.used):
                     self._push(place)
                     self.state = after
@@ -236,13 +236,13 @@ class _Search:
         """Queues in `waiting` each new state that results from one more call of unknown outcome made by the
         time `before`.
         """
-        for number, one in enumerate(self.loose):
-            if one.called > before:
+        for number, call in enumerate(self.loose):
+            if call.called > before:
                 return
             if self.used >> number & 1:
                 continue
             self.steps += 1
-            fits, after = self.model.step(self.state, one, UNKNOWN)
+            fits, after = self.model.step(self.state, call, UNKNOWN)
             used = self.used | 1 << number
             if fits and after != self.state and self._visit(self.placed, after, used):
                 self.waiting.append(_Loose(after, used, (*self.chain, number)))
@@ -263,8 +263,10 @@ class _Search:
         return order + [self.loose[number] for number in self.chain]
 
     def _verdict(self, outcome: Outcome) -> LinearizabilityVerdict:
-        placed = {id(one) for one in self.longest}
-        left = [one for one in (*self.known, *self.loose) if id(one) not in placed]
-        first_return = min(one.returned for one in left)
-        stuck = sorted((one for one in left if one.called <= first_return), key=lambda one: one.called)
+        placed = {id(call) for call in self.longest}
+        unplaced = [call for call in (*self.known, *self.loose) if id(call) not in placed]
+        first_return = min(call.returned for call in unplaced)
+        stuck = sorted(
+            (call for call in unplaced if call.called <= first_return), key=lambda call: call.called
+        )
         return LinearizabilityVerdict(outcome, (), self.longest, stuck, self.longest_state, 0, self.steps)

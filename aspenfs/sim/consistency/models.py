@@ -84,7 +84,7 @@ class AppendListModel:
         return ()
 
     def within(self, operations: Sequence[HistoryOperation]) -> SequentialModel:
-        answers = [one.result for one in operations if one.name == "read" and one.known]
+        answers = [call.result for call in operations if call.name == "read" and call.known]
         return AppendListModel(max(answers, key=len, default=()))
 
     def keys(self, operation: HistoryOperation) -> Sequence[Hashable]:

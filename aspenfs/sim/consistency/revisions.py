@@ -49,12 +49,12 @@ def check_answers(answers: Sequence[RevisionedCall], log: Sequence[LogChange]) -
         for key, value in change.events:
             history.setdefault(key, []).append((change.revision, value))
     last = log[-1].revision if log else 0
-    reads = (one for one in answers if one.write is None and one.returned != NEVER)
-    for one in sorted(reads, key=lambda one: one.revision):
-        if one.revision > last:
-            wrong.append(f"a read at revision {one.revision}, but the log ends with {last}")
-        elif (there := value_at(history.get(one.key, []), one.revision)) != one.seen:
-            wrong.append(f"read of {one.key!r} at {one.revision} gave {one.seen!r}; it was {there!r}")
+    reads = (call for call in answers if call.write is None and call.returned != NEVER)
+    for read in sorted(reads, key=lambda read: read.revision):
+        if read.revision > last:
+            wrong.append(f"a read at revision {read.revision}, but the log ends with {last}")
+        elif (there := value_at(history.get(read.key, []), read.revision)) != read.seen:
+            wrong.append(f"read of {read.key!r} at {read.revision} gave {read.seen!r}; it was {there!r}")
     return wrong
 
 
@@ -81,10 +81,10 @@ def _writes_in_log(answers: Iterable[RevisionedCall], log: Iterable[LogChange]) 
         if change.write in at:
             wrong.append(f"{change.write!r} was applied twice: at {at[change.write]} and {change.revision}")
         at[change.write] = change.revision
-    for one in answers:
-        if one.write is not None and one.returned != NEVER and at.get(one.write) != one.revision:
-            found = f"the log has it at {at[one.write]}" if one.write in at else "it is not in the log"
-            wrong.append(f"{one.write!r} was acknowledged at revision {one.revision}, but {found}")
+    for call in answers:
+        if call.write is not None and call.returned != NEVER and at.get(call.write) != call.revision:
+            in_log = f"the log has it at {at[call.write]}" if call.write in at else "it is not in the log"
+            wrong.append(f"{call.write!r} was acknowledged at revision {call.revision}, but {in_log}")
     return wrong
 
 
@@ -94,21 +94,21 @@ def _real_time(answers: Iterable[RevisionedCall]) -> list[str]:
     """
     wrong = []
     events: list[tuple[float, int, int, RevisionedCall]] = []
-    for number, one in enumerate(answers):
-        if one.returned != NEVER:
-            events += [(one.called, 0, number, one), (one.returned, 1, number, one)]
+    for number, call in enumerate(answers):
+        if call.returned != NEVER:
+            events += [(call.called, 0, number, call), (call.returned, 1, number, call)]
     events.sort(key=lambda event: event[:3])
     floor = 0
     floors: dict[int, int] = {}
-    for _, is_return, number, one in events:
+    for _, is_return, number, call in events:
         if not is_return:
             floors[number] = floor
             continue
         before = floors.pop(number)
-        if one.revision < before or (one.write is not None and one.revision == before):
-            what = f"write {one.write!r}" if one.write is not None else f"read of {one.key!r}"
-            wrong.append(f"{what} stands at {one.revision}, after {before} had been answered to somebody")
-        floor = max(floor, one.revision)
+        if call.revision < before or (call.write is not None and call.revision == before):
+            what = f"write {call.write!r}" if call.write is not None else f"read of {call.key!r}"
+            wrong.append(f"{what} stands at {call.revision}, after {before} had been answered to somebody")
+        floor = max(floor, call.revision)
     return wrong
 
 
@@ -169,7 +169,7 @@ def _wanted(watch: WatchRecord, log: Mapping[int, LogChange], revision: int) -> 
     if change is None:
         return []
     start, end = watch.start, watch.end
-    return [one for one in change.events if start <= one[0] and (not end or one[0] < end)]
+    return [event for event in change.events if start <= event[0] and (not end or event[0] < end)]
 
 
 def _missing(watch: WatchRecord, log: Mapping[int, LogChange], first: int, last: int) -> list[str]:

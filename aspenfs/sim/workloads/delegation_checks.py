@@ -57,7 +57,7 @@ class DelegationChecker:
         """Returns whether all of the host's transactions at the positions `after` + 1 to `last` are
         committed.
         """
-        return all(one.is_committed for one in self.answers[host][after:last])
+        return all(txn.is_committed for txn in self.answers[host][after:last])
 
     def _holder(self, inode: Record | None) -> int:
         """Returns the node that holds the inode with this row, according to the committed grants, or 0 if
@@ -109,12 +109,12 @@ class DelegationChecker:
         answers = self._epochs[epoch]
         writer = writers.find(self._rows, node)
         group = answers[after:last]
-        skips = any(one.epoch == epoch and not one.is_committed for one in answers[:after][-1:])
-        repeats = any(one.is_committed or one.is_reported_lost for one in group)
+        skips = any(txn.epoch == epoch and not txn.is_committed for txn in answers[:after][-1:])
+        repeats = any(txn.is_committed or txn.is_reported_lost for txn in group)
         if skips or repeats or writer is None or writer.lease != epoch:
             raise Violation("files-prefix", f"{after + 1} to {last} of node {node} take effect at {writer}")
-        for one in group:
-            one.is_committed = True
+        for txn in group:
+            txn.is_committed = True
         return group
 
     def _check_effect(self, index: int, group: Sequence[AcceptedTxnRecord], events: Sequence[Event]) -> None:
@@ -122,8 +122,8 @@ class DelegationChecker:
         host exposed.
         """
         answered = {key: _value(self._rows.get(key)) for key, _, _ in _of_inodes(events)}
-        for one in group:
-            for key, record, previous in one.events:
+        for txn in group:
+            for key, record, previous in txn.events:
                 if answered.get(key, _value(self._rows.get(key))) != _value(previous):
                     raise Violation("files-effect", f"entry {index} was evaluated on another {key!r}")
                 answered[key] = _value(record)
@@ -136,8 +136,8 @@ class DelegationChecker:
         """Checks that every transaction that left the host's queue was either committed or reported
         as lost.
         """
-        for position, one in enumerate(self.answers[host][: host.store.ahead.settled], 1):
-            if not (one.is_committed or one.is_reported_lost):
+        for position, txn in enumerate(self.answers[host][: host.store.ahead.settled], 1):
+            if not (txn.is_committed or txn.is_reported_lost):
                 raise Violation("files-silence", f"node {host.node} has lost {position} without a report")
 
 

@@ -109,7 +109,7 @@ class FileWorkload:
     @property
     def busy(self) -> bool:
         members = self.cluster.members()
-        return any(not one.is_done and one.host.process in members for one in self._programs)
+        return any(not program.is_done and program.host.process in members for program in self._programs)
 
     def figures(self) -> Counter[str]:
         """Returns the delegation metrics summed over all hosts, without those that are 0."""
@@ -129,8 +129,8 @@ class FileWorkload:
         for call, host, after, last in self.returned:
             if not self.checker.has_committed(host, after, last):
                 operations[call.position] = operations[call.position]._replace(returned=NEVER)
-        _check_order([one for one in operations if one.name in ("append", "read")], AppendListModel())
-        _check_order([one for one in operations if one.name not in ("append", "read")], DirectoryModel())
+        _check_order([call for call in operations if call.name in ("append", "read")], AppendListModel())
+        _check_order([call for call in operations if call.name not in ("append", "read")], DirectoryModel())
 
 
 def _check_order(operations: list[HistoryOperation], model: SequentialModel) -> None:

@@ -143,8 +143,8 @@ class JournalWorkload:
             page = await stream.read(position, _OF_KEYS, gaps=True)
         finally:
             stream.leave()
-        some = page.events[: self._rng.randint(1, 6)]
-        return page if len(some) == len(page.events) else EventPage(some, some[-1].following)
+        prefix = page.events[: self._rng.randint(1, 6)]
+        return page if len(prefix) == len(page.events) else EventPage(prefix, prefix[-1].following)
 
     async def _work(self) -> None:
         async def step(stream: EventStream) -> bool:
@@ -192,18 +192,20 @@ class JournalWorkload:
             (revision, ordinal, key[2:].decode(), None if value is None else json_bytes("v", value)["v"])
             for revision, change in sorted(self._cluster.log.items())
             if revision >= start.revision
-            for ordinal, (key, value) in enumerate(one for one in change.events if one[0].startswith(b"k/"))
+            for ordinal, (key, value) in enumerate(
+                pair for pair in change.events if pair[0].startswith(b"k/")
+            )
         ]
         for event in events:
             if event.type == GAP:
                 first, last = event.data["from_revision"], event.data["to_revision"]
                 if not first <= last < oldest:
                     raise Violation("journal-gap", f"{who}: revisions {first} to {last} were not trimmed")
-                due = [one for one in due if not first <= one[0] <= last]
+                due = [expected for expected in due if not first <= expected[0] <= last]
                 continue
-            found = event.revision, event.ordinal, event.data["key"], event.data.get("value")
-            if due[:1] != [found]:
-                raise Violation("journal-events", f"{who} got {found} in place of {due[:1]}")
+            received = event.revision, event.ordinal, event.data["key"], event.data.get("value")
+            if due[:1] != [received]:
+                raise Violation("journal-events", f"{who} got {received} in place of {due[:1]}")
             del due[0]
         if due and due[0][0] <= self._last_revision:
             raise Violation("journal-events", f"{who} never got {due[0]}")

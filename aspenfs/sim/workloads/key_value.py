@@ -258,8 +258,8 @@ class SimClient:
 
     def _append(self) -> None:
         key, value = self._list(), self.workload.value()
-        then = [types.merge(key, types.append(value))]
-        self._change(1, "append", (key, value), value, [], then, lambda result: None)
+        operations = [types.merge(key, types.append(value))]
+        self._change(1, "append", (key, value), value, [], operations, lambda result: None)
 
     def _create(self) -> None:
         (path,), inode = self._names(1), self.workload.value()
@@ -430,7 +430,9 @@ class SimClient:
         """Records a write for the check against the log, unless it only deleted missing keys and so left no
         trace there.
         """
-        if any(op[0] != types.DELETE or found for op, found in zip(then, result.responses, strict=True)):
+        if any(
+            op[0] != types.DELETE or response for op, response in zip(then, result.responses, strict=True)
+        ):
             self.workload.answers.append(
                 RevisionedCall(called, self.workload.instant(), result.revision, write)
             )
@@ -584,7 +586,7 @@ class SimWatcher:
 
         async def follow() -> None:
             async for batch in watcher:
-                events = [(one.key, one.record.value if one.record else None) for one in batch.events]
+                events = [(event.key, event.record.value if event.record else None) for event in batch.events]
                 batches.append(LogChange(batch.revision, events))
                 self.next = batch.revision + 1
 

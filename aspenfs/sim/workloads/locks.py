@@ -83,14 +83,14 @@ class LockWorkload:
     @property
     def busy(self) -> bool:
         members = self.cluster.members()
-        return any(not one.is_done and one.host.process in members for one in self._programs)
+        return any(not program.is_done and program.host.process in members for program in self._programs)
 
     def all_figures(self) -> Counter[str]:
         """Returns the counts of the programs and of all hosts, without those that are 0."""
-        hosts = [one.host.tree.locks.delegations for one in self._programs[::_PROGRAMS]]
-        taken = sum(one.taken for one in hosts)
-        grants = sum(one.grants for one in hosts)
-        return self.figures + Counter(lock_delegations=taken, locks_without_commit=grants)
+        hosts = [program.host.tree.locks.delegations for program in self._programs[::_PROGRAMS]]
+        taken_count = sum(host.taken for host in hosts)
+        grants = sum(host.grants for host in hosts)
+        return self.figures + Counter(lock_delegations=taken_count, locks_without_commit=grants)
 
     def _on_applied(self, entry: Entry, events: Sequence[Event]) -> None:
         for key, record, _ in events:
@@ -128,7 +128,7 @@ class LockWorkload:
 
     def is_live(self, host: SimFilesMount, session: int) -> bool:
         """Whether a session exists in the committed log, and its node is a member on every node."""
-        is_member = all(host.node in one.configuration.members for one in self.cluster.members())
+        is_member = all(host.node in member.configuration.members for member in self.cluster.members())
         return is_member and self.exists(host, session)
 
     def exists(self, host: SimFilesMount, session: int) -> bool:
@@ -137,7 +137,7 @@ class LockWorkload:
     def claim(self, host: SimFilesMount, ino: int, lock: Lock) -> Claim:
         """Records the start of a request."""
         new = Claim(host, ino, lock, host.tree.orphans.session.created)
-        self._claims = [one for one in self._claims if one.host.process.alive or self._has_session(one.host)]
+        self._claims = [old for old in self._claims if old.host.process.alive or self._has_session(old.host)]
         for other in self._claims:
             if other.ino == ino and conflict(other.lock, lock):
                 other.rivals.append(new)
@@ -243,13 +243,15 @@ class LockProgram:
     async def _test(self, ino: int, wanted: Lock) -> None:
         workload = self._workload
         claim = workload.claim(self.host, ino, wanted)
-        held = [one for one in claim.rivals if one.is_held]
+        held = [rival for rival in claim.rivals if rival.is_held]
         with suppress(*_FAILURES):
             await self.host.store.barrier()
-            found = await self._tree.test_lock(ino, wanted)
-            if found is not None and not claim.rivals:
-                raise Violation("locks-refused", f"F_GETLK on node {self.host.node} finds {found}")
-            if found is None and any(one.is_held and workload.is_live(one.host, one.session) for one in held):
+            blocker = await self._tree.test_lock(ino, wanted)
+            if blocker is not None and not claim.rivals:
+                raise Violation("locks-refused", f"F_GETLK on node {self.host.node} finds {blocker}")
+            if blocker is None and any(
+                rival.is_held and workload.is_live(rival.host, rival.session) for rival in held
+            ):
                 raise Violation("locks-hidden", f"F_GETLK on node {self.host.node} misses a lock on {ino}")
         workload.end(claim)
 

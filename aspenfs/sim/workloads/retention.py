@@ -63,23 +63,25 @@ class RetentionWorkload:
 
         async def is_done(topics: Topics) -> bool:
             await topics.configure_group(topic, _GROUP, timeout_ms=15_000)  # for the slowest networks
-            kept = _offsets(topic, topics.read(topic, 0, 0, 100))
-            return len(kept) <= _LIMITS[topic][1] and not topics.describe_group(topic, _GROUP)["lag"]
+            retained = _offsets(topic, topics.read(topic, 0, 0, 100))
+            return len(retained) <= _LIMITS[topic][1] and not topics.describe_group(topic, _GROUP)["lag"]
 
         with suppress(errors.AlreadyExists):
             await call(Topics.create_group, timeout_ms=1_500, max_deliveries=0)
         handled = set[int]()
         acknowledged = set[int]()
         while not (topic in self.published and await self._call(is_done)):
-            found = await call(Topics.receive, limit=3)
-            offsets = _offsets(topic, (one.message for one in found))
+            deliveries = await call(Topics.receive, limit=3)
+            offsets = _offsets(topic, (delivery.message for delivery in deliveries))
             if again := offsets & acknowledged:
                 raise Violation("retention-double", f"{topic}: {sorted(again)} came after their ack")
             handled |= offsets
             await self._clients.pause(2_000)  # retention may remove the messages in flight meanwhile
-            if found:
-                refused = await call(Topics.ack, ids=[one.id for one in found])
-                acknowledged |= {one.message.offset for one in found if one.id not in refused}
+            if deliveries:
+                refused = await call(Topics.ack, ids=[delivery.id for delivery in deliveries])
+                acknowledged |= {
+                    delivery.message.offset for delivery in deliveries if delivery.id not in refused
+                }
         self._check(topic, handled)
 
     def _check(self, topic: str, handled: set[int]) -> None:
@@ -100,9 +102,9 @@ class RetentionWorkload:
 
 def _offsets(topic: str, messages: Iterable[StoredMessage]) -> set[int]:
     """Returns the offsets of `messages`. Raises Violation if a payload does not match its offset."""
-    found = set()
+    offsets = set()
     for message in messages:
         if message.inline != _PAYLOAD % message.offset:
             raise Violation("retention-offsets", f"{topic}: {message.inline!r} is at {message.offset}")
-        found.add(message.offset)
-    return found
+        offsets.add(message.offset)
+    return offsets

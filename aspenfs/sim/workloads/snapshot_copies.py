@@ -78,15 +78,17 @@ class FullCopies:
     def check_listed(self, process: SimProcess, revisions: Sequence[int]) -> None:
         """Checks that a node has exactly the snapshots that existed at its revision."""
         now = process.engine.revision
-        expected = [one for one in self._copies if one <= now < self._deleted_at.get(one, now + 1)]
+        expected = [
+            revision for revision in self._copies if revision <= now < self._deleted_at.get(revision, now + 1)
+        ]
         if revisions != expected:
             raise Violation("snapshots-copy", f"node {process.node} lists {revisions}, not {expected}")
 
     def check_rows(self, process: SimProcess, revision: int, rows: Rows) -> None:
         if rows != (expected := self._copies[revision]):
-            found = dict(rows)
+            actual = dict(rows)
             copy = dict(expected)
-            wrong = sorted(key for key in {*found, *copy} if found.get(key) != copy.get(key))
+            wrong = sorted(key for key in {*actual, *copy} if actual.get(key) != copy.get(key))
             raise Violation(
                 "snapshots-copy",
                 f"node {process.node} at {process.engine.revision} reads {len(rows)} rows of the snapshot "

@@ -79,7 +79,7 @@ class SnapshotWorkload:
         self.files.check_rows()
         for problem in check.problems(members[0].engine):
             raise Violation("snapshots-rows", str(problem))
-        if len({one.machine.state.digest() for one in members}) > 1:
+        if len({member.machine.state.digest() for member in members}) > 1:
             raise Violation("state-hash", "the members' states have different digests")
 
 
@@ -188,7 +188,7 @@ class SimSnapshotUser:
 
     def _listed(self) -> list[Snapshot]:
         snapshots = self._catalog.all()
-        self._workload.copies.check_listed(self.process, [one.revision for one in snapshots])
+        self._workload.copies.check_listed(self.process, [snapshot.revision for snapshot in snapshots])
         return snapshots
 
     def _compare(self, snapshot: Snapshot, rows: Rows) -> None:

@@ -78,7 +78,7 @@ class TopicWorkload(SimClientTasks):
             ]
             publish = partial(Topics.publish, topic=TOPIC, messages=batch, producer=name, sequence=sequence)
             if places := await self._call(publish, repeats=bool(name)):
-                self.published.update(zip((one.payload for one in batch), places, strict=True))
+                self.published.update(zip((message.payload for message in batch), places, strict=True))
             sequence += len(batch)
             await self.pause(600)
         self._producing -= 1
@@ -91,8 +91,8 @@ class TopicWorkload(SimClientTasks):
             await topics.configure_group(
                 TOPIC, group, timeout_ms=10 * _TIMEOUT_MS
             )  # for the slowest networks
-            described = topics.describe_group(TOPIC, group)
-            return not described["lag"] and not described["dead"]
+            status = topics.describe_group(TOPIC, group)
+            return not status["lag"] and not status["dead"]
 
         with suppress(errors.AlreadyExists):
             await call(Topics.create_group, timeout_ms=_TIMEOUT_MS, **_GROUPS[group])
@@ -106,13 +106,13 @@ class TopicWorkload(SimClientTasks):
                 elif group == "partitioned":
                     member = await call(Topics.join, name=name)
                 limit = 100 if self.stopped else self.rng.randint(1, 4)
-                if found := await call(Topics.receive, limit=limit, wait_s=0.5, member=member):
-                    await self._handle(group, found)
+                if deliveries := await call(Topics.receive, limit=limit, wait_s=0.5, member=member):
+                    await self._handle(group, deliveries)
             except errors.Stale:
                 member = 0
 
     async def _handle(self, group: str, found: list[MessageDelivery]) -> None:
-        ids = [one.id for one in found]
+        ids = [delivery.id for delivery in found]
         chance = 1 if self.stopped else self.rng.random()
         if chance < 0.05:
             return
@@ -120,9 +120,11 @@ class TopicWorkload(SimClientTasks):
             await self._call(lambda topics: topics.nack(TOPIC, group, ids, self.rng.choice((0, 300))))
             return
         await self.pause(2 * _TIMEOUT_MS if chance < 0.25 else 20)
-        self._handled[group].update(dict.fromkeys(one.message.inline for one in found))
+        self._handled[group].update(dict.fromkeys(delivery.message.inline for delivery in found))
         refused = await self._call(lambda topics: topics.ack(TOPIC, group, ids))
-        self._acknowledged.update((group, one.message.inline) for one in found if one.id not in refused)
+        self._acknowledged.update(
+            (group, delivery.message.inline) for delivery in found if delivery.id not in refused
+        )
 
     def check(self) -> None:
         state = self.cluster.members()[0].engine
@@ -131,14 +133,16 @@ class TopicWorkload(SimClientTasks):
         row = state.get(rows.topic_key(TOPIC))
         assert row is not None
         stored = [
-            one for span in rows.spans(rows.unpack_topic(row.value)) for one in rows.messages(state, span)
+            message
+            for span in rows.spans(rows.unpack_topic(row.value))
+            for message in rows.messages(state, span)
         ]
-        places = {one.inline: (one.partition, one.offset) for one in stored}
+        places = {message.inline: (message.partition, message.offset) for message in stored}
         if len(places) < len(stored):
             raise Violation("topic-double", "a message was published twice")
         if lost := self.published.items() - places.items():
             raise Violation("topic-lost", f"not at their places: {sorted(lost)}")
-        if twice := [one for one, count in self._acknowledged.items() if count > 1]:
+        if twice := [delivery for delivery, count in self._acknowledged.items() if count > 1]:
             raise Violation("topic-acknowledged", f"acknowledged twice: {twice}")
         orders = {"the producers": list(self.published)}
         for group, handled in self._handled.items():
