@@ -30,7 +30,7 @@ PATHS: Final[Mapping[str, Sequence[str]]] = {
     "kv": ("config",),
     "pki": (
         "roles/",
-        *(f"config/{one}" for one in ("auto-tidy", "cluster", "crl", "issuers", "keys", "urls")),
+        *(f"config/{name}" for name in ("auto-tidy", "cluster", "crl", "issuers", "keys", "urls")),
     ),
     "ssh": ("roles/",),
     "transit": ("config/keys",),
@@ -73,7 +73,7 @@ class _Reader:
             if device["local"]:  # each host's own trail, which is always on
                 continue
             path = f"sys/audit/{name.rstrip('/')}"
-            values = {one: device[one] for one in ("type", "options")}
+            values = {field: device[field] for field in ("type", "options")}
             command = f"aspen secrets delete {shlex.quote(path)}, and write it anew"
             self.found += settings_of(f"secrets.{path}", values, command)
 
@@ -92,35 +92,37 @@ class _Reader:
                     self._add(path + name, await self._read(path + name), is_whole=kind != "kv")
             for key in await self._list(f"{place}keys") if kind == "transit" else ():
                 values = await self._read(path := f"{place}keys/{key}")
-                self._add(f"{path}/config", {one: values[one] for one in values.keys() & _OF_TRANSIT_KEYS})
+                self._add(
+                    f"{path}/config", {field: values[field] for field in values.keys() & _OF_TRANSIT_KEYS}
+                )
             for issuer in await self._list(f"{place}issuers") if kind == "pki" else ():
                 values = await self._read(path := f"{place}issuer/{issuer}")
                 fields = values.keys() - {"certificate", "ca_chain"}
-                self._add(path, {one: values[one] for one in fields}, is_whole=True)
+                self._add(path, {field: values[field] for field in fields}, is_whole=True)
 
     async def add_identities(self) -> None:
         """Leaves out what logins make: plain entities, and the members of external groups."""
         entities, groups = [await self._by_id(kind) for kind in ("entity", "group")]
-        names = {id_: one["name"] for id_, one in (entities | groups).items()}
-        for one in entities.values():
-            name = one["name"]
-            logins = sorted(map(_login, one["aliases"]))
-            values = {field: one[field] for field in ("policies", "disabled", "metadata")}
+        names = {id_: subject["name"] for id_, subject in (entities | groups).items()}
+        for entity in entities.values():
+            name = entity["name"]
+            logins = sorted(map(_login, entity["aliases"]))
+            values = {field: entity[field] for field in ("policies", "disabled", "metadata")}
             if any(values.values()) or len(logins) > 1 or not is_generated(name):
                 self._add(path := f"identity/entity/name/{name}", values)
                 command = f"aspen identity link {shlex.quote(name)} METHOD:NAME"
                 self.found.append(Setting(f"secrets.{path}.logins", logins, CLUSTER, command))
-        for one in groups.values():
-            ids = one["member_entity_ids"] if one["type"] == "internal" else ()
+        for group in groups.values():
+            ids = group["member_entity_ids"] if group["type"] == "internal" else ()
             values = {
-                "policies": one["policies"],
-                "alias": _login(one["alias"]) if one["alias"] else None,
-                "members": sorted(names.get(id_, id_) for id_ in (*ids, *(one["member_group_ids"] or ()))),
+                "policies": group["policies"],
+                "alias": _login(group["alias"]) if group["alias"] else None,
+                "members": sorted(names.get(id_, id_) for id_ in (*ids, *(group["member_group_ids"] or ()))),
             }
-            path = f"identity/group/name/{one['name']}"
-            command = f"aspen identity group {shlex.quote(one['name'])} OPTIONS"
+            path = f"identity/group/name/{group['name']}"
+            command = f"aspen identity group {shlex.quote(group['name'])} OPTIONS"
             self.found += settings_of(f"secrets.{path}", values, command)
-            self._add(path, {"metadata": one["metadata"]})
+            self._add(path, {"metadata": group["metadata"]})
 
     def _add(self, path: str, values: JSON, *, is_whole: bool = False) -> None:
         """`is_whole` means that a write may reset the fields that it does not give, as in Vault."""
@@ -132,7 +134,7 @@ class _Reader:
 
     async def _by_id(self, kind: str) -> dict[str, JSON]:
         path = f"identity/{kind}/id/"
-        return {id_: one for id_ in await self._list(path) if (one := await self._read(path + id_))}
+        return {id_: subject for id_ in await self._list(path) if (subject := await self._read(path + id_))}
 
     async def _list(self, path: str) -> list[str]:
         return sorted((await self._read(path, SecretsOperation.LIST)).get("keys", ()))
