@@ -73,12 +73,12 @@ def _print_rights(rights: Iterable[Mapping[str, Any]], first: str, empty: str) -
     """Prints one line for all actions that a credential has by one rule; in a folder, with their place."""
     lines: dict[tuple[str, ...], dict[str, None]] = {}
     columns = "WITH RULE"
-    for one in rights:
-        cells = [one["credential"], one["rule"]]
-        if "except" in one:  # only the rights in a folder have it
+    for right in rights:
+        cells = [right["credential"], right["rule"]]
+        if "except" in right:  # only the rights in a folder have it
             columns = "WHERE WITH RULE"
-            cells.insert(0, extent(one["path"], one["except"]))
-        lines.setdefault((one[first], *cells), {})[one["action"]] = None
+            cells.insert(0, extent(right["path"], right["except"]))
+        lines.setdefault((right[first], *cells), {})[right["action"]] = None
     rows = ((name, ",".join(actions), *cells) for (name, *cells), actions in sorted(lines.items()))
     _table(f"{first.upper()} MAY {columns}", rows, empty)
 
@@ -95,7 +95,7 @@ def who(settings: GlobalOptions, path: str, as_json: bool) -> None:
     answer = _ask(settings, "who", as_json, path=_resolved(path))
     if not as_json:
         labels = people_labels(answer)
-        rights = ({**one, "name": labels.get(one["name"], one["name"])} for one in answer["rights"])
+        rights = ({**right, "name": labels.get(right["name"], right["name"])} for right in answer["rights"])
         _print_rights(rights, "name", "nobody")
 
 
@@ -115,14 +115,18 @@ def show(settings: GlobalOptions, name: str, as_json: bool) -> None:
     click.echo(f"groups: {', '.join(groups) or 'none'}\n")
     held = answer["credentials"]
     rows = (
-        (one["credential"], one["expires"][:19] + "Z" if one["expires"] else "-", ",".join(one["policies"]))
-        for one in held
+        (
+            credential["credential"],
+            credential["expires"][:19] + "Z" if credential["expires"] else "-",
+            ",".join(credential["policies"]),
+        )
+        for credential in held
     )
     _table("CREDENTIAL EXPIRES POLICIES", rows, "no credentials")
     click.echo()
-    shown = {one["credential"] for one in held}
-    if others := [one for one in answer.get("inventory", ()) if one["credential"] not in shown]:
-        rows = ((one["relation"], one["made_by"] or "-", one["credential"]) for one in others)
+    shown = {credential["credential"] for credential in held}
+    if others := [entry for entry in answer.get("inventory", ()) if entry["credential"] not in shown]:
+        rows = ((entry["relation"], entry["made_by"] or "-", entry["credential"]) for entry in others)
         _table("RELATION MAKER CREDENTIAL", rows, "")
         click.echo()
     rules = {
@@ -132,8 +136,8 @@ def show(settings: GlobalOptions, name: str, as_json: bool) -> None:
             ",".join(rule["policies"]),
             "additive" if rule.get("additive") else "ranked",
         )
-        for one in held
-        for rule in one["rules"]
+        for credential in held
+        for rule in credential["rules"]
         if list(rule["policies"]) != ["default"] or not rule["path"].startswith(("sys/", "auth/token/"))
     }
     _table("PATH CAPABILITIES POLICY FORM", sorted(rules), "no rules of policies")
@@ -157,12 +161,17 @@ def check(settings: GlobalOptions, name: str, action: str, path: str, as_json: b
     if not as_json:
         click.echo(f"{name} may {'' if answer['allowed'] else 'not '}{action} {path}")
         rows = (
-            ("allowed" if one["allowed"] else "refused", one["credential"], one["way"], one["rule"])
-            for one in answer["decisions"]
+            (
+                "allowed" if decision["allowed"] else "refused",
+                decision["credential"],
+                decision["way"],
+                decision["rule"],
+            )
+            for decision in answer["decisions"]
         )
         _table("RESULT WITH BY RULE", rows, "none of its credentials is accepted for that")
         inside = answer.get("inside", ())
-        if any(one["except"] or one["path"] != answer["path"] for one in inside):
+        if any(right["except"] or right["path"] != answer["path"] for right in inside):
             click.echo()
             _print_rights(inside, "name", "")
     if not answer["allowed"]:

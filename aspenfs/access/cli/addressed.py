@@ -25,10 +25,10 @@ def _of_node(settings: GlobalOptions, *, with_urls: bool = False) -> _Places:
     for_users.is_for_users = True
     try:
         with for_users.client() as client:
-            found: _Places = client.call("setup.places", with_urls=with_urls).result
+            places: _Places = client.call("setup.places", with_urls=with_urls).result
     except errors.AspenError:  # there is no daemon, or one of release 0.7.0
         return {"cluster_id": "", "mountpoint": "", "urls": []}
-    return found
+    return places
 
 
 def node_mountpoint(settings: GlobalOptions) -> str:

@@ -125,10 +125,10 @@ def invite(
     wanted = {"name": name, "groups": list(groups), "ttl": ttl_s, "same_person": same_person}
     if links_account:  # release 0.8.0 refuses the field
         wanted["link_account"] = True
-    made = {**_send(settings, "identity.invite", **wanted, **dated), **dated}
+    invitation = {**_send(settings, "identity.invite", **wanted, **dated), **dated}
     # Behind --url there may be a proxy with another CA, whose fingerprint is unknown.
     install = None if url else address.installing_command("--user", name)
-    _print_link(made, address.url + made["link"], as_json, install=install)
+    _print_link(invitation, address.url + invitation["link"], as_json, install=install)
     if not url and not as_json:
         click.echo(f"Send this command too, which logs in with the new password:\n  {address.command(name)}")
         offer_installation(address, name)
@@ -138,15 +138,15 @@ def _reset(
     settings: GlobalOptions, name: str, pages: str, ttl_s: int | None, *, signs_out: bool, as_json: bool
 ) -> None:
     if not signs_out:
-        made = _send(settings, "identity.invite-again", name=name, ttl=ttl_s)
-        _print_link(made, pages + made["link"], as_json)
+        invitation = _send(settings, "identity.invite-again", name=name, ttl=ttl_s)
+        _print_link(invitation, pages + invitation["link"], as_json)
         sign_out.note_logins_stay(name)
         return
     who = name if ":" in name else f"userpass:{name}"
     sign_out.preview(settings, who)
-    made = _send(settings, "identity.invite-again", name=name, ttl=ttl_s, end_password=True)
+    invitation = _send(settings, "identity.invite-again", name=name, ttl=ttl_s, end_password=True)
     result = sign_out.end_logins(settings, who)
-    _print_link(made, pages + made["link"], as_json, sign_out=result)
+    _print_link(invitation, pages + invitation["link"], as_json, sign_out=result)
     if not as_json:
         click.echo(f"ended: the password of {who}")
         sign_out.print_result(who, result)

@@ -45,10 +45,15 @@ def change_grants(settings: GlobalOptions, name: str, data: JSON) -> list[JSON]:
 
     # Release 0.3.0 needed no right to list the rules, or to read those of other users.
     names = {name, *read(_USERS, "list", is_needed="disallow" in data).get("keys", ())}
-    found = (read(_USERS + one, is_needed=first_grant(one) == name) for one in names)
-    users = [UnixUser(**one) for one in found if one]
+    stored_rules = (read(_USERS + rule_name, is_needed=first_grant(rule_name) == name) for rule_name in names)
+    users = [UnixUser(**stored) for stored in stored_rules if stored]
     with failures():
-        draft = GrantDraft(name, data, users, lambda one: bool(read(_POLICIES + one) or read(_USERS + one)))
+        draft = GrantDraft(
+            name,
+            data,
+            users,
+            lambda grant_name: bool(read(_POLICIES + grant_name) or read(_USERS + grant_name)),
+        )
         draft.texts |= {grant.name: text_of(grant.name) for grant in draft.grants()}
         draft.plan(rule for policy in draft.denying() for rule in rules.read(text_of(policy)))
     for grant, user in draft.changed.items():
@@ -66,8 +71,8 @@ def guard(settings: GlobalOptions, given: bytes, opens: bool) -> JSON:
 
     def ownership(prefix: bytes) -> Ownership | None:
         with suppress(FileNotFoundError, NotADirectoryError):
-            if stat.S_ISDIR((found := place(prefix).lstat()).st_mode):
-                return Ownership(stat.S_IMODE(found.st_mode), found.st_uid, found.st_gid)
+            if stat.S_ISDIR((status := place(prefix).lstat()).st_mode):
+                return Ownership(stat.S_IMODE(status.st_mode), status.st_uid, status.st_gid)
         return None
 
     with failures(), settings.client() as client:
@@ -105,7 +110,7 @@ def link(settings: GlobalOptions, name: str, aliases: Sequence[str]) -> str:
         return _write(settings, "lookup/entity", alias_mount_accessor=accessor, alias_name=alias)
 
     entity = _write(settings, "lookup/entity", name=name)
-    wanted = [one.split(":", 1) for one in aliases]
+    wanted = [alias.split(":", 1) for alias in aliases]
     for accessor, alias in wanted:
         if (holder := holder_of(accessor, alias)) and holder["id"] != entity.get("id"):
             with failures():

@@ -73,8 +73,8 @@ def load() -> SavedLogins:
     try:
         saved = json.loads(path.read_bytes())
         logins = {
-            address: SavedLogin(**{name: one[name] for name in SavedLogin._fields if name in one})
-            for address, one in saved["logins"].items()
+            address: SavedLogin(**{name: stored[name] for name in SavedLogin._fields if name in stored})
+            for address, stored in saved["logins"].items()
         }
         return SavedLogins(saved["current"], logins)
     except FileNotFoundError:
@@ -92,7 +92,7 @@ def editing() -> Iterator[SavedLogins]:
     try:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield (saved := load())
-        logins = {address: one._asdict() for address, one in saved.logins.items()}
+        logins = {address: login._asdict() for address, login in saved.logins.items()}
         identity.write_file(path, json.dumps({"current": saved.current, "logins": logins}, indent=1).encode())
     finally:
         os.close(lock)

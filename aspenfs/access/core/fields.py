@@ -136,15 +136,15 @@ def time_ns(data: Mapping[str, Any], name: str) -> int:
     value = data.get(name)
     if value is None or value == "":
         return 0
-    found = _TIME.fullmatch(value.strip()) if isinstance(value, str) and len(value) < 64 else None
-    if found is None:
+    parts = _TIME.fullmatch(value.strip()) if isinstance(value, str) and len(value) < 64 else None
+    if parts is None:
         raise invalid_field(name, value, "a time, such as 2026-01-31T12:00:00Z")
     try:
-        moment = datetime.fromisoformat(found[1] + (found[3] if found[3] not in "zZ" else "+00:00"))
+        moment = datetime.fromisoformat(parts[1] + (parts[3] if parts[3] not in "zZ" else "+00:00"))
     except ValueError:
         raise invalid_field(name, value, "a time, such as 2026-01-31T12:00:00Z") from None
     seconds = (moment - _EPOCH) // timedelta(seconds=1)
-    return max(seconds * 1_000_000_000 + int((found[2] or "").ljust(9, "0")), 0)  # Go's zero is the year 1
+    return max(seconds * 1_000_000_000 + int((parts[2] or "").ljust(9, "0")), 0)  # Go's zero is the year 1
 
 
 def from_base64(text: str) -> bytes:

@@ -36,7 +36,9 @@ def guarded_prefix(keys: KeyDirectories, given: bytes) -> bytes:
             )
         plain = b"".join(name + b"/" for name in prefix.split(b"/") if name)
         if b"" in names and keys.ownership(plain):
-            meant = " or ".join(shown_path(one).removeprefix("kv/") or "/" for one in (plain, prefix))
+            meant = " or ".join(
+                shown_path(spelling).removeprefix("kv/") or "/" for spelling in (plain, prefix)
+            )
             raise errors.InvalidArgument(
                 f"no key has this prefix, but {shown_path(plain)} exists: write {meant}"
             )
@@ -64,7 +66,9 @@ def still_closed(keys: KeyDirectories, prefix: bytes) -> Iterator[str]:
 
 def _parents(keys: KeyDirectories, prefix: bytes) -> list[tuple[str, Ownership]]:
     return [
-        (shown_path(one.parent), found) for one in levels(prefix) if (found := keys.ownership(one.parent))
+        (shown_path(level.parent), owner)
+        for level in levels(prefix)
+        if (owner := keys.ownership(level.parent))
     ]
 
 

@@ -103,7 +103,7 @@ class LocalSubjects:
         name = index.name_of(entity)
         linked = entity if is_linked else ""
         ids = [linked, *(index.named(GROUP, group) for group in index.group_names(linked, local_groups))]
-        holders = [found for id_ in ids if (found := self._rows["holder"].get(id_))]
+        holders = [holder for id_ in ids if (holder := self._rows["holder"].get(id_))]
         return Person(
             id=entity,
             name=name,

@@ -101,8 +101,10 @@ class MountTable:
             rows = json.loads(entry.value) if entry is not None else []
             former = {mount.storage: mount.options for mount in self._table.values()}
             self._table = {**self._fixed, **{row["path"]: EngineMount(**row) for row in rows}}
-            kept = {one.storage for one in self._table.values() if one.options == former.get(one.storage)}
-            self._engines = {name: engine for name, engine in self._engines.items() if name in kept}
+            unchanged = {
+                mount.storage for mount in self._table.values() if mount.options == former.get(mount.storage)
+            }
+            self._engines = {name: engine for name, engine in self._engines.items() if name in unchanged}
             self._content = {
                 ENTRIES + bytes.fromhex(row["storage"])
                 for row in rows
@@ -136,14 +138,14 @@ class MountTable:
         """Whether the mount still exists, at whatever path."""
         table = await self.table()
         same = table.get(mount.path)
-        return any(one.storage == mount.storage for one in chain([same] if same else [], table.values()))
+        return any(other.storage == mount.storage for other in chain([same] if same else [], table.values()))
 
     async def is_free(self, path: str) -> bool:
         """Whether a mount could be added at `path`. Raises InvalidArgument if it is not a valid
         mount path.
         """
         _check_path(path)
-        return not any(_overlap(path, taken) for taken in await self.table())
+        return not any(_overlap(path, used_path) for used_path in await self.table())
 
     def engine(self, mount: EngineMount) -> SecretsEngine:
         engine = self._engines.get(mount.storage)
@@ -160,9 +162,9 @@ class MountTable:
             for mount in wanted:
                 _check_path(mount.path)
                 _check_config(mount, mount.config)
-                taken = [path for path in table if _overlap(path, mount.path)]
-                if taken:
-                    raise errors.InvalidArgument(f"path is already in use at {taken[0]}/")
+                overlapping = [path for path in table if _overlap(path, mount.path)]
+                if overlapping:
+                    raise errors.InvalidArgument(f"path is already in use at {overlapping[0]}/")
                 storage = self._entropy.random_bytes(STORAGE_BYTES).hex()
                 table[mount.path] = replace(mount, storage=storage)
 

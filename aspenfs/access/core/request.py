@@ -108,8 +108,10 @@ class CallerIdentity:
     @property
     def lineage(self) -> str:
         """The marks, one a line, whose revocation ends a credential that this caller makes."""
-        kept = (one for at, one in enumerate(self.makers) if at < _MAKERS_MAX or not one.startswith("token:"))
-        return "\n".join(dict.fromkeys([*kept, *self.marks]))
+        makers = (
+            mark for at, mark in enumerate(self.makers) if at < _MAKERS_MAX or not mark.startswith("token:")
+        )
+        return "\n".join(dict.fromkeys([*makers, *self.marks]))
 
     @property
     def is_traced(self) -> bool:

@@ -37,8 +37,10 @@ class Fields:
         self.taken = frozenset(taken.split()) - others.keys()
 
     def __or__(self, other: "Fields") -> "Fields":
-        kept = {name: value for name, value in (self.unsupported | self.nested).items() if name not in other}
-        return Fields(" ".join(self.taken | other.taken), **kept, **other.unsupported, **other.nested)
+        inherited = {
+            name: value for name, value in (self.unsupported | self.nested).items() if name not in other
+        }
+        return Fields(" ".join(self.taken | other.taken), **inherited, **other.unsupported, **other.nested)
 
     def __contains__(self, name: str) -> bool:
         return name in self.taken or name in self.unsupported or name in self.nested
@@ -53,9 +55,9 @@ class Fields:
             return data, ()
         repeated = [name for name in in_path if name in data and name not in self]
         unknown: list[str] = []
-        kept = self._sort({name: data[name] for name in data if name not in repeated}, "", unknown)
+        supported = self._sort({name: data[name] for name in data if name not in repeated}, "", unknown)
         differing = [name for name in repeated if not _is_default(data[name], in_path[name])]
-        return kept, [
+        return supported, [
             f"{text}: {listed(names)}"
             for text, names in (
                 ("these fields are unknown and were ignored", unknown),
@@ -65,17 +67,17 @@ class Fields:
         ]
 
     def _sort(self, data: JSON, prefix: str, unknown: list[str]) -> JSON:
-        kept: dict[str, Any] = {}
+        supported: dict[str, Any] = {}
         for name, value in data.items():
             if name in self.taken:
-                kept[name] = value
+                supported[name] = value
             elif name in self.nested:
-                kept[name] = self.nested[name].sort_nested(value, f"{prefix}{name}.", unknown)
+                supported[name] = self.nested[name].sort_nested(value, f"{prefix}{name}.", unknown)
             elif name not in self.unsupported:
                 unknown.append(f"{prefix}{name}")
             elif not _is_default(value, self.unsupported[name]):
                 raise errors.InvalidArgument(f"{prefix}{name}: is not supported by aspenfs; leave it out")
-        return kept
+        return supported
 
     def sort_nested(self, value: Any, prefix: str, unknown: list[str]) -> Any:
         """Filters the fields of a nested object or list of objects. Other values are left for the handler to
@@ -108,16 +110,16 @@ def _is_default(value: Any, default: Any) -> bool:
     if value is None or value in ("", [], {}):
         return True
     if isinstance(default, tuple):
-        return any(_is_default(value, one) for one in default)
-    given = {"": value}
+        return any(_is_default(value, choice) for choice in default)
+    as_field = {"": value}
     try:
         if isinstance(default, bool):
-            return fields.boolean(given, "") == default
+            return fields.boolean(as_field, "") == default
         if isinstance(default, int):
-            return bool(value == default) or fields.duration_s(given, "") == default
+            return bool(value == default) or fields.duration_s(as_field, "") == default
         if isinstance(default, list):
-            return [*filter(None, fields.texts(given, ""))] == default  # Terraform sends [""] for none
-        return fields.text(given, "") == str(default) and default is not None
+            return [*filter(None, fields.texts(as_field, ""))] == default  # Terraform sends [""] for none
+        return fields.text(as_field, "") == str(default) and default is not None
     except errors.InvalidArgument:
         return False
 
@@ -154,7 +156,7 @@ class ApiRoute:
         self.sudo = sudo
         self.is_open = is_open or is_login
         self.is_login = is_login
-        self.verbs = {SecretsOperation(verb): taken for verb, taken in verbs.items()}
+        self.verbs = {SecretsOperation(verb): accepted for verb, accepted in verbs.items()}
         self.pattern = re.compile(
             _PARAMETER.sub(lambda part: f"(?P<{part[1]}>{'.+' if part[2] else '[^/]+'})", path), re.DOTALL
         )
@@ -195,7 +197,7 @@ class RouteTable:
         firsts = [route.path.partition("/")[0] for route in routes]
         for first in {"", *(first for first in firsts if "{" not in first)}:
             self._by_first[first] = [
-                route for route, own in zip(routes, firsts, strict=True) if own == first or "{" in own
+                route for route, start in zip(routes, firsts, strict=True) if start == first or "{" in start
             ]
 
     def __iter__(self) -> Iterator[ApiRoute]:
@@ -207,10 +209,10 @@ class RouteTable:
         other = None
         wanted = SecretsOperation.UPDATE if operation is SecretsOperation.CREATE else operation
         for route in self._by_first.get(path.partition("/")[0], self._by_first[""]):
-            if found := route.pattern.fullmatch(path):
+            if match := route.pattern.fullmatch(path):
                 if wanted in route.verbs:
-                    return RouteMatch(route, found.groupdict())
-                other = other or RouteMatch(route, found.groupdict())
+                    return RouteMatch(route, match.groupdict())
+                other = other or RouteMatch(route, match.groupdict())
         return other
 
     async def answer(self, request: SecretsRequest, handler: Handler) -> SecretsResponse:
@@ -219,10 +221,10 @@ class RouteTable:
         Raises NotFound for an unknown path, NotSupported for a wrong verb, and InvalidArgument for an
         unsupported field.
         """
-        found = self.find(request.path, request.operation)
-        if found is None:
+        match = self.find(request.path, request.operation)
+        if match is None:
             raise no_route(request.path)
-        return await found.answer(request, handler)
+        return await match.answer(request, handler)
 
 
 def no_route(path: str) -> errors.NotFound:

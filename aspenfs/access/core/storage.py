@@ -204,15 +204,15 @@ class SealedStorage:
         self._check_open()
         if (known := self._stats.get(path)) is None:
             key = self._key(path)
-            found = None
+            status = None
             if self._has_large_rows:
                 row = next(self._store.heads(key, key + b"\0"), (key, None))[1]
             else:
                 row = self._store.get(key)
             if row is not None:
-                found = StorageStat(row.mod_revision, size_of(row.value) - OVERHEAD_BYTES)
-                self._has_large_rows |= found.size > _LARGE_BYTES
-            known = self._stats.keep(path, (found,), self._store.revision)
+                status = StorageStat(row.mod_revision, size_of(row.value) - OVERHEAD_BYTES)
+                self._has_large_rows |= status.size > _LARGE_BYTES
+            known = self._stats.keep(path, (status,), self._store.revision)
         return known[0]
 
     def opens(self, path: str, record: Record, key: bytes) -> bool:

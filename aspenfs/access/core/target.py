@@ -82,15 +82,19 @@ class RequestTarget:
             return Decision(True, subject, operation, self._path, listed=Listed(True, "it needs no policy"))
         if self._match is not None and (other := self._match.route.admitted_as):
             return decide(subject, operation, other, data=data and {"name": data.get("name")})
-        found = decide(
+        decision = decide(
             subject, operation, self._path, data=data, sudo=self._needs_sudo, wrap_ttl_s=wrap_ttl_s
         )
-        if found.is_allowed and self._match is not None and self._match.route.path.startswith(routes.FOLDED):
+        if (
+            decision.is_allowed
+            and self._match is not None
+            and self._match.route.path.startswith(routes.FOLDED)
+        ):
             # role/ADMIN is the role admin, so a rule for role/* must not lead past one for role/admin.
             folded = "/".join([self.mount.path, *(part.strip() for part in self._below.lower().split("/"))])
             if folded != self._path and not subject.acl.has_capitals(self._path):
                 return decide(subject, operation, folded, data=data, wrap_ttl_s=wrap_ttl_s)
-        return found
+        return decision
 
     @property
     def can_be_wrapped(self) -> bool:

@@ -67,7 +67,7 @@ class WriterNames:
         known = self._known.get(writer)
         if known is None or known[0] <= now_ns:
             named = self._with_accounts(writer)._replace(host=self._host())
-            safe = Writer._make(storable(one) if isinstance(one, str) else one for one in named)
+            safe = Writer._make(storable(field) if isinstance(field, str) else field for field in named)
             known = self._known.keep(writer, (now_ns + CACHE_NS, safe))
         return known[1]
 

@@ -35,22 +35,24 @@ class MemberAccounts:
             peers.handle(_KIND, lambda sender, body: _look_up(body))
 
     async def ask(self, names: Sequence[AccountName]) -> Mapping[str, Sequence[HostAnswer] | None]:
-        found: dict[str, Sequence[HostAnswer] | None] = {self._own(): await _look_up(names)}
+        answers: dict[str, Sequence[HostAnswer] | None] = {self._own(): await _look_up(names)}
 
         async def ask(peers: PeerRequests, node: int, host: str) -> None:
-            found[host] = None
+            answers[host] = None
             with suppress(errors.AspenError):
-                found[host] = await peers.request(node, _KIND, [[*one] for one in names], timeout_s=_ANSWER_S)
+                answers[host] = await peers.request(
+                    node, _KIND, [[*name] for name in names], timeout_s=_ANSWER_S
+                )
 
         if self._peers is not None:
             async with trio.open_nursery() as nursery:
                 for member in self._others().items():
                     nursery.start_soon(ask, self._peers, *member)
-        return found
+        return answers
 
 
 async def _look_up(names: Any) -> list[HostAnswer]:
-    return await trio.to_thread.run_sync(lambda: [look_up(*one) for one in names])
+    return await trio.to_thread.run_sync(lambda: [look_up(*name) for name in names])
 
 
 class NameMismatches:
@@ -68,11 +70,11 @@ class NameMismatches:
             return
         rules = [rule for rule in await users.all() if rule.account_name and rule.is_for(host)]
         answers = await _look_up([rule.account_name for rule in rules]) if rules else []
-        found = filter(
-            None, (rule.mismatch("this host", one) for rule, one in zip(rules, answers, strict=True))
+        mismatches = filter(
+            None, (rule.mismatch("this host", answer) for rule, answer in zip(rules, answers, strict=True))
         )
         advice = "number the account alike on all members, or grant each number with --host"
         self.warnings = [
-            conditions.ACCOUNT_MISMATCH(text, advice, subject=conditions.HOST) for text in found
+            conditions.ACCOUNT_MISMATCH(text, advice, subject=conditions.HOST) for text in mismatches
         ][:_WARNINGS_MAX]
         self._compared = state

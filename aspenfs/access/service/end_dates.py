@@ -46,12 +46,14 @@ class EndDates:
 
     async def _warn(self, core: AccessCore) -> None:
         near = await _ending_by(core, core.clock.time_ns() + _NOTICE_NS)
-        state = [(one.id, one.until_s) for one in near], core.clock.monotonic_ns() // _AGAIN_NS
+        state = [(entity.id, entity.until_s) for entity in near], core.clock.monotonic_ns() // _AGAIN_NS
         if state == self._examined:
             return
-        scanned = [one async for one in stored_tokens(core)] if near else []
-        found = [_warning(one, labels) for one in near if (labels := await _cut_short(core, one, scanned))]
-        self.warnings = found[:_WARNINGS_MAX]
+        scanned = [pair async for pair in stored_tokens(core)] if near else []
+        warnings = [
+            _warning(entity, labels) for entity in near if (labels := await _cut_short(core, entity, scanned))
+        ]
+        self.warnings = warnings[:_WARNINGS_MAX]
         self._examined = state
 
 
@@ -61,8 +63,8 @@ async def _ending_by(core: AccessCore, time_ns: int) -> list[IdentitySubject]:
     ids = [id_ for id_ in rows.index.below("ends") if rows.index.ends_by(id_, time_ns)]
     if ids:
         await core.seal.prepare()
-    found = [entity for id_ in ids if (entity := await rows.get(ENTITY, id_))]
-    return sorted(found, key=lambda one: one.until_s)
+    entities = [entity for id_ in ids if (entity := await rows.get(ENTITY, id_))]
+    return sorted(entities, key=lambda entity: entity.until_s)
 
 
 async def _disable(core: AccessCore, due: IdentitySubject) -> None:
@@ -82,12 +84,12 @@ async def _cut_short(core: AccessCore, entity: IdentitySubject, scanned: Scanned
     """Names the tokens and client mounts, other than logins, that could outlast the end date but for it."""
     holder = Holder(entity.name, ids=(entity.id, *entity.merged))
     labels = []
-    for one in await inventory.held_by(core, holder, tokens_only=True, scanned=scanned):
-        if one.token and one.relation == "own" and one.kind != "session":
-            token = one.token.token
+    for credential in await inventory.held_by(core, holder, tokens_only=True, scanned=scanned):
+        if credential.token and credential.relation == "own" and credential.kind != "session":
+            token = credential.token.token
             expires_anyway = 0 < token.expires_ns <= entity.until_s * 10**9 and not token.renewable
             if not expires_anyway:
-                labels.append(one.label)
+                labels.append(credential.label)
     return labels
 
 

@@ -69,8 +69,10 @@ class HttpFetch:
 
         async def resolved(url: Url) -> Route:
             resolve = functools.partial(socket.getaddrinfo, url.host, url.port, type=socket.SOCK_STREAM)
-            found = await trio.to_thread.run_sync(resolve, abandon_on_cancel=True, limiter=self._resolvers)
-            return Route(url, [str(one[4][0]) for one in found])
+            address_infos = await trio.to_thread.run_sync(
+                resolve, abandon_on_cancel=True, limiter=self._resolvers
+            )
+            return Route(url, [str(info[4][0]) for info in address_infos])
 
         headers = {**more, "accept": "application/json, application/jwk-set+json"}
         body = None

@@ -338,8 +338,8 @@ async def _find(core: AccessCore, login: PasswordLogin) -> tuple[EngineMount, Pa
 
 
 async def _existing(core: AccessCore, login: PasswordLogin) -> tuple[EngineMount, PasswordUsers]:
-    if found := await _find(core, login):
-        return found
+    if method := await _find(core, login):
+        return method
     raise errors.NotFound(f"there is no login {str(login)[:200]!r} with a password")
 
 

@@ -121,16 +121,16 @@ def may_disable(who: Authorizer, entity: str) -> bool:
 
 
 async def _resolved(core: AccessCore, params: JSON) -> Resolved:
-    if (found := await resolve(core, name := fields.text(params, "name"))) is None:
+    if (resolved := await resolve(core, name := fields.text(params, "name"))) is None:
         raise unknown_name(core, name)
-    if found.holder.many:
-        raise errors.NotFound(f"{name} stands for {found.holder.many}: name one of them")
-    return found
+    if resolved.holder.many:
+        raise errors.NotFound(f"{name} stands for {resolved.holder.many}: name one of them")
+    return resolved
 
 
 async def _describe(core: AccessCore, by: CallerCredentials, params: JSON, item: _Item) -> JSON:
     path = "identity/lookup/entity"
-    who = await core.permit(by, _UPDATE, path, lambda one: one.may(_UPDATE, path))
+    who = await core.permit(by, _UPDATE, path, lambda caller: caller.may(_UPDATE, path))
     holder, notes, is_exact = await _resolved(core, params)
     if params.get("to_grant") and not is_exact:
         raise errors.InvalidArgument(
@@ -138,10 +138,10 @@ async def _describe(core: AccessCore, by: CallerCredentials, params: JSON, item:
         )
     entity = holder.ids[0] if holder.ids else ""
     aliases = [  # that of an AppRole is its role ID, which is a credential
-        f"{one.mount.accessor}:{one.alias}"
-        for one in holder.logins
-        if one.mount.type != "approle"
-        or who.may(SecretsOperation.READ, f"{one.mount.path}/role/{one.name}/role-id")
+        f"{login.mount.accessor}:{login.alias}"
+        for login in holder.logins
+        if login.mount.type != "approle"
+        or who.may(SecretsOperation.READ, f"{login.mount.path}/role/{login.name}/role-id")
     ]
     with_tokens = params.get("with_tokens") and may_revoke(who) and may_disable(who, entity)
     tokens = await inventory.held_by(core, holder, tokens_only=True) if with_tokens else []
@@ -157,7 +157,7 @@ async def _describe(core: AccessCore, by: CallerCredentials, params: JSON, item:
         "account": holder.account if holder.uid is not None else "",
         "alias": "" if entity else f"{UNIX}:{holder.uid}" if holder.account.isdecimal() else "".join(aliases),
         "namesake": holder.name if holder.account or holder.name in holder.names else "",
-        "tokens": [one.label for one in tokens if one.relation == "own"],
+        "tokens": [token.label for token in tokens if token.relation == "own"],
         "notes": notes,
     }
 
@@ -282,14 +282,14 @@ class _Revocation:
                 held += remains
             else:
                 await self._end(remains)
-        for one in held:
-            if self._is_for_page and one.kind == inventory.SEPARATE_IDENTITY:
+        for credential in held:
+            if self._is_for_page and credential.kind == inventory.SEPARATE_IDENTITY:
                 continue  # see `by_page`
-            if one.relation == "outside":
-                self.left.append(one.label)
-            elif is_preview and one.relation in self._ending:
-                await self._report(one.label)
-        spared = [one.label for one in held if self._spares and one.relation == "made"]
+            if credential.relation == "outside":
+                self.left.append(credential.label)
+            elif is_preview and credential.relation in self._ending:
+                await self._report(credential.label)
+        spared = [credential.label for credential in held if self._spares and credential.relation == "made"]
         if self._holder.ids or self._holder.names:
             await self._name_the_rest()
             await self._name_unlinked_providers()
@@ -301,15 +301,15 @@ class _Revocation:
     async def _end_all(self) -> list[inventory.Held]:
         """Ends credentials until a pass finds no more. Returns what that pass has found."""
         marks = self._holder.marks
-        named = {one for one in marks if not one.startswith("token:")}
+        named = {mark for mark in marks if not mark.startswith("token:")}
         for _ in range(_PASSES_MAX):
             before = self._ended
             held = []
             for mark in sorted(named or marks):  # a name covers its tokens
                 await self._opened.tokens.rows.void_unstored(OWN + mark if self._spares else mark)
             for kind in inventory.kinds(self._core):
-                held += (found := await kind(self._core, self._holder))
-                await self._end([one for one in found if one.relation in self._ending])
+                held += (of_kind := await kind(self._core, self._holder))
+                await self._end([credential for credential in of_kind if credential.relation in self._ending])
             if self._ended == before:
                 return inventory.distinct(held)
         self._failed["it keeps getting new tokens"] = "run `aspen identity disable`, and then this again"
@@ -317,17 +317,19 @@ class _Revocation:
 
     async def _end(self, held: list[inventory.Held]) -> None:
         await inventory.revoke_tokens(self._core, held)
-        for one in held:
+        for credential in held:
             try:
-                if one.end is not None:
-                    await one.end(self._by)
+                if credential.end is not None:
+                    await credential.end(self._by)
             except (errors.AccessDenied, errors.InvalidArgument, errors.NoSpace) as error:
-                self._failed[one.label] = str(error)
+                self._failed[credential.label] = str(error)
             else:
-                if one.relation != "void":
-                    has_button = self._is_for_page and one.kind == "password"
+                if credential.relation != "void":
+                    has_button = self._is_for_page and credential.kind == "password"
                     await self._report(
-                        f"{one.label}: {one.advice}" if one.advice and not has_button else one.label
+                        f"{credential.label}: {credential.advice}"
+                        if credential.advice and not has_button
+                        else credential.label
                     )
 
     async def _name_the_rest_of_a_token(self) -> None:
@@ -373,15 +375,15 @@ class _Revocation:
         """Reports what ends without a row of its own, and what has left no trace of its maker."""
         holder = self._holder
         store = self._core.store
-        has_ssh = any(one.type == "ssh" for one in (await self._opened.mounts.table()).values())
+        has_ssh = any(mount.type == "ssh" for mount in (await self._opened.mounts.table()).values())
         unstored = (
             ["all batch tokens that it holds"] if self._opened.tokens.rows.may_have_batch_tokens else []
         )
         unstored += ["all SSH certificates, for git"] if has_ssh and holder.ids else []
         unstored += [
-            f"all client certificates of {one}, for logins"
-            for one in holder.logins
-            if one.mount.type == "cert"
+            f"all client certificates of {login}, for logins"
+            for login in holder.logins
+            if login.mount.type == "cert"
         ]
         level, release = (OWN_CREDENTIALS, "0.5.0") if self._spares else (REVOKED_HOLDERS, "0.4.0")
         for text in unstored:

@@ -140,6 +140,6 @@ def audited(core: AccessCore, commands: Mapping[str, Command]) -> Mapping[str, C
             return await command.handler(call)
 
     return {
-        method: one._replace(handler=partial(run, method, one)) if one.audited else one
-        for method, one in commands.items()
+        method: command._replace(handler=partial(run, method, command)) if command.audited else command
+        for method, command in commands.items()
     }

@@ -23,11 +23,11 @@ async def sign_out(core: AccessCore, holder: Holder, *, only: str | None, own: s
     the holder's other credentials as `stays`.
     """
     rows = core.opened().tokens.rows
-    scanned = [one async for one in stored_tokens(core)]
+    scanned = [pair async for pair in stored_tokens(core)]
     held = await inventory.held_by(core, holder, scanned=scanned)
     logins = _chosen_logins(held, only, own)
     dependents = await _dependents(core, logins, scanned)
-    ended = [one.label for one in logins]
+    ended = [login.label for login in logins]
     ends_batch_tokens = only is None and rows.may_have_batch_tokens  # they have no rows to choose from
     if ends_batch_tokens:
         ended.append("all their batch tokens")
@@ -35,21 +35,27 @@ async def sign_out(core: AccessCore, holder: Holder, *, only: str | None, own: s
         for id_ in holder.ids if ends_batch_tokens else ():
             await rows.void_unstored(f"{BATCH_ONLY}entity:{id_}")
         await inventory.revoke_tokens(core, logins)
-        for one in logins:
-            await rows.revoke_successors(accessor=one.accessor)
-    gone = {one.accessor or one.serial for one in (*logins, *dependents)}
+        for login in logins:
+            await rows.revoke_successors(accessor=login.accessor)
+    gone = {entry.accessor or entry.serial for entry in (*logins, *dependents)}
     return {
         "ended": ended,
-        "ended_with": [one.label for one in dependents],
-        "stays": [one.label for one in held if (one.accessor or one.serial) not in gone and _is_theirs(one)],
+        "ended_with": [dependent.label for dependent in dependents],
+        "stays": [
+            entry.label
+            for entry in held
+            if (entry.accessor or entry.serial) not in gone and _is_theirs(entry)
+        ],
     }
 
 
 def _chosen_logins(held: Sequence[Held], only: str | None, own: str) -> list[Held]:
-    logins = [one for one in held if one.kind == "session" and one.relation == "own"]
+    logins = [
+        credential for credential in held if credential.kind == "session" and credential.relation == "own"
+    ]
     if only is None:
-        return [one for one in logins if one.accessor != own]
-    if chosen := [one for one in logins if one.accessor == only]:
+        return [login for login in logins if login.accessor != own]
+    if chosen := [login for login in logins if login.accessor == only]:
         return chosen
     raise errors.NotFound("they have no login with this accessor: it may have ended already")
 
@@ -64,13 +70,15 @@ async def _dependents(core: AccessCore, logins: Sequence[Held], scanned: Scanned
     children = defaultdict[str, list[StoredToken]](list)  # by the parent's ID
     for stored, _ in scanned:
         children[stored.token.parent].append(stored)
-    found = []
-    left = list(logins)
-    while left:
-        parent = left.pop()
+    dependents = []
+    waiting = list(logins)
+    while waiting:
+        parent = waiting.pop()
         assert parent.token is not None
-        made = [Held("token", token_label(one.token), token=one) for one in children[parent.token.id]]
-        found += await inventory.leased_to(core, parent)
-        found += made
-        left += made
-    return found
+        child_tokens = [
+            Held("token", token_label(child.token), token=child) for child in children[parent.token.id]
+        ]
+        dependents += await inventory.leased_to(core, parent)
+        dependents += child_tokens
+        waiting += child_tokens
+    return dependents

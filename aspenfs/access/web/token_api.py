@@ -111,16 +111,16 @@ class ApiExchange:
         self, operation: SecretsOperation, path: str, allows: Callable[[Authorizer], bool]
     ) -> Permit:
         """Checks and audits the caller, as `AccessCore.permit` does."""
-        asked = self.credentials, operation, path, allows
+        request = self.credentials, operation, path, allows
 
         async def check() -> Authorizer:
             known = rechecks.authenticated()
-            key = (asked[0], self._secrets.store.revision)
+            key = (request[0], self._secrets.store.revision)
             if key not in known or not allows(known[key]):
-                known[key] = await self._secrets.permit(*asked, is_repeated=True, barrier=False)
+                known[key] = await self._secrets.permit(*request, is_repeated=True, barrier=False)
             return known[key]
 
-        return Permit(await self._secrets.permit(*asked), check, lambda: rechecks.catch_up(self._secrets))
+        return Permit(await self._secrets.permit(*request), check, lambda: rechecks.catch_up(self._secrets))
 
     @asynccontextmanager
     async def lasting(self, permit: Permit) -> AsyncIterator[None]:

@@ -115,7 +115,7 @@ async def _cancel_on_disconnect(
     """Runs `answer`, and cancels it if the client disconnects: key shares that nobody receives must not take
     effect.
     """
-    found = envelope.of_refusal(400, "the request was given up because the client closed its connection")
+    response = envelope.of_refusal(400, "the request was given up because the client closed its connection")
     async with trio.open_nursery() as nursery:
 
         async def watch() -> None:
@@ -124,11 +124,11 @@ async def _cancel_on_disconnect(
 
         nursery.start_soon(watch)
         try:
-            found = await answer()
+            response = await answer()
         except AspenError as error:
-            found = envelope.of_error(error)
+            response = envelope.of_error(error)
         nursery.cancel_scope.cancel()
-    return found
+    return response
 
 
 def _parse_request(
@@ -167,10 +167,10 @@ def _misplaced(scope: Scope, operation: SecretsOperation, path: str, body: bytes
     if not (scope["query_string"] if writes else body) or (operation, path) == _CANCEL_REKEY:
         return ""
     try:
-        given = parse_query(scope["query_string"]) if writes else parse(body)
+        misplaced = parse_query(scope["query_string"]) if writes else parse(body)
     except AspenError:
         return ""  # no fields at all
-    names = [name for name, value in given.items() if value is not None]
+    names = [name for name, value in misplaced.items() if value is not None]
     place = "body" if writes else "query"
     return f"these fields were ignored, because they belong in the {place}: {listed(names)}" if names else ""
 
@@ -229,15 +229,15 @@ def parse_query(text: bytes) -> JSON:
         raise InvalidArgument(
             f"the query is not UTF-8, or has more than {HTTP_QUERY_FIELDS_MAX} fields"
         ) from None
-    found: dict[str, Any] = {}
+    query: dict[str, Any] = {}
     for name, value in pairs:
-        if name not in found:
-            found[name] = value
-        elif isinstance(found[name], list):
-            found[name].append(value)
+        if name not in query:
+            query[name] = value
+        elif isinstance(query[name], list):
+            query[name].append(value)
         else:
-            found[name] = [found[name], value]
-    return found
+            query[name] = [query[name], value]
+    return query
 
 
 def credentials(scope: Scope, headers: Mapping[str, str]) -> CallerCredentials:

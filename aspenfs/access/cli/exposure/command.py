@@ -60,7 +60,7 @@ def exposed(settings: GlobalOptions, who: str, copies: bool, as_json: bool) -> N
     credentials.find_passwords(evidence, holder, findings)
     find_gaps(evidence, holder, findings)
     for listed in _sections(findings).values():
-        listed.sort(key=lambda one: (one.path, one.why))
+        listed.sort(key=lambda exposure: (exposure.path, exposure.why))
     if as_json:
         print_json(asdict(findings))
     else:
@@ -96,7 +96,10 @@ def _print(findings: Findings) -> None:
     sections = {title: listed for title, listed in _sections(findings).items() if listed}
     for title, listed in sections.items():
         click.echo(title)
-        rows = [[*map(_printable, (one.path, " ".join(one.fields) or "-", one.why))] for one in listed]
+        rows = [
+            [*map(_printable, (exposure.path, " ".join(exposure.fields) or "-", exposure.why))]
+            for exposure in listed
+        ]
         for line in aligned(rows):
             click.echo(f"  {line}")
     if not sections:

@@ -22,14 +22,16 @@ def find_exported_keys(evidence: Evidence, findings: Findings) -> None:
     """The trail lacks the exported version, so each that existed at the last export counts."""
     exported = {}  # the time of the last export, by the key's path
     for mount, record in evidence.records_in("transit"):
-        if found := _EXPORT.fullmatch(record["path"].removeprefix(mount)):
-            exported[f"{mount}keys/{found[1]}"] = record["time"]
+        if export := _EXPORT.fullmatch(record["path"].removeprefix(mount)):
+            exported[f"{mount}keys/{export[1]}"] = record["time"]
     for path, time in exported.items():
         with findings.examining(path):
             usable = evidence.read(path).get("keys", {})
-            if known := [f"v{number}" for number, one in usable.items() if _created_ns(one) <= time_ns(time)]:
+            if versions := [
+                f"v{number}" for number, version in usable.items() if _created_ns(version) <= time_ns(time)
+            ]:
                 why = f"exported at {time[:19]}Z: rotate, rewrap, and raise min_decryption_version"
-                findings.unknown.append(Exposed(path, why, known))
+                findings.unknown.append(Exposed(path, why, versions))
     for _, record in evidence.records_in("pki"):
         if record["path"].endswith("/exported"):
             why = f"it gave them a CA's private key at {record['time'][:19]}Z"
@@ -42,9 +44,11 @@ def _created_ns(version: int | JSON) -> int:
 
 def find_orphans(evidence: Evidence, holder: JSON, findings: Findings) -> None:
     """`holder` is the answer of `access.show`. The trail adds the tokens that do not record their maker."""
-    orphans = {found for one in holder.get("inventory", ()) for found in _ORPHAN.findall(one["credential"])}
-    creations = (one for one in evidence.records if one["path"].startswith("auth/token/create"))
-    for accessor in {one["details"]["accessor"] for one in creations if "details" in one} - orphans:
+    orphans = {
+        accessor for entry in holder.get("inventory", ()) for accessor in _ORPHAN.findall(entry["credential"])
+    }
+    creations = (record for record in evidence.records if record["path"].startswith("auth/token/create"))
+    for accessor in {record["details"]["accessor"] for record in creations if "details" in record} - orphans:
         with findings.examining(_LOOKUP):
             if _is_orphan(evidence, accessor):
                 orphans.add(accessor)
@@ -67,10 +71,10 @@ def _is_orphan(evidence: Evidence, accessor: str) -> bool:
 def find_spared(holder: JSON, findings: Findings) -> None:
     """Lists the secret IDs and certificates that offboarding keeps for machines. Their maker saw them."""
     command = f"aspen identity revoke {shlex.quote(findings.name)}"
-    for one in holder.get("inventory", ()):
-        if one["relation"] == "made" and one["kind"] in ("secret-id", "certificate"):
-            why = f"{one['credential']}: once the machines have new ones, `{command}` ends all of these"
-            findings.credentials.append(Exposed(one["kind"], why))
+    for entry in holder.get("inventory", ()):
+        if entry["relation"] == "made" and entry["kind"] in ("secret-id", "certificate"):
+            why = f"{entry['credential']}: once the machines have new ones, `{command}` ends all of these"
+            findings.credentials.append(Exposed(entry["kind"], why))
 
 
 def find_separate_identities(holder: JSON, findings: Findings) -> None:
@@ -87,8 +91,8 @@ def find_passwords(evidence: Evidence, holder: JSON, findings: Findings) -> None
     """
     writes: dict[tuple[str, str], Record] = {}  # the last one, by method and user
     for record in evidence.records:
-        if record["operation"] in WRITES and (found := _USER.fullmatch(record["path"])):
-            writes[found["method"], found["user"].lower()] = record
+        if record["operation"] in WRITES and (user_match := _USER.fullmatch(record["path"])):
+            writes[user_match["method"], user_match["user"].lower()] = record
     for (method, user), record in writes.items():
         path = f"auth/{method}users/{user}"
         with findings.examining(path):
@@ -97,8 +101,10 @@ def find_passwords(evidence: Evidence, holder: JSON, findings: Findings) -> None
                 continue
             alias = {"alias_mount_accessor": mount["accessor"], "alias_name": user}
             owner = evidence.read("identity/lookup/entity", "update", **alias).get("id", "")
-            later = (one for one in evidence.changes if one["time"] > record["time"])
-            if owner == holder.get("id") or any(_sets_password(one, method, user, owner) for one in later):
+            later = (change for change in evidence.changes if change["time"] > record["time"])
+            if owner == holder.get("id") or any(
+                _sets_password(change, method, user, owner) for change in later
+            ):
                 continue
             if not _may_have_password(evidence, method, user):  # they are only invited, or have left too
                 continue
@@ -112,7 +118,9 @@ def _may_have_password(evidence: Evidence, method: str, user: str) -> bool:
     login = f"{method.removesuffix('/')}:{user}"
     held = report(evidence.settings, "access.show", name=login).result["inventory"]
     # Tokens count too, since a long list of them is cut off before the password.
-    return any(one["kind"] in ("password", "session", "token") for one in held if one["relation"] == "own")
+    return any(
+        entry["kind"] in ("password", "session", "token") for entry in held if entry["relation"] == "own"
+    )
 
 
 def _sets_password(record: Record, method: str, user: str, owner: str) -> bool:

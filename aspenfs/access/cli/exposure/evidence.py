@@ -44,7 +44,7 @@ class Evidence:
 
     def mount_of(self, path: str) -> str:
         """Returns the key of `mounts` that `path` begins with, or ""."""
-        return max((one for one in self.mounts if path.startswith(one)), key=len, default="")
+        return max((mount for mount in self.mounts if path.startswith(mount)), key=len, default="")
 
     def records_in(self, engine: str) -> Iterator[tuple[str, Record]]:
         """Yields the person's records in engines of this type, each after the engine's path."""
@@ -64,11 +64,11 @@ class Evidence:
     def _search(self, **wanted: Any) -> tuple[list[Record], JSON]:
         for count in (_JOINED_MAX, 0):  # a loop of reads can have left millions of records
             answer = report(self.settings, "audit.search", count=count, join=True, **wanted)
-            found = [json.loads(text) for page in answer.items for text in page or ()]
-            if len(found) < _JOINED_MAX:
+            records = [json.loads(text) for page in answer.items for text in page or ()]
+            if len(records) < _JOINED_MAX:
                 break
         for member in answer.result["missing"]:
             if (cause := f"{member} does not answer") not in self._findings.failed:
                 self._findings.failed.append(cause)
-        done = [one for one in found if one["result"] == OK]
-        return sorted(done, key=lambda one: (one["time"], one["record"])), answer.result
+        succeeded = [record for record in records if record["result"] == OK]
+        return sorted(succeeded, key=lambda record: (record["time"], record["record"])), answer.result

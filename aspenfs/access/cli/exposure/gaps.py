@@ -16,7 +16,7 @@ def find_gaps(evidence: Evidence, holder: JSON, findings: Findings) -> None:
     result = evidence.result
     findings.gaps += result.get("gaps", ["this member has an older release, which does not list the gaps"])
     findings.gaps += (f"{member} does not answer" for member in result["missing"])
-    findings.notes += (one for one in result["notes"] if one not in findings.gaps)
+    findings.notes += (note for note in result["notes"] if note not in findings.gaps)
     # A login that outlasts its entity takes over the name, and has none of the person's records.
     for id_ in _DELETED_NAMESAKE.findall("\n".join(result["notes"])):
         why = f"a deleted identity had this name: `aspen identity exposed {id_}` has its lists"
@@ -26,7 +26,7 @@ def find_gaps(evidence: Evidence, holder: JSON, findings: Findings) -> None:
             created = evidence.read("identity/lookup/entity", "update", id=holder["id"])["creation_time"]
             if time_ns(created) < time_ns(begins):  # as in a cluster that was restored from a backup
                 findings.gaps.append(f"the trail begins at {begins[:19]}Z, after their first day")
-    if any(one["path"].startswith("hmac-sha256:") for one in evidence.records):
+    if any(record["path"].startswith("hmac-sha256:") for record in evidence.records):
         findings.gaps.append("some of their records have paths that you may not see")
         findings.failed.append("you need list on sys/audit-records to see all paths")
     if findings.gaps and not holder:
@@ -44,10 +44,10 @@ def _readable(evidence: Evidence, holder: JSON) -> list[Exposed]:
         elif mount["type"] == "transit":
             places += (f"{top}export/", f"{top}backup/")
     policies: dict[str, set[str]] = {}  # by a rule's path
-    for rule in (rule for one in holder.get("credentials", ()) for rule in one["rules"]):
+    for rule in (rule for credential in holder.get("credentials", ()) for rule in credential["rules"]):
         fixed = re.split(r"[*+]", rule["path"])[0]
         is_pattern = fixed != rule["path"]
-        reaches = any(fixed.startswith(one) or (is_pattern and one.startswith(fixed)) for one in places)
+        reaches = any(fixed.startswith(place) or (is_pattern and place.startswith(fixed)) for place in places)
         if reaches and {"read", "root"}.intersection(rule["capabilities"]):
             policies.setdefault(rule["path"], set()).update(rule["policies"])
     return [Exposed(path, f"policy {', '.join(sorted(names))}") for path, names in policies.items()]

@@ -93,7 +93,7 @@ class SecretComparison:
                 self._touched[secret].append(record)
             elif record["version"] and not self._evidence.mount_of(path) and "/" in path:
                 unknown[path] = "its engine was moved or removed"
-        self._findings.unknown += (Exposed(*one) for one in unknown.items())
+        self._findings.unknown += (Exposed(*path_and_why) for path_and_why in unknown.items())
 
     def _secret_at(self, path: str) -> _Secret | None:
         top = self._evidence.mount_of(path)
@@ -112,10 +112,10 @@ class SecretComparison:
         if not secret.has_versions:
             fields = self._evidence.read(str(secret))
             return _Version(parts_of(fields)) if fields else None
-        found = self._evidence.read(secret.path("data"), version=number)
-        if found.get("data") is None:
+        answer = self._evidence.read(secret.path("data"), version=number)
+        if answer.get("data") is None:
             return None
-        return _Version(parts_of(found["data"]), time_ns(found["metadata"]["created_time"]))
+        return _Version(parts_of(answer["data"]), time_ns(answer["metadata"]["created_time"]))
 
     # --- what the person knows ---
 
@@ -145,7 +145,7 @@ class SecretComparison:
             return f"the value of {secret} that they knew is gone"
         last = records[-1]["time"]
         later = self._evidence.search(name=f"secrets/{secret}", since=last)
-        if written := [one["time"] for one in later if _is_write(one) and one["time"] > last]:
+        if written := [record["time"] for record in later if _is_write(record) and record["time"] > last]:
             return f"written at {written[-1][:19]}Z, but KV version 1 keeps no former value to compare"
         self._learn(secret, present)
         return ""
@@ -155,7 +155,7 @@ class SecretComparison:
     def _follow_renames(self) -> set[_Secret]:
         """Returns the touched secrets with all their later names, which inherit their doubts."""
         since = {secret: min(map(first_time, records)) for secret, records in self._touched.items()}
-        for deletion in (one for one in self._evidence.changes if one["operation"] == "delete"):
+        for deletion in (record for record in self._evidence.changes if record["operation"] == "delete"):
             source = self._secret_at(deletion["path"])
             if source is None or source not in since or deletion["time"] < since[source]:
                 continue
@@ -172,16 +172,20 @@ class SecretComparison:
         """Returns the secrets to which the deleting process has just moved the value."""
         start = datetime.fromisoformat(deletion["time"]) - _MOVE
         before = self._evidence.search(since=f"{start:%Y-%m-%dT%H:%M:%S}", until=deletion["time"])
-        writes = [one for one in before if _is_write(one) and _process_of(one) == _process_of(deletion)]
-        renames = [one for one in writes if one["revision"] == deletion["revision"]]
+        writes = [
+            record for record in before if _is_write(record) and _process_of(record) == _process_of(deletion)
+        ]
+        renames = [write for write in writes if write["revision"] == deletion["revision"]]
         # mv(1) copies the secrets of a folder under their names, and also a secret that leaves its engine.
-        namesakes = [one for one in writes if basename(one["path"]) == basename(deletion["path"])]
+        namesakes = [write for write in writes if basename(write["path"]) == basename(deletion["path"])]
         copies = writes[-1:] if deletion["command"] == "mv" else []
-        return {target for one in renames or namesakes or copies if (target := self._secret_at(one["path"]))}
+        return {
+            target for write in renames or namesakes or copies if (target := self._secret_at(write["path"]))
+        }
 
     def _all_secrets(self) -> Iterator[_Secret]:
         mounts = self._evidence.mounts.items()
-        folders = [_Secret(top, "", has_versions(one)) for top, one in mounts if one["type"] == "kv"]
+        folders = [_Secret(top, "", has_versions(mount)) for top, mount in mounts if mount["type"] == "kv"]
         while folders:
             folder = folders.pop()
             names = ()
@@ -218,9 +222,13 @@ class SecretComparison:
         numbers = (
             self._evidence.read(secret.path("metadata")).get("versions", ()) if secret.has_versions else ()
         )
-        kept = [one for number in (*sorted(map(int, numbers)), 0) if (one := self._version(secret, number))]
-        earlier = [one for one in kept if one.created_ns <= until_ns] or kept[:1]
-        return {text for one in earlier for text in texts_in(one.parts)}
+        versions = [
+            version
+            for number in (*sorted(map(int, numbers)), 0)
+            if (version := self._version(secret, number))
+        ]
+        earlier = [version for version in versions if version.created_ns <= until_ns] or versions[:1]
+        return {text for version in earlier for text in texts_in(version.parts)}
 
 
 def _was_wrapped(record: Record, secret: _Secret) -> bool:

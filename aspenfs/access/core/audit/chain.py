@@ -45,8 +45,8 @@ class ChainLink(NamedTuple):
 
 def read_link(line: bytes) -> ChainLink | None:
     """Returns the record number and hash that a line states, unverified; None if it is not a whole record."""
-    found = _LINE.fullmatch(line)
-    return ChainLink(int(found[2]), bytes.fromhex(found[4].decode())) if found is not None else None
+    parts = _LINE.fullmatch(line)
+    return ChainLink(int(parts[2]), bytes.fromhex(parts[4].decode())) if parts is not None else None
 
 
 class ChainFinding(NamedTuple):
@@ -74,14 +74,14 @@ class ChainVerifier:
             yield from (ChainFinding(number, text) for text in self._line(line, is_first=number == 1))
 
     def _line(self, line: bytes, *, is_first: bool) -> Iterator[str]:
-        found = _LINE.fullmatch(line)
+        parts = _LINE.fullmatch(line)
         before = self.last
-        if found is None:
+        if parts is None:
             yield "this is no record: the line was changed or cut"
             self.last = ChainLink(before.record + 1, b"") if before is not None else None
             return
-        link = ChainLink(int(found[2]), bytes.fromhex(found[4].decode()))
-        begins_after = found[3]
+        link = ChainLink(int(parts[2]), bytes.fromhex(parts[4].decode()))
+        begins_after = parts[3]
         self.records += 1
         self.last = link
         if is_first and begins_after is None:
@@ -91,7 +91,7 @@ class ChainVerifier:
             before = None
         if before is None and begins_after is not None:
             before = ChainLink(link.record - 1, bytes.fromhex(begins_after.decode()))
-        if before is not None and before.chain and sha256(before.chain + found[1]).digest() != link.chain:
+        if before is not None and before.chain and sha256(before.chain + parts[1]).digest() != link.chain:
             yield f"record {link.record} was changed, or the one before it"
         elif self._heads.get(link.record, link.chain) != link.chain:
             yield f"record {link.record} is not the one that the cluster knows: the trail was rewritten"

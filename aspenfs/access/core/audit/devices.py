@@ -30,9 +30,9 @@ class AuditDevices:
     async def change(self, name: str, device: Mapping[str, str] | None) -> None:
         """Adds a device, or with None removes it. Raises InvalidArgument if its name or file is taken."""
         known = await self.table()
-        table = {other: one for other, one in known.items() if other != name}
+        table = {other: settings for other, settings in known.items() if other != name}
         if device is not None:
-            if name in known or any(one["file_path"] == device["file_path"] for one in known.values()):
+            if name in known or any(other["file_path"] == device["file_path"] for other in known.values()):
                 raise errors.InvalidArgument("path already in use: an audit device has this name or file")
             if len(known) >= DEVICES_MAX:
                 raise errors.InvalidArgument(f"there can be {DEVICES_MAX} further audit devices at most")

@@ -45,9 +45,9 @@ class OwnedName(str):
 
     @classmethod
     def of(cls, name: str, owner: str) -> "OwnedName":
-        made = cls(name)
-        made.owner = owner
-        return made
+        owned = cls(name)
+        owned.owner = owner
+        return owned
 
 
 class FormerOwner(NamedTuple):
@@ -70,7 +70,7 @@ class FormerNames:
         """Returns the first owner that has given `name` up after `since_ns`."""
         if len(name.encode(errors="replace")) > _NAME_BYTES_MAX:
             return None
-        until = next((one for one in self.index.below("former", name) if int(one) > since_ns), "")
+        until = next((end_ns for end_ns in self.index.below("former", name) if int(end_ns) > since_ns), "")
         return FormerOwner(self.index.one("former", name, until), int(until)) if until else None
 
     def had_other_owner(self, name: str, id_: str) -> bool:

@@ -16,10 +16,10 @@ _Get = Callable[[str, str], Awaitable[IdentitySubject | None]]  # by kind and id
 
 async def check_remains(rows: IdentityRows, draft: IdentityEdit, caller: CallerIdentity) -> None:
     """Raises InvalidArgument if `draft` demotes the caller, and leaves no administrator who is enabled."""
-    own = caller.person.id
-    if not own or "root" in caller.policies:
+    caller_id = caller.person.id
+    if not caller_id or "root" in caller.policies:
         return
-    is_demoted = await _has_role(rows.get, own) and not await _has_role(draft.get, own)
+    is_demoted = await _has_role(rows.get, caller_id) and not await _has_role(draft.get, caller_id)
     if not is_demoted:
         return
     for id_ in rows.index.below(ENTITY):

@@ -73,10 +73,12 @@ class LinkedAccounts:
     async def _granted_account(self, uid: int, linked: str) -> UnixUser | None:
         grants = await self._grants(uid)
         # On another member the uid can be somebody else's, whose grants are bound to their name.
-        own = [rule for rule in grants if linked.isdecimal() or rule.account in ("", linked)]
-        if not own:
+        own_grants = [rule for rule in grants if linked.isdecimal() or rule.account in ("", linked)]
+        if not own_grants:
             return None
-        return UnixUser(name=own[0].holder.lower(), uid=uid, account="" if own == grants else linked)
+        return UnixUser(
+            name=own_grants[0].holder.lower(), uid=uid, account="" if own_grants == grants else linked
+        )
 
     async def processes(self, holder: IdentitySubject) -> list[NamedCaller]:
         """Returns a process of an entity's account for each set of policies that it has on some host."""
@@ -88,12 +90,12 @@ class LinkedAccounts:
         [ids] = await self.judge.ids_served(UnixUser(name="", uid=uid))
         usual = await self.judge.process(ids, rules, "*")
         name = f"the Unix account {account}"
-        found = [NamedCaller(name, usual)]
+        callers = [NamedCaller(name, usual)]
         for host in self.judge.hosts_of(ids, rules):
             process = await self.judge.process(ids, rules, host)
             if process.policies != usual.policies:
-                found.append(NamedCaller(f"{name} on {host}", process))
-        return found
+                callers.append(NamedCaller(f"{name} on {host}", process))
+        return callers
 
     async def _is_person(self, entity: IdentitySubject) -> bool:
         if EVERYBODY in self.rows.index.group_names(entity.id, ()):  # also before an invitation is accepted

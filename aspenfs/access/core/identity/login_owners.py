@@ -43,7 +43,9 @@ class LoginOwners:
             roles = await self._roles(login.entity)
             if self._store.level < LOGINS and not (len(roles) > 1 and await self._index.reaches(LOGINS)):
                 return NOBODY
-            may_take_name = mount.path == _USUAL_MOUNT or all(one.path != _USUAL_MOUNT for one, _ in roles)
+            may_take_name = mount.path == _USUAL_MOUNT or all(
+                other.path != _USUAL_MOUNT for other, _ in roles
+            )
             if may_take_name:
                 await self._free_name(login.entity)
         return await self._people.log_in(mount.accessor, login, may_take_name=may_take_name)
@@ -69,8 +71,8 @@ class LoginOwners:
                 await self.log_in(mount, login)
 
     async def has_login(self, entity: str, mount: EngineMount) -> bool:
-        found = await self._rows.get(ENTITY, entity)
-        return found is not None and found.alias_in(mount.accessor) is not None
+        subject = await self._rows.get(ENTITY, entity)
+        return subject is not None and subject.alias_in(mount.accessor) is not None
 
     async def deleting_user(self, mount: EngineMount, name: str) -> None:
         if entity := await self._rows.by_alias(ENTITY, mount.accessor, name):
@@ -114,8 +116,10 @@ class LoginOwners:
     async def claimed(self, mount: EngineMount, alias: str, groups: Sequence[str]) -> None:
         if entity := await self._rows.by_alias(ENTITY, mount.accessor, alias):
             named = [await self._rows.by_alias(GROUP, mount.accessor, name) for name in groups]
-            kept = {group.id for group in named if group}
-            await self._rows.change(partial(_leave, entity.id, mount.accessor, kept, None), is_login=True)
+            claimed_ids = {group.id for group in named if group}
+            await self._rows.change(
+                partial(_leave, entity.id, mount.accessor, claimed_ids, None), is_login=True
+            )
 
     async def expire(self, now_ns: int) -> None:
         """Ends the memberships that no login has confirmed within the `groups_ttl` of their mount."""

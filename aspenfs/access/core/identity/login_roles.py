@@ -11,7 +11,7 @@ from aspenfs.access.core.request import JSON, SecretsOperation, SecretsRequest
 
 async def login_roles(mounts: MountTable, entity: IdentitySubject) -> list[tuple[EngineMount, JSON]]:
     """Returns each auth method at which an entity logs in, with its role's fields; none if that is gone."""
-    found = []
+    roles = []
     for mount in list((await mounts.table()).values()):
         alias = entity.alias_in(mount.accessor)
         if alias and mount.type in ROLES:
@@ -20,5 +20,5 @@ async def login_roles(mounts: MountTable, entity: IdentitySubject) -> list[tuple
             role: JSON = {}
             with suppress(errors.NotFound, errors.InvalidArgument):
                 role = (await mounts.engine(mount).handle(read)).data or {}
-            found.append((mount, role))
-    return found
+            roles.append((mount, role))
+    return roles

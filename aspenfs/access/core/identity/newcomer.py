@@ -60,7 +60,7 @@ class Newcomer:
             return Obstacle(f"there is a user {name} already", advice, reason=Reason.USER_EXISTS)
         entity = self.ask("update", "identity/lookup/entity", {"name": name})
         link = f"run `aspen identity link {name} userpass:{name}` first"
-        if entity and alias not in [f"{one['mount_accessor']}:{one['name']}" for one in entity["aliases"]]:
+        if entity and alias not in [f"{held['mount_accessor']}:{held['name']}" for held in entity["aliases"]]:
             return Obstacle(f"there is an identity {name} already", f"if it is the same person, {link}")
         if not entity and is_folder_of_others():
             cause = f"forge/{name}/ has repositories of others, and {name} could create more there"

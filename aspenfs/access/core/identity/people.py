@@ -115,8 +115,8 @@ class People:
         revision = self._index.revision
         known = self._known.get((person, name))
         if known is None or known[0] != revision:
-            found = withholding(person, name, (person.limit or person).values, self._rows.former_names)
-            known = self._known.keep((person, name), (revision, 0, found))
+            restricted = withholding(person, name, (person.limit or person).values, self._rows.former_names)
+            known = self._known.keep((person, name), (revision, 0, restricted))
         return known[2]
 
     def is_local_user(self, entity: IdentitySubject) -> bool:
@@ -156,19 +156,21 @@ class People:
         rule = await self._users.named(name)
         user = str(rule.uid) if rule is not None else name.lower()
         account = self._accounts(user)
-        uid, own = (account.uid, account.name) if account else (rule.uid if rule else None, user)
+        uid, account_name = (account.uid, account.name) if account else (rule.uid if rule else None, user)
         names = self._rows.former_names
-        if any(names.owner(ALIAS + one, named_ns) for one in {name.lower(), own, str(uid)}):
+        if any(
+            names.owner(ALIAS + spelling, named_ns) for spelling in {name.lower(), account_name, str(uid)}
+        ):
             return _DELETED
-        former = names.owner(own, named_ns)
+        former = names.owner(account_name, named_ns)
         entity = await self._rows.by_alias(ENTITY, TOKEN, name)
         alias = entity.alias_in(TOKEN) if entity else None
         if entity and alias and (not former or former.id == entity.id or alias.created_ns < former.until_ns):
             return await self._linked(entity)
         if former:
             entity = await self._entity(former.id)
-            return replace(_namesake(entity), is_named=own == name.lower()) if entity else _DELETED
-        id_ = self._index.of_account(uid, own) or self._index.named(ENTITY, name)
+            return replace(_namesake(entity), is_named=account_name == name.lower()) if entity else _DELETED
+        id_ = self._index.of_account(uid, account_name) or self._index.named(ENTITY, name)
         of_role = name if ":" in name else ""  # an AppRole's name is also its entity's id
         return _namesake(await self._entity(id_ or of_role))
 
@@ -221,7 +223,10 @@ class People:
             if entity.is_disabled:
                 return entity.id
             claimed = [await self._rows.by_alias(GROUP, accessor, name) for name in set(login.groups)]
-            groups = {*await draft.groups_apart_from(entity, accessor), *(one.id for one in claimed if one)}
+            groups = {
+                *await draft.groups_apart_from(entity, accessor),
+                *(group.id for group in claimed if group),
+            }
             alias = entity.alias_in(accessor)
             if alias is None or alias.name != login.alias:
                 alias = await self._rows.new_alias(accessor, login.alias)
@@ -293,5 +298,5 @@ def template_values(one: IdentitySubject) -> dict[str, str]:
 
 
 def _values(place: str, id_: str, name: str, metadata: Mapping[str, str]) -> dict[str, str]:
-    own = {f"{place}.id": id_, f"{place}.name": name}
-    return own | {f"{place}.metadata.{key}": text for key, text in metadata.items()}
+    id_and_name = {f"{place}.id": id_, f"{place}.name": name}
+    return id_and_name | {f"{place}.metadata.{key}": text for key, text in metadata.items()}

@@ -32,12 +32,14 @@ class PersonalData:
 
     async def set_signature(self, entity: str, full_name: str | None, email: str | None) -> None:
         """Sets the name and address for commits; None keeps one. Raises InvalidArgument."""
-        given = {"full_name": full_name, "email": email}
-        wanted = {field: _checked(field, text.strip()) for field, text in given.items() if text is not None}
+        texts = {"full_name": full_name, "email": email}
+        wanted = {field: _checked(field, text.strip()) for field, text in texts.items() if text is not None}
         await self._change(
             entity,
-            lambda one: replace(
-                one, full_name=wanted.get("full_name", one.full_name), email=wanted.get("email", one.email)
+            lambda subject: replace(
+                subject,
+                full_name=wanted.get("full_name", subject.full_name),
+                email=wanted.get("email", subject.email),
             ),
         )
 
@@ -64,25 +66,25 @@ class PersonalData:
         """Removes a key. Raises NotFound if the entity does not have it."""
 
         def remove(one: IdentitySubject) -> IdentitySubject:
-            kept = tuple(key for key in one.ssh_keys if key.fingerprint != fingerprint)
-            if kept == one.ssh_keys:
+            other_keys = tuple(key for key in one.ssh_keys if key.fingerprint != fingerprint)
+            if other_keys == one.ssh_keys:
                 raise errors.NotFound(f"this account has no key with the fingerprint {fingerprint[:60]!r}")
-            return replace(one, ssh_keys=kept)
+            return replace(one, ssh_keys=other_keys)
 
         await self._change(entity, remove, {_maker_row(fingerprint): None})
 
     async def keys_held(self, entities: Sequence[str], marks: Set[str]) -> list[tuple[str, PersonalKey]]:
         """Returns owner and key for each key of `entities`, and each one that descends from `marks`."""
         storage = self._rows.storage
-        made = set[str]()
+        descendants = set[str]()
         for row in list(storage.walk(f"{_MAKER}/")):
             if (entry := await storage.get(row)) and not marks.isdisjoint(entry.value.decode().splitlines()):
-                made.add(unquote(row.partition("/")[2]))
-        found = []
-        for id_ in sorted({*entities, *map(self._rows.index.key_owner, made)} - {""}):
-            keys = one.ssh_keys if (one := await self._rows.get(ENTITY, id_)) else ()
-            found += [(id_, key) for key in keys if id_ in entities or key.fingerprint in made]
-        return found
+                descendants.add(unquote(row.partition("/")[2]))
+        held_keys = []
+        for id_ in sorted({*entities, *map(self._rows.index.key_owner, descendants)} - {""}):
+            keys = entity.ssh_keys if (entity := await self._rows.get(ENTITY, id_)) else ()
+            held_keys += [(id_, key) for key in keys if id_ in entities or key.fingerprint in descendants]
+        return held_keys
 
     async def _change(
         self,

@@ -23,15 +23,15 @@ def withheld_values(one: IdentitySubject, names: FormerNames) -> dict[str, str]:
     """Returns what `Person.values` needs to withhold the reused names of an entity or group."""
     if one.kind == GROUP:
         places = f"ids.{one.id}", f"names.{one.name}"
-        found = [(f"identity.groups.{place}.name", one.name, one.listed_name) for place in places]
+        templates = [(f"identity.groups.{place}.name", one.name, one.listed_name) for place in places]
     else:
-        found = [(_NAME, one.name, one.listed_name)]
-        found += [
+        templates = [(_NAME, one.name, one.listed_name)]
+        templates += [
             (f"identity.entity.aliases.{a.accessor}.name", a.name, a.reusable_name) for a in one.aliases
         ]
     return {
         WITHHELD + template: name
-        for template, name, listed in found
+        for template, name, listed in templates
         if listed
         and one.metadata.get(_INHERITS + name.lower()) != "true"
         and names.had_other_owner(listed, one.id)

@@ -10,13 +10,13 @@ from aspenfs.access.core.request import JSON
 
 def ranges(data: JSON, name: str) -> list[str]:
     """Returns a field as a list of CIDR ranges such as "10.0.0.0/8". A single address is a range of one."""
-    found = []
+    networks = []
     for text in fields.texts(data, name):
         try:
-            found.append(str(ipaddress.ip_network(text, strict=False)))
+            networks.append(str(ipaddress.ip_network(text, strict=False)))
         except ValueError:
             raise errors.InvalidArgument(f"{name}: {text[:60]!r} is no range such as 10.0.0.0/8") from None
-    return found
+    return networks
 
 
 def are_within(inner: Sequence[str], outer: Sequence[str]) -> bool:

@@ -65,8 +65,8 @@ _AN_APPROLE: Final = "auth/approle/role/{role_name}"
 
 def _role_field(path: str, names: str = "") -> ApiRoute:
     """Returns the route that reads, writes and resets a single field of an AppRole."""
-    taken = Fields(names or path.replace("-", "_"))
-    return ApiRoute(f"{_AN_APPROLE}/{path}", read=NONE, update=taken, delete=NONE)
+    accepted = Fields(names or path.replace("-", "_"))
+    return ApiRoute(f"{_AN_APPROLE}/{path}", read=NONE, update=accepted, delete=NONE)
 
 
 _ROUTES: Final = (
@@ -283,10 +283,10 @@ class AppRoles:
             return await self._put(replace(role, **{field: getattr(default, field)}), role, revision)
         if operation not in _WRITES:
             raise errors.NotSupported("unsupported operation")
-        given = {key: data[key] for key in (name, field) if data.get(key) not in (None, "")}
-        if not given:
+        new_values = {key: data[key] for key in (name, field) if data.get(key) not in (None, "")}
+        if not new_values:
             raise errors.InvalidArgument(f"missing {name}")
-        return await self._put(role_fields.changed(role, given, _OLDER), role, revision)
+        return await self._put(role_fields.changed(role, new_values, _OLDER), role, revision)
 
     async def login(self, request: SecretsRequest) -> Login:
         data = request.data

@@ -44,7 +44,7 @@ class Challenge(NamedTuple):
         with suppress(ValueError, RecursionError):
             match json.loads(urlsafe_b64decode(id_[:_ID_CHARS_MAX] + "==")):
                 case [str(), str(), int(), str(), str(), str()] as parts:
-                    if all(str(one).isprintable() for one in parts):
+                    if all(str(part).isprintable() for part in parts):
                         return cls(*parts)
         raise errors.InvalidArgument(EXPIRED).because(Reason.CHALLENGE_EXPIRED)
 

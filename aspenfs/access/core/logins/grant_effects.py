@@ -110,17 +110,21 @@ class GrantJudge:
         """Returns what the members call the accounts of grants, and a warning for each mismatch."""
         names = sorted({name for grant in grants if (name := grant.account_name)})
         answers = await self._node.ask_members(names) if names else {}
-        found = {host.lower(): dict(zip(names, some, strict=True)) for host, some in answers.items() if some}
+        member_names = {
+            host.lower(): dict(zip(names, accounts, strict=True))
+            for host, accounts in answers.items()
+            if accounts
+        }
         warnings = [
             f"{host} has not compared its accounts: `aspen status` there names a mismatch"
-            for host, some in answers.items()
-            if not some
+            for host, accounts in answers.items()
+            if not accounts
         ]
         for grant in grants:
-            for host, some in found.items():
+            for host, accounts in member_names.items():
                 if (name := grant.account_name) and grant.is_for(host):
-                    warnings += filter(None, [grant.mismatch(host or "this host", some[name])])
-        return found, list(dict.fromkeys(warnings))
+                    warnings += filter(None, [grant.mismatch(host or "this host", accounts[name])])
+        return member_names, list(dict.fromkeys(warnings))
 
     def has_account(self, uid: int) -> bool:
         return self._accounts(str(uid)) is not None
@@ -142,13 +146,13 @@ class GrantJudge:
         self, users: Iterable[tuple[int, int]], rules: Collection[UnixUser], holds_on: Callable[[str], bool]
     ) -> list[NamedCaller]:
         """Returns a process of each user on each host where a grant holds."""
-        found = []
+        callers = []
         for ids in users:
             account = self._accounts(str(ids[0]))
             name = account.name if account else f"uid {ids[0]}"
             hosts = filter(holds_on, self.hosts_of(ids, rules))
-            found += [NamedCaller(name, await self.process(ids, rules, host)) for host in hosts]
-        return found
+            callers += [NamedCaller(name, await self.process(ids, rules, host)) for host in hosts]
+        return callers
 
     async def kept_out(self, callers: Iterable[NamedCaller], lines: Sequence[GrantLine]) -> list[str]:
         """Returns the names of those whom a `deny` keeps from all or part of what stored `lines` allow."""
@@ -161,7 +165,7 @@ class GrantJudge:
 
     async def still_readable(self, callers: Iterable[NamedCaller], paths: Sequence[str]) -> list[JSON]:
         """Returns each `path` at or below `paths` that some callers can read, its `rule`, and `with` whom."""
-        found: dict[tuple[str, str], list[str]] = {}  # the callers' names by path and rule
+        readers: dict[tuple[str, str], list[str]] = {}  # the callers' names by path and rule
         for name, caller in callers:
             subject = Subject(unsuspended(caller), await self._policies.acl(caller))
             for path in value_paths(paths):
@@ -172,9 +176,10 @@ class GrantJudge:
                     if decision.is_allowed:
                         widest.setdefault(decision.rule, place)
                 for rule, place in widest.items():
-                    found.setdefault((place, rule), []).append(name)
+                    readers.setdefault((place, rule), []).append(name)
         return [
-            {"path": path, "rule": rule, "with": sorted(set(names))} for (path, rule), names in found.items()
+            {"path": path, "rule": rule, "with": sorted(set(names))}
+            for (path, rule), names in readers.items()
         ]
 
     async def effects_for(
@@ -183,18 +188,18 @@ class GrantJudge:
         """Returns what `effects` does, for a caller whose rights are the same on all hosts."""
         subject = Subject(caller, await self._policies.acl(caller))
         implied = set(undelete_paths(granted).values())
-        told: dict[str, tuple[str, ...]] = {}  # the capabilities by path
-        found = []
+        capabilities: dict[str, tuple[str, ...]] = {}  # the capabilities by path
+        outcomes = []
         for path in dict.fromkeys((*granted, *named)):
             if path not in implied:
                 await self._node.sleep(0)
-                told[path] = capabilities_at(subject, path)
-                unexpected = set(granted.get(path, ())) ^ set(told[path])
-                found.append((path, told[path], deciding_rule(subject, path, unexpected)))
-        found += await self._differences(subject, told)
+                capabilities[path] = capabilities_at(subject, path)
+                unexpected = set(granted.get(path, ())) ^ set(capabilities[path])
+                outcomes.append((path, capabilities[path], deciding_rule(subject, path, unexpected)))
+        outcomes += await self._differences(subject, capabilities)
         return [
             {"path": path, "capabilities": list(words), "hosts": ["*"], "except": [], "rule": rule}
-            for path, words, rule in found
+            for path, words, rule in outcomes
         ]
 
     async def effects(
@@ -214,34 +219,38 @@ class GrantJudge:
         outcome, which is a path, its capabilities and the rule, to the hosts that have it.
         """
         ids = self._ids(wanted)
-        found = dict[tuple[str, tuple[str, ...], str], list[str]]()
-        paths = dict.fromkeys([*(path for _, some in granted for path in some), *named])
+        outcomes = dict[tuple[str, tuple[str, ...], str], list[str]]()
+        paths = dict.fromkeys([*(path for _, rights in granted for path in rights), *named])
         hosts = self.hosts_of(ids, rules)
         for host in hosts:
             caller = await self.process(ids, rules, host, names.get(host))
             subject = Subject(caller, await self._policies.acl(caller))
-            told: dict[str, tuple[str, ...]] = {}
+            capabilities: dict[str, tuple[str, ...]] = {}
             for path in paths:
                 await self._node.sleep(0)
-                given = {word for grant, some in granted if grant.is_for(host) for word in some.get(path, ())}
-                if given or path in named:
-                    words = told[path] = capabilities_at(subject, path)
-                    if given or words:
-                        rule = deciding_rule(subject, path, given ^ {*words})
-                        found.setdefault((path, words, rule), []).append(host)
-            for difference in await self._differences(subject, told):
-                found.setdefault(difference, []).append(host)
+                granted_here = {
+                    word for grant, rights in granted if grant.is_for(host) for word in rights.get(path, ())
+                }
+                if granted_here or path in named:
+                    words = capabilities[path] = capabilities_at(subject, path)
+                    if granted_here or words:
+                        rule = deciding_rule(subject, path, granted_here ^ {*words})
+                        outcomes.setdefault((path, words, rule), []).append(host)
+            for difference in await self._differences(subject, capabilities):
+                outcomes.setdefault(difference, []).append(host)
         # A named path at which nothing is left on any host still gets an entry, which shows that.
-        found |= {(path, (), ""): hosts for path in named if all(path != key[0] for key in found)}
+        outcomes |= {(path, (), ""): hosts for path in named if all(path != key[0] for key in outcomes)}
         return [
             {
                 "path": path,
                 "capabilities": list(words),
-                "hosts": _widest(some),
-                "except": _widest([host for host in hosts if host not in some]) if "*" in some else [],
+                "hosts": _widest(its_hosts),
+                "except": _widest([host for host in hosts if host not in its_hosts])
+                if "*" in its_hosts
+                else [],
                 "rule": rule,
             }
-            for (path, words, rule), some in found.items()
+            for (path, words, rule), its_hosts in outcomes.items()
         ]
 
     def _ids(self, wanted: UnixUser) -> tuple[int, int]:
@@ -283,14 +292,14 @@ class GrantJudge:
         for folder in (path for path in told if path.endswith("*")):
             await self._node.sleep(0)
             inner.update(overlaps(folder, patterns))
-        found = []
-        for path in sorted(inner - told.keys(), key=lambda one: (len(one.rstrip("*")), one)):
+        differences = []
+        for path in sorted(inner - told.keys(), key=lambda place: (len(place.rstrip("*")), place)):
             await self._node.sleep(0)
-            above = [one for one in told if one.endswith("*") and path.startswith(one[:-1])]
+            above = [folder for folder in told if folder.endswith("*") and path.startswith(folder[:-1])]
             if above and (words := capabilities_at(subject, path)) != (usual := told[max(above, key=len)]):
                 told[path] = words
-                found.append((path, words, deciding_rule(subject, path, {*words} ^ {*usual})))
-        return found
+                differences.append((path, words, deciding_rule(subject, path, {*words} ^ {*usual})))
+        return differences
 
 
 def kept_out_warnings(names: Sequence[str]) -> list[str]:
@@ -325,12 +334,14 @@ def unsuspended(caller: CallerIdentity) -> CallerIdentity:
 
 
 def capabilities_at(subject: Subject, path: str) -> tuple[str, ...]:
-    return tuple(one.value for one in SecretsOperation if decide(subject, one, path, data=None).is_allowed)
+    return tuple(
+        action.value for action in SecretsOperation if decide(subject, action, path, data=None).is_allowed
+    )
 
 
 def deciding_rule(subject: Subject, path: str, words: set[str]) -> str:
     """Returns the rule that decides about the first of these capabilities; "" if there are none."""
-    operation = next((one for one in SecretsOperation if one.value in words), None)
+    operation = next((action for action in SecretsOperation if action.value in words), None)
     return decide(subject, operation, path, data=None).rule if operation else ""
 
 

@@ -20,9 +20,9 @@ async def check_is_secret(mounts: MountTable, subject: Subject, path: str) -> No
     """
 
     async def names(folder: str) -> Sequence[str]:
-        if (found := await mounts.find(folder)) is None:
+        if (mounted := await mounts.find(folder)) is None:
             return ()
-        mount, below = found
+        mount, below = mounted
         if mount.type == "kv" and mount.options.get("version") != "1":
             below = f"metadata/{below}".rstrip("/")
         listed = f"{mount.path}/{below}".rstrip("/")

@@ -110,41 +110,41 @@ def missing_lines(text: str, lines: Iterable[GrantLine]) -> list[GrantLine]:
     """
     stored = rules.read(text)
     missing = []
-    for one in dict.fromkeys(lines):
+    for grant_line in dict.fromkeys(lines):
         bits = 0
         for rule in stored:
-            if rule.path == one.path:
+            if rule.path == grant_line.path:
                 bits |= rule.allows
-        if not all(bits & rules.CAPABILITIES[word] for word in one.capabilities):
-            missing.append(one)
+        if not all(bits & rules.CAPABILITIES[word] for word in grant_line.capabilities):
+            missing.append(grant_line)
     return missing
 
 
 def with_lines(text: str, lines: Iterable[GrantLine]) -> str:
-    added = "".join(one.text for one in missing_lines(text, lines))
+    added = "".join(missing.text for missing in missing_lines(text, lines))
     lacks_line_end = added and text and not text.endswith("\n")
     return text + ("\n" if lacks_line_end else "") + added
 
 
 def stored_lines(text: str, paths: Iterable[str]) -> list[GrantLine]:
     """Returns the lines for `paths` that a policy has exactly as `allow` writes them."""
-    stored = {one.strip() for one in text.splitlines()}
+    stored = {text_line.strip() for text_line in text.splitlines()}
     possible = (
         GrantLine(path, words, is_additive)
         for path in paths
         for words in (READS, WRITES, _WRITES_OF_METADATA)
         for is_additive in (False, True)
     )
-    return [one for one in possible if one.text.strip() in stored]
+    return [candidate for candidate in possible if candidate.text.strip() in stored]
 
 
 def without_paths(name: str, text: str, paths: Sequence[str]) -> str:
     """Returns the policy `name` without its lines for `paths`. Raises InvalidArgument if one was edited."""
-    gone = {one.text.strip() for one in stored_lines(text, paths)}
-    text = "".join(one for one in text.splitlines(True) if one.strip() not in gone)
-    if left := capabilities(text).keys() & {*paths}:
+    gone = {stored.text.strip() for stored in stored_lines(text, paths)}
+    text = "".join(text_line for text_line in text.splitlines(True) if text_line.strip() not in gone)
+    if edited := capabilities(text).keys() & {*paths}:
         raise errors.InvalidArgument(
-            f"the rule for {min(left)} was edited by hand: remove it with `aspen secrets policy put "
+            f"the rule for {min(edited)} was edited by hand: remove it with `aspen secrets policy put "
             f"{name} FILE`"
         )
     return text

@@ -54,10 +54,10 @@ class InvitationIssuers:
         """Returns the `Invitation.credential` of a caller at the node `host`. It has no token string."""
         if not caller.shown:
             return {"uid": caller.uid, "gid": caller.gid, "host": host}
-        found = await self._tokens.rows.find(caller.shown, spent=True)
-        if found is None:
+        stored = await self._tokens.rows.find(caller.shown, spent=True)
+        if stored is None:
             raise errors.AccessDenied("permission denied: the token has just ended")
-        return {"token": asdict(found.token)}
+        return {"token": asdict(stored.token)}
 
     async def has_right(self, credential: JSON, user_path: str) -> bool:
         """Whether the holder of a described credential may set that user's password now."""
@@ -75,10 +75,10 @@ class InvitationIssuers:
         stored = await self._tokens.rows.by_accessor(token.accessor) if token.accessor else None
         if stored is not None and stored.token.uses != SPENT:
             return identity
-        found = await self._mounts.find(token.path)
-        if found is None:  # its auth method was removed
+        mounted = await self._mounts.find(token.path)
+        if mounted is None:  # its auth method was removed
             return _WITHOUT_RIGHTS
-        mount, _ = found
+        mount, _ = mounted
         if mount.type not in METHODS:  # no login gives these policies again; those of the entity remain
             return replace(identity, policies=())
         method = cast("AuthMethod", self._mounts.engine(mount))

@@ -44,13 +44,13 @@ def changed_settings(kind: str, former: JSON, given: JSON) -> JSON:
     if kind not in BY_DEFAULT:
         raise errors.InvalidArgument(f"{SETTING}: only {' and '.join(BY_DEFAULT)} have a lockout")
     readers: Any = (fields.integer, fields.duration_s, fields.duration_s, fields.boolean)
-    found = LockoutSettings(**former)._asdict()
+    settings = LockoutSettings(**former)._asdict()
     for (name, default), read in zip(LockoutSettings()._asdict().items(), readers, strict=True):
         if given.get(name) not in (None, ""):
-            found[name] = read(given, name) or default
-    if found["lockout_threshold"] < 0:
+            settings[name] = read(given, name) or default
+    if settings["lockout_threshold"] < 0:
         raise errors.InvalidArgument("lockout_threshold cannot be negative")
-    return found
+    return settings
 
 
 class _Failures(NamedTuple):
@@ -117,8 +117,8 @@ class Lockouts:
         if self._settings.lockout_disable:
             return []
         await self.save()
-        found = [await self._locked_alias(row) for row in self._storage.walk("lockout/")]
-        return sorted(alias for alias in found if alias is not None)
+        aliases = [await self._locked_alias(row) for row in self._storage.walk("lockout/")]
+        return sorted(alias for alias in aliases if alias is not None)
 
     async def unlock(self, alias: str) -> None:
         """Ends a lock. The row is written in any case, since its new revision voids every node's count."""
@@ -171,22 +171,22 @@ def _packed(alias: str, time_ns: int, is_locked: bool) -> bytes:
 
 async def of_mounts(mounts: MountTable) -> list[tuple[EngineMount, Lockouts]]:
     """Returns each mount whose type has a lockout, with its engine's `lockouts`."""
-    found = [mount for mount in (await mounts.table()).values() if mount.type in BY_DEFAULT]
-    return [(mount, mounts.engine(mount).lockouts) for mount in found]  # type: ignore[attr-defined]
+    lockable = [mount for mount in (await mounts.table()).values() if mount.type in BY_DEFAULT]
+    return [(mount, mounts.engine(mount).lockouts) for mount in lockable]  # type: ignore[attr-defined]
 
 
 async def list_locked(mounts: MountTable, data: JSON) -> SecretsResponse:
     """Handles sys/locked-users."""
     wanted = fields.text(data, "mount_accessor", "")
-    found = {
+    by_accessor = {
         mount.accessor: aliases
         for mount, lockouts in await of_mounts(mounts)
         if wanted in ("", mount.accessor) and (aliases := await lockouts.locked())
     }
-    total = sum(map(len, found.values()))
+    total = sum(map(len, by_accessor.values()))
     shown = [
         {"mount_accessor": accessor, "counts": len(aliases), "alias_identifiers": aliases}
-        for accessor, aliases in found.items()
+        for accessor, aliases in by_accessor.items()
     ]
     root = {"namespace_id": "root", "namespace_path": "", "counts": total, "mount_accessors": shown}
     return SecretsResponse(data={"by_namespace": [root] if total else [], "total": total})

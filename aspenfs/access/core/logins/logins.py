@@ -107,9 +107,9 @@ class Logins:
         place, is_login, name = path.partition("/login/")
         if not is_login or not place.startswith("auth/"):
             return path
-        if (found := await self._mounts.find(path)) and not found[1].startswith("login/"):
+        if (mounted := await self._mounts.find(path)) and not mounted[1].startswith("login/"):
             return path  # a role or user is called login
-        users = self._mounts.engine(found[0]) if found else None
+        users = self._mounts.engine(mounted[0]) if mounted else None
         is_known = isinstance(users, PasswordUsers) and await users.exists(name[:NAME_BYTES_MAX])
         return path if is_known else f"{place}/login/{HIDDEN}"
 
@@ -160,8 +160,8 @@ class Logins:
             return DONE
         response = await self._create_token(entry, auth, login, f"{mount.path}/{request.path}")
         if not await users.is_current(login):  # whoever has ended the user's logins may have missed this one
-            if response.auth and (made := await self._tokens.rows.by_accessor(response.auth["accessor"])):
-                await self._tokens.rows.revoke(made.id)
+            if response.auth and (stored := await self._tokens.rows.by_accessor(response.auth["accessor"])):
+                await self._tokens.rows.revoke(stored.id)
             raise LoginRefusal("the password has changed", login)
         return response
 
@@ -193,14 +193,14 @@ class Logins:
         """Repeats the login by password that has made `token`, and returns the new token. Revoking the first
         token of such a series revokes the others.
         """
-        found = await self._mounts.find(token.path)
-        if found is None or not isinstance(method := self._mounts.engine(found[0]), PasswordUsers):
+        mounted = await self._mounts.find(token.path)
+        if mounted is None or not isinstance(method := self._mounts.engine(mounted[0]), PasswordUsers):
             raise errors.InvalidArgument("the auth method of this token is gone: log in again")
         try:
             login, first = await method.repeat(token), token.login.get(FIRST_TOKEN, f"{id_}.{token.accessor}")
             if token.accessor:  # a batch token has none, and cannot be revoked
                 login = replace(login, renewal={**login.renewal, FIRST_TOKEN: first})
-            response = await self._issue(entry, found[0], login, token.path, remote)
+            response = await self._issue(entry, mounted[0], login, token.path, remote)
         except LoginRefusal as refusal:
             entry.add(reason=str(refusal))
             raise errors.InvalidArgument(f"{refusal}: log in again") from None
@@ -247,19 +247,19 @@ class Logins:
 
     async def terms(self, token: Token, caller: CallerIdentity) -> JSON:
         """Returns the limits for renewing a login's token. Raises InvalidArgument if its method refuses."""
-        found = await self._mounts.find(token.path)
-        if found is None or found[0].type not in METHODS:
+        mounted = await self._mounts.find(token.path)
+        if mounted is None or mounted[0].type not in METHODS:
             raise errors.InvalidArgument("the auth method of this token is gone: log in again")
-        parameters = await self._method(found[0]).renew(token, caller)
+        parameters = await self._method(mounted[0]).renew(token, caller)
         person = await self._people.of_token(token)
-        if person.id and not await self.owners.has_login(person.id, found[0]):
+        if person.id and not await self.owners.has_login(person.id, mounted[0]):
             raise errors.InvalidArgument("the login of this token was deleted or unlinked: log in again")
         return _limits(parameters)
 
     async def would_repeat(self, path: str, caller: CallerIdentity) -> bool:
         """Whether a login by certificate at `path` would give the policies and metadata that `caller` has."""
-        found = await self._mounts.find(path)
-        method = found and self._mounts.engine(found[0])
+        mounted = await self._mounts.find(path)
+        method = mounted and self._mounts.engine(mounted[0])
         return isinstance(method, CertLogins) and await method.would_repeat(caller)
 
     async def passwords_of(self, entity: IdentitySubject) -> dict[str, PasswordUsers]:

@@ -24,10 +24,10 @@ def policies(wanted: Iterable[str], *, default: bool) -> list[str]:
 
     With `default`, the policy of that name is added.
     """
-    found = {name.strip().lower() for name in wanted} - {""}
-    if "root" in found:
+    normalized = {name.strip().lower() for name in wanted} - {""}
+    if "root" in normalized:
         return ["root"]
-    return sorted(found | {"default"} if default else found)
+    return sorted(normalized | {"default"} if default else normalized)
 
 
 def match(name: str, wanted: Sequence[str], patterns: Sequence[str]) -> bool:

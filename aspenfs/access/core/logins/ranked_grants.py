@@ -57,15 +57,15 @@ class RankedGrants:
         exceptions = set()
         for caller in callers:
             additive = await self._subject(caller, texts)
-            denied = [one for one in lines if additive.acl.is_under_deny(one.path)]
+            denied = [line for line in lines if additive.acl.is_under_deny(line.path)]
             if not denied:
                 continue
-            trial = "".join(one._replace(is_additive=False).text for one in denied)
+            trial = "".join(line._replace(is_additive=False).text for line in denied)
             holder = replace(caller, policies=(*caller.policies, _TRIAL))
             ranked = await self._subject(holder, {**texts, _TRIAL: trial})
-            for one in denied:
-                if set(capabilities_at(ranked, one.path)) - set(capabilities_at(additive, one.path)):
-                    exceptions.add(one.path)
+            for line in denied:
+                if set(capabilities_at(ranked, line.path)) - set(capabilities_at(additive, line.path)):
+                    exceptions.add(line.path)
         return GrantForm(exceptions=exceptions)
 
     async def check(
@@ -108,8 +108,8 @@ class RankedGrants:
         known = await judge.ids_served(wanted)
         assumed = []
         if wanted.uid is not None and not judge.has_account(wanted.uid):  # it may have any primary group
-            assumed = [(wanted.uid, one.gid) for one in before if one.gid is not None]
-        found = []
+            assumed = [(wanted.uid, rule.gid) for rule in before if rule.gid is not None]
+        affected = []
         for ids in dict.fromkeys([*known, *assumed]):
             uid, gid = ids
             name = f"gid {gid}" if uid == ID_MAX else f"uid {uid}"
@@ -118,8 +118,8 @@ class RankedGrants:
             for host in judge.hosts_of(ids, after):
                 old = await judge.process(ids, before, host)
                 new = await judge.process(ids, after, host)
-                found.append(AffectedCaller(name, old, new, is_assumed=ids not in known))
-        return found
+                affected.append(AffectedCaller(name, old, new, is_assumed=ids not in known))
+        return affected
 
     async def _subject(self, caller: CallerIdentity, texts: Mapping[str, str]) -> Subject:
         await self._node.sleep(0)

@@ -24,12 +24,12 @@ def changed(role: Role, data: JSON, older: Mapping[str, str]) -> Role:
     for field in fields_of(role):
         default = "" if field.default is MISSING else field.default
         spellings = [field.name, *(name for name, newer in older.items() if newer == field.name)]
-        given = [name for name in spellings if data.get(name) is not None and name != "name"]
-        values = [_value({field.name: data[name]}, field.name, default) for name in given]
+        sent_names = [name for name in spellings if data.get(name) is not None and name != "name"]
+        values = [_value({field.name: data[name]}, field.name, default) for name in sent_names]
         meant = [value for value in values if value]  # clients send the name that they do not use as 0 or []
         if any(value != meant[0] for value in meant):
             raise errors.InvalidArgument(
-                f"{given[-1]}: is the former name of {field.name}, and differs from it"
+                f"{sent_names[-1]}: is the former name of {field.name}, and differs from it"
             )
         if values:
             changes[field.name] = (meant or values)[0]

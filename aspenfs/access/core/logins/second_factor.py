@@ -52,8 +52,8 @@ class _Factor(NamedTuple):
         for step in (now + 1, now, now - 1):
             if step > self.step and hmac.compare_digest(_digest(codes.generate(step).decode()), digest):
                 return self._replace(step=step)
-        left = [one for one in self.recovery if not hmac.compare_digest(one, digest)]
-        return self._replace(recovery=left) if len(left) < len(self.recovery) else None
+        unused = [stored for stored in self.recovery if not hmac.compare_digest(stored, digest)]
+        return self._replace(recovery=unused) if len(unused) < len(self.recovery) else None
 
 
 class FirstFactor(NamedTuple):
@@ -103,8 +103,10 @@ class SecondFactors:
         """Returns the challenge for a login's code. With the `issuer` that apps show, it has a new key."""
         await self._require_level()
         key = self.new_key() if issuer else ""
-        made = Challenge(self._context.mount().accessor, login.alias, self._now_s + CHALLENGE_S, issuer, key)
-        return made._replace(signature=await self._sign(made, login))
+        unsigned = Challenge(
+            self._context.mount().accessor, login.alias, self._now_s + CHALLENGE_S, issuer, key
+        )
+        return unsigned._replace(signature=await self._sign(unsigned, login))
 
     async def verify(self, challenge: Challenge, login: Login | None) -> Login:
         """Returns `login`, unless its user or factor has changed since the challenge. Raises LoginRefusal."""

@@ -84,12 +84,12 @@ class SecretIds:
                 digest = await self._by_accessor(role, _needed(data, "secret_id_accessor"))
             case _:
                 raise errors.NotFound(f"no handler for this path: a role has no {path}")
-        found = await self._find(role, digest)
-        if found is None:
+        stored = await self._find(role, digest)
+        if stored is None:
             return DONE
         if path.endswith("lookup"):
-            return SecretsResponse(data=_show(found[0]))
-        await self._storage.commit(dict.fromkeys(_rows(role, digest, found[0])))
+            return SecretsResponse(data=_show(stored[0]))
+        await self._storage.commit(dict.fromkeys(_rows(role, digest, stored[0])))
         return DONE
 
     async def use(self, role: str, shown: str, remote: str) -> tuple[SecretId, str] | None:
@@ -101,10 +101,10 @@ class SecretIds:
         digest = await self._digests.of(shown)
         retry = Retry("too many log in with this secret ID at once: try again")
         while retry.attempt():
-            found = await self._find(role, digest)
-            if found is None:
+            stored = await self._find(role, digest)
+            if stored is None:
                 return None
-            secret, revision = found
+            secret, revision = stored
             if not addresses.allow(secret.cidrs, remote):
                 raise errors.InvalidArgument(
                     f'source address "{remote}" unauthorized through CIDR restrictions on the secret ID'
@@ -125,14 +125,14 @@ class SecretIds:
 
     async def held(self, roles: Set[str], marks: Set[str]) -> list[tuple[str, str]]:
         """Returns role and accessor of each valid secret ID of `roles`, or that `marks` have created."""
-        found = []
+        held_ids = []
         for path in list(self._storage.walk("secret-accessor/")):
             _, role, accessor = path.split("/")
             digest, maker = await self._storage.get_many([path, f"maker/{role}/{accessor}"])
             is_held = role in roles or (maker and not marks.isdisjoint(maker.value.decode().splitlines()))
             if digest and is_held and await self._find(role, digest.value.decode()):
-                found.append((role, accessor))
-        return found
+                held_ids.append((role, accessor))
+        return held_ids
 
     async def _find(self, role: str, digest: str) -> tuple[SecretId, int] | None:
         entry = await self._storage.get(f"secret/{role}/{digest}")
@@ -272,17 +272,17 @@ def _needed(data: JSON, name: str) -> str:
 
 def _metadata(data: JSON) -> dict[str, str]:
     """Parses the field `metadata`, which Vault's clients send as an object, as JSON text or as "a=b,c=d"."""
-    given = data.get("metadata") or {}
-    if isinstance(text := given, str):
+    metadata = data.get("metadata") or {}
+    if isinstance(text := metadata, str):
         try:
-            given = json.loads(text) if len(text) <= TEXT_MAX else None
+            metadata = json.loads(text) if len(text) <= TEXT_MAX else None
         except (ValueError, RecursionError):
             pairs = [pair.partition("=") for pair in fields.texts(data, "metadata")]
             is_list = all(name and value for name, _, value in pairs) and not text.lstrip().startswith("{")
-            given = {name.strip(): value.strip() for name, _, value in pairs} if is_list else None
-    if not isinstance(given, dict) or any(not isinstance(value, str) for value in given.values()):
+            metadata = {name.strip(): value.strip() for name, _, value in pairs} if is_list else None
+    if not isinstance(metadata, dict) or any(not isinstance(value, str) for value in metadata.values()):
         raise errors.InvalidArgument('metadata: needs names with texts, such as {"host": "web-1"}')
-    return given
+    return metadata
 
 
 def _show(secret: SecretId) -> dict[str, Any]:

@@ -103,9 +103,11 @@ class UserGrants:
                 warnings = await self._commit(subject, draft, revision, expected)
                 break
         shown = _shown_rules(subject, draft)
-        found, mismatches = await self._judge.compare_names(draft.grants())
-        taken = draft.paths if draft.verb == "disallow" else ()
-        effects = await self._judge.effects(draft.wanted, draft.after(), draft.granted(), taken, found)
+        member_names, mismatches = await self._judge.compare_names(draft.grants())
+        disallowed = draft.paths if draft.verb == "disallow" else ()
+        effects = await self._judge.effects(
+            draft.wanted, draft.after(), draft.granted(), disallowed, member_names
+        )
         warnings += self._judge.unknown_hosts(draft.wanted.hosts) if "allow" in data else []
         warnings += await self._judge.namesakes(draft.wanted)
         kept_out = []
@@ -114,8 +116,10 @@ class UserGrants:
         if draft.wanted.gid is not None:  # for a user, the effects show it
             warnings += kept_out_warnings(kept_out)
         answer: dict[str, object] = {"rules": shown, "effects": effects, "kept_out": kept_out}
-        ends_reading = taken and not fields.boolean(data, "write")
-        if ends_reading and (person := await self._judge.left_to_person(self._mounts, draft.wanted, taken)):
+        ends_reading = disallowed and not fields.boolean(data, "write")
+        if ends_reading and (
+            person := await self._judge.left_to_person(self._mounts, draft.wanted, disallowed)
+        ):
             answer["namesake_person"] = person
         return SecretsResponse(data=answer, warnings=[*warnings, *mismatches])
 
@@ -305,9 +309,9 @@ class GrantDraft:
 
     def granted(self) -> list[tuple[UnixUser, Mapping[str, Sequence[str]]]]:
         """Returns each grant with its capabilities by path. Those for `undelete` go without saying."""
-        found = [(grant, grant_texts.capabilities(self.texts[grant.name])) for grant in self.grants()]
-        implied = {path for _, paths in found for path in grant_texts.undelete_paths(paths).values()}
-        return [(grant, {path: had[path] for path in had if path not in implied}) for grant, had in found]
+        granted = [(grant, grant_texts.capabilities(self.texts[grant.name])) for grant in self.grants()]
+        implied = {path for _, paths in granted for path in grant_texts.undelete_paths(paths).values()}
+        return [(grant, {path: had[path] for path in had if path not in implied}) for grant, had in granted]
 
     def grants(self) -> list[UnixUser]:
         return list(filter(_is_grant, self._rules()))
@@ -315,7 +319,7 @@ class GrantDraft:
     def denying(self) -> set[str]:
         """Returns the policies whose denials a new grant must repeat."""
         first = self.former.get(self.wanted.name)
-        is_covered = first and _is_grant(first) and all(_covers(first, one) for one in self.wanted.hosts)
+        is_covered = first and _is_grant(first) and all(_covers(first, host) for host in self.wanted.hosts)
         if is_covered or self.verb == "disallow":
             return set()
         return {self.wanted.name, *(first.policies if first else ())}
@@ -323,13 +327,13 @@ class GrantDraft:
     def plan(self, held: Iterable[rules.AclRule]) -> None:
         """Applies the request. `held` are the rules of the policies that `denying` names."""
         self._denials = "".join(
-            sorted({grant_texts.line(one.path, ["deny"]) for one in held if one.allows & rules.DENY})
+            sorted({grant_texts.line(rule.path, ["deny"]) for rule in held if rule.allows & rules.DENY})
         )
         writes = fields.boolean(self._data, "write")
         if self.verb == "disallow":
             self.disallow(self.paths, only_writes=writes)
             return
-        named = [one for one in self.lines if one.path in self.paths]
+        named = [line for line in self.lines if line.path in self.paths]
         if "hosts" in self._data:
             self._allow(named, self.wanted.hosts, self.wanted.account)
         elif lacking := self.lacking(named):
@@ -342,9 +346,9 @@ class GrantDraft:
         undeleting = grant_texts.undelete_paths(self.paths)
         for grant in self.grants():
             had = grant_texts.capabilities(self.texts[grant.name])
-            wanted = {one for path, one in undeleting.items() if "delete" in had.get(path, ())}
+            wanted = {undelete for path, undelete in undeleting.items() if "delete" in had.get(path, ())}
             by_hand = {path for path, words in had.items() if tuple(words) != WRITES}
-            self._add(grant, [one for one in self.lines if one.path in wanted - by_hand])
+            self._add(grant, [line for line in self.lines if line.path in wanted - by_hand])
 
     def lacking(self, lines: Sequence[GrantLine]) -> Sequence[GrantLine]:
         """Returns the lines that no grant has."""
@@ -358,16 +362,16 @@ class GrantDraft:
 
         Release 0.3.0 used the hosts that were named last, and its scripts must not grant more now.
         """
-        own = [rule for rule in self._rules() if rule.holder == self.wanted.name]
-        named = sorted({"*"}.union(*(rule.hosts for rule in own)))
-        if not (common := [host for host in named if all(_covers(rule, host) for rule in own)]):
+        own_rules = [rule for rule in self._rules() if rule.holder == self.wanted.name]
+        named = sorted({"*"}.union(*(rule.hosts for rule in own_rules)))
+        if not (common := [host for host in named if all(_covers(rule, host) for rule in own_rules)]):
             raise errors.InvalidArgument(
                 "the earlier grants have no host in common: name some with --host, or all with --host '*'"
             )
         return common
 
     def _allow(self, lines: Sequence[GrantLine], hosts: Sequence[str], account: str) -> None:
-        same = (one for one in self.grants() if ({*one.hosts}, one.account) == ({*hosts}, account))
+        same = (grant for grant in self.grants() if ({*grant.hosts}, grant.account) == ({*hosts}, account))
         self._add(next(same, None) or replace(self._new(hosts), account=account), lines)
 
     def _add(self, grant: UnixUser, lines: Sequence[GrantLine]) -> None:
@@ -397,21 +401,23 @@ class GrantDraft:
         remainders: list[_Remainder] = []
         missing = {*paths}
         for grant in self.grants():
-            found = self._allowed_by(grant, paths, only_writes=only_writes)
-            if not found:
+            allowed = self._allowed_by(grant, paths, only_writes=only_writes)
+            if not allowed:
                 continue
-            others = self._spared_hosts(grant, found[0])
+            others = self._spared_hosts(grant, allowed[0])
             is_on_named_host = len(others) < len(grant.hosts)
             if not is_on_named_host:
                 continue
-            missing -= {*found}
-            undoing = (one for path, one in grant_texts.undelete_paths(paths).items() if path in found)
-            gone = grant_texts.stored_lines(self.texts[grant.name], [*found, *undoing])
-            self._remove(grant, [*found, *(one.path for one in gone)])
+            missing -= {*allowed}
+            undoing = (
+                undelete for path, undelete in grant_texts.undelete_paths(paths).items() if path in allowed
+            )
+            gone = grant_texts.stored_lines(self.texts[grant.name], [*allowed, *undoing])
+            self._remove(grant, [*allowed, *(line.path for line in gone)])
             if others:
                 remainders.append(_Remainder(gone, others, grant.account))
             if only_writes:
-                reads = [one.for_reading() for one in gone if one.path in found]
+                reads = [line.for_reading() for line in gone if line.path in allowed]
                 remainders.append(_Remainder(reads, grant.hosts, grant.account))
         if missing:
             raise errors.InvalidArgument(
@@ -424,8 +430,8 @@ class GrantDraft:
 
     def allowed_among(self, paths: Sequence[str], *, only_writes: bool) -> list[str]:
         """Returns those of `paths` that `disallow` can take from some grant."""
-        found = (self._allowed_by(grant, paths, only_writes=only_writes) for grant in self.grants())
-        return sorted({path for some in found for path in some})
+        by_grant = (self._allowed_by(grant, paths, only_writes=only_writes) for grant in self.grants())
+        return sorted({path for allowed in by_grant for path in allowed})
 
     def _allowed_by(self, grant: UnixUser, paths: Sequence[str], *, only_writes: bool) -> list[str]:
         """Returns those of `paths` at which a grant has a capability to take away."""
@@ -439,8 +445,8 @@ class GrantDraft:
         Raises InvalidArgument if it names only part of a pattern: no rule can hold on "web-* but not web-1".
         """
         named = self.wanted.hosts
-        others = [host for host in grant.hosts if not any(fnmatchcase(host, one) for one in named)]
-        wider = [host for host in others if any(fnmatchcase(one, host) for one in named)]
+        others = [host for host in grant.hosts if not any(fnmatchcase(host, pattern) for pattern in named)]
+        wider = [host for host in others if any(fnmatchcase(name, host) for name in named)]
         if wider:
             raise errors.InvalidArgument(
                 f"{path} is allowed on the hosts {wider[0]!r}: disallow it on all of those, and "
@@ -472,7 +478,7 @@ class GrantDraft:
 def _covers(rule: UnixUser, host: str) -> bool:
     """Whether a rule holds on every host that the name or pattern `host` matches."""
     is_name = not {*host} & {*"*?["}
-    return any(one in ("*", host) or (is_name and fnmatchcase(host, one)) for one in rule.hosts)
+    return any(pattern in ("*", host) or (is_name and fnmatchcase(host, pattern)) for pattern in rule.hosts)
 
 
 def _is_grant(rule: UnixUser) -> bool:

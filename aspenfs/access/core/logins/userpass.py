@@ -185,9 +185,9 @@ class PasswordUsers:
         Any other password drops it. So each guess costs a login, with its hash, limit and lockout.
         """
         proof = await self._proof(name, password)
-        kept = self._kept.get(name)
-        if kept is not None and proof and hmac.compare_digest(kept[0], proof):
-            return kept[1]
+        cached = self._kept.get(name)
+        if cached is not None and proof and hmac.compare_digest(cached[0], proof):
+            return cached[1]
         self._kept.drop(name)
         return None
 
@@ -294,8 +294,10 @@ class PasswordUsers:
             raise errors.NotFound("there is no such user")
         match request.operation:
             case SecretsOperation.LIST:
-                found = {one: {"enrolled": self.factors.has(one)} for one in self._storage.names("user/")}
-                return SecretsResponse(data={"keys": [*found], "key_info": found})
+                key_info = {
+                    user: {"enrolled": self.factors.has(user)} for user in self._storage.names("user/")
+                }
+                return SecretsResponse(data={"keys": [*key_info], "key_info": key_info})
             case SecretsOperation.READ if name:
                 return SecretsResponse(data=await self.factors.status(name))
             case SecretsOperation.READ:

@@ -140,10 +140,10 @@ class UnixUsers:
         """
         await self._refresh()
         wanted = name.lower()
-        found = [
+        namesakes = [
             user for user in self._users.values() if user.uid is not None and user.holder.lower() == wanted
         ]
-        return min(found, key=lambda user: (user.name != name, user.name), default=None)
+        return min(namesakes, key=lambda user: (user.name != name, user.name), default=None)
 
     async def _refresh(self) -> None:
         """Updates the cache from the stored rules. A rule that changes meanwhile is reread by the
@@ -157,9 +157,9 @@ class UnixUsers:
                 stale = {name for before, name in changes if before >= former}
             else:
                 stale = {ROOT_USER.name, *self._users, *self._storage.names("user/")}
-            found = await self._read_rules(sorted(stale))
+            fresh_rules = await self._read_rules(sorted(stale))
             if self._revision == former:  # else another call was faster, and may have read newer rules
-                for name, user in found.items():
+                for name, user in fresh_rules.items():
                     self._set(name, user)
                 self._revision = revision
 
@@ -171,14 +171,14 @@ class UnixUsers:
         return (entry.revision, json.loads(entry.value or b"[]")) if entry is not None else (0, [])
 
     async def _read_rules(self, wanted: Sequence[str]) -> dict[str, UnixUser | None]:
-        found: dict[str, UnixUser | None] = {}
+        by_name: dict[str, UnixUser | None] = {}
         for at in range(0, len(wanted), _PAGE):
             page = wanted[at : at + _PAGE]
             entries = await self._storage.get_many([f"user/{name}" for name in page])
             for name, entry in zip(page, entries, strict=True):
                 absent = ROOT_USER if name == ROOT_USER.name else None
-                found[name] = _read(entry.value) if entry is not None else absent
-        return found
+                by_name[name] = _read(entry.value) if entry is not None else absent
+        return by_name
 
     def _set(self, name: str, user: UnixUser | None) -> None:
         if (former := self._users.pop(name, None)) is not None:
@@ -204,7 +204,7 @@ class UnixUsers:
                     raise errors.NotFound
                 return SecretsResponse(data=known.stored())
             case SecretsOperation.DELETE:
-                if gone := [one.name for one in self._users.values() if name in (one.name, one.holder)]:
+                if gone := [rule.name for rule in self._users.values() if name in (rule.name, rule.holder)]:
                     await self._write(dict.fromkeys(gone))
                 return DONE
         user = changed_rule(known or UnixUser(name=names.checked(name, "user name")), request.data)

@@ -53,6 +53,6 @@ def originals_outside(prefix: str) -> list[tuple[str, bool]]:
     prefix itself. A directory has none.
     """
     directory, slash, start = prefix.rpartition("/")
-    found = {one for tail in _TAILS for one in originals(prefix + tail)} if start else ()
-    paths = [(one, False) for one in sorted(found) if not one.startswith(prefix)]
+    candidates = {original for tail in _TAILS for original in originals(prefix + tail)} if start else ()
+    paths = [(original, False) for original in sorted(candidates) if not original.startswith(prefix)]
     return [*paths, (directory + slash + start[1:], True)] if start.startswith(_LEADS) else paths

@@ -89,16 +89,16 @@ class Denials:
 
     async def _local_rules(self, revisions: Mapping[bytes, int]) -> dict[str, _Rules]:
         """Returns the rules for `AREAS` by policy. It reads only the policies that have changed."""
-        found = {}
+        by_key = {}
         for key in _without(revisions, _MARKS):
             if (known := self._rules.get(key)) is None or known[0] != revisions[key]:
                 rules = await self._opened().policies.rules_of(key[len(_POLICIES) :].decode())
                 # A local user's policies count only under a `deny`, where no additive rule holds.
                 rules = [rule for rule in rules if not rule.is_additive]
                 known = revisions[key], [(rule.path, _bits(rule)) for rule in rules if _is_local(rule.path)]
-            found[key] = known
-        self._rules = found
-        return {key[len(_POLICIES) :].decode(): local for key, (_, local) in found.items() if local}
+            by_key[key] = known
+        self._rules = by_key
+        return {key[len(_POLICIES) :].decode(): local for key, (_, local) in by_key.items() if local}
 
     async def publish(self) -> None:
         """Makes the rows agree with the changes that this node has applied. Raises Sealed."""
@@ -154,14 +154,14 @@ async def _derive(opened: UnsealedCore, rules: dict[str, _Rules]) -> tuple[tuple
     identities = opened.identities
     users = await opened.users.all()
     holders = await _local_holders(identities)
-    held = {"default"}.union(*(one.policies for one in users), *(one.policies for one in holders))
+    held = {"default"}.union(*(holder.policies for holder in users), *(holder.policies for holder in holders))
     if not held & denying:
         return (_USERS, _EDITED), {}
 
     # The policy root has no rules, but `Acl` recognizes it by its name.
     rules = {name: rules.get(name, []) for name in sorted(held) if name in rules or name == "root"}
     templated = _templated_paths(rules)
-    rows: dict[str, Any] = {f"policy/{name}": found for name, found in rules.items()}
+    rows: dict[str, Any] = {f"policy/{name}": its_rules for name, its_rules in rules.items()}
     rows |= _user_rows(users, rules, has_templates=bool(templated))
     for holder in holders:
         values = _needed_values(holder, templated, identities.former_names)
@@ -173,12 +173,12 @@ async def _derive(opened: UnsealedCore, rules: dict[str, _Rules]) -> tuple[tuple
 
 
 def _denying_policies(rules: Mapping[str, _Rules]) -> set[str]:
-    return {name for name, found in rules.items() if any(bits & DENY for _, bits in found)}
+    return {name for name, its_rules in rules.items() if any(bits & DENY for _, bits in its_rules)}
 
 
 def _templated_paths(rules: Mapping[str, _Rules]) -> str:
     """Returns the paths that have templates as one text, which can be searched for a template's name."""
-    return " ".join(path for found in rules.values() for path, _ in found if "{{" in path)
+    return " ".join(path for its_rules in rules.values() for path, _ in its_rules if "{{" in path)
 
 
 async def _local_holders(identities: IdentityRows) -> list[IdentitySubject]:
@@ -186,7 +186,7 @@ async def _local_holders(identities: IdentityRows) -> list[IdentitySubject]:
     index = identities.index
     chosen = (name for name in index.below("entity-name") if not name.startswith(generated_name(ENTITY, "")))
     entities = sorted({*index.below("account"), *(index.named(ENTITY, name) for name in chosen)})
-    ids = [*((ENTITY, one) for one in entities), *((GROUP, one) for one in index.below(GROUP))]
+    ids = [*((ENTITY, id_) for id_ in entities), *((GROUP, id_) for id_ in index.below(GROUP))]
     return [holder for kind, id_ in ids if (holder := await identities.get(kind, id_))]
 
 

@@ -14,24 +14,26 @@ def places_in(acl: Acl, folders: Iterable[str]) -> list[str]:
 
     `folders` are its spellings in policies, such as secret/data/app/ and secret/metadata/app/.
     """
-    found = {"*"}
+    places = {"*"}
     patterns = acl.patterns()
     for folder in folders:
         depth = folder.count("/")
         for pattern in patterns:
             *above, rest = pattern.split("/", depth)
             if rest.rstrip("/") and len(above) == depth and matches("/".join([*above, ""]), folder):
-                found.add(rest.rstrip("/"))
+                places.add(rest.rstrip("/"))
     # Only a rule with `+` can overlap another in part, and their common part can differ from both.
-    with_plus = [one for one in found if "+" in one.split("/")]
-    found |= {common for one in with_plus for common in overlaps(one, found)}
+    with_plus = [place for place in places if "+" in place.split("/")]
+    places |= {common for place in with_plus for common in overlaps(place, places)}
     # Such a rule can hold at one depth only, so a `*` must be tried at each depth down to the next one.
-    deepest = max((one.count("/") + 1 for one in with_plus), default=0)
-    for place in [one for one in found if one.endswith("*")]:
+    deepest = max((place.count("/") + 1 for place in with_plus), default=0)
+    for place in [place for place in places if place.endswith("*")]:
         is_whole_folder = place.rpartition("/")[2] == "*"
         subfolder = place.removesuffix("*") + "+" if is_whole_folder else place
-        found.update(f"{subfolder}/{'+/' * more}*" for more in range(deepest - place.count("/")))
-    return sorted(found, key=lambda one: (one.count("/"), len(one.rstrip("*")), not one.endswith("*"), one))
+        places.update(f"{subfolder}/{'+/' * more}*" for more in range(deepest - place.count("/")))
+    return sorted(
+        places, key=lambda place: (place.count("/"), len(place.rstrip("*")), not place.endswith("*"), place)
+    )
 
 
 def overlaps(pattern: str, others: Iterable[str]) -> Iterator[str]:
@@ -50,8 +52,8 @@ def overlaps(pattern: str, others: Iterable[str]) -> Iterator[str]:
 def includes(place: str, path: str) -> bool:
     """Whether a place matches a path. Unlike a rule, it can have a `*` before its last segment: db*/*."""
     segments = place.split("/")
-    for at, (own, other) in enumerate(zip(segments[:-1], path.split("/"), strict=False)):
-        if matches(own, other):
+    for at, (segment, other) in enumerate(zip(segments[:-1], path.split("/"), strict=False)):
+        if matches(segment, other):
             segments[at] = "+"
     return matches("/".join(segments), path)
 

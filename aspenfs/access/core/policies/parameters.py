@@ -17,11 +17,13 @@ _NUMBER_CHARACTERS_MAX: Final = 64  # longer text is no boolean, number or durat
 
 
 def satisfy(data: JSON, rule: AclRule) -> bool:
-    given = [(name.lower(), value) for name, value in data.items()]  # a name may occur twice: Mode, mode
-    present = {name for name, value in given if value is not None}  # engines read null as a missing field
-    if not present.issuperset(rule.required) or (given and "*" in rule.denied):
+    parameters = [(name.lower(), value) for name, value in data.items()]  # a name may occur twice: Mode, mode
+    present = {
+        name for name, value in parameters if value is not None
+    }  # engines read null as a missing field
+    if not present.issuperset(rule.required) or (parameters and "*" in rule.denied):
         return False
-    for name, value in given:
+    for name, value in parameters:
         if name in rule.denied and _is_denied(value, rule.denied[name]):
             return False
         if rule.allowed:
@@ -60,7 +62,7 @@ def _is_denied(value: object, patterns: Sequence[str]) -> bool:
         readers = (fields.boolean,) if pattern in ("true", "false") else (fields.integer, fields.duration_s)
         for reader in readers if pattern else ():
             meant = _read(reader, pattern)
-            if meant is not None and any(_read(reader, one) == meant for one in (value, *short)):
+            if meant is not None and any(_read(reader, spelling) == meant for spelling in (value, *short)):
                 return True
     return False
 

@@ -180,10 +180,12 @@ class Acl:
         spellings = [path]
         if listing and not path.endswith("//"):  # as in `_find`
             spellings = [path.rstrip("/"), path.rstrip("/") + "/"]
-        matching = [rule.path for one in spellings for rule in _matching_rules(self._additive, one)]
+        matching = [rule.path for spelling in spellings for rule in _matching_rules(self._additive, spelling)]
         if not matching or any(map(self.has_deny, spellings)):
             return []
-        return [self._narrowed(one, path) for pattern in matching for one in self._additions[pattern]]
+        return [
+            self._narrowed(addition, path) for pattern in matching for addition in self._additions[pattern]
+        ]
 
     def _narrowed(self, addition: _Addition, path: str) -> _Addition:
         """Takes the rights to change from a share's rule, if the value of the secret at `path` is denied."""
@@ -208,7 +210,9 @@ class Acl:
         words = {word for word, bit in CAPABILITIES.items() if allows & bit}
         if self.limit is not None and self.limit.has_deny(path):
             words.intersection_update(self.limit.capabilities(path))
-        if self.unreadable_original(path, lambda one, _: self.allows(SecretsOperation.READ, one, None)):
+        if self.unreadable_original(
+            path, lambda original, _: self.allows(SecretsOperation.READ, original, None)
+        ):
             words.discard("read")
         return sorted(words) or ["deny"]
 
@@ -222,16 +226,16 @@ class Acl:
             return ""
         copies = [(path, is_prefix)]
         for _ in range(copy_names.NESTING_MAX):
-            found: list[tuple[str, bool]] = []
+            sources: list[tuple[str, bool]] = []
             for copy, is_start in copies:
                 if is_start:
-                    found += copy_names.originals_outside(copy)
+                    sources += copy_names.originals_outside(copy)
                 elif (originals := copy_names.originals(copy)) and not self.names_for_reading(copy):
-                    found += ((one, False) for one in originals)
-            if not found:
+                    sources += ((original, False) for original in originals)
+            if not sources:
                 break
-            copies = list(dict.fromkeys(found))
-            if refused := next((one for one, is_start in copies if not may_read(one, is_start)), ""):
+            copies = list(dict.fromkeys(sources))
+            if refused := next((source for source, is_start in copies if not may_read(source, is_start)), ""):
                 return refused
         return ""
 
@@ -239,7 +243,7 @@ class Acl:
         """Whether a rule that holds at `path` allows reading, and spells out its last segment."""
         if _names_for_reading(self._find(path, listing=False), path):
             return True
-        is_named = any(_names_for_reading(one.rule, path) for one in self._additions_at(path))
+        is_named = any(_names_for_reading(addition.rule, path) for addition in self._additions_at(path))
         return is_named and not self.is_under_deny(path)
 
     def names(self, path: str) -> bool:
@@ -249,7 +253,7 @@ class Acl:
     def is_under_deny(self, path: str, depth: int = copy_names.NESTING_MAX) -> bool:
         """Whether a `deny` matches `path`, or a path of which it is named as a copy."""
         originals = copy_names.originals(path) if depth else ()
-        return self.has_deny(path) or any(self.is_under_deny(one, depth - 1) for one in originals)
+        return self.has_deny(path) or any(self.is_under_deny(original, depth - 1) for original in originals)
 
     def check(
         self,
@@ -283,13 +287,13 @@ class Acl:
         if _permits(self._find(path, listing), operation, data, sudo, wrap_ttl_s):
             return True
         additions = self._additions_at(path, listing=listing)
-        return any(_permits(one.rule, operation, data, sudo, wrap_ttl_s) for one in additions)
+        return any(_permits(addition.rule, operation, data, sudo, wrap_ttl_s) for addition in additions)
 
     def allows_freely(self, operation: SecretsOperation, path: str) -> bool:
         """Whether a rule without conditions on parameters or wrapping allows the operation on `path`."""
         if self.is_root or _is_free(self._find(path, listing=False), operation):
             return True
-        return any(_is_free(one.rule, operation) for one in self._additions_at(path))
+        return any(_is_free(addition.rule, operation) for addition in self._additions_at(path))
 
     def allows_all(self, operation: SecretsOperation, prefix: str) -> bool:
         """Whether `allows_freely` holds for every path that begins with `prefix`.
@@ -298,8 +302,8 @@ class Acl:
         """
         segments = prefix.split("/")
         is_added = any(
-            _is_free(one.rule, operation) and _covers(one.rule.path.split("/"), segments)
-            for one in self._additions_at(prefix)
+            _is_free(addition.rule, operation) and _covers(addition.rule.path.split("/"), segments)
+            for addition in self._additions_at(prefix)
         )
         if is_added and not self.has_deny(prefix, is_prefix=True):
             return True
@@ -329,16 +333,18 @@ class Acl:
         listing = operation is SecretsOperation.LIST
         rule = self._find(path, listing)
         additions = self._additions_at(path, listing=listing)
-        giving = [one for one in additions if one.rule.allows & _BITS[operation]]
+        giving = [addition for addition in additions if addition.rule.allows & _BITS[operation]]
         if giving and not _is_free(rule, operation):
-            shown = min(giving, key=lambda one: one.rule.has_conditions).rule
-            return _explanation(shown, {one.policy for one in giving if one.rule == shown}, operation)
+            shown = min(giving, key=lambda addition: addition.rule.has_conditions).rule
+            return _explanation(
+                shown, {addition.policy for addition in giving if addition.rule == shown}, operation
+            )
         if rule is not None:
             deciding = rule.allows & (DENY | _BITS[operation])
             names = {name for name, bits in self._sources[rule.path] if bits & deciding or not deciding}
             return _explanation(rule, names, operation)
         if additions:
-            widest = max(additions, key=lambda one: one.rule.allows.bit_count())
+            widest = max(additions, key=lambda addition: addition.rule.allows.bit_count())
             return _explanation(widest.rule, [widest.policy], operation)
         return f"no policy has a rule for {path}"
 
@@ -349,9 +355,9 @@ class Acl:
     def listed_additions(self) -> list[tuple[str, list[str], list[str]]]:
         """Returns the additive rules, in the form of `listed`."""
         return [
-            (path, _words(one.rule), [one.policy])
+            (path, _words(addition.rule), [addition.policy])
             for path in sorted(self._additions)
-            for one in self._additions[path]
+            for addition in self._additions[path]
         ]
 
     def listed(self) -> list[tuple[str, list[str], list[str]]]:
@@ -388,7 +394,9 @@ class Acl:
         """
         places = [self._granting]
         for segment in path.rstrip("/").split("/"):
-            places = [one for at in places for one in (at.named.get(segment), *at.any) if one is not None]
+            places = [
+                child for at in places for child in (at.named.get(segment), *at.any) if child is not None
+            ]
         return sorted({name for at in places for name in at.named} - {"", ".", ".."})
 
     def creates_below(self, path: str) -> bool:
@@ -440,8 +448,8 @@ class Acl:
             _next(place, last).ends.append(rule)
 
     def _match(self, path: str) -> AclRule | None:
-        found = _matching_rules(self._wild, path)
-        return max(found, key=lambda rule: self._ranks[rule.path]) if found else None
+        matching = _matching_rules(self._wild, path)
+        return max(matching, key=lambda rule: self._ranks[rule.path]) if matching else None
 
 
 class ScopedAcl(Acl):
@@ -478,7 +486,7 @@ class ScopedAcl(Acl):
 
     def named_in(self, path: str) -> list[str]:
         below = {name: f"{path.rstrip('/')}/{name}" for name in super().named_in(path)}
-        return [name for name, one in below.items() if all(bound.reaches(one) for bound in self._bounds)]
+        return [name for name, inner in below.items() if all(bound.reaches(inner) for bound in self._bounds)]
 
     def names_for_reading(self, path: str) -> bool:
         return all(bound.is_root or bound.names_for_reading(path) for bound in self._bounds)
@@ -502,14 +510,14 @@ def matches(pattern: str, path: str) -> bool:
 def _matching_rules(trie: _TrieNode, path: str) -> list[AclRule]:
     """Returns all rules of a trie that match `path`."""
     places = [trie]
-    found = []
+    matching = []
     for segment in path.split("/"):
         onward = []
         for named, any_, prefixes, lengths, _ in places:
             for length in lengths:
                 rule = prefixes.get(segment[:length])
                 if rule is not None:
-                    found.append(rule)
+                    matching.append(rule)
             if segment in named:
                 onward.append(named[segment])
             onward += any_
@@ -517,8 +525,8 @@ def _matching_rules(trie: _TrieNode, path: str) -> list[AclRule]:
         if not places:
             break
     for place in places:
-        found += place.ends
-    return found
+        matching += place.ends
+    return matching
 
 
 def _permits(
@@ -579,17 +587,17 @@ def _covers(way: Sequence[str], prefix: Sequence[str]) -> bool:
     return (
         way[-1].endswith("*")
         and len(way) <= len(prefix)
-        and all(one in ("+", segment) for one, segment in zip(way[:-1], prefix, strict=False))
+        and all(part in ("+", segment) for part, segment in zip(way[:-1], prefix, strict=False))
         and prefix[len(way) - 1].startswith(way[-1][:-1])
     )
 
 
 def _meets(way: Sequence[str], prefix: Sequence[str]) -> bool:
     """Whether the rule path `way` matches some path with such a prefix."""
-    for number, (one, segment) in enumerate(zip(way, prefix, strict=False), 1):
-        if one.endswith("*") and segment.startswith(one[:-1]):
+    for number, (part, segment) in enumerate(zip(way, prefix, strict=False), 1):
+        if part.endswith("*") and segment.startswith(part[:-1]):
             return True
-        if one != "+" and not (one.startswith(segment) if number == len(prefix) else one == segment):
+        if part != "+" and not (part.startswith(segment) if number == len(prefix) else part == segment):
             return False
     return len(way) >= len(prefix)
 

@@ -34,7 +34,7 @@ def first_grant(name: str) -> str:
 
     Deleting the first deletes the others too: that is how scripts for release 0.3.0 take all grants back.
     """
-    return found[1] if (found := _FURTHER_GRANT.fullmatch(name)) else name
+    return match[1] if (match := _FURTHER_GRANT.fullmatch(name)) else name
 
 
 class PolicyStore:
@@ -67,8 +67,8 @@ class PolicyStore:
         return sorted({*_BUILT_IN, *self._storage.names(ROWS)})
 
     async def rules_of(self, name: str) -> Sequence[rules.AclRule]:
-        found, _ = await self._policies([name])
-        return found[0].rules if found else ()
+        policies, _ = await self._policies([name])
+        return policies[0].rules if policies else ()
 
     async def all(self) -> list[AclPolicy]:
         return (await self._policies([name for name in self.names() if name != "root"]))[0]
@@ -120,22 +120,22 @@ class PolicyStore:
         name = _normalized_name(name)
         if name in _BUILT_IN:
             raise errors.InvalidArgument(f"cannot delete {name!r} policy")
-        further = [one for one in self.names() if first_grant(one) == name]
-        await self._storage.commit({ROWS + one: None for one in (name, *further)})
+        further = [other for other in self.names() if first_grant(other) == name]
+        await self._storage.commit({ROWS + gone: None for gone in (name, *further)})
 
     async def acl(self, identity: CallerIdentity) -> Acl:
         """Returns the combined rules of a caller's policies. A policy that does not exist allows nothing."""
         if "root" in identity.policies:
             return _ROOT
-        own = await self._combined(identity.policies, identity, await self._moves(identity))
+        own_acl = await self._combined(identity.policies, identity, await self._moves(identity))
         if not identity.scope:
-            return own
+            return own_acl
         scope: dict[str, list[str]] = {}
         for path, words in identity.scope.items():
             if present := self._present_path(path, identity.created_ns):
                 scope.setdefault(present, []).extend(words)
         # The policies of the login that made the token grant it nothing, but what they deny stays denied.
-        return ScopedAcl(scope, (own, await self._combined(identity.maker_policies, identity)))
+        return ScopedAcl(scope, (own_acl, await self._combined(identity.maker_policies, identity)))
 
     async def _moves(self, identity: CallerIdentity) -> _Moves:
         """Returns the paths in a token's generated policies that have changed since its creation."""
@@ -151,9 +151,9 @@ class PolicyStore:
         held = (*identity.policies, *identity.person.policies)
         if present.is_root or texts.keys().isdisjoint(held):
             return present
-        found, _ = await self._policies([name for name in held if name not in texts])
-        found += [AclPolicy.parse(name, texts[name]) for name in held if name in texts]
-        return Acl(found, identity.entity, identity.person.values, present.limit)
+        policies, _ = await self._policies([name for name in held if name not in texts])
+        policies += [AclPolicy.parse(name, texts[name]) for name in held if name in texts]
+        return Acl(policies, identity.entity, identity.person.values, present.limit)
 
     async def _combined(self, policies: Sequence[str], identity: CallerIdentity, moves: _Moves = ()) -> Acl:
         held = (*policies, *identity.person.policies)
@@ -166,18 +166,19 @@ class PolicyStore:
         known = self._acls.get(key)
         if known is not None and known[0] == revisions:
             return known[1]
-        found, revisions = await self._policies(held)
-        found = [
-            _moved(one, dict(moves)) if moves and OF_ONE_TOKEN.fullmatch(one.name) else one for one in found
+        parsed, revisions = await self._policies(held)
+        parsed = [
+            _moved(policy, dict(moves)) if moves and OF_ONE_TOKEN.fullmatch(policy.name) else policy
+            for policy in parsed
         ]
-        is_personal = any("{{" in rule.path for policy in found for rule in policy.rules)
+        is_personal = any("{{" in rule.path for policy in parsed for rule in policy.rules)
         # Without templates, all holders have the same rules.
         shared = key if is_personal else (held, limit, moves)
         if (known := self._acls.get(shared)) is not None and known[0] == revisions:
             acl = known[1]
         else:
-            merge = partial(Acl, found, identity.entity, values, limit)
-            is_large = sum(len(policy.rules) for policy in found) > _INLINE_RULES_MAX
+            merge = partial(Acl, parsed, identity.entity, values, limit)
+            is_large = sum(len(policy.rules) for policy in parsed) > _INLINE_RULES_MAX
             acl = await self._once((shared, *revisions), merge) if is_large else merge()
             self._acls.keep(shared, (revisions, acl))
         self._acls.keep(key, (revisions, acl))
@@ -189,7 +190,7 @@ class PolicyStore:
 
     async def _policies(self, names: Sequence[str]) -> tuple[list[AclPolicy], list[int]]:
         """Returns those of the named policies that exist, and the revision at which each name was read."""
-        found = []
+        policies = []
         revisions = []
         parsed_bytes = 0
         for name in names:
@@ -197,7 +198,7 @@ class PolicyStore:
             known = self._parsed.get(name)
             revisions.append(revision)
             if known is not None and known[0] == revision:
-                found.append(known[1])
+                policies.append(known[1])
             elif (text := await self.text(name)) is not None:
                 parse = partial(_parse_stored, name, text)
                 parsed_bytes = parsed_bytes + len(text)
@@ -205,8 +206,8 @@ class PolicyStore:
                     await self._once((name, text), parse) if parsed_bytes > _INLINE_BYTES_MAX else parse()
                 )
                 self._parsed.keep(name, (revision, policy))
-                found.append(policy)
-        return found, revisions
+                policies.append(policy)
+        return policies, revisions
 
     async def _once(self, key: Hashable, job: Callable[[], T]) -> T:
         """Runs a job off the event loop. Concurrent requests with the same key share its result."""
@@ -220,8 +221,8 @@ class PolicyStore:
 def _moved(policy: AclPolicy, moves: Mapping[str, str]) -> AclPolicy:
     """Returns a policy whose grants have their present paths. Those without one are dropped."""
     moved = (
-        one if one.allows & rules.DENY else replace(one, path=moves.get(one.path, one.path))
-        for one in policy.rules
+        rule if rule.allows & rules.DENY else replace(rule, path=moves.get(rule.path, rule.path))
+        for rule in policy.rules
     )
     return AclPolicy(policy.name, [rule for rule in moved if rule.path])
 

@@ -13,14 +13,14 @@ def lifted_deny(policies: Sequence[AclPolicy], old: str, new: str) -> str:
 
     The holder may have any other of `policies` too, whose rule for `new` could be the more specific one.
     """
-    granting = [one for policy in policies if (one := _for_path(policy, new)).rules]
+    granting = [relevant for policy in policies if (relevant := _for_path(policy, new)).rules]
     for policy in policies:
-        own = _for_path(policy, old, new)
-        if not (alone := Acl([own])).has_deny(old):
+        narrowed = _for_path(policy, old, new)
+        if not (alone := Acl([narrowed])).has_deny(old):
             continue
         if not alone.has_deny(new):
             return policy.name
-        for acl in (alone, *(Acl([own, other]) for other in granting)):
+        for acl in (alone, *(Acl([narrowed, other]) for other in granting)):
             if {*acl.capabilities(new)} - {*acl.capabilities(old), "deny"}:
                 return policy.name
     return ""
@@ -28,16 +28,18 @@ def lifted_deny(policies: Sequence[AclPolicy], old: str, new: str) -> str:
 
 def _for_path(policy: AclPolicy, *paths: str) -> AclPolicy:
     """Returns the rules that can match one of `paths`. Templates get the values with which they do."""
-    found = []
+    matching = []
     for rule in policy.rules:
         pieces = re.split(r"(\{\{.*?\}\}|(?<![^/])\+(?![^/])|\*$)", rule.path, flags=re.DOTALL)
         wild = {"*": "(.*)", "+": "([^/]*)"}
         pattern = "".join(
-            wild.get(one, "([^/]+)") if at % 2 else re.escape(one) for at, one in enumerate(pieces)
+            wild.get(piece, "([^/]+)") if at % 2 else re.escape(piece) for at, piece in enumerate(pieces)
         )
         # A templated deny binds the holder whose values match the old path, so no other values count.
         for path in paths[:1] if rule.allows & DENY and "{{" in rule.path else paths:
             if match := re.fullmatch(pattern, path):
-                filled = (match[at // 2 + 1] if one[:2] == "{{" else one for at, one in enumerate(pieces))
-                found.append(replace(rule, path="".join(filled)))
-    return AclPolicy(policy.name, found)
+                filled = (
+                    match[at // 2 + 1] if piece[:2] == "{{" else piece for at, piece in enumerate(pieces)
+                )
+                matching.append(replace(rule, path="".join(filled)))
+    return AclPolicy(policy.name, matching)

@@ -142,10 +142,10 @@ def resolve(path: str, entity: str, values: Mapping[str, str] = _NO_VALUES) -> s
     """
     if "{{" not in path:
         return path
-    found = {template: value_of(template, entity, values) for template in _TEMPLATE.findall(path)}
-    if any(value in ("", "+", ".", "..") or "/" in value or "*" in value for value in found.values()):
+    replacements = {template: value_of(template, entity, values) for template in _TEMPLATE.findall(path)}
+    if any(value in ("", "+", ".", "..") or "/" in value or "*" in value for value in replacements.values()):
         return None
-    return _TEMPLATE.sub(lambda match: found[match[1]], path)
+    return _TEMPLATE.sub(lambda match: replacements[match[1]], path)
 
 
 def paths_for(rule: AclRule, entity: str, values: Mapping[str, str]) -> Sequence[str]:
@@ -282,13 +282,13 @@ def _texts(item: HclItem | None) -> list[str]:
 def _parameters(item: HclItem | None) -> Parameters:
     if item is None:
         return {}
-    found: dict[str, tuple[str, ...]] = {}
+    parameters: dict[str, tuple[str, ...]] = {}
     for body in _bodies(item.value, item.line, item.keys[0]):
         for name in body.items:
             if not isinstance(name.value, list):
                 refuse(name.line, f"{name.keys[0]} needs a list of values; [] stands for any")
-            found[name.keys[0].lower()] = tuple(shown(_plain(value)) for value in name.value)
-    return found
+            parameters[name.keys[0].lower()] = tuple(shown(_plain(value)) for value in name.value)
+    return parameters
 
 
 def _plain(value: Value) -> object:

@@ -52,26 +52,26 @@ class ClusterUnseal:
         """Submits a share to every other member. Returns `sealed`, `progress` and an error `cause` by member
         name, and `refused` if the shares are the cause.
         """
-        found: dict[str, Mapping[str, Any]] = {}
+        statuses: dict[str, Mapping[str, Any]] = {}
         for node, name in sorted(self.names().items()):
             try:
                 status = await self._peers.request(node, KIND, {"key": share}, timeout_s=_ANSWER_S)
-                found[name] = {"sealed": status["sealed"], "progress": status["progress"], "cause": ""}
+                statuses[name] = {"sealed": status["sealed"], "progress": status["progress"], "cause": ""}
             except (errors.AccessDenied, errors.InvalidArgument) as error:
-                found[name] = {"sealed": True, "progress": 0, "cause": str(error), "refused": True}
+                statuses[name] = {"sealed": True, "progress": 0, "cause": str(error), "refused": True}
             except errors.AspenError as error:
-                found[name] = {"sealed": True, "progress": 0, "cause": str(error)}
-        return found
+                statuses[name] = {"sealed": True, "progress": 0, "cause": str(error)}
+        return statuses
 
     async def recipients(self) -> tuple[Sequence[str], Mapping[str, str]]:
         """Returns the recipients of the other unsealed members, and by name why the rest gave none."""
-        found = []
+        recipients = []
         missed = {}
         for node, name in sorted(self.names().items()):
             try:
-                found.append(str(await self._peers.request(node, RECIPIENT, None, timeout_s=_ANSWER_S)))
+                recipients.append(str(await self._peers.request(node, RECIPIENT, None, timeout_s=_ANSWER_S)))
             except errors.Sealed:
                 missed[name] = "it is sealed"
             except errors.AspenError as cause:
                 missed[name] = str(cause)
-        return found, missed
+        return recipients, missed

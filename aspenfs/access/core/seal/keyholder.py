@@ -172,12 +172,12 @@ class KeyHolder:
         Returns the number of shares so far, or 0 once the threshold is reached and they are valid. Raises
         AccessDenied if they are not.
         """
-        given = self._proving.setdefault(purpose, {})
-        given[share] = None
-        if len(given) < threshold:
-            return len(given)
+        shares = self._proving.setdefault(purpose, {})
+        shares[share] = None
+        if len(shares) < threshold:
+            return len(shares)
         del self._proving[purpose]
-        if _decrypt_root(list(given), root) != self._open()[0]:
+        if _decrypt_root(list(shares), root) != self._open()[0]:
             raise errors.AccessDenied("these shares are not those of these secrets")
         return 0
 
@@ -210,9 +210,9 @@ class KeyHolder:
         there is none.
         """
         known = read_identities(identities)
-        for each in wrapped:
+        for age_file in wrapped:
             try:
-                root = b"".join(age.decrypt([each], known))
+                root = b"".join(age.decrypt([age_file], known))
             except errors.AccessDenied:
                 continue
             return self.open_root(root, keyring)

@@ -100,8 +100,8 @@ class ShareSets:
         config = self.config
         if row is None or config is None:
             return None
-        found, beside, spare = msgpack.unpackb(row.value)
-        return ShareSet(*spare) if (found, beside) == (role, config.root) else None
+        stored_role, for_root, spare = msgpack.unpackb(row.value)
+        return ShareSet(*spare) if (stored_role, for_root) == (role, config.root) else None
 
     def set_of(self, share: bytes) -> ShareSet:
         """Returns the set to try `share` against: the next set if it lists the share's digest, else the

@@ -214,8 +214,8 @@ class Seal:
             self._is_initializing = False
             if not is_made:
                 await self.seal()
-        found: Mapping[str, Any] = others
-        return found
+        other_parts: Mapping[str, Any] = others
+        return other_parts
 
     async def _found(
         self, conditions: Sequence[Compare], realm: bytes, first: ShareSet, keyring: bytes, state: bytes
@@ -415,13 +415,15 @@ class Seal:
         if not self.keys.term:
             self._row_keys.clear()
             raise errors.Sealed
-        kept = self._row_keys
-        found = {each: key for each in wanted if (key := kept.get(each))}  # others may drop them meanwhile
-        missing = [each for each in wanted if each not in found]
+        cache = self._row_keys
+        keys = {
+            derivation: key for derivation in wanted if (key := cache.get(derivation))
+        }  # others may drop them meanwhile
+        missing = [derivation for derivation in wanted if derivation not in keys]
         if missing:
-            for each, key in zip(missing, await self.keys.ask("derive", missing), strict=True):
-                found[each] = kept.keep(each, key)
-        return [found[each] for each in wanted]
+            for derivation, key in zip(missing, await self.keys.ask("derive", missing), strict=True):
+                keys[derivation] = cache.keep(derivation, key)
+        return [keys[derivation] for derivation in wanted]
 
     def known_key(self, wanted: Derivation) -> bytes | None:
         return self._row_keys.get(wanted)
@@ -499,7 +501,7 @@ class Seal:
         (_, root, keyring), wraps, for_members = await self.keys.ask(
             "replaced", new, check, config.root, openers, members
         )
-        also = [*also, *[one for void in self.voiding for one in await void()]]
+        also = [*also, *[operation for void in self.voiding for operation in await void()]]
         config = config.opened_by(ShareSet(check[0], check[1], root))._replace(wraps=wraps)
         record = put_replacement(Replacement(self._clock.time_ns(), check, root, for_members))
         result = await store.txn(

@@ -96,18 +96,18 @@ class SystemEngine:
         members.
         """
         seal = self._seal
-        told = {}
+        of_cluster = {}
         if fields.boolean(data, "reset"):
             await seal.keys.ask("forget_shares")
             return SecretsResponse(data=self._status.seal())
         share = whole_share(fields.text(data, "key"))
         if fields.boolean(data, "cluster") and self._members is not None:
-            told["members"] = await self._members.unseal(share)
+            of_cluster["members"] = await self._members.unseal(share)
         warnings: tuple[str, ...] = ()
         if not seal.is_open:
             await seal.unseal(share)
             warnings = self._swap_warnings()
-        return SecretsResponse(data={**self._status.seal(), **told}, warnings=warnings)
+        return SecretsResponse(data={**self._status.seal(), **of_cluster}, warnings=warnings)
 
     def _swap_warnings(self) -> tuple[str, ...]:
         warning = self._seal.keys.swap_warning
@@ -119,9 +119,11 @@ class SystemEngine:
         threshold = fields.integer(data, "secret_threshold", min(THRESHOLD, shares))
         if again := fields.boolean(data, "again"):
             _require_host_root(is_host_root, "make the secrets again")
-        made = await self._seal.init(shares, threshold, lambda: self._opened().found(), again=again)
-        warnings = () if made.is_confirmed else (_UNCONFIRMED,)
-        return shares_response(made.shares, {"root_token": made.root_token}, warnings + self._swap_warnings())
+        outcome = await self._seal.init(shares, threshold, lambda: self._opened().found(), again=again)
+        warnings = () if outcome.is_confirmed else (_UNCONFIRMED,)
+        return shares_response(
+            outcome.shares, {"root_token": outcome.root_token}, warnings + self._swap_warnings()
+        )
 
     # --- on an unsealed node ---
 
@@ -131,15 +133,15 @@ class SystemEngine:
         The cases are the patterns of `routes.py`. `name` is the value of the pattern's parameter, and is used
         only where there is at most one.
         """
-        found = routes.find("system", request.path, request.operation)
-        if found is None:
+        matched = routes.find("system", request.path, request.operation)
+        if matched is None:
             raise no_route(f"sys/{request.path}")
-        if found.route in routes.KEY_SHARE_ROUTES:
+        if matched.route in routes.KEY_SHARE_ROUTES:
             return await self._rekey_handler.handle(request)
         opened = self._opened()
         data = request.data
-        name = "".join(found.parameters.values())
-        match found.route.path.removeprefix("sys/"):
+        name = "".join(matched.parameters.values())
+        match matched.route.path.removeprefix("sys/"):
             case "seal":
                 await self._close()
             case "rotate":
@@ -198,7 +200,7 @@ class SystemEngine:
             case "locked-users":
                 return await lockout.list_locked(opened.mounts, data)
             case "locked-users/{mount_accessor}/unlock/{alias_identifier*}":
-                return await lockout.unlock(opened.mounts, **found.parameters)
+                return await lockout.unlock(opened.mounts, **matched.parameters)
             case "policies/acl" | "policy":
                 names = opened.policies.names()
                 return SecretsResponse(data={"keys": names, "policies": names})
@@ -225,10 +227,10 @@ class SystemEngine:
 async def _policy(opened: UnsealedCore, request: SecretsRequest, name: str) -> SecretsResponse:
     policies = opened.policies
     if request.operation is SecretsOperation.READ:
-        found = await policies.text(name)
-        if found is None:
+        stored_text = await policies.text(name)
+        if stored_text is None:
             raise errors.NotFound
-        return SecretsResponse(data={"name": name, "policy": found, "rules": found})
+        return SecretsResponse(data={"name": name, "policy": stored_text, "rules": stored_text})
     if request.operation is SecretsOperation.DELETE:
         await policies.delete(name)
         return DONE
@@ -265,8 +267,8 @@ async def _capabilities(opened: UnsealedCore, holder: CallerIdentity, data: JSON
     if not paths:
         raise errors.InvalidArgument("missing paths")
     acl = await opened.policies.acl(holder)
-    found: Mapping[str, object] = {path: acl.capabilities(path) for path in paths}
-    return SecretsResponse(data={**found, "capabilities": found[paths[0]]})
+    by_path: Mapping[str, object] = {path: acl.capabilities(path) for path in paths}
+    return SecretsResponse(data={**by_path, "capabilities": by_path[paths[0]]})
 
 
 def _require_host_root(is_host_root: bool, action: str) -> None:

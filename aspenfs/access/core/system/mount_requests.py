@@ -76,7 +76,7 @@ async def handle_tune(
     if mount.type == "identity":  # for personal tokens; older releases cannot read a table that has it
         await store.require_level(LOGINS)
     config = {**_config(data), **await _lockout(store, mount.type, mount.tuning.lockout or {}, data)}
-    tuned = _tuned_options(opened, mount, given) if (given := _options(data)) else None
+    tuned = _tuned_options(opened, mount, new_options) if (new_options := _options(data)) else None
     description = fields.text(data, "description") if data.get("description") is not None else None
     await opened.mounts.tune(path, config, description, tuned)
     return DONE
@@ -99,8 +99,10 @@ def _tuned_options(opened: UnsealedCore, mount: EngineMount, given: Options) -> 
 
 async def _new_mount(store: Store, opened: UnsealedCore, path: str, data: JSON) -> EngineMount:
     kind, options = fields.text(data, "type"), _options(data)
-    engines = {name: one for name, one in sorted(opened.engine_types.items()) if not one.built_in}
-    settle = next((one.settle for name, one in engines.items() if kind in (name, *one.aliases)), None)
+    engines = {name: engine for name, engine in sorted(opened.engine_types.items()) if not engine.built_in}
+    settle = next(
+        (engine.settle for name, engine in engines.items() if kind in (name, *engine.aliases)), None
+    )
     if settle is not None:
         kind, options = await settle(store, kind, options)
     possible = METHODS if path.startswith(AUTH) else engines
@@ -110,19 +112,19 @@ async def _new_mount(store: Store, opened: UnsealedCore, path: str, data: JSON) 
         )
     if options and settle is None:
         raise errors.InvalidArgument(f"options.version: {kind} has no versions; leave it out")
-    given = _object(data, "config")
-    config = {**_config(given), **await _lockout(store, kind, {}, given)}
+    sent_config = _object(data, "config")
+    config = {**_config(sent_config), **await _lockout(store, kind, {}, sent_config)}
     if possible[kind].level > FIRST:
         await store.require_level(possible[kind].level)
-    description = fields.text(data, "description", "") or fields.text(given, "description", "")
+    description = fields.text(data, "description", "") or fields.text(sent_config, "description", "")
     return EngineMount(path, kind, "", description, options, config)
 
 
 def _object(data: JSON, name: str) -> JSON:
-    given = data.get(name) or {}
-    if not isinstance(given, Mapping):
+    value = data.get(name) or {}
+    if not isinstance(value, Mapping):
         raise errors.InvalidArgument(f"{name}: not an object")
-    return given
+    return value
 
 
 def _options(data: JSON) -> Mapping[str, str]:
@@ -134,26 +136,26 @@ def _config(data: JSON) -> JSON:
     """Returns the mount settings that a request changes. "" keeps a setting; 0 and "system" remove
     a limit.
     """
-    given: dict[str, Any] = {
+    settings: dict[str, Any] = {
         name: 0 if data[name] == "system" else fields.duration_s(data, name)
         for name in _TTLS
         if data.get(name) not in (None, "")
     }
     if token_type := fields.text(data, "token_type", ""):
-        given["token_type"] = "" if token_type == "default" else token_type
+        settings["token_type"] = "" if token_type == "default" else token_type
     if visibility := fields.text(data, _VISIBILITY, ""):
         if visibility not in ("hidden", "unauth"):
             raise errors.InvalidArgument(f"{_VISIBILITY}: is not hidden or unauth")
-        given[_VISIBILITY] = visibility
-    return given
+        settings[_VISIBILITY] = visibility
+    return settings
 
 
 async def _lockout(store: Store, kind: str, former: JSON, data: JSON) -> JSON:
     """Returns the mount setting for the lockout if a request changes it, else nothing."""
-    given = _object(data, lockout.SETTING)
-    if all(value in (None, "") for value in given.values()):
+    sent = _object(data, lockout.SETTING)
+    if all(value in (None, "") for value in sent.values()):
         return {}
-    settings = lockout.changed_settings(kind, former, given)
+    settings = lockout.changed_settings(kind, former, sent)
     await store.require_level(LOGINS)
     return {lockout.SETTING: settings}
 
@@ -172,7 +174,9 @@ async def remount(opened: UnsealedCore, data: JSON) -> SecretsResponse:
 
 async def remount_status(opened: UnsealedCore, migration_id: str) -> SecretsResponse:
     storage, _, encoded = migration_id.partition("-")
-    mount = next((one for one in (await opened.mounts.table()).values() if one.storage == storage), None)
+    mount = next(
+        (other for other in (await opened.mounts.table()).values() if other.storage == storage), None
+    )
     try:
         source = bytes.fromhex(encoded).decode()
     except ValueError:
@@ -206,15 +210,15 @@ async def preflight(
                 for part, prefix in (("secret", ""), ("auth", AUTH))
             }
         )
-    found, sees_all = await _visible_mount(opened, acl, path)
+    mounted, sees_all = await _visible_mount(opened, acl, path)
     is_unambiguous = sees_all
     is_pasted = fields.boolean(data, "pasted")
-    drops_tree = found is None and is_pasted and path.startswith("secrets/")
+    drops_tree = mounted is None and is_pasted and path.startswith("secrets/")
     if drops_tree:
         path = path.removeprefix("secrets/")
-        found, sees_all = await _visible_mount(opened, acl, path)
-    if found is not None:
-        mount, below = found
+        mounted, sees_all = await _visible_mount(opened, acl, path)
+    if mounted is not None:
+        mount, below = mounted
         about = {"path": f"{mount.path}/", **_show(mount)}
         if drops_tree:
             about["pasted"] = True
@@ -236,10 +240,10 @@ async def _visible_mount(
     """Returns the mount of `path` and the rest of the path, or None if it is absent or hidden; and whether
     the caller would see any mount there.
     """
-    found = await opened.mounts.find(path)
+    mounted = await opened.mounts.find(path)
     sees_all = acl.allows(SecretsOperation.READ, f"sys/internal/ui/mounts/{path}")
-    is_visible = found is not None and (sees_all or acl.reaches(found[0].path))
-    return found if is_visible else None, sees_all
+    is_visible = mounted is not None and (sees_all or acl.reaches(mounted[0].path))
+    return mounted if is_visible else None, sees_all
 
 
 def _show(mount: EngineMount) -> dict[str, Any]:

@@ -205,8 +205,8 @@ class RekeyHandler:
         if operation in _WRITES:
             if self._root is not None:
                 raise errors.InvalidArgument("root generation already in progress")
-            given = fields.text(data, "otp", "")
-            otp = given or self._password(length)
+            callers_otp = fields.text(data, "otp", "")
+            otp = callers_otp or self._password(length)
             if not otp.isascii():
                 raise errors.InvalidArgument("otp: only ASCII characters are possible")
             if len(otp) not in (length, VAULT_OTP_LENGTH):
@@ -214,7 +214,7 @@ class RekeyHandler:
                     f"otp: has {len(otp)} characters, and not {length} or {VAULT_OTP_LENGTH}"
                 )
             self._root = {"nonce": self._nonce(), "otp": otp, "progress": 0}
-            otp = "" if given else otp
+            otp = "" if callers_otp else otp
         return self._show_root("", otp)
 
     def _show_root(self, token: str, otp: str = "") -> SecretsResponse:
@@ -237,14 +237,14 @@ class RekeyHandler:
     def _password(self, length: int) -> str:
         """Returns `length` random letters and digits. Bytes that would cause modulo bias are skipped."""
         count = len(OTP_CHARACTERS)
-        found = ""
-        while len(found) < length:
-            found += "".join(
+        password = ""
+        while len(password) < length:
+            password += "".join(
                 OTP_CHARACTERS[byte % count]
                 for byte in self._entropy.random_bytes(length)
                 if byte < 256 - 256 % count
             )
-        return found[:length]
+        return password[:length]
 
     async def _update_root(self, data: JSON) -> SecretsResponse:
         attempt = _require_attempt("generate-root", self._root, data)
@@ -254,7 +254,7 @@ class RekeyHandler:
             raise errors.Conflict("another request has finished or cancelled this root generation")
         self._root = None
         token = await self._opened().root_token("hvs." + self._password(len(attempt["otp"]) - len("hvs.")))
-        mixed = bytes(one ^ other for one, other in zip(token.encode(), attempt["otp"].encode(), strict=True))
+        mixed = bytes(byte ^ pad for byte, pad in zip(token.encode(), attempt["otp"].encode(), strict=True))
         response = self._show_root(base64.b64encode(mixed).decode().rstrip("="))
         return SecretsResponse(data={**(response.data or {}), "nonce": attempt["nonce"], "started": True})
 

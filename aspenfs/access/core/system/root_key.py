@@ -73,10 +73,10 @@ class RootKeyHandler:
 
 
 def _openers(data: JSON) -> Mapping[str, str]:
-    given = data.get("openers") or {}
-    if not isinstance(given, Mapping):
-        raise fields.invalid_field("openers", given, "an object of names and age recipients")
-    for name in given:  # each must be a path below sys/openers, or nobody could remove it
+    openers = data.get("openers") or {}
+    if not isinstance(openers, Mapping):
+        raise fields.invalid_field("openers", openers, "an object of names and age recipients")
+    for name in openers:  # each must be a path below sys/openers, or nobody could remove it
         if not isinstance(name, str) or "\0" in name or {"", ".", ".."} & set(name.split("/")):
             raise errors.InvalidArgument(f"openers: {name!r} is not a name")
-    return {name: fields.text(given, name) for name in given}
+    return {name: fields.text(openers, name) for name in openers}

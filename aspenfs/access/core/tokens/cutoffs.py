@@ -26,8 +26,8 @@ _NAMED_LOGIN: Final = re.compile(r"(auth/.+/login/)([^/]+)")
 
 def spellings(path: str) -> list[str]:
     """Returns `path`; for a login whose user name has capitals, also that with the name in lower case."""
-    found = _NAMED_LOGIN.fullmatch(path)
-    return sorted({path, found[1] + found[2].lower()}) if found else [path]
+    login = _NAMED_LOGIN.fullmatch(path)
+    return sorted({path, login[1] + login[2].lower()}) if login else [path]
 
 
 class Cutoff(NamedTuple):
@@ -57,8 +57,8 @@ class Cutoffs:
         if known is None or known[0] != changed.revision:
             parts = path.split("/")
             above = ["/".join(parts[:end]) for end in range(1, len(parts))]
-            found = await self._read([_digest(prefix) for prefix in (*above, *spellings(path))])
-            known = changed.revision, max((cutoff.time_ns for cutoff in found), default=0)
+            cutoffs = await self._read([_digest(prefix) for prefix in (*above, *spellings(path))])
+            known = changed.revision, max((cutoff.time_ns for cutoff in cutoffs), default=0)
             self._known.keep(path, known)
         return known[1]
 

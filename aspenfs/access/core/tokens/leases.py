@@ -147,13 +147,13 @@ class SecretLeases:
                 continue
             if path.endswith("/"):
                 left += [path + name for name in self._storage.names(f"lease/{path}")]
-            elif found := await self._find(path):
-                await self._storage.commit(dict.fromkeys((f"lease/{path}", *_links(path, found[0]))))
+            elif stored := await self._find(path):
+                await self._storage.commit(dict.fromkeys((f"lease/{path}", *_links(path, stored[0]))))
 
     async def of_token(self, accessor: str) -> AsyncIterator[StoredLease]:
         for row in list(self._storage.walk(prefix := f"token/{accessor}/")):
-            if found := await self._find(row.removeprefix(prefix)):
-                yield found[0]
+            if stored := await self._find(row.removeprefix(prefix)):
+                yield stored[0]
 
     async def end_of_tokens(self, accessors: Sequence[str]) -> None:
         """Revokes the secret leases of the tokens with these accessors. `tidy` retries those that fail."""
@@ -213,10 +213,10 @@ class SecretLeases:
 
     async def _named(self, data: JSON, rest: str) -> tuple[str, StoredLease, int]:
         id_ = _id(data, rest)
-        found = await self._find(id_)
-        if found is None or await self._is_over(id_, found[0]):
+        stored = await self._find(id_)
+        if stored is None or await self._is_over(id_, stored[0]):
             raise errors.InvalidArgument("invalid lease")
-        return id_, *found
+        return id_, *stored
 
     async def _is_over(self, id_: str, held: StoredLease) -> bool:
         return (
@@ -259,13 +259,13 @@ class SecretLeases:
         """
         retry = Retry("the token is revoked; one of its leases is busy and will be revoked later")
         while retry.attempt():
-            found = await self._find(id_)
-            if found is None:
+            stored = await self._find(id_)
+            if stored is None:
                 return
-            held, revision = found
-            now = self._clock.time_ns()
-            if held.expires_ns <= now or await self._change(
-                id_, held, replace(held, expires_ns=now), revision
+            held, revision = stored
+            now_ns = self._clock.time_ns()
+            if held.expires_ns <= now_ns or await self._change(
+                id_, held, replace(held, expires_ns=now_ns), revision
             ):
                 await self._finish(id_, forced=False, patient=True)
                 return
@@ -281,10 +281,10 @@ class SecretLeases:
         If the engine fails, `forced` deletes the lease anyway and `patient` leaves it for the next `tidy`;
         otherwise the error is raised. `patient` also skips a lease that has not expired.
         """
-        found = await self._find(id_)
-        if found is None:
+        stored = await self._find(id_)
+        if stored is None:
             return
-        held, _ = found
+        held, _ = stored
         if patient and held.expires_ns > self._clock.time_ns():
             return  # renewed meanwhile
         try:

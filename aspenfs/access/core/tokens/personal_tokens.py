@@ -41,8 +41,8 @@ class PersonalTokens:
 
     async def of(self, entities: Sequence[str]) -> list[StoredToken]:
         """Returns the valid tokens, the oldest first."""
-        found = [await self._rows.valid(id_) for id_ in self._rows.personal(entities)]
-        return sorted(filter(None, found), key=lambda one: one.token.created_ns)
+        tokens = [await self._rows.valid(id_) for id_ in self._rows.personal(entities)]
+        return sorted(filter(None, tokens), key=lambda stored: stored.token.created_ns)
 
     async def create(
         self,
@@ -58,8 +58,8 @@ class PersonalTokens:
         Raises NotPermitted if the maker's token may make no others, AlreadyExists for a name in use, and
         InvalidArgument beyond a limit.
         """
-        own = await self._tokens.own(maker) if maker.shown else None
-        if "root" in maker.policies or (own and (own.scope or own.uses or own.kind == "batch")):
+        parent = await self._tokens.own(maker) if maker.shown else None
+        if "root" in maker.policies or (parent and (parent.scope or parent.uses or parent.kind == "batch")):
             raise errors.NotPermitted("a root, batch, personal or limited-use token cannot make one: log in")
         if ttl_s > (max_s := (await self.limits()).max_s):
             raise errors.InvalidArgument(
@@ -74,9 +74,9 @@ class PersonalTokens:
             display_name=f"token-{maker.person.name}",
             entity=maker.entity,
             identity=maker.person.id,
-            creator=own.creator if own else "",
+            creator=parent.creator if parent else "",
             login=descended_from(maker.makers),
-            cidrs=own.cidrs if own else (),
+            cidrs=parent.cidrs if parent else (),
             meta=dict(meta),
             ttl_s=ttl_s,
             scope={**scope, **_ALWAYS},
@@ -87,8 +87,8 @@ class PersonalTokens:
             guard = self._rows.personal_guard()
             ids = self._rows.personal(entities)
             held = await self.of(entities)
-            await self._rows.revoke(*set(ids) - {one.id for one in held})  # expired, and not yet tidied
-            if any((one.token.meta or {}).get("name") == meta["name"] for one in held):
+            await self._rows.revoke(*set(ids) - {stored.id for stored in held})  # expired, and not yet tidied
+            if any((stored.token.meta or {}).get("name") == meta["name"] for stored in held):
                 raise errors.AlreadyExists(f"you have a token named {meta['name']!r} already").because(
                     Reason.TOKEN_EXISTS
                 )
@@ -100,7 +100,11 @@ class PersonalTokens:
     async def revoke(self, entities: Sequence[str], name: str) -> None:
         """Revokes the token with this name or accessor. Raises NotFound if the entities have none."""
         held = await self.of(entities)
-        ids = [one.id for one in held if name in (one.token.accessor, (one.token.meta or {}).get("name"))]
+        ids = [
+            stored.id
+            for stored in held
+            if name in (stored.token.accessor, (stored.token.meta or {}).get("name"))
+        ]
         if not ids:
             raise errors.NotFound(f"this account has no token {name[:100]!r}")
         await self._rows.revoke(*ids)

@@ -60,7 +60,7 @@ class Wrapping:
     async def _wrap(
         self, answer: bytes, ttl_s: int, path: str, auth: JSON | None, entity: str, makers: Sequence[str]
     ) -> SecretsResponse:
-        made, token, warnings = await self._tokens.create(
+        wrapper_auth, token, warnings = await self._tokens.create(
             Token(
                 accessor="",
                 created_ns=0,
@@ -77,10 +77,10 @@ class Wrapping:
         try:
             await self._storage.commit({f"answer/{token.accessor}": answer})
         except errors.AspenError:
-            await self._tokens.wrapper(made["client_token"], take=True)
+            await self._tokens.wrapper(wrapper_auth["client_token"], take=True)
             raise
         info = {
-            "token": made["client_token"],
+            "token": wrapper_auth["client_token"],
             "accessor": token.accessor,
             "ttl": token.ttl_s,
             "creation_time": fields.show_time(token.created_ns),

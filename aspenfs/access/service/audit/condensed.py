@@ -50,7 +50,7 @@ class Origin(NamedTuple):
 
 def numbered(directory: Path, suffix: str) -> list[Path]:
     """Returns the files of one kind, oldest first."""
-    return sorted((one for one in directory.glob(f"*{suffix}") if one.stem.isdecimal()), key=str)
+    return sorted((file for file in directory.glob(f"*{suffix}") if file.stem.isdecimal()), key=str)
 
 
 def condensed_files(directory: Path) -> list[Path]:
@@ -95,8 +95,8 @@ def condense_waiting(
         fcntl.flock(folder, fcntl.LOCK_EX)  # the child of a crashed daemon may still be at work
         files = condensed_files(directory)
         former_bytes = sum(map(counted_bytes, files))
-        found = read_link(last_line(files[-1])) if files else None
-        link = found if found is not None and found.record > known.record else known
+        last_link = read_link(last_line(files[-1])) if files else None
+        link = last_link if last_link is not None and last_link.record > known.record else known
         for source in numbered(directory, WAITING):
             target = directory / FOLDER / f"{source.stem}{CONDENSED}"
             if not target.exists():

@@ -79,8 +79,8 @@ def _append(path: str, batch: bytes) -> None:
     """Raises OSError unless the file is new, empty or a copy already, so that no other file is changed."""
     flags = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
     with open(os.open(path, flags, 0o600), "ab") as file:
-        found = os.fstat(file.fileno())
-        is_own = stat.S_ISREG(found.st_mode) and found.st_uid == os.geteuid() and found.st_nlink == 1
+        status = os.fstat(file.fileno())
+        is_own = stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid() and status.st_nlink == 1
         if not is_own or os.pread(file.fileno(), len(_START), 0) not in (b"", _START):
             raise OSError(errno.EEXIST, "it has another owner or other content")
         file.write(batch)

@@ -73,7 +73,7 @@ class AuditQuery(NamedTuple):
             return True
         if uid is not None and uid == record.get("login_uid"):  # also under another uid, as through sudo
             return True
-        if entities := self.ids and {record[one] for one in ("entity_id", "owner_id") if one in record}:
+        if entities := self.ids and {record[key] for key in ("entity_id", "owner_id") if key in record}:
             return not entities.isdisjoint(self.ids)  # a former holder of the name is somebody else
         if uid is not None and uid == record["uid"]:
             return True
@@ -81,7 +81,7 @@ class AuditQuery(NamedTuple):
 
     def _is_named_in(self, record: Mapping[str, Any]) -> bool:
         """Whether a record has one of the holder's names. A record with no name or uid is anonymous."""
-        names = {record.get(one, "").lower() for one in ("entity", "holder", "client", "token")} - {""}
+        names = {record.get(key, "").lower() for key in ("entity", "holder", "client", "token")} - {""}
         if not names and record["uid"] is None:
             return self.name == ANONYMOUS
         names = {name.removeprefix("batch token ") for name in names}
@@ -120,18 +120,18 @@ def read_page(
 
 def searched_files(directory: Path) -> list[Path]:
     """Returns all files, the newest first. They are listed in the order in which a file moves on."""
-    found = [
+    files = [
         *numbered(directory, ".jsonl"),
         *numbered(directory, WAITING),
         *condensed.condensed_files(directory),
     ]
-    by_name = {file.stem: file for file in found}
+    by_name = {file.stem: file for file in files}
     return [by_name[name] for name in sorted(by_name, reverse=True)]
 
 
 def _time_in(line: bytes) -> str:
-    found = _TIME.search(line)
-    return found[1].decode() if found else ""
+    match = _TIME.search(line)
+    return match[1].decode() if match else ""
 
 
 class FileExtent(NamedTuple):
@@ -288,8 +288,8 @@ def _sameness(fields: list[bytes]) -> Hashable:
 
 def _encrypted_paths(whole: bytes) -> dict[str, str]:
     """Returns the encrypted paths of a file by their hashes. Only one record of each path has it."""
-    found = {}
-    for one in _ENCRYPTED.finditer(whole):
-        hashed = whole[whole.rfind(b'"', 0, one.start()) + 1 : one.start()]
-        found[hashed.decode(errors="replace")] = one[1].decode(errors="replace")
-    return found
+    by_hash = {}
+    for match in _ENCRYPTED.finditer(whole):
+        hashed = whole[whole.rfind(b'"', 0, match.start()) + 1 : match.start()]
+        by_hash[hashed.decode(errors="replace")] = match[1].decode(errors="replace")
+    return by_hash

@@ -45,26 +45,30 @@ class SearchedPath(NamedTuple):
 
     def has(self, record: Mapping[str, Any]) -> bool:
         """Whether a record with its paths in clear concerns this place, also as a grant or a rename."""
-        used = [one.path for one in self.former if one.since < record["time"] <= one.until]
+        used = [former.path for former in self.former if former.since < record["time"] <= former.until]
         places = [*self.paths, *self.recorded, *used]
         granted = granted_paths(record)
-        if is_share(record) and any(one in self.above for one in granted):
+        if is_share(record) and any(path in self.above for path in granted):
             return True
-        return any(self._is_at(one, places) for one in (record["path"], _new_path(record), *granted))
+        return any(self._is_at(path, places) for path in (record["path"], _new_path(record), *granted))
 
     def _is_at(self, path: str, places: Sequence[str]) -> bool:
-        return path in places if self.recorded else any(f"{path}/".startswith(f"{one}/") for one in places)
+        return (
+            path in places if self.recorded else any(f"{path}/".startswith(f"{place}/") for place in places)
+        )
 
     def with_former_paths(self, records: Iterable[Mapping[str, Any]]) -> "SearchedPath":
         """Follows the records of `GIVING_UP` back in time. A former path counts only while it was theirs."""
-        former, done = list[FormerPath](), (one for one in records if one["result"] == OK)
-        for record in sorted(done, key=lambda one: one["time"], reverse=True):
+        former, succeeded = list[FormerPath](), (record for record in records if record["result"] == OK)
+        for record in sorted(succeeded, key=lambda record: record["time"], reverse=True):
             old = record["path"]
             time = record["time"]
             is_ours = self._is_at(
-                _new_path(record), [*self.paths, *(one.path for one in former if not one.since)]
+                _new_path(record), [*self.paths, *(entry.path for entry in former if not entry.since)]
             )
-            former = [one._replace(since=one.since or time) if one.path == old else one for one in former]
+            former = [
+                entry._replace(since=entry.since or time) if entry.path == old else entry for entry in former
+            ]
             former += [FormerPath(old, "", time)] if is_ours else []
         return self._replace(former=former)
 
@@ -76,8 +80,8 @@ def _new_path(record: Mapping[str, Any]) -> str:
 
 
 def may_see(subject: Subject, path: str) -> bool:
-    asked = [(SecretsOperation.LIST, RECORDS_PATH), *((one, path) for one in SecretsOperation)]
-    return any(decide(subject, *one, data=None).is_allowed for one in asked)
+    requests = [(SecretsOperation.LIST, RECORDS_PATH), *((operation, path) for operation in SecretsOperation)]
+    return any(decide(subject, *request, data=None).is_allowed for request in requests)
 
 
 async def find_path(core: AccessCore, subject: Subject | None, given: str, mountpoint: str) -> SearchedPath:
@@ -95,8 +99,8 @@ async def find_path(core: AccessCore, subject: Subject | None, given: str, mount
     is_folder = path.endswith(("/", "/*")) or top == "topics"
     paths = [path := path.removesuffix("/*").rstrip("/")]
     exists = False
-    if (found := await opened.mounts.find(path)) and found[0].type == "kv" and found[1]:
-        mount, name = found
+    if (mounted := await opened.mounts.find(path)) and mounted[0].type == "kv" and mounted[1]:
+        mount, name = mounted
         has_versions = mount.options.get("version") != "1"
         paths = versioned_paths(mount.path, name) if has_versions else paths
         engine = opened.mounts.engine(mount)
@@ -107,14 +111,14 @@ async def find_path(core: AccessCore, subject: Subject | None, given: str, mount
                 await engine.handle(SecretsRequest(SecretsOperation.LIST, listing + name))
                 is_folder = True
             exists = True
-    if not any(may_see(subject, f"{one}/*" if is_folder else one) for one in paths):
+    if not any(may_see(subject, f"{api_path}/*" if is_folder else api_path) for api_path in paths):
         raise errors.AccessDenied(
             f"permission denied: no policy allows list on {RECORDS_PATH}, or anything there"
         )
     hashed = await opened.path_hashes.load()
 
     def with_hashes(clear: Sequence[str]) -> list[str]:
-        return [*clear, *(str(hashed(one)) for one in clear)]
+        return [*clear, *(str(hashed(text)) for text in clear)]
 
     above = with_hashes(_folders_above(paths[0]))
     return SearchedPath(paths, () if is_folder else with_hashes(paths), exists=exists, above=above)

@@ -78,7 +78,7 @@ def replica_of(top: Path, node: int) -> Path:
 
 def replicas(top: Path) -> dict[int, Path]:
     """Returns the folders of all replicas, by node id."""
-    return {int(one.name): one for one in sorted(top.glob(f"{FOLDER}/*")) if one.name.isdecimal()}
+    return {int(folder.name): folder for folder in sorted(top.glob(f"{FOLDER}/*")) if folder.name.isdecimal()}
 
 
 def diverged_files(directory: Path) -> list[Path]:
@@ -90,11 +90,11 @@ def diverged_files(directory: Path) -> list[Path]:
 
 def read_piece(directory: Path, cursor: Cursor) -> Piece:
     """Returns what follows `cursor` in one of this member's own trails. It passes over condensed files."""
-    files = {int(one.stem): one for kind in (".jsonl", WAITING) for one in numbered(directory, kind)}
+    files = {int(path.stem): path for kind in (".jsonl", WAITING) for path in numbered(directory, kind)}
     reuses_numbers = cursor.file not in files and any(number <= cursor.record for number in files)
     if reuses_numbers:
         return Piece(is_last=False, has_diverged=True)
-    for number in sorted(one for one in files if one >= cursor.file):
+    for number in sorted(first for first in files if first >= cursor.file):
         start = cursor if number == cursor.file else Cursor(number)
         with files[number].open("rb") as file:
             file.seek(start.offset - len(start.tail))
@@ -126,7 +126,7 @@ def resume(directory: Path) -> Cursor:
             return Cursor(int(path.stem), size, line[-_TAIL_BYTES:], link.record if link else 0)
         path.unlink()
     older = [*numbered(directory, WAITING), *condensed_files(directory)]
-    return Cursor(max((int(one.stem) + 1 for one in older), default=0))
+    return Cursor(max((int(file.stem) + 1 for file in older), default=0))
 
 
 def store_piece(replica: Path, trail: str, cursor: Cursor, piece: Piece) -> None:
@@ -196,16 +196,16 @@ def extents_of(replica: Path) -> dict[str, CopyExtent]:
     if not replica.is_dir():
         return {}
     is_final = (replica / _FINAL).exists()
-    found = dict.fromkeys(TRAILS, CopyExtent(is_final=is_final))
+    extents = dict.fromkeys(TRAILS, CopyExtent(is_final=is_final))
     for trail in TRAILS:
         directory = directory_of(replica, trail)
         if files := searched_files(directory):
             newest = FileExtent.of(files[0])
-            found[trail] = CopyExtent(
+            extents[trail] = CopyExtent(
                 first=int(files[-1].stem),
                 last=newest.record or int(files[0].stem),
                 time=newest.last if newest.record else "",
                 is_final=is_final,
                 has_diverged=bool(diverged_files(directory)),
             )
-    return found
+    return extents

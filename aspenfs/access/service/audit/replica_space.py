@@ -36,7 +36,7 @@ class _CopiedTrail:
         directory = directory_of(replica, trail)
         newest_first = searched_files(directory)
         newest_first[1:1] = replica_files.diverged_files(directory)
-        self.files = deque((one, counted_bytes(one)) for one in reversed(newest_first))
+        self.files = deque((file, counted_bytes(file)) for file in reversed(newest_first))
         self.size = sum(size for _, size in self.files)
 
     def delete_oldest(self) -> int:
@@ -62,7 +62,7 @@ def make_room(top: Path, bytes_max: int, reachable: Collection[int]) -> int:
         kind.extend(_CopiedTrail(replica, trail) for trail in TRAILS)
 
     def unused_bytes() -> int:
-        return bytes_max - sum(one.size for one in (*replaceable, *irreplaceable))
+        return bytes_max - sum(copied.size for copied in (*replaceable, *irreplaceable))
 
     # The newest file is the cursor. Without it, each round would pull the whole trail again.
     _trim(replaceable, STEP_BYTES - min(unused_bytes(), spare_bytes(top)), kept_files=1)
@@ -71,12 +71,12 @@ def make_room(top: Path, bytes_max: int, reachable: Collection[int]) -> int:
         lacking_bytes = LAST_FREE_BYTES_MIN - shutil.disk_usage(top).free
         step_bytes = STEP_BYTES if reachable else 0  # a member that is cut off has nothing to pull
         wanted_bytes = max(step_bytes - unused_bytes(), lacking_bytes)
-        deletable_bytes = sum(one.size for one in irreplaceable) - KEPT_BYTES
+        deletable_bytes = sum(copied.size for copied in irreplaceable) - KEPT_BYTES
         _trim(irreplaceable, min(wanted_bytes, deletable_bytes))
     _trim(replaceable, -unused_bytes())  # the bound was lowered
     return min(STEP_BYTES, unused_bytes(), spare_bytes(top))
 
 
 def _trim(trails: list[_CopiedTrail], wanted_bytes: int, *, kept_files: int = 0) -> None:
-    while wanted_bytes > 0 and (longer := [one for one in trails if len(one.files) > kept_files]):
-        wanted_bytes -= max(longer, key=lambda one: one.size).delete_oldest()
+    while wanted_bytes > 0 and (longer := [trail for trail in trails if len(trail.files) > kept_files]):
+        wanted_bytes -= max(longer, key=lambda trail: trail.size).delete_oldest()

@@ -141,7 +141,7 @@ class TrailReplication:
         is_current = True
         try:
             known = self._copied.get(node, {}) if replica.exists() else {}
-            for trail in (one for one in TRAILS if heads[one] != known.get(one)):
+            for trail in (name for name in TRAILS if heads[name] != known.get(name)):
                 is_current &= await self._pull(node, trail)
                 directory = directory_of(replica, trail)
                 if await run_sync(replica_files.retire_old_files, directory):

@@ -163,10 +163,10 @@ class AuditTrail:
 
     def _refusal(self, error: OSError) -> errors.AspenError:
         effect = "no secret is read or written" if self._name == SECRETS else "records are left out"
-        told = f"the audit trail in {self._directory} cannot be written, so {effect}"
+        message = f"the audit trail in {self._directory} cannot be written, so {effect}"
         if error.errno in _FULL:
-            return errors.NoSpace(f"{told}: its disk is full")
-        return errors.Unavailable(f"{told}: {error.strerror}")
+            return errors.NoSpace(f"{message}: its disk is full")
+        return errors.Unavailable(f"{message}: {error.strerror}")
 
     def _fields(self, access: AuditRecord, encrypted: str) -> str:
         operation, path, result, version, revision, uid, gid, pid, token, remote, client = access[:11]
@@ -206,12 +206,12 @@ class AuditTrail:
         """
         self._directory.parent.mkdir(mode=0o700, exist_ok=True)
         self._directory.mkdir(mode=0o700, exist_ok=True)
-        found = files(self._directory)
+        existing = files(self._directory)
         known = self.known()
         self._link = known.link if known is not None else ChainLink()
-        if found:
-            self._first = int(found[0].stem)
-            descriptor = os.open(found[-1], os.O_RDWR | os.O_APPEND | os.O_CLOEXEC)
+        if existing:
+            self._first = int(existing[0].stem)
+            descriptor = os.open(existing[-1], os.O_RDWR | os.O_APPEND | os.O_CLOEXEC)
             size = os.fstat(descriptor).st_size
             start = max(0, size - _LAST_BYTES)
             tail = os.pread(descriptor, _LAST_BYTES, start)
@@ -226,8 +226,8 @@ class AuditTrail:
                 return
             os.close(descriptor)
             # Numbers are never used twice, whatever has become of that file.
-            lines = found[-1].read_bytes().count(b"\n")
-            self._link = self._link._replace(record=max(self._link.record, int(found[-1].stem) + lines))
+            lines = existing[-1].read_bytes().count(b"\n")
+            self._link = self._link._replace(record=max(self._link.record, int(existing[-1].stem) + lines))
         if self._link.record:
             log.warning("audit: the end of the trail is missing or damaged: run `aspen audit verify`")
         self._begin_file()
@@ -251,12 +251,13 @@ class AuditTrail:
             self._replaced.append(self._file)
         self._file, self._size, self._link, self._failed = descriptor, len(line), link, ""
         self._encrypted.clear()
-        found = files(self._directory)
-        kept = self._files_max
+        existing = files(self._directory)
+        kept_count = self._files_max
         must_yield_room = self._name != SECRETS and self._free_bytes() < 3 * AUDIT_FILE_BYTES
         if must_yield_room:
-            kept = min(kept, max(2, len(found) - 1))  # the rest of the disk is for the trail of secrets
-        for old in found[:-kept]:
+            # The rest of the disk is for the trail of secrets.
+            kept_count = min(kept_count, max(2, len(existing) - 1))
+        for old in existing[:-kept_count]:
             self.condenser.take(old)
         if must_yield_room:
             self.condenser.drop_waiting()

@@ -174,6 +174,6 @@ class AutoUnseal:
 
     def _file_identity(self) -> object:
         with suppress(OSError):
-            found = os.stat(self._path)
-            return found.st_dev, found.st_ino, found.st_size, found.st_ctime_ns
+            status = os.stat(self._path)
+            return status.st_dev, status.st_ino, status.st_size, status.st_ctime_ns
         return None

@@ -29,11 +29,11 @@ async def known_users(core: AccessCore) -> set[str]:
     """Returns the users that this host lists, and the uids and @gids that entities and rules name."""
     index = IdentityIndex(core.store)
     listed = await trio.to_thread.run_sync(getpwall)
-    found = {str(uid) for uid in (core.owner, ID_MAX, *(entry.pw_uid for entry in listed))}
-    found.update(index.account_of(id_) or index.name_of(id_).lower() for id_ in index.below(ENTITY))
+    users = {str(uid) for uid in (core.owner, ID_MAX, *(entry.pw_uid for entry in listed))}
+    users.update(index.account_of(id_) or index.name_of(id_).lower() for id_ in index.below(ENTITY))
     for rule in await core.opened().users.all() if core.seal.is_open else ():
-        found.add(f"@{rule.gid}" if rule.uid is None else str(rule.uid))
-    return found
+        users.add(f"@{rule.gid}" if rule.uid is None else str(rule.uid))
+    return users
 
 
 async def all_credentials(
@@ -42,10 +42,10 @@ async def all_credentials(
     """Returns the credentials; on a sealed node only its local users. `hosts` are the members' names, and
     `users` are the names, uids or @gids of the local users to include.
     """
-    found = await user_credentials(core, {core.host(), *hosts}, users)
-    found.append(Credential("anonymous", "anonymous", "no credential", core.stranger("")))
+    credentials = await user_credentials(core, {core.host(), *hosts}, users)
+    credentials.append(Credential("anonymous", "anonymous", "no credential", core.stranger("")))
     if not core.seal.is_open:
-        return found
+        return credentials
     opened = core.opened()
     entities = list[IdentitySubject]()
     for id_ in IdentityIndex(core.store).below(ENTITY):
@@ -56,14 +56,14 @@ async def all_credentials(
                 person = await opened.people.of_key(key.fingerprint)
                 known = CallerIdentity(name=key.fingerprint, entity=person.name, person=person)
                 label = f"SSH key {key.fingerprint} ({key.title})"
-                found.append(Credential(entity.name, "ssh-key", label, await core.subject_of(known)))
+                credentials.append(Credential(entity.name, "ssh-key", label, await core.subject_of(known)))
     for mount in list((await opened.mounts.table()).values()):
         if mount.type in _ROLES:
-            found += await _of_logins(core, mount, entities)
+            credentials += await _of_logins(core, mount, entities)
     async for stored, known in stored_tokens(core, scanned):
         if names.INTERNAL_POLICY not in (token := stored.token).policies and token.uses != SPENT:
-            found.append(await _of_token(core, token, known, token_label(token), token.display_name))
-    return found
+            credentials.append(await _of_token(core, token, known, token_label(token), token.display_name))
+    return credentials
 
 
 def token_label(token: Token) -> str:
@@ -74,7 +74,7 @@ async def provider_groups(core: AccessCore) -> list[tuple[Credential, set[str]]]
     """Returns a stand-in for the members of each group of a provider, with the @names of its groups."""
     opened = core.opened()
     index = IdentityIndex(core.store)
-    found = []
+    stand_ins = []
     for mount in list((await opened.mounts.table()).values()):
         for key in index.below("group-alias", mount.accessor) if mount.type in _ROLES else ():
             groups = await opened.identities.with_parents(
@@ -83,8 +83,8 @@ async def provider_groups(core: AccessCore) -> list[tuple[Credential, set[str]]]
             if id_ in groups and (alias := groups[id_].alias_in(mount.accessor)):
                 label = f"{mount.path.removeprefix('auth/')}:{alias.name}"
                 member = await group_member(core, id_, groups[id_].listed_name, label)
-                found.append((member, {group.listed_name for group in groups.values()}))
-    return found
+                stand_ins.append((member, {group.listed_name for group in groups.values()}))
+    return stand_ins
 
 
 async def future_logins(core: AccessCore, present: Sequence[Credential]) -> list[Credential]:
@@ -94,9 +94,9 @@ async def future_logins(core: AccessCore, present: Sequence[Credential]) -> list
     """
     opened = core.opened()
     rows = opened.identities
-    people = (one.subject.identity.person for one in present)
+    people = (credential.subject.identity.person for credential in present)
     in_use = {policy for person in people if not person.is_disabled for policy in person.policies}
-    found = []
+    stand_ins = []
     for kind in (GROUP, ENTITY):
         for id_ in rows.index.below(kind):
             await trio.lowlevel.checkpoint()
@@ -104,11 +104,13 @@ async def future_logins(core: AccessCore, present: Sequence[Credential]) -> list
             if holder is None or in_use.issuperset(holder.grants):
                 continue
             if kind == GROUP:
-                found.append(await group_member(core, id_, holder.listed_name, "a member's future login"))
+                stand_ins.append(await group_member(core, id_, holder.listed_name, "a member's future login"))
             elif not holder.aliases:
                 known = CallerIdentity(name="", person=await opened.people.named(holder.name))
-                found.append(Credential(holder.name, "login", "a future login", await core.subject_of(known)))
-    return found
+                stand_ins.append(
+                    Credential(holder.name, "login", "a future login", await core.subject_of(known))
+                )
+    return stand_ins
 
 
 async def group_member(core: AccessCore, id_: str, name: str, label: str) -> Credential:
@@ -121,9 +123,11 @@ async def group_member(core: AccessCore, id_: str, name: str, label: str) -> Cre
 async def _of_token(
     core: AccessCore, token: Token, known: CallerIdentity, label: str, unnamed: str
 ) -> Credential:
-    own = "" if known.entity == "root" and "root" not in known.policies else known.entity  # it is inherited
+    entity_name = (
+        "" if known.entity == "root" and "root" not in known.policies else known.entity
+    )  # it is inherited
     label += f" from {', '.join(token.cidrs)}" if token.cidrs else ""
-    holder = known.person.name or own or unnamed
+    holder = known.person.name or entity_name or unnamed
     subject = await core.subject_of(known)
     return Credential(holder, "token" if token.accessor else "login", label, subject, None, token.expires_ns)
 
@@ -134,7 +138,7 @@ async def _of_logins(
     """Returns the tokens that logins at an auth method would get."""
     engine = core.opened().mounts.engine(mount)
     folder = _ROLES[mount.type]
-    found = list[Credential]()
+    credentials = list[Credential]()
     is_shared = mount.type in SHARED_ROLES
     by_role: dict[str, list[str]] = {}
     for entity in entities:
@@ -162,28 +166,28 @@ async def _of_logins(
             cidrs=role.get("token_bound_cidrs") or (),
         )
         known = await core.opened().tokens.identity_of(token)
-        found.append(await _of_token(core, token, known, f"login {mount.path}/{path}", unnamed))
+        credentials.append(await _of_token(core, token, known, f"login {mount.path}/{path}", unnamed))
 
     for name in (await ask(SecretsOperation.LIST, folder)).get("keys", ()):
         path = f"{folder}/{name}"
         alias_name = name
-        own = ""
+        role_entity = ""
         role = await ask(SecretsOperation.READ, path)
         if mount.type == "approle":
             alias_name = (await ask(SecretsOperation.READ, f"{path}/role-id")).get("role_id")
-            own = f"approle:{name}"
+            role_entity = f"approle:{name}"
         ids = by_role.pop(alias_name, [])
         for id_ in [*ids, ""] if is_shared or not ids else ids:
-            await add(path, role, id_, f"{mount.path.removeprefix('auth/')}:{name}", own)
+            await add(path, role, id_, f"{mount.path.removeprefix('auth/')}:{name}", role_entity)
     for id_ in (id_ for ids in by_role.values() for id_ in ids if is_shared):  # whose role is not known
         await add("", {}, id_, "")
-    return found
+    return credentials
 
 
 async def user_credentials(core: AccessCore, hosts: Set[str], named: Iterable[str]) -> list[Credential]:
     """Returns a credential for each local user and each set of policies that it has on `hosts`."""
     is_open = core.seal.is_open
-    found = list[Credential]()
+    credentials = list[Credential]()
     for user, name in (await trio.to_thread.run_sync(_local_users, set(named))).items():
         await trio.lowlevel.checkpoint()
         label = (
@@ -202,14 +206,14 @@ async def user_credentials(core: AccessCore, hosts: Set[str], named: Iterable[st
         alike: dict[tuple[str, ...], list[str]] = {}
         for host, subject in subjects.items():
             alike.setdefault((subject.identity.entity, *subject.identity.policies), []).append(host)
-        for some in alike.values():
-            subject = subjects[some[0]]
-            where = f" on {', '.join(some)}" if len(alike) > 1 else ""
+        for its_hosts in alike.values():
+            subject = subjects[its_hosts[0]]
+            where = f" on {', '.join(its_hosts)}" if len(alike) > 1 else ""
             holder = subject.identity.person.name or name
-            found.append(
-                Credential(holder, "user", label + where, subject, user if core.host() in some else None)
+            credentials.append(
+                Credential(holder, "user", label + where, subject, user if core.host() in its_hosts else None)
             )
-    return found
+    return credentials
 
 
 def _local_users(wanted: set[str]) -> dict[LocalUser, str]:
@@ -217,14 +221,14 @@ def _local_users(wanted: set[str]) -> dict[LocalUser, str]:
 
     ID_MAX stands for a uid or gid that no rule names. A uid without an account has the gid of its number.
     """
-    found = {}
+    users = {}
     for name in sorted(wanted):
         if account := find_account(name):
-            found[LocalUser.of(account.uid, *(int(one) for one in account.groups if one.isdecimal()))] = (
+            users[LocalUser.of(account.uid, *(int(gid) for gid in account.groups if gid.isdecimal()))] = (
                 account.name
             )
         elif name.isdecimal() and int(name) <= ID_MAX:
-            found[LocalUser.of(int(name), int(name))] = OTHER_USERS if int(name) == ID_MAX else name
+            users[LocalUser.of(int(name), int(name))] = OTHER_USERS if int(name) == ID_MAX else name
         elif name.startswith("@") and name[1:].isdecimal() and int(name[1:]) < ID_MAX:
-            found[LocalUser.of(ID_MAX, int(name[1:]))] = name
-    return found
+            users[LocalUser.of(ID_MAX, int(name[1:]))] = name
+    return users

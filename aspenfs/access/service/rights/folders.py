@@ -15,7 +15,7 @@ class FolderRight(NamedTuple):
     exceptions: Sequence[str]
 
     def covers(self, path: str) -> bool:
-        return includes(self.path, path) and not any(includes(one, path) for one in self.exceptions)
+        return includes(self.path, path) and not any(includes(place, path) for place in self.exceptions)
 
 
 def is_folder(path: str) -> bool:
@@ -29,14 +29,14 @@ def rights_in(places: Mapping[str, Sequence[ActionVerdict]]) -> Iterator[FolderR
     """Takes a result of `ResourceRights.contents`, and leaves out what a wider place's right explains."""
     refused: dict[str, list[str]] = {}  # the places by action
     for path, verdicts in places.items():
-        allowed = {one.action for one in verdicts if one.decision.is_allowed}
-        for action in {one.action for one in verdicts} - allowed:
+        allowed = {verdict.action for verdict in verdicts if verdict.decision.is_allowed}
+        for action in {verdict.action for verdict in verdicts} - allowed:
             refused.setdefault(action, []).append(path)
-    found: dict[tuple[str, str], list[FolderRight]] = {}  # by action and rule
+    rights: dict[tuple[str, str], list[FolderRight]] = {}  # by action and rule
     for path, verdicts in places.items():
-        for verdict in (one for one in verdicts if one.decision.is_allowed):
-            alike = found.setdefault((verdict.action, verdict.decision.rule), [])
-            if not any(one.covers(path) for one in alike if one.path != path):
-                exceptions = [one for one in refused.get(verdict.action, ()) if includes(path, one)]
+        for verdict in (each_verdict for each_verdict in verdicts if each_verdict.decision.is_allowed):
+            alike = rights.setdefault((verdict.action, verdict.decision.rule), [])
+            if not any(right.covers(path) for right in alike if right.path != path):
+                exceptions = [place for place in refused.get(verdict.action, ()) if includes(path, place)]
                 alike.append(FolderRight(path, verdict, exceptions))
                 yield alike[-1]

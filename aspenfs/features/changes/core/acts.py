@@ -76,7 +76,7 @@ def worded_steps(records: Iterable[Record], name_of: NameOf) -> Iterator[tuple[s
 def _by_caller(records: Iterable[Record]) -> list[list[Record]]:
     """Returns the records of each caller, the oldest first."""
     by_caller = defaultdict[Hashable, list[Record]](list)
-    for record in sorted(records, key=lambda one: one["time"]):
+    for record in sorted(records, key=lambda record: record["time"]):
         caller = tuple(map(record.get, ("member", "uid", "pid", "token", "entity_id", "holder")))
         by_caller[caller].append(record)
     return list(by_caller.values())

@@ -30,25 +30,25 @@ _WRITES: Final = (CREATED, CHANGED)
 
 
 def in_order(changes: Iterable[Change]) -> list[Change]:
-    return sorted(changes, key=lambda one: (one.time_ns, one.name))
+    return sorted(changes, key=lambda change: (change.time_ns, change.name))
 
 
 def folded(changes: list[Change]) -> list[Change]:
-    lines = in_order(one for one in changes if one.kind in (KEY, SECRET))
+    lines = in_order(change for change in changes if change.kind in (KEY, SECRET))
     for step in (_join_renames, _without_copies, _join_leased, _join_repetitions, _join_removals):
         lines = in_order(step(lines))
-    return in_order([*lines, *(one for one in changes if one.kind not in (KEY, SECRET))])
+    return in_order([*lines, *(change for change in changes if change.kind not in (KEY, SECRET))])
 
 
 def _grouped(changes: Iterable[Change], by: Callable[[Change], Hashable]) -> dict[Hashable, list[Change]]:
     groups = defaultdict(list)
-    for one in changes:
-        groups[by(one)].append(one)
+    for change in changes:
+        groups[by(change)].append(change)
     return groups
 
 
 def _by_name(changes: Iterable[Change]) -> dict[Hashable, list[Change]]:
-    return _grouped(changes, lambda one: (one.kind, one.name))
+    return _grouped(changes, lambda change: (change.kind, change.name))
 
 
 def _is_near(one: Change, other: Change) -> bool:
@@ -56,7 +56,7 @@ def _is_near(one: Change, other: Change) -> bool:
 
 
 def _originals(name: bytes) -> list[bytes]:
-    return [one.encode("latin-1") for one in copy_names.originals(name.decode("latin-1"))]
+    return [original.encode("latin-1") for original in copy_names.originals(name.decode("latin-1"))]
 
 
 def _folder(name: bytes) -> bytes:
@@ -70,13 +70,13 @@ def _join_renames(changes: list[Change]) -> list[Change]:
     by_name = _by_name(changes)
     dropped: set[Change] = set()
     joined = []
-    for own in by_name.values():
-        for at, rename in enumerate(own):
+    for history in by_name.values():
+        for at, rename in enumerate(history):
             if rename.action != RENAMED or not rename.target:
                 continue
             # The target's changes near that time: a heartbeat by renames has thousands of others.
             arrival = _arrival(rename, _around(rename.time_ns, by_name.get((rename.kind, rename.target), [])))
-            if _is_step_of_save(rename, arrival) and (life := _temporary_life(own, at)):
+            if _is_step_of_save(rename, arrival) and (life := _temporary_life(history, at)):
                 dropped.update(life)
             elif arrival:
                 if arrival.kind == SECRET and arrival.action == CHANGED:
@@ -87,12 +87,12 @@ def _join_renames(changes: list[Change]) -> list[Change]:
                     continue
                 dropped.update((rename, arrival))
                 joined.append(_with_undo(rename, arrival))
-    return [one for one in changes if one not in dropped] + joined
+    return [change for change in changes if change not in dropped] + joined
 
 
 def _around(time_ns: int, changes: list[Change]) -> list[Change]:
-    first = bisect(changes, time_ns - SAVE_NS, key=lambda one: one.time_ns)
-    end = bisect(changes, time_ns + SAVE_NS, key=lambda one: one.time_ns)
+    first = bisect(changes, time_ns - SAVE_NS, key=lambda change: change.time_ns)
+    end = bisect(changes, time_ns + SAVE_NS, key=lambda change: change.time_ns)
     return changes[first:end]
 
 
@@ -107,24 +107,24 @@ def _temporary_life(changes: list[Change], at: int) -> list[Change]:
     """Returns a name's changes up to the rename `at`, if its renamer has made it all alone."""
     rename = changes[at]
     backwards = map(changes.__getitem__, range(at, -1, -1))
-    life = list(takewhile(lambda one: one.time_ns >= rename.created_ns, backwards))
+    life = list(takewhile(lambda change: change.time_ns >= rename.created_ns, backwards))
     # A key from before the list's time may be another writer's.
-    is_whole = any(one.action == CREATED for one in life)
-    return life if is_whole and all(one.writer == rename.writer for one in life) else []
+    is_whole = any(change.action == CREATED for change in life)
+    return life if is_whole and all(change.writer == rename.writer for change in life) else []
 
 
 def _arrival(rename: Change, at_target: list[Change]) -> Change | None:
-    near = (one for one in at_target if one.action in _WRITES and _is_near(one, rename))
+    near = (write for write in at_target if write.action in _WRITES and _is_near(write, rename))
     if rename.kind == KEY:  # one transaction changes both names
-        near = (one for one in near if one.time_ns == rename.time_ns or one.first == rename.first)
-    return min(near, key=lambda one: abs(one.time_ns - rename.time_ns), default=None)
+        near = (write for write in near if write.time_ns == rename.time_ns or write.first == rename.first)
+    return min(near, key=lambda write: abs(write.time_ns - rename.time_ns), default=None)
 
 
 def _with_undo(rename: Change, arrival: Change) -> Change:
     """Gives a key's rename the command that undoes it at both names. Otherwise only the old name returns."""
     if rename.kind != KEY or rename.is_leased or not arrival.first or arrival.is_undo_withheld:
         return rename
-    undo = " && ".join(undo_key(one.name, one.first, one.last) for one in (rename, arrival))
+    undo = " && ".join(undo_key(side.name, side.first, side.last) for side in (rename, arrival))
     return rename._replace(undo=undo, undo_deletes=arrival.name if arrival.action == CREATED else b"")
 
 
@@ -136,19 +136,20 @@ def _without_copies(changes: list[Change]) -> list[Change]:
             return False
         last = change.name.rpartition(b"/")[2]
         if last == VIM_PROBE:
-            own = by_name[change.kind, change.name]
+            history = by_name[change.kind, change.name]
             return any(
-                one.action in (DELETED, ERASED) and _is_near(one, change) and _was_brief(one) for one in own
+                other.action in (DELETED, ERASED) and _is_near(other, change) and _was_brief(other)
+                for other in history
             )
         if _EDITORS_OWN.fullmatch(last):
             return True
         originals = _originals(change.name)
         # A name such as `db.new` may be a value of its own, unless it came with a save of `db`.
         return any(
-            _is_near(change, one) for name in originals for one in by_name.get((change.kind, name), ())
+            _is_near(change, other) for name in originals for other in by_name.get((change.kind, name), ())
         )
 
-    return [one for one in changes if not is_editors(one)]
+    return [change for change in changes if not is_editors(change)]
 
 
 def _was_brief(removal: Change) -> bool:
@@ -165,7 +166,7 @@ def _series(changes: list[Change]) -> Change:
 
 def _in_folder(changes: list[Change]) -> Change:
     """Returns one line for the changes of several names, under their common folder."""
-    names = sorted({one.name for one in changes})
+    names = sorted({change.name for change in changes})
     if len(names) == 1:
         return _series(changes)
     folder = _folder(names[0])
@@ -177,10 +178,10 @@ def _in_folder(changes: list[Change]) -> Change:
 
 
 def _join_leased(changes: list[Change]) -> list[Change]:
-    lines = [one for one in changes if not one.is_leased]
-    leased = (one for one in changes if one.is_leased)
-    for group in _grouped(leased, lambda one: (_folder(one.name), one.writer)).values():
-        actions = {one.action for one in group}
+    lines = [change for change in changes if not change.is_leased]
+    leased = (change for change in changes if change.is_leased)
+    for group in _grouped(leased, lambda change: (_folder(change.name), change.writer)).values():
+        actions = {change.action for change in group}
         lines.append(_in_folder(group)._replace(action=actions.pop() if len(actions) == 1 else CHANGED))
     return lines
 
@@ -190,8 +191,8 @@ def _join_repetitions(changes: list[Change]) -> list[Change]:
         return one.writer, CHANGED if one.action in _WRITES else one.action, one.target
 
     lines = []
-    for own in _by_name(changes).values():
-        for series in _grouped(own, act_of).values():
+    for history in _by_name(changes).values():
+        for series in _grouped(history, act_of).values():
             if len(series) < REPETITIONS_MIN:
                 lines += series
                 continue
@@ -200,7 +201,7 @@ def _join_repetitions(changes: list[Change]) -> list[Change]:
             if series[0].action == CREATED:
                 lines.append(series.pop(0))
             # Its undo command would also take back whatever else has happened in between.
-            is_unbroken = own.index(series[-1]) - own.index(series[0]) + 1 == len(series)
+            is_unbroken = history.index(series[-1]) - history.index(series[0]) + 1 == len(series)
             first = series[0].first if is_unbroken else 0
             line = _series(series)._replace(action=series[0].action, first=first, undo="", undo_deletes=b"")
             lines.append(line._replace(is_undo_withheld=series[0].is_undo_withheld))
@@ -211,20 +212,22 @@ def _join_removals(changes: list[Change]) -> list[Change]:
     def is_removal(one: Change) -> bool:
         return one.action in (DELETED, ERASED) and one.times == 1 and not one.is_leased and b"/" in one.name
 
-    lines = [one for one in changes if not is_removal(one)]
+    lines = [change for change in changes if not is_removal(change)]
     removals = filter(is_removal, changes)
-    for group in _grouped(removals, lambda one: (one.kind, one.action, one.name.partition(b"/")[0])).values():
+    for group in _grouped(
+        removals, lambda change: (change.kind, change.action, change.name.partition(b"/")[0])
+    ).values():
         bursts = [[group[0]]]
-        for one in group[1:]:
-            if _is_near(one, bursts[-1][-1]):
-                bursts[-1].append(one)
+        for removal in group[1:]:
+            if _is_near(removal, bursts[-1][-1]):
+                bursts[-1].append(removal)
             else:
-                bursts.append([one])
+                bursts.append([removal])
         for burst in bursts:
-            if all(one.name == burst[0].name for one in burst):
+            if all(removal.name == burst[0].name for removal in burst):
                 lines += burst
             else:
-                first = min(one.first for one in burst)
-                last = max(one.last for one in burst)
+                first = min(removal.first for removal in burst)
+                last = max(removal.last for removal in burst)
                 lines.append(_in_folder(burst)._replace(first=first, last=last))
     return lines

@@ -91,7 +91,7 @@ def shortened(text: str) -> str:
 def _named(value: Any, name_of: NameOf) -> Any:
     """Replaces an id, or those in a list, by names. That of somebody who was deleted stays."""
     if isinstance(value, list):
-        return [_named(one, name_of) for one in value]
+        return [_named(element, name_of) for element in value]
     is_id = isinstance(value, str) and _ID.fullmatch(value)
     return (name_of(value) or value) if is_id else value
 
@@ -119,8 +119,8 @@ def _of_request(request: str, details: _Details) -> str:
     if "act" in details:  # our own note on the request, which the words repeat
         details.clear()
     for pattern, template in _REQUESTS.items():
-        if found := re.fullmatch(pattern, request):
-            return template.format(*map(words, found.groups()))
+        if match := re.fullmatch(pattern, request):
+            return template.format(*map(words, match.groups()))
     return ""
 
 

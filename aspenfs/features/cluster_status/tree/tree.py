@@ -96,11 +96,11 @@ def as_table(rows: Sequence[Mapping[str, Any]]) -> str:
 
 def health(status: Status) -> str:
     """Renders the file `health`: `ok`, `not ok` or `unknown` on the first line, then any cause and advice."""
-    told: Mapping[str, Any] = status.get("health") or {}
-    if told.get("ok"):
+    verdict: Mapping[str, Any] = status.get("health") or {}
+    if verdict.get("ok"):
         return "ok\n"
-    lines = ["not ok" if told else "unknown"]
-    lines += [f"{name}: {told[name]}" for name in ("cause", "advice") if told.get(name)]
+    lines = ["not ok" if verdict else "unknown"]
+    lines += [f"{name}: {verdict[name]}" for name in ("cause", "advice") if verdict.get(name)]
     return "\n".join(lines) + "\n"
 
 
@@ -127,8 +127,8 @@ def metrics(status: Status) -> str:
                 lines.append(f"# TYPE {plain} {metric.get('type', 'untyped')}")
             family = plain
             if metric.get("labels"):
-                told = (f'{label}="{_escaped(value)}"' for label, value in metric["labels"].items())
-                labels = f"{{{','.join(told)}}}"
+                pairs = (f'{label}="{_escaped(value)}"' for label, value in metric["labels"].items())
+                labels = f"{{{','.join(pairs)}}}"
             metric = metric["value"]
         lines.append(f"{name}{labels} {float(metric) if isinstance(metric, bool) else metric}")
     return "".join(line + "\n" for line in lines)
@@ -279,9 +279,9 @@ class ClusterTree(Tree):
             return Attr(ROOT, stat.S_IFDIR | 0o555, 2, self._uid, self._gid, 0, 0, 0, *times)
         if ino == _STREAM_INO:
             return Attr(ino, stat.S_IFREG | 0o400, 1, self._uid, self._gid, 0, 0, 0, *(self._began_ns,) * 3)
-        made = self.made(ino)
-        times = (made.changed_ns,) * 3
-        size = len(made.content)
+        rendered = self.made(ino)
+        times = (rendered.changed_ns,) * 3
+        size = len(rendered.content)
         return Attr(ino, stat.S_IFREG | 0o444, 1, self._uid, self._gid, 0, size, -(-size // 512), *times)
 
     def made(self, ino: int, *, anew: bool = False) -> _RenderedFile:
@@ -299,10 +299,10 @@ class ClusterTree(Tree):
             return before
         content = FILES[name](self._source(name)).encode()
         same = before is not None and before.content == content
-        made = self._made[ino] = _RenderedFile(
+        rendered = self._made[ino] = _RenderedFile(
             content, before.changed_ns if before and same else now_ns, now_ns
         )
-        return made
+        return rendered
 
     def _source(self, name: bytes) -> Status:
         if name == METRICS and self._metrics is not None:

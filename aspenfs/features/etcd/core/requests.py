@@ -106,7 +106,7 @@ def _writes(operations: Sequence[Any]) -> tuple[set[bytes], list[dict[str, Any]]
     """
     puts: set[bytes] = set()
     deletes: list[dict[str, Any]] = []
-    for operation in sorted(operations, key=lambda one: _CHECK_ORDER.index(one.WhichOneof("choice"))):
+    for operation in sorted(operations, key=lambda op: _CHECK_ORDER.index(op.WhichOneof("choice"))):
         new_puts: set[bytes] = set()
         new_deletes = []
         match operation.WhichOneof("choice"):
@@ -117,10 +117,10 @@ def _writes(operations: Sequence[Any]) -> tuple[set[bytes], list[dict[str, Any]]
                 # As in etcd, a deletion up to the end of all keys overlaps nothing.
                 new_deletes = [] if request.range_end == b"\0" else [span(request.key, request.range_end)]
             case "request_txn":
-                then = _writes(operation.request_txn.success)
-                else_ = _writes(operation.request_txn.failure)
-                new_puts = then[0] | else_[0]
-                new_deletes = then[1] + else_[1]
+                on_success = _writes(operation.request_txn.success)
+                on_failure = _writes(operation.request_txn.failure)
+                new_puts = on_success[0] | on_failure[0]
+                new_deletes = on_success[1] + on_failure[1]
         if puts & new_puts or _overlap(new_puts, deletes):
             raise invalid("duplicate key given in txn request")
         puts |= new_puts
@@ -129,7 +129,7 @@ def _writes(operations: Sequence[Any]) -> tuple[set[bytes], list[dict[str, Any]]
 
 
 def _overlap(keys: set[bytes], spans: Sequence[dict[str, Any]]) -> bool:
-    return any(one["start"] <= key < one["end"] for one in spans for key in keys)
+    return any(bounds["start"] <= key < bounds["end"] for bounds in spans for key in keys)
 
 
 # --- compares ---

@@ -63,7 +63,7 @@ def needs(method: str, request: Any) -> Iterator[Need]:
         case "DeleteRange":
             yield on_keys("delete read" if request.prev_kv else "delete", request.key, request.range_end)
         case "Txn":
-            yield from (on_keys("read", one.key, one.range_end) for one in request.compare)
+            yield from (on_keys("read", compare.key, compare.range_end) for compare in request.compare)
             for operation in (*request.success, *request.failure):
                 if field := operation.WhichOneof("choice"):
                     # The field request_delete_range, for example, has a request of DeleteRange.

@@ -66,8 +66,8 @@ def translate(error: EtcdError | errors.AspenError) -> EtcdError:
     """Returns what a client gets for an error. One that etcd does not have keeps its own text."""
     if isinstance(error, EtcdError):
         return error
-    if found := _TRANSLATED.get(type(error)):
-        return EtcdError(found[0], f"etcdserver: {found[1]}")
+    if translated := _TRANSLATED.get(type(error)):
+        return EtcdError(translated[0], f"etcdserver: {translated[1]}")
     if isinstance(error, errors.UpgradeNeeded):
         return EtcdError(StatusCode.UNIMPLEMENTED, f"aspenfs: {error}")
     is_invalid = isinstance(error, errors.InvalidArgument | errors.NameTooLong)

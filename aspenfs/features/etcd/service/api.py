@@ -255,7 +255,7 @@ class EtcdApi:
         try:
             while True:
                 batch = [await arrived.get(), *(arrived.get_nowait() for _ in range(arrived.qsize()))]
-                if leases := [one for one in batch if isinstance(one, int)]:
+                if leases := [arrival for arrival in batch if isinstance(arrival, int)]:
                     result = await self._link.call("etcd.keepalive", {"leases": leases})
                     header = self._link.header(result["revision"])
                     for lease, ttl_ms in zip(leases, result["ttls_ms"], strict=True):

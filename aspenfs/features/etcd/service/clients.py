@@ -82,7 +82,7 @@ class EtcdClients:
         if not self._is_checked:
             client.mark_authenticated()
             return client
-        groups = [one.anonymous for one in self._hosts.values()]
+        groups = [other.anonymous for other in self._hosts.values()]
         if sum(map(len, groups)) >= self._count_max // _ANONYMOUS_SHARE:
             largest = max(groups, key=len)
             del largest[oldest := next(iter(largest))]

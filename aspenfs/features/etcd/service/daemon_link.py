@@ -105,7 +105,7 @@ class _Pool:
         for connection in self._connections:
             if len(connection.receivers) < CONTROL_REQUESTS_MAX and not connection.is_lost:
                 return connection
-        self._connections = [one for one in self._connections if not one.is_lost]
+        self._connections = [other for other in self._connections if not other.is_lost]
         if len(self._connections) >= self._count_max:
             raise errors.Overloaded("all connections to the daemon are full")
         self._connections.append(_Connection(self._path))
@@ -147,7 +147,7 @@ class DaemonLink:
                     self._calls.start("etcd.calls", {"calls": answered}, lambda message: None)
 
         try:
-            params = {method: one.words for method, one in self._timings.items()}
+            params = {method: timing.words for method, timing in self._timings.items()}
             self._calls.start("etcd.timings", params, send_if_wanted)
             self._timings.clear()
             self._answered = []

@@ -87,14 +87,14 @@ def _check_base64(fields: dict[str, Any], message: Any) -> None:
     Line breaks, the alphabet for URLs and missing padding are accepted.
     """
     for field in message.DESCRIPTOR.fields:
-        for given in filter(None, map(fields.get, {field.name, field.json_name})):
+        for sent in filter(None, map(fields.get, {field.name, field.json_name})):
             parsed = getattr(message, field.name)
-            pairs = zip(given, parsed, strict=True) if isinstance(given, list) else [(given, parsed)]
-            for one, value in pairs:
-                if isinstance(one, dict):
-                    _check_base64(one, value)
+            pairs = zip(sent, parsed, strict=True) if isinstance(sent, list) else [(sent, parsed)]
+            for encoded, value in pairs:
+                if isinstance(encoded, dict):
+                    _check_base64(encoded, value)
                 elif isinstance(value, bytes):
-                    text = one.translate(_PLAIN_BASE64)
+                    text = encoded.translate(_PLAIN_BASE64)
                     if text + "=" * (-len(text) % 4) != base64.b64encode(value).decode():
                         raise ValueError(f"illegal base64 data in {field.name}: encode keys and values")
 
@@ -215,9 +215,11 @@ class GatewayConnection:
     async def _probe(self, checks: Sequence[str], query: str) -> None:
         await self._body()
         options = parse_qs(query, keep_blank_values=True)
-        causes = {one: await self._api.probe(one) for one in checks if one not in options.get("exclude", ())}
+        causes = {
+            check: await self._api.probe(check) for check in checks if check not in options.get("exclude", ())
+        }
         lines = "".join(
-            f"[-]{one} failed: {why}\n" if why else f"[+]{one} ok\n" for one, why in causes.items()
+            f"[-]{check} failed: {why}\n" if why else f"[+]{check} ok\n" for check, why in causes.items()
         )
         if any(causes.values()):
             return await self._respond(503, lines)

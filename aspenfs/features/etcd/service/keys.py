@@ -80,20 +80,20 @@ class _Plan:
     def writes_into(self, request: Any) -> dict[int, dict[str, Any]]:
         """Returns the keys of the operations that may change the range of a request, by their numbers."""
         keys = span(request.key, request.range_end)
-        found = {}
-        for number, one in enumerate(self.operations):
-            if one["op"] in ("put", "delete_range"):
-                other = span(one["key"], b"") if one["op"] == "put" else one
+        writes = {}
+        for number, operation in enumerate(self.operations):
+            if operation["op"] in ("put", "delete_range"):
+                other = span(operation["key"], b"") if operation["op"] == "put" else operation
                 start = max(keys["start"], other["start"])
                 if _covers(keys, start) and _covers(other, start):
-                    found[number] = other
-        return found
+                    writes[number] = other
+        return writes
 
     def defer_ranges(self) -> None:
         """Leaves the `partial` ranges to the history. That lacks a key which is put and then deleted."""
         for number, request in list(self.partial.items()):
-            later = [keys for one, keys in self.writes_into(request).items() if one > number]
-            puts = [one["key"] for one in self.operations[:number] if one["op"] == "put"]
+            later = [keys for at, keys in self.writes_into(request).items() if at > number]
+            puts = [operation["key"] for operation in self.operations[:number] if operation["op"] == "put"]
             if any(_covers(keys, key) for keys in later for key in puts):
                 del self.partial[number]
             else:
@@ -106,16 +106,18 @@ class _Plan:
         whole = span(request.key, request.range_end)
         earlier = []
         later = []
-        for one, keys in self.writes_into(request).items():
-            if one < number:
+        for at, keys in self.writes_into(request).items():
+            if at < number:
                 earlier.append(keys)
-            elif self.operations[one]["op"] == "put" or result["responses"][one]["count"]:
+            elif self.operations[at]["op"] == "put" or result["responses"][at]["count"]:
                 later.append(keys)
         if not (earlier and later):
             return [(whole, revision - 1 if later else revision)]
         bounds = {keys[side] for keys in (whole, *earlier, *later) for side in ("start", "end")}
         parts = []
-        for start, end in pairwise([*sorted(one for one in bounds if _covers(whole, one)), whole["end"]]):
+        for start, end in pairwise(
+            [*sorted(bound for bound in bounds if _covers(whole, bound)), whole["end"]]
+        ):
             is_changed_later = any(_covers(keys, start) for keys in later)
             is_deleted = is_changed_later and any(_covers(keys, start) for keys in earlier)
             if not is_deleted:
@@ -133,8 +135,8 @@ def _without_swap_files(request: Any, rows: list[Row]) -> list[Row]:
 
 def _is_read_only(txn: Any) -> bool:
     return all(
-        _is_read_only(one.request_txn) if one.HasField("request_txn") else one.HasField("request_range")
-        for one in (*txn.success, *txn.failure)
+        _is_read_only(op.request_txn) if op.HasField("request_txn") else op.HasField("request_range")
+        for op in (*txn.success, *txn.failure)
     )
 
 
@@ -164,7 +166,7 @@ class KeyService:
         # A short page of a sorted or filtered range is chosen first, and then its values are read.
         is_chosen = needed is None and 0 < request.limit <= _CHOSEN_KEYS_MAX and not is_by_value
         keys_only = is_chosen or (request.keys_only and not is_by_value)
-        found = _Rows()
+        received = _Rows()
         count = 0
         newest = 0
         for keys, revision in parts:
@@ -175,25 +177,25 @@ class KeyService:
                 keys_only=keys_only,
                 serializable=request.serializable or bool(newest),  # one barrier is enough
             )
-            found.add(rows)
+            received.add(rows)
             count = count + result["count"]
             newest = result["revision"]
-        response = requests.range_response(request, found.of[0], count)
+        response = requests.range_response(request, received.of[0], count)
         if is_chosen and not request.keys_only:
             values = _Rows()
-            for one in response.kvs:
-                at = next(revision for keys, revision in parts if _covers(keys, one.key)) or newest
-                rows, _ = await self._read(span(one.key, b""), at, serializable=True)
+            for pair in response.kvs:
+                at = next(revision for keys, revision in parts if _covers(keys, pair.key)) or newest
+                rows, _ = await self._read(span(pair.key, b""), at, serializable=True)
                 values.add(rows)  # for its bound
-                one.value = rows[0][VALUE]
+                pair.value = rows[0][VALUE]
         response.header.CopyFrom(self._link.header(newest))
         return response
 
     async def _read(self, keys: dict[str, Any], revision: int, **options: Any) -> tuple[list[Row], Any]:
-        found = _Rows()
+        received = _Rows()
         params = {"revision": revision, "rows": None, "keys_only": False, "serializable": False}
-        result = await self._link.call("etcd.range", params | keys | options, found.add)
-        return result["records"] or found.of[0], result
+        result = await self._link.call("etcd.range", params | keys | options, received.add)
+        return result["records"] or received.of[0], result
 
     async def put(self, request: Any) -> Any:
         if request.prev_kv or request.ignore_value or request.ignore_lease or request.lease < 0:
@@ -215,21 +217,21 @@ class KeyService:
     async def txn(self, request: Any) -> Any:
         requests.check_txn(request)
         has_ranges = self._link.view["level"] >= LARGE_TXNS
-        compares = [requests.store_compare(one, has_ranges=has_ranges) for one in request.compare]
+        compares = [requests.store_compare(compare, has_ranges=has_ranges) for compare in request.compare]
         is_read_only = _is_read_only(request)
         if is_read_only or None in compares or any(map(_needs_reads, (*request.success, *request.failure))):
             return await self._planned_txn(request, is_read_only=is_read_only)
-        then = _Plan()
-        else_ = _Plan()
-        if_so = [await self._add(then, one) for one in request.success]
-        if_not = [await self._add(else_, one) for one in request.failure]
-        succeeded, outcome = await self._commit(compares, then, else_)
+        success = _Plan()
+        failure = _Plan()
+        if_so = [await self._add(success, operation) for operation in request.success]
+        if_not = [await self._add(failure, operation) for operation in request.failure]
+        succeeded, outcome = await self._commit(compares, success, failure)
         responses = [respond(outcome) for respond in (if_so if succeeded else if_not)]
         return pb.TxnResponse(header=outcome.header, succeeded=succeeded, responses=responses)
 
     async def _planned_txn(self, request: Any, *, is_read_only: bool) -> Any:
         operations = (*request.success, *request.failure)
-        serializable = bool(operations) and all(one.request_range.serializable for one in operations)
+        serializable = bool(operations) and all(op.request_range.serializable for op in operations)
         for _ in range(TXN_ATTEMPTS_MAX):
             _, newest = await self._read(span(b"\0", b""), 0, serializable=serializable)
             plan = _Plan(newest["revision"], is_read_only=is_read_only)
@@ -249,16 +251,16 @@ class KeyService:
             raise unimplemented(f"a transaction that takes more than {TXN_OPS_MAX} compares or operations")
         then.defer_ranges()
         else_.defer_ranges()
-        found = _Rows()
+        received = _Rows()
         result = await self._link.call(
             "etcd.txn",
             {"compares": compares, "then": then.operations, "else": else_.operations},
-            lambda item: found.add(item["records"], item["response"]),
+            lambda item: received.add(item["records"], item["response"]),
         )
         ran = then if result["succeeded"] else else_
         deferred = {number: await self._deferred_range(ran, number, result) for number in ran.partial}
         return result["succeeded"], _Outcome(
-            self._link.header(result["revision"]), found.of, result["responses"], deferred
+            self._link.header(result["revision"]), received.of, result["responses"], deferred
         )
 
     async def _deferred_range(self, plan: _Plan, number: int, result: Any) -> Any:
@@ -344,7 +346,7 @@ class KeyService:
         succeeded = True
         for compare in request.compare:
             succeeded = succeeded and await self._evaluate(plan, compare)
-        parts = [await self._add(plan, one) for one in (request.success if succeeded else request.failure)]
+        parts = [await self._add(plan, op) for op in (request.success if succeeded else request.failure)]
         return lambda outcome: pb.ResponseOp(
             response_txn=pb.TxnResponse(
                 header={}, succeeded=succeeded, responses=[part(outcome) for part in parts]

@@ -37,21 +37,21 @@ class LockService:
         self._keys = keys
 
     async def lock(self, request: Any, confirm: Confirm | None = None) -> Any:
-        header, own = await self._contend(request.name, request.lease, b"", confirm)
-        return pb.LockResponse(header=header, key=own.key)
+        header, contender = await self._contend(request.name, request.lease, b"", confirm)
+        return pb.LockResponse(header=header, key=contender.key)
 
     async def unlock(self, request: Any) -> Any:
         response = await self._keys.delete_range(pb.DeleteRangeRequest(key=request.key))
         return pb.HeaderResponse(header=response.header)
 
     async def campaign(self, request: Any, confirm: Confirm | None = None) -> Any:
-        header, own = await self._contend(request.name, request.lease, request.value, confirm)
-        return pb.CampaignResponse(header=header, leader=own)
+        header, contender = await self._contend(request.name, request.lease, request.value, confirm)
+        return pb.CampaignResponse(header=header, leader=contender)
 
     async def proclaim(self, request: Any) -> Any:
-        own = _leader_key(request)
-        put = pb.PutRequest(key=own.key, value=request.value, lease=own.lease)
-        response = await self._while_contending(own, request_put=put) if own.rev else None
+        leader = _leader_key(request)
+        put = pb.PutRequest(key=leader.key, value=request.value, lease=leader.lease)
+        response = await self._while_contending(leader, request_put=put) if leader.rev else None
         if response is None or not response.succeeded:
             raise EtcdError(StatusCode.UNKNOWN, "election: not leader")
         return pb.HeaderResponse(header=response.header)
@@ -60,10 +60,10 @@ class LockService:
         return pb.HeaderResponse(header=(await self._withdraw(_leader_key(request))).header)
 
     async def leader(self, request: Any) -> Any:
-        found = await self._first(request.name, pb.SortOrder.ASCEND)
-        if not found.kvs:
+        oldest = await self._first(request.name, pb.SortOrder.ASCEND)
+        if not oldest.kvs:
             raise EtcdError(StatusCode.UNKNOWN, "election: no leader")
-        return pb.LeaderResponse(header=found.header, kv=found.kvs[0])
+        return pb.LeaderResponse(header=oldest.header, kv=oldest.kvs[0])
 
     async def observe(self, request: Any) -> AsyncGenerator[Any, None]:
         """Yields the leader's key, and again whenever the leader or its value has changed."""
@@ -72,14 +72,14 @@ class LockService:
         prefix = request.name + b"/"
         while True:
             try:
-                found = await self._first(request.name, pb.SortOrder.ASCEND, revision=revision)
+                oldest = await self._first(request.name, pb.SortOrder.ASCEND, revision=revision)
             except errors.Compacted:
                 revision = 0
                 continue
-            if found.kvs and found.kvs[0] != shown:
-                shown = found.kvs[0]
-                yield pb.LeaderResponse(header=found.header, kv=shown)
-            after = revision or found.header.revision
+            if oldest.kvs and oldest.kvs[0] != shown:
+                shown = oldest.kvs[0]
+                yield pb.LeaderResponse(header=oldest.header, kv=shown)
+            after = revision or oldest.header.revision
             revision = await self._next_change(after, key=prefix, range_end=prefix_end(prefix))
 
     async def _contend(
@@ -101,8 +101,8 @@ class LockService:
             return pb.LeaderKey(name=name, key=key, rev=created, lease=lease)
 
         try:
-            own = await own_key()
-            return await self._wait_for_turn(own, confirm), own
+            contender = await own_key()
+            return await self._wait_for_turn(contender, confirm), contender
         except BaseException:
             with suppress(errors.AspenError, EtcdError):  # then the key ends with its lease
                 await self._withdraw(await own_key())
@@ -110,17 +110,17 @@ class LockService:
 
     async def _wait_for_turn(self, own: Any, confirm: Confirm | None) -> Any:
         while True:
-            found = await self._first(own.name, pb.SortOrder.DESCEND, max_create_revision=own.rev - 1)
-            if not found.kvs:
+            previous = await self._first(own.name, pb.SortOrder.DESCEND, max_create_revision=own.rev - 1)
+            if not previous.kvs:
                 break
             await self._next_change(
-                found.header.revision, key=found.kvs[0].key, filters=[pb.FilterType.NOPUT]
+                previous.header.revision, key=previous.kvs[0].key, filters=[pb.FilterType.NOPUT]
             )
             if confirm:
                 await confirm()
         if not (await self._keys.txn(pb.TxnRequest(compare=[_created_at(own.key, own.rev)]))).succeeded:
             raise EtcdError(StatusCode.UNKNOWN, "mutex: session is expired")
-        return found.header
+        return previous.header
 
     async def _withdraw(self, own: Any) -> Any:
         return await self._while_contending(own, request_delete_range={"key": own.key})

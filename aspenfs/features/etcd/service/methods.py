@@ -210,7 +210,7 @@ class _Methods:
         if failures:
             raise failures[0]
         return {
-            "ttls_ms": [ttls_ms[one] for one in call.params["leases"]],
+            "ttls_ms": [ttls_ms[lease] for lease in call.params["leases"]],
             "revision": await self._committed(),
         }
 
@@ -259,7 +259,7 @@ class _Methods:
             "failing": self._resources.failing(),
             "revision": store.engine.committed_revision,
             "members": [
-                [node, one.name, one.role == "learner"] for node, one in sorted(view.members.items())
+                [node, member.name, member.role == "learner"] for node, member in sorted(view.members.items())
             ],
         }
 

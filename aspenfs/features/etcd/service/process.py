@@ -86,7 +86,7 @@ class _GrpcHandlers:
                 await client.wait_turn()
                 await api.admit(name, caller)
                 if method.streams_requests:
-                    request = (parse(one) async for one in received)
+                    request = (parse(data) async for data in received)
                 else:
                     request = parse(await context.read() if takes_stream else received)
                 client.is_new = False
@@ -288,9 +288,9 @@ class _Front:
                 with accepted:
                     await client.wait_turn()
                     accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                    taken = socket.socket(fileno=accepted.detach())
+                    detached = socket.socket(fileno=accepted.detach())
                 async with asyncio.timeout(_FIRST_BYTES_S):
-                    await loop.connect_accepted_socket(lambda: opening, taken, ssl=self._tls)
+                    await loop.connect_accepted_socket(lambda: opening, detached, ssl=self._tls)
                     client.certificates = opening.transport.get_extra_info("peercert", ())
                     await opening.is_done.wait()
                 if opening.first.startswith(_HTTP2):
@@ -318,12 +318,12 @@ class _Front:
     async def _relay(self, opening: _Opening, client: EtcdClient, grpc_path: str) -> None:
         name = f"aspenfs-etcd-{os.urandom(16).hex()}"
         inner = _Relay(opening.transport)
-        with socket.socket(socket.AF_UNIX) as own:
-            own.setblocking(False)
-            own.bind(f"\0{name}")
-            own.connect(grpc_path)
+        with socket.socket(socket.AF_UNIX) as unix_socket:
+            unix_socket.setblocking(False)
+            unix_socket.bind(f"\0{name}")
+            unix_socket.connect(grpc_path)
             transport, _ = await asyncio.get_running_loop().create_unix_connection(
-                lambda: inner, sock=socket.socket(fileno=own.detach())
+                lambda: inner, sock=socket.socket(fileno=unix_socket.detach())
             )
         self.relayed[f"unix-abstract:{name}"] = client
         try:

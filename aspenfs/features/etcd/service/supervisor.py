@@ -68,8 +68,8 @@ class EtcdSupervisor:
         while True:
             try:
                 # The previous daemon's socket is found by its address, and a name may have a new one.
-                found = await trio.socket.getaddrinfo(host, port, family, socket.SOCK_STREAM) if host else ()
-                address = found[0][4] if found else (host, port)
+                infos = await trio.socket.getaddrinfo(host, port, family, socket.SOCK_STREAM) if host else ()
+                address = infos[0][4] if infos else (host, port)
                 listeners = self._ports.bind([(family, address)], dualstack=both, service="etcd")
                 self._listener: socket.socket = listeners[0]
                 bound = self._listener.getsockname()

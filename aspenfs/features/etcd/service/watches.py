@@ -99,8 +99,8 @@ class _Stream:
     def close(self) -> None:
         if self._progress is not None:
             self._progress.cancel()
-        for one in self.watches.values():
-            one.stop()
+        for watch in self.watches.values():
+            watch.stop()
 
     async def read(self, requests: AsyncIterator[Any]) -> None:
         try:
@@ -178,19 +178,19 @@ class _Stream:
                 revision = (await self.link.refresh_view())["revision"]
                 self.reached = max(self.reached, revision)
                 self.held = []
-                while behind := [one for one in self.watches.values() if one.position < self.reached]:
-                    for one in behind:
-                        if one in self.held:  # another response has raised `reached`
-                            self.held.remove(one)
-                            one.start()
-                        await one.skip_unchanged()
-                    if any(one.position < self.reached for one in behind):
+                while behind := [watch for watch in self.watches.values() if watch.position < self.reached]:
+                    for watch in behind:
+                        if watch in self.held:  # another response has raised `reached`
+                            self.held.remove(watch)
+                            watch.start()
+                        await watch.skip_unchanged()
+                    if any(watch.position < self.reached for watch in behind):
                         await asyncio.sleep(_CATCH_UP_S)
-                if all(one.told <= self.reached for one in self.watches.values()):
+                if all(watch.told <= self.reached for watch in self.watches.values()):
                     self.send(self.reached, _NO_WATCH)
                 held, self.held = self.held, None
-                for one in held:
-                    one.start()
+                for watch in held:
+                    watch.start()
         except errors.AspenError as error:
             self.fail(error)
 

@@ -54,16 +54,16 @@ def _line(text: str) -> str:
 
 def _statuses(ctx: click.Context, param: click.Parameter, given: str | None) -> list[int] | None:
     try:
-        return None if given is None else [int(one) for one in given.replace(",", " ").split()]
+        return None if given is None else [int(status) for status in given.replace(",", " ").split()]
     except ValueError:
         raise click.BadParameter("write HTTP statuses with commas, such as 404,410") from None
 
 
 def _pairs(option: str, given: Sequence[str], example: str) -> list[tuple[str, str]]:
     """Splits each NAME=VALUE argument into a pair, with the name quoted for TOML."""
-    if not all("=" in one for one in given):
+    if not all("=" in pair for pair in given):
         raise click.BadParameter(f"write {example}", param_hint=option)
-    return [(_toml(one.partition("=")[0]), one.partition("=")[2]) for one in given]
+    return [(_toml(pair.partition("=")[0]), pair.partition("=")[2]) for pair in given]
 
 
 @click.group(epilog=EXIT_CODES_HELP)
@@ -149,7 +149,7 @@ def put(settings: GlobalOptions, /, name: str, file: IO[bytes] | None, **options
     A new hook begins with the next event; a replaced one keeps its cursor. A host runs COMMAND only if its
     own /etc/aspenfs/hooks.toml allows it.
     """
-    if any(one not in (None, ()) for one in options.values()) if file else not options["on"]:
+    if any(value not in (None, ()) for value in options.values()) if file else not options["on"]:
         raise click.UsageError("give either --file, or --on and a handler")
     text = _read(file) if file else _declaration(options)
     click.echo(f"{'declared' if _ask(settings, 'put', name=name, text=text).result else 'replaced'} {name}")
@@ -229,16 +229,16 @@ def list_hooks(settings: GlobalOptions, as_json: bool) -> None:
         print_json(hooks)
         return
     columns = ("name", "handler", "state", "node", "delivered", "failed", "dead")
-    table = [["-" if one[name] is None else str(one[name]) for name in columns] for one in hooks]
+    table = [["-" if listed[name] is None else str(listed[name]) for name in columns] for listed in hooks]
     print_table([name.upper() for name in columns], table, empty="no hooks: see `aspen hook put --help`")
-    for one in hooks:
-        for node, cause in sorted(one["refusals"].items()):
-            click.echo(f"{one['name']} cannot run on {node}: {cause}")
-        if not one.get("standbys"):  # a daemon of release 0.2.0 sends neither field
-            for node, cause in sorted(one.get("no_standbys", {}).items()):
-                click.echo(f"{one['name']} has no standby on {node}: {cause}")
-        if one["error"]:
-            click.echo(f"{one['name']} failed last time: {one['error']}")
+    for listed in hooks:
+        for node, cause in sorted(listed["refusals"].items()):
+            click.echo(f"{listed['name']} cannot run on {node}: {cause}")
+        if not listed.get("standbys"):  # a daemon of release 0.2.0 sends neither field
+            for node, cause in sorted(listed.get("no_standbys", {}).items()):
+                click.echo(f"{listed['name']} has no standby on {node}: {cause}")
+        if listed["error"]:
+            click.echo(f"{listed['name']} failed last time: {listed['error']}")
 
 
 @declare(Property.DESTRUCTIVE)
@@ -308,7 +308,7 @@ def dry_run(
     if as_json:
         print_json({"events": events, "refusal": refusal})
         return
-    table = [(str(one["revision"]), one["type"], _line(one.get("subject", ""))) for one in events]
+    table = [(str(event["revision"]), event["type"], _line(event.get("subject", ""))) for event in events]
     print_table(("REVISION", "TYPE", "SUBJECT"), table, empty="no recorded event matches")
     if len(events) == limit:
         click.echo(f"These are the first {limit}: see --limit and --from-revision.")
@@ -348,16 +348,16 @@ def _print_attempts(entries: Sequence[dict[str, Any]], empty: str, output: bool,
         return
     table = [
         (
-            local_time(one["time_ns"]),
-            one["node"],
-            str(one["revision"]),
-            one["type"],
-            one["subject"],
-            str(one["attempt"]),
-            f"{one['took_ms']} ms",
-            ": ".join(filter(None, (one["result"], one["error"]))),
+            local_time(attempt["time_ns"]),
+            attempt["node"],
+            str(attempt["revision"]),
+            attempt["type"],
+            attempt["subject"],
+            str(attempt["attempt"]),
+            f"{attempt['took_ms']} ms",
+            ": ".join(filter(None, (attempt["result"], attempt["error"]))),
         )
-        for one in entries
+        for attempt in entries
     ]
     head, *lines = aligned([("TIME", "NODE", "REVISION", "TYPE", "SUBJECT", "TRY", "TOOK", "RESULT"), *table])
     click.echo(head if entries else empty)
@@ -416,12 +416,14 @@ def ticket() -> None:
 @click.pass_obj
 def create_ticket(settings: GlobalOptions, /, as_json: bool, **wanted: Any) -> None:
     """Print a new ticket. It publishes to one topic, and can neither join nor read."""
-    made = _ask(settings, "ticket.create", **wanted).result
+    created = _ask(settings, "ticket.create", **wanted).result
     if as_json:
-        print_json(made)
+        print_json(created)
         return
-    click.echo(made["ticket"])
-    click.echo(f"For {', '.join(made['addresses'])}. Keep it as a secret of the sending cluster.", err=True)
+    click.echo(created["ticket"])
+    click.echo(
+        f"For {', '.join(created['addresses'])}. Keep it as a secret of the sending cluster.", err=True
+    )
 
 
 @ticket.command("list")
@@ -429,11 +431,11 @@ def create_ticket(settings: GlobalOptions, /, as_json: bool, **wanted: Any) -> N
 @click.pass_obj
 def list_tickets(settings: GlobalOptions, as_json: bool) -> None:
     """Show the tickets."""
-    found = _ask(settings, "ticket.list").result
+    tickets = _ask(settings, "ticket.list").result
     if as_json:
-        print_json(found)
+        print_json(tickets)
         return
-    table = [(one["name"], one["topic"], local_time(one["expires_ns"])) for one in found]
+    table = [(ticket["name"], ticket["topic"], local_time(ticket["expires_ns"])) for ticket in tickets]
     print_table(("NAME", "TOPIC", "EXPIRES"), table, empty="no tickets")
 
 

@@ -187,15 +187,15 @@ def _declaration(table: TomlTable, *, editor_files: bool) -> HookDeclaration:
     kinds = [kind for kind in _HANDLERS if kind in table.values]
     if len(kinds) != 1:
         raise errors.InvalidArgument("a hook has exactly one handler: exec, webhook, topic or forward")
-    given = table.table("retry").only("attempts", "delay", "max_delay", "jitter")
+    retry_table = table.table("retry").only("attempts", "delay", "max_delay", "jitter")
     usual = RetryPolicy()
     retry = RetryPolicy(
-        given.count("attempts", usual.attempts, ATTEMPTS_MAX),
-        given.seconds("delay", usual.delay_s, DELAY_HOURS_MAX),
-        given.seconds("max_delay", usual.delay_s_max, DELAY_HOURS_MAX),
-        given.flag("jitter"),
+        retry_table.count("attempts", usual.attempts, ATTEMPTS_MAX),
+        retry_table.seconds("delay", usual.delay_s, DELAY_HOURS_MAX),
+        retry_table.seconds("max_delay", usual.delay_s_max, DELAY_HOURS_MAX),
+        retry_table.flag("jitter"),
     )
-    is_new = "jitter" in given.values or max(retry.delay_s, retry.delay_s_max) > _HOUR_S
+    is_new = "jitter" in retry_table.values or max(retry.delay_s, retry.delay_s_max) > _HOUR_S
     webhook = table.table("webhook").values
     level = levels.HOOK_SETTINGS if is_new or _has_new_webhook_fields(webhook) else levels.FIRST
     if any(map(_matches_only_conditions, table.texts("events"))):
@@ -243,7 +243,7 @@ def _is_of_editor_files(event: StreamEvent) -> bool:
 
 def _names_editor_files(prefix: str, where: Mapping[str, tuple[str, ...]]) -> bool:
     """Whether a filter such as `*.swp` asks for them, and would otherwise match nothing."""
-    patterns = [one for field in ("subject", "data.key", "data.path") for one in where.get(field, ())]
+    patterns = [pattern for field in ("subject", "data.key", "data.path") for pattern in where.get(field, ())]
     examples = [pattern.replace("*", ".x").replace("?", "p") for pattern in patterns]
     return any(is_scratch(name.encode()) for name in (prefix, *examples))
 
@@ -271,7 +271,7 @@ def _filters(table: TomlTable, above: str) -> Iterator[tuple[str, tuple[str, ...
         if field not in ("subject", "type") and not field.startswith("data."):
             raise table.refusal(name, "a filter is on subject, type or data.FIELD")
         values = value if isinstance(value, list) else [value]
-        if not values or not all(isinstance(one, str | int) for one in values):
+        if not values or not all(isinstance(choice, str | int) for choice in values):
             raise table.refusal(name, "must be a pattern, a whole number, true, false, or a list of those")
         yield field, tuple(map(_as_text, values))
 
@@ -399,10 +399,12 @@ def _headers(table: TomlTable) -> tuple[dict[str, str], dict[str, str]]:
 
 
 def _statuses(table: TomlTable, name: str, default: tuple[int, ...]) -> tuple[int, ...]:
-    found = table.values.get(name, list(default))
-    if not isinstance(found, list) or not all(type(one) is int and 300 <= one <= 599 for one in found):
+    statuses = table.values.get(name, list(default))
+    if not isinstance(statuses, list) or not all(
+        type(status) is int and 300 <= status <= 599 for status in statuses
+    ):
         raise table.refusal(name, "must be a list of HTTP statuses from 300 to 599, such as [410]")
-    return tuple(found)
+    return tuple(statuses)
 
 
 def _topic(table: TomlTable) -> Handler:

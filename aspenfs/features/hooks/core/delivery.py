@@ -98,13 +98,13 @@ class DeliveryRecorder:
         key = rows.key(PROGRESS, self._name)
         while (before := self._progress()).attempts < delivery.number:
             same = [self._fence, rows.unchanged(key, self._store.get(key))]
-            after, then = self._effects(before, delivery, outcome, time_ns, took_ms)
-            then.append(put(key, after.encode()))
+            after, writes = self._effects(before, delivery, outcome, time_ns, took_ms)
+            writes.append(put(key, after.encode()))
             if after.failing or delivery.letter:
-                await self._store.txn(same, then)
+                await self._store.txn(same, writes)
             else:
                 cursor = delivery.event.following
-                await self._registry.stream.acknowledge(rows.follower(self._name), cursor, same, then)
+                await self._registry.stream.acknowledge(rows.follower(self._name), cursor, same, writes)
         return not before.failing
 
     def _progress(self) -> HookProgress:
@@ -143,9 +143,9 @@ class DeliveryRecorder:
             "error": error,
             "output": outcome.output[-OUTPUT_BYTES_MAX:],
         }
-        then = [put(rows.numbered(HISTORY, name, number), msgpack.packb(entry))]
+        writes = [put(rows.numbered(HISTORY, name, number), msgpack.packb(entry))]
         if number > rows.HISTORY_MAX:
-            then.append(delete(rows.numbered(HISTORY, name, number - rows.HISTORY_MAX)))
+            writes.append(delete(rows.numbered(HISTORY, name, number - rows.HISTORY_MAX)))
         after = replace(
             before,
             delivered=before.delivered + (not error),
@@ -156,16 +156,16 @@ class DeliveryRecorder:
         if outcome.pauses:
             after = replace(after, paused=True, is_refused=True)
         if result == "failed":
-            return replace(after, failing=event.id, failures=delivery.attempt), then
+            return replace(after, failing=event.id, failures=delivery.attempt), writes
         if delivery.letter:
-            then.append(delete(letter))
+            writes.append(delete(letter))
         if error:
-            then.append(
+            writes.append(
                 put(rows.numbered(DEAD, name, number), msgpack.packb(entry | {"event": delivery.body}))
             )
         if event.type == GAP and not delivery.letter:
             after = replace(after, gaps=before.gaps + 1, last_gap_ns=time_ns)
-        return replace(after, failing="", failures=0, dead=others + bool(error)), then
+        return replace(after, failing="", failures=0, dead=others + bool(error)), writes
 
 
 def one_line(text: str) -> str:

@@ -45,8 +45,8 @@ class HookRegistry:
         self.stream = stream
 
     def names(self) -> list[str]:
-        found = self.store.range(DECLARATION, prefix_end(DECLARATION), keys_only=True)
-        return [key.removeprefix(DECLARATION).decode() for key, _ in found]
+        declared = self.store.range(DECLARATION, prefix_end(DECLARATION), keys_only=True)
+        return [key.removeprefix(DECLARATION).decode() for key, _ in declared]
 
     def row(self, kind: bytes, name: str) -> Record:
         record = self.store.get(rows.key(kind, name))
@@ -76,8 +76,8 @@ class HookRegistry:
     def due_letter(self, name: str) -> dict[str, Any] | None:
         """Returns the oldest dead letter that was redriven and awaits delivery, or None."""
         end = rows.numbered(DEAD, name, self.progress(name).redrive_to + 1)
-        found = self.store.range(rows.numbered(DEAD, name, 0), end, limit=1)
-        return msgpack.unpackb(found[0][1].value) if found else None
+        letters = self.store.range(rows.numbered(DEAD, name, 0), end, limit=1)
+        return msgpack.unpackb(letters[0][1].value) if letters else None
 
     async def declare(self, name: str, text: str, now_ns: int) -> bool:
         """Creates a hook or replaces its declaration. Returns whether the hook is new.
@@ -153,8 +153,8 @@ class HookRegistry:
             )
         if progress is None:
             # Attempts are numbered on from the last one, or new dead letters would replace old ones.
-            found = HookProgress(delivered=last["number"] - len(dead), failed=len(dead), dead=len(dead))
-            await self.store.txn([absent(key), still_declared], [put(key, found.encode())])
+            rebuilt = HookProgress(delivered=last["number"] - len(dead), failed=len(dead), dead=len(dead))
+            await self.store.txn([absent(key), still_declared], [put(key, rebuilt.encode())])
         return True
 
     async def remove(self, name: str) -> None:
@@ -221,11 +221,11 @@ class HookRegistry:
             owner = self.store.get(owner_key)
             same = [rows.unchanged(owner_key, owner), rows.unchanged(progress_key, self.row(PROGRESS, name))]
             stop = [put(owner_key, owner.value)] if owner else []
-            then = [put(progress_key, change(before).encode()), *more, *(stop if stops else ())]
+            writes = [put(progress_key, change(before).encode()), *more, *(stop if stops else ())]
             if cursor is None:
-                done = (await self.store.txn(same, then)).succeeded
+                done = (await self.store.txn(same, writes)).succeeded
             else:
-                done = await self.stream.acknowledge(rows.follower(name), cursor, same, then)
+                done = await self.stream.acknowledge(rows.follower(name), cursor, same, writes)
             if done:
                 await self.store.committed(self.store.revision)
                 return before

@@ -11,7 +11,7 @@ from aspenfs.features.hooks.core.declaration import HookDeclaration
 
 def stays_behind(hook: HookDeclaration, former: str, names: Iterable[str]) -> bool:
     """Whether the hook selects events of the repository `former` that it selects for none of `names`."""
-    if not any(one.startswith("forge.") for one in hook.selection.types):
+    if not any(type_.startswith("forge.") for type_ in hook.selection.types):
         return False
     selected = _selected(hook, former)
     return bool(selected) and not any(selected <= _selected(hook, name) for name in names)
@@ -22,7 +22,7 @@ def _selected(hook: HookDeclaration, name: str) -> set[str]:
     top = f"forge/{name}"
     prefix = hook.selection.prefix
     is_within = prefix.startswith(f"{top}/") or top.startswith(prefix)
-    if not is_within or not any(fnmatchcase(name, one) for one in hook.where.get("data.repository", "*")):
+    if not is_within or not any(fnmatchcase(name, glob) for glob in hook.where.get("data.repository", "*")):
         return set()
     return {
         pattern[at:]

@@ -51,8 +51,8 @@ class HookProgress:
 
     @classmethod
     def decode(cls, value: bytes) -> "HookProgress":
-        given = msgpack.unpackb(value)
-        return cls(**{one.name: given[one.name] for one in fields(cls) if one.name in given})
+        stored = msgpack.unpackb(value)
+        return cls(**{field.name: stored[field.name] for field in fields(cls) if field.name in stored})
 
 
 def key(kind: bytes, name: str) -> bytes:

@@ -39,9 +39,9 @@ class TomlTable:
         return TomlTable(self.values.get(name, {}), self._place + name)
 
     def tables(self, name: str) -> list["TomlTable"]:
-        if not isinstance(found := self.values.get(name, []), list):
+        if not isinstance(entries := self.values.get(name, []), list):
             raise self.refusal(name, f"must be written [[{name}]]")
-        return [TomlTable(one, name) for one in found]
+        return [TomlTable(entry, name) for entry in entries]
 
     def text(self, name: str, *, required: bool = False) -> str:
         value = self.values.get(name, "")

@@ -29,11 +29,11 @@ async def host_settings(resources: Resources) -> list[Setting]:
     allowed = await trio.to_thread.run_sync(host_file.load, file, abandon_on_cancel=True)
     programs = [
         {
-            "program": one.path,
-            "user": one.user,
-            "arguments": "any" if one.arguments is None else _hidden(resources, one.arguments),
+            "program": program.path,
+            "user": program.user,
+            "arguments": "any" if program.arguments is None else _hidden(resources, program.arguments),
         }
-        for one in allowed.programs
+        for program in allowed.programs
     ]
     values = {
         "exec": programs,
@@ -45,18 +45,18 @@ async def host_settings(resources: Resources) -> list[Setting]:
 
 
 async def cluster_settings(hooks: HookService) -> list[Setting]:
-    found = [
+    settings = [
         Setting(f"hook_ticket.{name}.topic", ticket["topic"], CLUSTER, f"aspen hook ticket revoke {name}")
         for name, ticket in read_tickets(hooks.resources.store).items()
     ]
     for name in hooks.registry.names():
         values = _declared(hooks.resources, hooks.registry.text(name))
         values["editor_files"] = hooks.registry.hook(name).editor_files
-        found += settings_of(f"hook.{name}", values, f"aspen hook put {name} -f FILE")
+        settings += settings_of(f"hook.{name}", values, f"aspen hook put {name} -f FILE")
         is_paused = hooks.registry.progress(name).paused
         command = f"aspen hook {'resume' if is_paused else 'pause'} {name}"
-        found.append(Setting(f"hook.{name}.paused", is_paused, CLUSTER, command))
-    return found
+        settings.append(Setting(f"hook.{name}.paused", is_paused, CLUSTER, command))
+    return settings
 
 
 def _declared(resources: Resources, text: str) -> dict[str, Any]:

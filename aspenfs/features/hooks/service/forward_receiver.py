@@ -45,8 +45,8 @@ _SERIES_CHARS_MAX: Final = 64
 
 
 def read_tickets(store: Store) -> dict[str, dict[str, Any]]:
-    found = store.range(TICKET, prefix_end(TICKET))
-    return {key.removeprefix(TICKET).decode(): msgpack.unpackb(record.value) for key, record in found}
+    records = store.range(TICKET, prefix_end(TICKET))
+    return {key.removeprefix(TICKET).decode(): msgpack.unpackb(record.value) for key, record in records}
 
 
 class ForwardReceiver:
@@ -93,8 +93,8 @@ class ForwardReceiver:
             raise errors.NotSupported(
                 "this cluster has no certificates yet: `aspen ticket create` makes them"
             )
-        given = addresses.parse_all(places or await self._own_places(), own=True)
-        found = [one if one.key else await self._with_key(one) for one in given]
+        parsed = addresses.parse_all(places or await self._own_places(), own=True)
+        keyed = [address if address.key else await self._with_key(address) for address in parsed]
         private, certificate = forward.new_identity()
         row = {
             "topic": topic,
@@ -109,7 +109,7 @@ class ForwardReceiver:
             ).because(Reason.TICKET_EXISTS)
         await self._store.committed(self._store.revision)
         return forward.ForwardTicket(
-            tuple(map(str, found)), tuple(map(ca.der, bundle)), private + certificate
+            tuple(map(str, keyed)), tuple(map(ca.der, bundle)), private + certificate
         )
 
     async def revoke(self, name: str) -> None:
@@ -123,14 +123,17 @@ class ForwardReceiver:
             path = self._resources.options["hooks"]
             raise errors.InvalidArgument(f"this host receives no forwards: set forward.listen in {path}")
         addresses.require_extra([listen])
-        own = addresses.parse(listen, listen=True)
-        if own.host not in ("", "0.0.0.0", "::"):
-            return [str(own)]
+        listener = addresses.parse(listen, listen=True)
+        if listener.host not in ("", "0.0.0.0", "::"):
+            return [str(listener)]
         members = self._resources.status()["members"]
-        if own.is_iroh:  # each host has its own key
+        if listener.is_iroh:  # each host has its own key
             members = [member for member in members if member["state"] == "here"]
-        known = [one for member in members for one in member["addresses"][:1]]
-        return [str(own._replace(host=addresses.parse(one).host)) for one in known[:PEER_ADDRESSES_MAX]]
+        known = [address for member in members for address in member["addresses"][:1]]
+        return [
+            str(listener._replace(host=addresses.parse(address).host))
+            for address in known[:PEER_ADDRESSES_MAX]
+        ]
 
     async def _with_key(self, address: addresses.PeerAddress) -> addresses.PeerAddress:
         return await trio.to_thread.run_sync(addresses.with_key, address, self._key_file)
@@ -186,15 +189,15 @@ class ForwardReceiver:
         of tickets.
         """
         trusted = b"".join(ticket["certificate"] for ticket in self.tickets().values())
-        own = self._resources.directory / identity.NODE_CERTIFICATE_FILE
-        mark = trusted, own.stat().st_mtime_ns
+        node_certificate = self._resources.directory / identity.NODE_CERTIFICATE_FILE
+        mark = trusted, node_certificate.stat().st_mtime_ns
         if self._tls is None or self._tls[0] != mark:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.minimum_version = ssl.TLSVersion.TLSv1_3
             context.verify_mode = ssl.CERT_REQUIRED
             context.num_tickets = 0
             context.set_alpn_protocols([ALPN])
-            context.load_cert_chain(own, own.with_name(identity.NODE_KEY_FILE))
+            context.load_cert_chain(node_certificate, node_certificate.with_name(identity.NODE_KEY_FILE))
             if trusted:
                 context.load_verify_locations(cadata=trusted.decode())
             self._tls = mark, context
@@ -239,10 +242,10 @@ class ForwardReceiver:
         if self._links[certificate] > LINKS_MAX:
             raise errors.Overloaded(f"a ticket has {LINKS_MAX} connections at most: use another one too")
         await self._store.barrier()
-        found = [(name, one) for name, one in self.tickets().items() if one["certificate"] == certificate]
-        if not found:
+        matching = [(name, row) for name, row in self.tickets().items() if row["certificate"] == certificate]
+        if not matching:
             raise errors.TicketUnknown("the ticket was revoked")
-        name, ticket = found[0]
+        name, ticket = matching[0]
         if ticket["expires_ns"] <= self._resources.clock.time_ns():
             raise errors.TicketExpired("the ticket has expired: make another with `aspen hook ticket create`")
         series, event = _read(request)

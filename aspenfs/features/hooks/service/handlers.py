@@ -180,9 +180,9 @@ class HookHandlers:
         """
         daemon = CallerCredentials(None, os.geteuid(), os.getegid(), os.getpid())
         try:
-            if (found := await self._secrets.opened().mounts.find(path)) is None:
+            if (mounted := await self._secrets.opened().mounts.find(path)) is None:
                 raise errors.NotFound(path)
-            mount, below = found
+            mount, below = mounted
             is_flat = is_unversioned(mount)
             route = path if is_flat else f"{mount.path.strip('/')}/data/{below}"
             data = (await self._secrets.request(daemon, SecretsOperation.READ, route, {})).data or {}

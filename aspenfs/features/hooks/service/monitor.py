@@ -42,13 +42,13 @@ class HooksMonitor:
         )
         lags_s = {name: hook["lag_ms"] // 1000 for name, hook in hooks.items()}
         # These warn of hooks that still name the former path of a renamed repository.
-        found = self._left_behind() if hooks else []
+        findings = self._left_behind() if hooks else []
         if names := ranked_names(dead):
             advice = (
                 f"`aspen hook dead {names[0]}` shows why; `aspen hook redrive {names[0]}` tries again, "
                 f"and `aspen hook discard {names[0]}` gives them up"
             )
-            found.append(
+            findings.append(
                 conditions.HOOK_DEAD_LETTERS(
                     f"hooks have dead letters: {format_counts(dead)}", advice, subject=conditions.HOST
                 )
@@ -56,13 +56,13 @@ class HooksMonitor:
         if names := [name for name, hook in hooks.items() if _is_failing(hook)]:
             cause = f"the deliveries of hooks fail: {first_few(names)}"
             advice = f"`aspen hook history {names[0]}` shows why; fix the receiver, and the next retry works"
-            found.append(conditions.HOOK_FAILING(cause, advice, subject=conditions.HOST))
+            findings.append(conditions.HOOK_FAILING(cause, advice, subject=conditions.HOST))
         if gaps:
             advice = (
                 "those events are no longer kept: bring the receivers up to date by other means; "
                 "this warning clears a day after the last gap"
             )
-            found.append(
+            findings.append(
                 conditions.HOOK_GAPS(
                     f"hooks have had gaps in their events: {format_counts(gaps)}",
                     advice,
@@ -74,22 +74,22 @@ class HooksMonitor:
             advice = f"`aspen hook history {names[0]}` shows how long its attempts take, and why they fail"
             if hooks[names[0]]["state"] == "paused":
                 advice = f"`aspen hook resume {names[0]}` delivers the events that wait"
-            found.append(conditions.HOOK_LAGGING(f"hooks lag: {lagging}", advice, subject=conditions.HOST))
+            findings.append(conditions.HOOK_LAGGING(f"hooks lag: {lagging}", advice, subject=conditions.HOST))
         # `no_standbys` maps each other member that cannot take over to its reason. It is empty on a single
         # node and for a hook without an owner, which get no warning.
         if names := [name for name, hook in hooks.items() if hook["no_standbys"] and not hook["standbys"]]:
             advice = "no other node could take them over: `aspen hook list` gives the reasons"
-            found.append(
+            findings.append(
                 conditions.HOOK_WITHOUT_STANDBY(
                     f"hooks have no standby: {first_few(names)}", advice, subject=conditions.HOST
                 )
             )
-        return found
+        return findings
 
     def series(self) -> dict[str, float]:
-        found: dict[str, float] = {}
+        series: dict[str, float] = {}
         for hook in self._described():
             label = f'{{hook="{hook["name"]}"}}'
-            found[f"hook_lag_seconds{label}"] = hook["lag_ms"] / 1000
-            found[f"hook_standbys{label}"] = len(hook["standbys"])
-        return found
+            series[f"hook_lag_seconds{label}"] = hook["lag_ms"] / 1000
+            series[f"hook_standbys{label}"] = len(hook["standbys"])
+        return series

@@ -19,11 +19,11 @@ class RenamedRepositories:
         self._found: tuple[object, list[str]] = None, []
 
     def _hooks(self) -> dict[str, declaration.HookDeclaration]:
-        found = {}
+        hooks = {}
         for name in self._registry.names():
             with suppress(errors.InvalidArgument):  # such a hook is reported as stranded
-                found[name] = declaration.parse(self._registry.text(name))
-        return found
+                hooks[name] = declaration.parse(self._registry.text(name))
+        return hooks
 
     def left_by(self, former: str, new: str) -> list[str]:
         """Implements `Forge.hooks_left_by`."""

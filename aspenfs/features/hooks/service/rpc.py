@@ -108,11 +108,11 @@ class HookControl:
     async def _list(self, call: Call) -> list[dict[str, Any]]:
         running = await self._service.running()
         await self._store.barrier()
-        found = [running.describe(name) | {"handler": "unknown"} for name in self._registry.names()]
-        for hook in found:
+        hooks = [running.describe(name) | {"handler": "unknown"} for name in self._registry.names()]
+        for hook in hooks:
             with suppress(errors.NotPermitted):
                 hook["handler"] = running.hook(hook["name"]).kind
-        return found
+        return hooks
 
     async def _entries(self, call: Call, kind: bytes) -> None:
         await self._store.barrier()
@@ -133,7 +133,9 @@ class HookControl:
         position = StreamPosition(start)
         while left and position.revision <= newest:
             page = await stream.read(position, hook.selection, gaps=True)
-            events = [one for one in page.events if hook.wants(one) and (start or one.type != GAP)][:left]
+            events = [event for event in page.events if hook.wants(event) and (start or event.type != GAP)][
+                :left
+            ]
             for event in events:
                 await call.item(json.dumps(event.envelope()))
             if page.following == position:
@@ -162,8 +164,8 @@ class HookControl:
         await self._store.barrier()
         shown = ("topic", "created_ns", "expires_ns")
         return [
-            {"name": name} | {key: one[key] for key in shown}
-            for name, one in forward_receiver.tickets().items()
+            {"name": name} | {key: ticket[key] for key in shown}
+            for name, ticket in forward_receiver.tickets().items()
         ]
 
     async def _revoke_ticket(self, call: Call) -> None:

@@ -81,7 +81,7 @@ class HookScheduler:
                 scope.cancel()
 
     async def _beat(self) -> None:
-        waiting = {name: one.waiting_from for name, one in self._workers.items() if one.waiting_from}
+        waiting = {name: worker.waiting_from for name, worker in self._workers.items() if worker.waiting_from}
         await self._ownership.beat(self._refusals, waiting, owns=any(map(self._ownership.token, self._tasks)))
 
     async def _attend(self, name: str) -> None:
@@ -210,8 +210,10 @@ class HookScheduler:
         could not.
         """
         causes = {
-            one.name: self._ownership.refusals(node).get(name, "") if one.is_up else "it is not connected"
-            for node, one in self._resources.view().members.items()
+            member.name: self._ownership.refusals(node).get(name, "")
+            if member.is_up
+            else "it is not connected"
+            for node, member in self._resources.view().members.items()
             if owner and node != owner
         }
         return {
@@ -220,10 +222,10 @@ class HookScheduler:
         }
 
     def problems(self) -> list[conditions.Finding]:
-        found = []
+        findings = []
         for name in self.registry.names():
             if (state := self.describe(name)["state"]) == "stranded":
-                found.append(
+                findings.append(
                     conditions.HOOK_STRANDED(
                         f"no node can run the hook {name}",
                         f"`aspen hook list` gives the reasons; fix one, or `aspen hook remove {name}`",
@@ -232,14 +234,14 @@ class HookScheduler:
                 )
             elif state == "blocked":
                 advice = f"fix its handler, then `aspen hook redrive {name}` or `aspen hook discard {name}`"
-                found.append(
+                findings.append(
                     conditions.HOOK_BLOCKED(
                         f"the hook {name} has no space for more dead letters", advice, subject=conditions.HOST
                     )
                 )
             elif state == "paused" and (now := self.registry.progress(name)).is_refused:
                 advice = f"fix the receiver, then `aspen hook resume {name}`; or `aspen hook remove {name}`"
-                found.append(
+                findings.append(
                     conditions.HOOK_REFUSED(
                         f"the hook {name} was paused by its receiver: {now.error}",
                         advice,
@@ -248,12 +250,12 @@ class HookScheduler:
                 )
         if self.forward_receiver.trouble:
             advice = f"check forward.listen in {self._resources.options['hooks']}"
-            found.append(
+            findings.append(
                 conditions.LISTENER_DOWN(
                     f"cannot listen for forwards: {self.forward_receiver.trouble}", advice
                 )
             )
-        return found
+        return findings
 
     def _name_of(self, node: int) -> str:
         return self._resources.node_names().get(node) or ("local" if self._store.alone else str(node))

@@ -74,9 +74,9 @@ class HookService:
         """Returns the hooks' counters as metrics labelled by hook. They are the same on every node."""
         figures: dict[str, int] = {}
         for hook in self.described():
-            own = {f"{name}_total": hook[name] for name in _COUNTERS}
-            own |= {"dead_letters": hook["dead"], "active": int(hook["state"] == "active")}
-            figures |= {f'hook_{name}{{hook="{hook["name"]}"}}': value for name, value in own.items()}
+            of_hook = {f"{name}_total": hook[name] for name in _COUNTERS}
+            of_hook |= {"dead_letters": hook["dead"], "active": int(hook["state"] == "active")}
+            figures |= {f'hook_{name}{{hook="{hook["name"]}"}}': value for name, value in of_hook.items()}
         return dict(sorted(figures.items()))
 
     def _is_used(self) -> bool:

@@ -130,12 +130,12 @@ def resolve(
     if by_proxy and is_named:
         return WebhookRoute(url, [url.host], is_secret)
     try:
-        found = socket.getaddrinfo(url.host.encode(), url.port, type=socket.SOCK_STREAM)
+        address_infos = socket.getaddrinfo(url.host.encode(), url.port, type=socket.SOCK_STREAM)
     except OSError as error:
         advice = f"; the proxy resolves only the names in webhook.allow of {path}" if by_proxy else ""
         raise errors.NotPermitted(f"{shown}: {error.strerror}{advice}") from None
-    numeric = [str(one[4][0]) for one in found]
-    if allowed := [one for one in numeric if allowance.may_connect(url.host, url.port, one)]:
+    numeric = [str(info[4][0]) for info in address_infos]
+    if allowed := [ip for ip in numeric if allowance.may_connect(url.host, url.port, ip)]:
         return WebhookRoute(url, allowed, is_secret)
     raise errors.NotPermitted(f"{shown} has no public address, and is not in webhook.allow of {path}")
 

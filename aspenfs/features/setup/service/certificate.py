@@ -88,25 +88,25 @@ class HostCertificate:
             file = Path(chosen.certificate)
             short = chosen.host_name.partition(".")[0]
             hosts = *(chosen.https_names or ()), chosen.host_name, short, *self._advertised()
-            own = (await trio.to_thread.run_sync(interfaces.own_addresses))[:_ADDRESSES_MAX]
-            names, addresses = _split([*hosts, *own, "localhost", "127.0.0.1"])
+            host_addresses = (await trio.to_thread.run_sync(interfaces.own_addresses))[:_ADDRESSES_MAX]
+            names, addresses = _split([*hosts, *host_addresses, "localhost", "127.0.0.1"])
             if only_if_due and await trio.to_thread.run_sync(self._is_current, file, {*names, *addresses}):
                 return
             wanted = {"common_name": short, "alt_names": names, "ip_sans": addresses}
-            made = await as_root(self._core, "update", f"{HTTPS_CA}/issue/{_ROLE}", **wanted)
-            text = "\n".join([made["certificate"], *made["ca_chain"], made["private_key"], ""])
+            issued = await as_root(self._core, "update", f"{HTTPS_CA}/issue/{_ROLE}", **wanted)
+            text = "\n".join([issued["certificate"], *issued["ca_chain"], issued["private_key"], ""])
             await trio.to_thread.run_sync(identity.write_file, file, text.encode())
             self._failure = ""
-            log.info("issued the certificate for HTTPS serial=%s file=%s", made["serial_number"], file)
+            log.info("issued the certificate for HTTPS serial=%s file=%s", issued["serial_number"], file)
 
     def _is_current(self, file: Path, hosts: set[str]) -> bool:
         with suppress(OSError, ValueError, x509.ExtensionNotFound):
-            found = x509.load_pem_x509_certificate(file.read_bytes())
-            start_s = found.not_valid_before_utc.timestamp()
-            end_s = found.not_valid_after_utc.timestamp()
-            named = found.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+            certificate = x509.load_pem_x509_certificate(file.read_bytes())
+            start_s = certificate.not_valid_before_utc.timestamp()
+            end_s = certificate.not_valid_after_utc.timestamp()
+            named = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
             is_young = start_s <= self._core.clock.time_ns() / 1e9 < (start_s + end_s) / 2
-            return is_young and hosts <= {str(one.value).lower() for one in named}
+            return is_young and hosts <= {str(name.value).lower() for name in named}
         return False
 
     def warnings(self) -> list[ClusterProblem]:

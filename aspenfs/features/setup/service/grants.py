@@ -34,11 +34,11 @@ async def grant(core: AccessCore, ticket_hash: bytes) -> None:
     """Lets an unused ticket open the secrets. Raises Sealed or NotFound."""
 
     def add(grants: JSON) -> JSON:
-        found = tickets.find(core.store, ticket_hash)
-        if found is None or found[0].node:
+        stored = tickets.find(core.store, ticket_hash)
+        if stored is None or stored[0].node:
             raise errors.NotFound("the ticket is used or revoked")
-        valid = {name: one for name, one in grants.items() if one[0] > core.clock.time_ns()}
-        return {ticket_hash.hex(): [found[0].expires_ns + CATCH_UP_NS, ""], **valid}
+        valid = {name: entry for name, entry in grants.items() if entry[0] > core.clock.time_ns()}
+        return {ticket_hash.hex(): [stored[0].expires_ns + CATCH_UP_NS, ""], **valid}
 
     await change_row(core, _ROW, add)
 
@@ -52,8 +52,8 @@ async def redeem(core: AccessCore, ticket_hash: bytes, node: int, host: str, rec
     recipient = str(parse_recipient(recipient))
 
     def reserve(grants: JSON) -> JSON:
-        found = tickets.find(core.store, ticket_hash)
-        if found is None or found[0].node != node:
+        stored = tickets.find(core.store, ticket_hash)
+        if stored is None or stored[0].node != node:
             raise errors.AccessDenied(_REFUSED)
         expires_ns, reserved = grants.get(name, (0, ""))
         if expires_ns <= core.clock.time_ns() or reserved not in ("", recipient):
@@ -62,13 +62,15 @@ async def redeem(core: AccessCore, ticket_hash: bytes, node: int, host: str, rec
 
     await change_row(core, _ROW, reserve)
     await as_root(core, "update", opener_path(host, node, recipient), recipient=recipient)
-    await change_row(core, _ROW, lambda grants: {key: one for key, one in grants.items() if key != name})
+    await change_row(core, _ROW, lambda grants: {key: entry for key, entry in grants.items() if key != name})
 
 
 async def void_all(core: AccessCore) -> list[Operation]:
     """Returns the operations that delete all grants, and withdraw those of their tickets that are unused."""
     value, _ = await core.opened().storage_of(SYSTEM).get(_ROW) or (b"{}", 0)
     hashes = map(bytes.fromhex, json.loads(value))
-    unused = [one for one in hashes if (found := tickets.find(core.store, one)) and not found[0].node]
+    unused = [
+        digest for digest in hashes if (stored := tickets.find(core.store, digest)) and not stored[0].node
+    ]
     row = ENTRIES + bytes.fromhex(SYSTEM.storage) + _ROW.encode()
     return [delete(row), *map(tickets.withdraw, unused[:_WITHDRAWN_MAX])]

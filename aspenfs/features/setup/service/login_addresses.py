@@ -40,18 +40,18 @@ class LoginAddresses:
     async def of_members(self) -> JSON:
         """Returns `cluster_id`, and in `members` the URLs by node id: None if a member does not answer."""
         peers = self._resources.peers
-        own = self._resources.store.node_id
-        found: dict[int, Sequence[str] | None] = {own: await self.own()}
+        own_id = self._resources.store.node_id
+        urls: dict[int, Sequence[str] | None] = {own_id: await self.own()}
 
         async def ask(node: int) -> None:
-            found[node] = None
+            urls[node] = None
             with suppress(errors.AspenError):
-                found[node] = await peers.request(node, _KIND, None, timeout_s=_ANSWER_S) if peers else None
+                urls[node] = await peers.request(node, _KIND, None, timeout_s=_ANSWER_S) if peers else None
 
         async with trio.open_nursery() as nursery:
-            for node in self._resources.view().members.keys() - {own}:
+            for node in self._resources.view().members.keys() - {own_id}:
                 nursery.start_soon(ask, node)
-        return {"cluster_id": self._resources.cluster.rpartition("/")[2], "members": found}
+        return {"cluster_id": self._resources.cluster.rpartition("/")[2], "members": urls}
 
     async def own(self) -> list[str]:
         """Returns a URL for each name that this member may have. Only a caller can find out which works."""
@@ -81,18 +81,18 @@ class LoginAddresses:
         if served is None:
             return LoginAddress(visited or next(iter(urls), ""))
         chosen = choices.read(self._resources.directory) or choices.Choices()
-        own = None
+        own_address = None
         if served.file == chosen.certificate:
             with suppress(errors.NotFound, errors.InvalidArgument):  # the engine or its CA may be deleted
-                own = await self.of_setup(chosen)
-        own = own or self._covered_by(served, chosen, urls)
+                own_address = await self.of_setup(chosen)
+        own_address = own_address or self._covered_by(served, chosen, urls)
         if not visited:
-            return own
+            return own_address
         origin = urlsplit(visited)
         if origin.scheme == "https" and served.covers(origin.hostname or ""):
-            return LoginAddress(visited, own.ca_fingerprint)
+            return LoginAddress(visited, own_address.ca_fingerprint)
         is_direct = visited in urls or f"{visited}:443" in urls
-        return own if is_direct else LoginAddress(visited)
+        return own_address if is_direct else LoginAddress(visited)
 
     async def of_setup(self, chosen: choices.Choices) -> LoginAddress:
         """Returns the address for the certificate that `aspen setup` issues, which need not be served yet."""

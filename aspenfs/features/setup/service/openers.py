@@ -28,7 +28,7 @@ def opener_path(host: str, node: int, recipient: str) -> str:
 
 def node_of(opener: str) -> int:
     """Returns the node that an opener belongs to, or 0 for one that an administrator has named."""
-    return int(found[1]) if (found := _NAME.fullmatch(opener)) else 0
+    return int(match[1]) if (match := _NAME.fullmatch(opener)) else 0
 
 
 async def revoke_removed(core: AccessCore, directory: Path) -> None:

@@ -49,12 +49,12 @@ def _complete_name(ctx: click.Context, param: click.Parameter, typed: str) -> li
             snapshots = client.call("snapshot.list").result["snapshots"]
     except AspenError:
         return []  # no daemon: nothing to offer, and no place to say why
-    found = [one for one in snapshots if one["name"].startswith(typed)][-COMPLETIONS_MAX:]
-    return [CompletionItem(one["name"], help=local_time(one["time_ns"])) for one in found]
+    matching = [snapshot for snapshot in snapshots if snapshot["name"].startswith(typed)][-COMPLETIONS_MAX:]
+    return [CompletionItem(snapshot["name"], help=local_time(snapshot["time_ns"])) for snapshot in matching]
 
 
 def _complete_schedule(ctx: click.Context, param: click.Parameter, typed: str) -> list[str]:
-    return [one for one in _SCHEDULES if one.startswith(typed)]
+    return [example for example in _SCHEDULES if example.startswith(typed)]
 
 
 def _request(
@@ -99,10 +99,10 @@ def _text(argument: str) -> str:
 
 
 def _for_json(entry: Mapping[str, Any]) -> dict[str, Any]:
-    found = dict(entry)
+    shown = dict(entry)
     for name in entry.keys() & {"path", "old_path", "to"}:
-        found.update(json_bytes(name, entry[name]))
-    return found
+        shown.update(json_bytes(name, entry[name]))
+    return shown
 
 
 def _count(count: int, noun: str) -> str:
@@ -148,8 +148,13 @@ def list_(settings: GlobalOptions, no_space: bool, as_json: bool) -> None:
         return
     columns = 4 - no_space
     rows = [
-        (one["name"], local_time(one["time_ns"]), one["period"] or "-", format_size(one.get("own_bytes", 0)))
-        for one in result["snapshots"]
+        (
+            entry["name"],
+            local_time(entry["time_ns"]),
+            entry["period"] or "-",
+            format_size(entry.get("own_bytes", 0)),
+        )
+        for entry in result["snapshots"]
     ]
     empty = "there are no snapshots: `aspen snapshot create` takes one, `aspen snapshot schedule` many"
     print_table(
@@ -207,7 +212,7 @@ def diff(settings: GlobalOptions, name: str, later: str | None, path: str | None
             if as_json:
                 changes.append(_for_json(entry))
             else:
-                paths = (escape_bytes(entry[one]) for one in ("old_path", "path") if one in entry)
+                paths = (escape_bytes(entry[field]) for field in ("old_path", "path") if field in entry)
                 click.echo(f"{_MARKS[entry['action']]} {' -> '.join(paths)}")
 
     top = None if path is None else _translate(settings, path, name, later)
@@ -330,8 +335,8 @@ def schedule(settings: GlobalOptions, periods: tuple[str, ...], as_json: bool) -
         print_json(result)
         return
     rows = [
-        (one["period"], str(one["keep"]), str(one["snapshots"]), local_time(one["next_ns"]))
-        for one in result["periods"]
+        (entry["period"], str(entry["keep"]), str(entry["snapshots"]), local_time(entry["next_ns"]))
+        for entry in result["periods"]
     ]
     empty = "there is no schedule: `aspen snapshot schedule hourly=24,daily=7` sets one"
     print_table(("PERIOD", "KEEPS", "HAS", "NEXT"), rows, empty=empty)

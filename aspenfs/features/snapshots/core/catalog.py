@@ -66,7 +66,7 @@ class Catalog:
                 raise errors.NotFound(
                     f"{name!r} is not a time like @yesterday, @14:30, '@2 hours ago' or '@2026-12-24 18:00'"
                 )
-            if earlier := [one for one in self.all() if one.time_ns <= time_ns]:
+            if earlier := [snapshot for snapshot in self.all() if snapshot.time_ns <= time_ns]:
                 return earlier[-1]
             raise errors.NotFound(f"no snapshot is as old as {name}: `aspen snapshot list` shows their times")
         key = NAMED + name.encode(errors="replace")
@@ -79,9 +79,9 @@ class Catalog:
     async def create(self, name: str | None = None) -> Snapshot:
         """Takes a snapshot, named after the time by default. Raises AlreadyExists or UpgradeNeeded."""
         now = f"{datetime.fromtimestamp(self.clock.time_ns() // 10**9, UTC):%Y-%m-%dT%H%M%SZ}"
-        for each in chain([now], (f"{now}-{number}" for number in count(2))) if name is None else [name]:
-            if (taken := await self.take(each)) is not None:
-                return taken
+        for candidate in chain([now], (f"{now}-{number}" for number in count(2))) if name is None else [name]:
+            if (snapshot := await self.take(candidate)) is not None:
+                return snapshot
         raise errors.AlreadyExists(f"there is a snapshot {name} already: choose another name").because(
             Reason.SNAPSHOT_EXISTS
         )

@@ -56,7 +56,7 @@ class Schedule(NamedTuple):
 
     def missed(self, now_s: int) -> Iterator[tuple[str, int]]:
         """Yields the periods whose snapshot is overdue, each with the time since when."""
-        return ((one, self.due_s(one)) for one in self.keep if self.due_s(one) + LATE_S < now_s)
+        return ((period, self.due_s(period)) for period in self.keep if self.due_s(period) + LATE_S < now_s)
 
 
 def start_s(period: str, time_s: int) -> int:
@@ -111,7 +111,7 @@ async def run(catalog: Catalog) -> None:
             await _take_if_due(catalog, period)
     finally:  # on a full disk too
         for period, count in () if store.get(PRUNING_PAUSED_KEY) else read(store).keep.items():
-            for snapshot in [one for one in catalog.all() if one.period == period][:-count]:
+            for snapshot in [other for other in catalog.all() if other.period == period][:-count]:
                 await store.barrier()
                 if read(store).keep.get(period) == count:
                     await catalog.delete(snapshot)
@@ -126,6 +126,6 @@ async def _take_if_due(catalog: Catalog, period: str) -> None:
     start = start_s(period, now_s)
     name = f"{period}-{datetime.fromtimestamp(start, UTC):{PERIODS[period][1]}}"
     same = compare_mod_revision(KEY, EQUAL, row.mod_revision)
-    taken = put(KEY, msgpack.packb(schedule._replace(last_s={**schedule.last_s, period: start})))
-    if await catalog.take(name, period, [same], [taken]) is None:
-        await store.txn([same, exists(NAMED + name.encode())], [taken])
+    mark_done = put(KEY, msgpack.packb(schedule._replace(last_s={**schedule.last_s, period: start})))
+    if await catalog.take(name, period, [same], [mark_done]) is None:
+        await store.txn([same, exists(NAMED + name.encode())], [mark_done])

@@ -49,8 +49,8 @@ async def measure(chunks: RefcountedChunks, revisions: Sequence[int], pause: Pau
         store, min(revisions, default=store.revision), store.revision, pause
     ):
         for entry in entries:
-            if some := holders(revisions, entry.birth, death):
-                owner = some[0] if len(some) == 1 else _SHARED
+            if holding := holders(revisions, entry.birth, death):
+                owner = holding[0] if len(holding) == 1 else _SHARED
                 sizes[owner] += entry.size
                 for digest in entry.digests:
                     count, other = named.get(digest, (0, owner))

@@ -65,43 +65,43 @@ class SnapshotsMonitor:
         try:
             count = len(self._catalog.all())
             now_s = self._catalog.clock.time_ns() // 10**9
-            missed = sorted(schedule.read(self._catalog.store).missed(now_s), key=lambda one: one[1])
+            missed = sorted(schedule.read(self._catalog.store).missed(now_s), key=lambda overdue: overdue[1])
             is_paused = self._catalog.store.get(PRUNING_PAUSED_KEY) is not None
         except _UNREADABLE:
             return ()
-        found = [_PAUSED] if is_paused else []
+        findings = [_PAUSED] if is_paused else []
         if missed:
             period, due_s = missed[0]
             advice = "it needs a quorum, free disk space and correct clocks; try `aspen snapshot create`"
             if count >= SNAPSHOTS_MAX:
                 advice = f"there are {count:,} snapshots, which is the most: delete some"
             due = f"{datetime.fromtimestamp(due_s, UTC):%Y-%m-%d %H:%M} UTC"
-            found.append(
+            findings.append(
                 conditions.SNAPSHOT_OVERDUE(
                     f"the {period} snapshot that was due at {due} has not been taken", advice
                 )
             )
         usage = self._resources.usage()
         if count and is_nearly_full(usage.blocks, usage.blocks_free):
-            some = "1 snapshot keeps" if count == 1 else f"{count:,} snapshots keep"
-            found.append(
+            keep = "1 snapshot keeps" if count == 1 else f"{count:,} snapshots keep"
+            findings.append(
                 conditions.SNAPSHOTS_HOLD_SPACE(
-                    f"{some} removed and overwritten data on the disk, so removing files may free nothing",
+                    f"{keep} removed and overwritten data on the disk, so removing files may free nothing",
                     "`aspen snapshot list` shows their space; `aspen snapshot delete` works on a full disk",
                 )
             )
-        return found
+        return findings
 
     def series(self) -> dict[str, float]:
         try:
             snapshots = self._catalog.all()
-            found = schedule.read(self._catalog.store)
+            timetable = schedule.read(self._catalog.store)
         except _UNREADABLE:
             return {}
         now_ns = self._catalog.clock.time_ns()
         series: dict[str, float] = {
             "kept": len(snapshots),
-            "overdue": len(list(found.missed(now_ns // 10**9))),
+            "overdue": len(list(timetable.missed(now_ns // 10**9))),
         }
         if snapshots:
             series["newest_age_seconds"] = max(0, now_ns - snapshots[-1].time_ns) / 10**9

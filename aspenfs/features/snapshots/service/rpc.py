@@ -123,11 +123,15 @@ class SnapshotControl:
             return {"snapshots": list(map(_described, snapshots))}
         await files.wait_reaped(self._resources)
         used = await self._measure(snapshots, Report(call))
-        described = [{**_described(one), "own_bytes": used.own[one.revision]} for one in snapshots]
-        return {"snapshots": described, "total_bytes": used.total}
+        entries = [
+            {**_described(snapshot), "own_bytes": used.own[snapshot.revision]} for snapshot in snapshots
+        ]
+        return {"snapshots": entries, "total_bytes": used.total}
 
     def _measure(self, snapshots: Sequence[Snapshot], report: Report) -> Awaitable[space.Space]:
-        return space.measure(self._resources.chunks, [one.revision for one in snapshots], report.pause)
+        return space.measure(
+            self._resources.chunks, [snapshot.revision for snapshot in snapshots], report.pause
+        )
 
     async def _delete(self, call: Call) -> Any:
         await self._store.barrier()
@@ -135,15 +139,15 @@ class SnapshotControl:
         report = Report(call)
         if not all(type(name) is str and not name.startswith("@") for name in names):
             raise errors.InvalidArgument("name the snapshots to delete: @TIME might lead to another one")
-        found = self._catalog.all() if _param(call, "all", bool) else map(self._catalog.find, names)
-        snapshots = sorted(set(found))
+        chosen = self._catalog.all() if _param(call, "all", bool) else map(self._catalog.find, names)
+        snapshots = sorted(set(chosen))
         for snapshot in snapshots:
             await self._catalog.delete(snapshot)
             await report.pause()
         while await self._catalog.drop_some():
             await report.pause()
         await self._store.committed()
-        return {"deleted": [one.name for one in snapshots]}
+        return {"deleted": [snapshot.name for snapshot in snapshots]}
 
     async def _diff(self, call: Call) -> Any:
         await self._catalog.settle()
@@ -182,7 +186,9 @@ class SnapshotControl:
         if self._is_restoring:
             raise errors.Busy("another restore is running on this node: wait for it to finish")
         is_verbose = is_verbose or is_dry_run
-        quiet = [one for one in OF_RESTORES if one == UNCHANGED or not (is_verbose or one == SKIPPED)]
+        quiet = [
+            action for action in OF_RESTORES if action == UNCHANGED or not (is_verbose or action == SKIPPED)
+        ]
         report = Report(call, quiet)
         try:
             self._is_restoring = True
@@ -205,18 +211,22 @@ class SnapshotControl:
         if (text := _param(call, "schedule", str)) is not None:
             await schedule.change(self._catalog, schedule.parse(text))
             await schedule.run(self._catalog)
-        found = schedule.read(self._store)
+        timetable = schedule.read(self._store)
         snapshots = self._catalog.all()
         periods = [
             {
                 "period": period,
                 "keep": count,
-                "snapshots": sum(one.period == period for one in snapshots),
-                "next_ns": found.due_s(period) * 10**9,
+                "snapshots": sum(snapshot.period == period for snapshot in snapshots),
+                "next_ns": timetable.due_s(period) * 10**9,
             }
-            for period, count in found.keep.items()
+            for period, count in timetable.keep.items()
         ]
-        unscheduled = [one.name for one in snapshots if one.period and one.period not in found.keep]
+        unscheduled = [
+            snapshot.name
+            for snapshot in snapshots
+            if snapshot.period and snapshot.period not in timetable.keep
+        ]
         is_paused = self._store.get(PRUNING_PAUSED_KEY) is not None
         return {"periods": periods, "no_longer_expiring": unscheduled, "pruning_paused": is_paused}
 

@@ -40,7 +40,7 @@ def parsed(shown: Sequence[bytes]) -> Chain:
 
 
 def extension(certificate: x509.Certificate, kind: type[Extension]) -> Extension | None:
-    return next((one.value for one in certificate.extensions if isinstance(one.value, kind)), None)
+    return next((entry.value for entry in certificate.extensions if isinstance(entry.value, kind)), None)
 
 
 def is_for_clients(certificate: x509.Certificate) -> bool:
@@ -57,7 +57,9 @@ def verified(shown: Chain, trusted: Chain, now: datetime) -> Chain | None:
     """
     if not pem.is_issuer(trusted[0]):
         path = trusted[:1] if shown[0] == trusted[0] else None
-    elif shown[0] in trusted or {one.issuer for one in shown} & {one.subject for one in trusted}:
+    elif shown[0] in trusted or {certificate.issuer for certificate in shown} & {
+        certificate.subject for certificate in trusted
+    }:
         path = _validated(shown, trusted, now)
     else:
         path = None
@@ -76,9 +78,10 @@ def _validated(shown: Chain, trusted: Chain, now: datetime) -> Chain:
     try:
         for authority in trusted:
             store.add_cert(crypto.X509.from_cryptography(authority))
-        own, *others = map(crypto.X509.from_cryptography, shown)
+        leaf, *others = map(crypto.X509.from_cryptography, shown)
         return [
-            one.to_cryptography() for one in crypto.X509StoreContext(store, own, others).get_verified_chain()
+            link.to_cryptography()
+            for link in crypto.X509StoreContext(store, leaf, others).get_verified_chain()
         ]
     except crypto.X509StoreContextError as error:
         raise LoginRefusal(f"the chain is invalid: {error}") from None
@@ -92,11 +95,11 @@ def _check_common_name(path: Chain) -> None:
     A login takes its name from there. OpenSSL made this check up to version 4.0, and like it this one leaves
     out a certificate that has DNS names among its alternative names.
     """
-    own, *authorities = path
-    alternatives = extension(own, x509.SubjectAlternativeName)
+    leaf, *authorities = path
+    alternatives = extension(leaf, x509.SubjectAlternativeName)
     if alternatives and alternatives.get_values_for_type(x509.DNSName):
         return
-    names = [str(one.value) for one in own.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
+    names = [str(attribute.value) for attribute in leaf.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
     for host in filter(_HOST_NAME.fullmatch, names):
         for authority in authorities:
             constraints = extension(authority, x509.NameConstraints)
@@ -106,7 +109,7 @@ def _check_common_name(path: Chain) -> None:
 
 def _allows(constraints: x509.NameConstraints, host: str) -> bool:
     def domains(subtrees: Sequence[x509.GeneralName] | None) -> list[str]:
-        return [one.value.lower() for one in subtrees or () if isinstance(one, x509.DNSName)]
+        return [subtree.value.lower() for subtree in subtrees or () if isinstance(subtree, x509.DNSName)]
 
     def is_within(domain: str) -> bool:
         """A domain with a leading dot has only its subdomains, and an empty one has all hosts."""
@@ -120,14 +123,20 @@ def _allows(constraints: x509.NameConstraints, host: str) -> bool:
 
 
 def _check_use(path: Chain, now: datetime) -> None:
-    if not all(one.not_valid_before_utc <= now <= one.not_valid_after_utc for one in path):
+    if not all(
+        certificate.not_valid_before_utc <= now <= certificate.not_valid_after_utc for certificate in path
+    ):
         raise LoginRefusal("a certificate has expired, or is not valid yet")
     usage = extension(path[0], x509.KeyUsage)
     if not all(map(is_for_clients, path)) or (usage is not None and not usage.digital_signature):
         raise LoginRefusal("the key usage does not allow the authentication of clients")
     try:
-        hashes = [one.signature_hash_algorithm for one in path[:-1]]  # the last is trusted as it is
-        is_weak = any(one and one.name in _WEAK_HASHES for one in hashes) or any(map(_has_weak_key, path))
+        hashes = [
+            certificate.signature_hash_algorithm for certificate in path[:-1]
+        ]  # the last is trusted as it is
+        is_weak = any(algorithm and algorithm.name in _WEAK_HASHES for algorithm in hashes) or any(
+            map(_has_weak_key, path)
+        )
     except UnsupportedAlgorithm:
         is_weak = True
     if is_weak:

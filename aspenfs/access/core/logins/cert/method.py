@@ -127,7 +127,7 @@ class CertLogins:
         checked_ns = self._context.clock.time_ns()  # a certificate's own start is backdated
         name, role, path = await self._match(request.caller.certificates, wanted, self._context.login_work)
         metadata = role.metadata(name, path[0])
-        chain = " ".join(base64.b64encode(one.public_bytes(Encoding.DER)).decode() for one in path)
+        chain = " ".join(base64.b64encode(link.public_bytes(Encoding.DER)).decode() for link in path)
         return Login(
             alias=common_name(path[0]),
             parameters=role,
@@ -142,7 +142,7 @@ class CertLogins:
         )
 
     async def renew(self, token: Token, caller: CallerIdentity) -> TokenParameters:
-        chain = [base64.b64decode(one) for one in token.login["chain"].split()]
+        chain = [base64.b64decode(encoded) for encoded in token.login["chain"].split()]
         if not (await self._config()).disable_binding and list(caller.certificates[:1]) != chain[:1]:
             raise errors.InvalidArgument("a renewal needs the client certificate of the login")
         try:
@@ -235,7 +235,7 @@ def _matches(shown: Sequence[bytes], rows: Mapping[str, bytes], now: datetime) -
     Raises LoginRefusal if there is none.
     """
     chain = chains.parsed(shown)
-    found = []
+    matches = []
     cause = "no role trusts the certificate"
     if not common_name(chain[0]):
         raise LoginRefusal("the certificate has not exactly one common name")
@@ -244,12 +244,12 @@ def _matches(shown: Sequence[bytes], rows: Mapping[str, bytes], now: datetime) -
         try:
             if (path := chains.verified(chain, role.trusted(), now)) is not None:
                 role.check_constraints(path[0])
-                found.append(_Match(name, role, path))
+                matches.append(_Match(name, role, path))
         except LoginRefusal as refusal:
             cause = str(refusal)
-    if not found:
+    if not matches:
         raise LoginRefusal(cause)
-    return sorted(found, key=lambda match: len(match.path) > 1)
+    return sorted(matches, key=lambda match: len(match.path) > 1)
 
 
 METHOD: Final = AuthMethodType(

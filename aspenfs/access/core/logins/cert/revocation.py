@@ -36,7 +36,7 @@ class Revocations:
 
     async def has(self, path: Chain) -> bool:
         """Returns whether a certificate of a verified path, or an authority above it, is revoked."""
-        serials = [b" %d " % one.serial_number for one in path]
+        serials = [b" %d " % certificate.serial_number for certificate in path]
         for row in self._storage.walk("crl/"):
             entry = await self._storage.get(row)
             if entry is not None and any(serial in entry.value for serial in serials):
@@ -53,7 +53,7 @@ class Revocations:
 
     async def _pkis(self) -> list[Authority]:
         mounts = self._context.mounts
-        engines = [mounts.engine(one) for one in (await mounts.table()).values() if one.type == "pki"]
+        engines = [mounts.engine(mount) for mount in (await mounts.table()).values() if mount.type == "pki"]
         return cast(list[Authority], engines)
 
     async def handle(self, name: str, request: SecretsRequest) -> SecretsResponse:
@@ -73,7 +73,7 @@ class Revocations:
             await self._storage.commit({row: None})
             return DONE
         return SecretsResponse(
-            data={"cdp": None, "serials": {one: {} for one in entry.value.decode().split()}}
+            data={"cdp": None, "serials": {serial: {} for serial in entry.value.decode().split()}}
         )
 
 
@@ -81,7 +81,7 @@ def _serials(text: str) -> bytes:
     """Returns the row for CRLs in PEM. As in Vault, their signatures and times are not checked."""
     try:
         crls = [x509.load_der_x509_crl(block.der) for block in pem.blocks(text, "crl")]
-        return b" %b " % b" ".join(b"%d" % one.serial_number for crl in crls for one in crl)
+        return b" %b " % b" ".join(b"%d" % revoked.serial_number for crl in crls for revoked in crl)
     except (ValueError, x509.InvalidVersion):
         raise errors.InvalidArgument("crl: is not a CRL in PEM") from None
 
@@ -103,6 +103,6 @@ async def _is_revoked_upward(pkis: Sequence[Authority], path: Chain) -> bool:
         return True
     if len(path) > CERTIFICATES_MAX or has_signed(last, last):
         return False
-    known = {one for pki in pkis for one in await pki.issuer_certificates()}
-    signers = [one for one in known if one not in path and has_signed(one, last)]
-    return bool(signers) and all([await _is_revoked_upward(pkis, [*path, one]) for one in signers])
+    issuers = {issuer for pki in pkis for issuer in await pki.issuer_certificates()}
+    signers = [issuer for issuer in issuers if issuer not in path and has_signed(issuer, last)]
+    return bool(signers) and all([await _is_revoked_upward(pkis, [*path, signer]) for signer in signers])

@@ -85,13 +85,13 @@ class CertRole(TokenParameters):
 
     def metadata(self, name: str, certificate: x509.Certificate) -> Mapping[str, str]:
         """Returns the metadata of a token, as Vault has it. `name` is this role's."""
-        own = chains.extension(certificate, x509.SubjectKeyIdentifier)
+        key_id = chains.extension(certificate, x509.SubjectKeyIdentifier)
         signer = chains.extension(certificate, x509.AuthorityKeyIdentifier)
         return {
             "cert_name": name,
             "common_name": common_name(certificate),
             "serial_number": str(certificate.serial_number),
-            "subject_key_id": own.digest.hex(":") if own else "",
+            "subject_key_id": key_id.digest.hex(":") if key_id else "",
             "authority_key_id": signer.key_identifier.hex(":") if signer and signer.key_identifier else "",
             **{
                 oid.replace(".", "-"): _text(der)
@@ -103,12 +103,12 @@ class CertRole(TokenParameters):
 
 def common_name(certificate: x509.Certificate) -> str:
     """Returns the subject's common name; "" if it has none, or several of which a CA may have checked one."""
-    found = _subject(certificate, NameOID.COMMON_NAME)
-    return found[0] if len(found) == 1 else ""
+    common_names = _subject(certificate, NameOID.COMMON_NAME)
+    return common_names[0] if len(common_names) == 1 else ""
 
 
 def _subject(certificate: x509.Certificate, oid: x509.ObjectIdentifier) -> list[str]:
-    return [str(one.value) for one in certificate.subject.get_attributes_for_oid(oid)]
+    return [str(attribute.value) for attribute in certificate.subject.get_attributes_for_oid(oid)]
 
 
 def _matches(value: str, pattern: str) -> bool:
@@ -126,7 +126,7 @@ def _check_oid(field: str, text: str, form: str) -> None:
 def _extension(certificate: x509.Certificate, oid: str) -> bytes | None:
     """Returns the value of an extension in DER, or None."""
     wanted = x509.ObjectIdentifier(oid)
-    return next((one.value.public_bytes() for one in certificate.extensions if one.oid == wanted), None)
+    return next((entry.value.public_bytes() for entry in certificate.extensions if entry.oid == wanted), None)
 
 
 def _text(der: bytes) -> str:

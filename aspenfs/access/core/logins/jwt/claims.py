@@ -25,7 +25,7 @@ def check_token(role: JwtRole, claims: JSON, issuer: str, now_s: float) -> None:
     if role.bound_subject and claims.get("sub") != role.bound_subject:
         raise LoginRefusal("the subject is not the role's bound_subject")
     audiences = as_list(claims.get("aud", []))
-    if role.bound_audiences and not any(one in role.bound_audiences for one in audiences):
+    if role.bound_audiences and not any(audience in role.bound_audiences for audience in audiences):
         raise LoginRefusal("no audience is among the role's bound_audiences")
     if audiences and not role.bound_audiences and role.role_type == "jwt":
         raise LoginRefusal("the token has an audience, and the role has no bound_audiences")
@@ -34,7 +34,7 @@ def check_token(role: JwtRole, claims: JSON, issuer: str, now_s: float) -> None:
 def _check_times(role: JwtRole, claims: JSON, now_s: float) -> None:
     """Checks that the token is valid now. As in Vault, a missing end or start follows from the others."""
     issued_s, start_s, end_s = (time_s(claims, name) for name in ("iat", "nbf", "exp"))
-    starts_s = [one for one in (issued_s, start_s) if one is not None]
+    starts_s = [moment_s for moment_s in (issued_s, start_s) if moment_s is not None]
     if end_s is None:
         if not starts_s:
             raise LoginRefusal("the token has none of iat, nbf and exp")
@@ -62,7 +62,7 @@ def admit(name: str, role: JwtRole, claims: JSON) -> Login:
     is_glob = role.bound_claims_type == "glob"
     for claim, allowed in role.bound_claims.items():
         values = as_list(_find(claims, claim))
-        if not any(_matches(one, value, is_glob) for one in as_list(allowed) for value in values):
+        if not any(_matches(bound, value, is_glob) for bound in as_list(allowed) for value in values):
             raise LoginRefusal(f"the claim {claim} is missing, or does not match the role's bound_claims")
     if not (user := user_of(role, claims)):
         raise LoginRefusal(f"the user claim {role.user_claim} is missing, or is no printable text")
@@ -115,28 +115,28 @@ def _groups(role: JwtRole, claims: JSON) -> Sequence[str]:
 
 
 def _metadata(role: JwtRole, claims: JSON) -> Mapping[str, str]:
-    found = {}
+    metadata = {}
     for claim, key in role.claim_mappings.items():
         value = _find(claims, claim)
         if isinstance(value, list | dict):
             raise LoginRefusal(f"the claim {claim} of claim_mappings is a list or an object")
         if value is not None:  # JSON can spell a lone surrogate, which nothing could store
-            found[key] = (
+            metadata[key] = (
                 value.encode(errors="replace").decode() if isinstance(value, str) else json.dumps(value)
             )
-    return found
+    return metadata
 
 
 def _find(claims: JSON, name: str) -> Any:
     """Returns a claim, or None. A name that begins with '/' is a JSON pointer (RFC 6901)."""
     if not name.startswith("/"):
         return claims.get(name)
-    found: Any = claims
+    value: Any = claims
     for part in name.split("/")[1:]:
-        if isinstance(found, list):
-            found = {str(index): item for index, item in enumerate(found)}
-        found = found.get(part.replace("~1", "/").replace("~0", "~")) if isinstance(found, dict) else None
-    return found
+        if isinstance(value, list):
+            value = {str(index): item for index, item in enumerate(value)}
+        value = value.get(part.replace("~1", "/").replace("~0", "~")) if isinstance(value, dict) else None
+    return value
 
 
 def _matches(allowed: Any, value: Any, is_glob: bool) -> bool:

@@ -134,9 +134,11 @@ class Issuer:
 
         def endpoint(name: str) -> str:
             # Kubernetes has no endpoints for people, and some clusters fill in a URN.
-            found = document.get(name)
+            address = document.get(name)
             is_local = url.startswith("http:")
-            return found if isinstance(found, str) and is_safe_url(found, allows_loopback=is_local) else ""
+            return (
+                address if isinstance(address, str) and is_safe_url(address, allows_loopback=is_local) else ""
+            )
 
         if not endpoint("jwks_uri"):
             raise errors.Unavailable(f"{place} has no jwks_uri with https://")

@@ -86,12 +86,12 @@ class JwtMethod:
         name = _role_name(issuer, name)
         if not token:
             raise errors.InvalidArgument("missing jwt")
-        found = await issuer.verify(token)  # first, so that a stranger learns nothing about the roles
+        token_claims = await issuer.verify(token)  # first, so that a stranger learns nothing about the roles
         role = await self._role(name)
         if role is None or role.role_type != "jwt":
             raise LoginRefusal("the role does not exist, or its role_type is not jwt")
-        claims.check_token(role, found, issuer.config.issuer, self._context.clock.time_ns() / 1e9)
-        return await self._admit(name, role, found)
+        claims.check_token(role, token_claims, issuer.config.issuer, self._context.clock.time_ns() / 1e9)
+        return await self._admit(name, role, token_claims)
 
     async def _admit(self, name: str, role: JwtRole, found: JSON) -> Login:
         """Returns the login of a valid token. The groups that it lacks end first, since it may be refused."""

@@ -125,9 +125,9 @@ class OidcFlow:
         try:
             provider = await issuer.provider()
             tokens = await self._exchange(issuer, provider, begun, code)
-            found = await issuer.verify(str(tokens.get("id_token")))
-            await self._check_id_token(issuer.config, role, begun, found)
-            return {**await self._user_info(issuer, provider, tokens, found["sub"]), **found}
+            id_claims = await issuer.verify(str(tokens.get("id_token")))
+            await self._check_id_token(issuer.config, role, begun, id_claims)
+            return {**await self._user_info(issuer, provider, tokens, id_claims["sub"]), **id_claims}
         finally:
             self._exchanges -= 1
 
@@ -172,8 +172,8 @@ class OidcFlow:
         try:
             return json_of(url, answer, (secret, quote_plus(secret), basic, form["code_verifier"], code))
         except errors.Unavailable as error:
-            told = UNREACHABLE if answer.status in _GATEWAY_ERRORS else ""
-            raise LoginRefusal(f"the code could not be exchanged: {error}", answer=told) from None
+            public_cause = UNREACHABLE if answer.status in _GATEWAY_ERRORS else ""
+            raise LoginRefusal(f"the code could not be exchanged: {error}", answer=public_cause) from None
 
     async def _check_id_token(self, config: JwtConfig, role: JwtRole, begun: BegunLogin, found: JSON) -> None:
         """Applies OpenID Connect Core §3.1.3.7."""
@@ -200,8 +200,8 @@ class OidcFlow:
             headers = {"authorization": f"Bearer {token}"}
             with suppress(errors.Unavailable):
                 answer = await issuer.fetch(url, ca_pem=issuer.config.oidc_discovery_ca_pem, headers=headers)
-                if (found := json_of(url, answer)).get("sub") == subject:  # Core §5.3.2
-                    return found
+                if (user_claims := json_of(url, answer)).get("sub") == subject:  # Core §5.3.2
+                    return user_claims
         return {}
 
     async def _derive(self, purpose: str, seed: bytes) -> bytes:
@@ -219,7 +219,7 @@ def allows_redirect(role: JwtRole, uri: str) -> bool:
     """Whether a role lists `uri`. On loopback the port is free, since a program picks it (RFC 8252 §7.3)."""
     wanted = _without_port(uri)
     return role.role_type == "oidc" and any(
-        wanted == _without_port(one) for one in role.allowed_redirect_uris
+        wanted == _without_port(allowed) for allowed in role.allowed_redirect_uris
     )
 
 

@@ -58,11 +58,11 @@ class JwtRole(TokenParameters):
 
 def changed(role: JwtRole, data: JSON) -> JwtRole:
     """Returns `role` with the fields of `data`. Raises InvalidArgument if the result is no valid role."""
-    own: dict[str, Any] = {
+    jwt_fields: dict[str, Any] = {
         name: read(data, name) for name, read in _READERS.items() if data.get(name) is not None
     }
     rest = {name: value for name, value in data.items() if name not in _READERS}
-    role = replace(role_fields.changed(role, rest, _OLDER), **own)
+    role = replace(role_fields.changed(role, rest, _OLDER), **jwt_fields)
     role = replace(
         role, role_type=role.role_type or "oidc", bound_claims_type=role.bound_claims_type or "string"
     )
@@ -80,7 +80,7 @@ def changed(role: JwtRole, data: JSON) -> JwtRole:
     if role.role_type == "jwt" and not any(bounds):
         raise errors.InvalidArgument("must have at least one bound constraint when creating/updating a role")
     kinds = str if role.bound_claims_type == "glob" else str | int | float
-    if not all(isinstance(one, kinds) for value in role.bound_claims.values() for one in as_list(value)):
+    if not all(isinstance(bound, kinds) for value in role.bound_claims.values() for bound in as_list(value)):
         raise errors.InvalidArgument(
             "bound_claims: a value is a text, a number, true or false, or a list of these; a glob is a text. "
             "Name a nested claim by a JSON pointer, such as /kubernetes.io/namespace"
@@ -111,15 +111,15 @@ def _mappings(data: JSON, name: str) -> Mapping[str, str]:
     """Returns the metadata key for each claim, from an object or from texts of the form CLAIM=KEY."""
     pairs = as_list(data[name])
     if all(isinstance(pair, str) and "=" in pair and not pair.startswith("{") for pair in pairs):
-        found: JSON = dict(pair.split("=", 1) for pair in pairs)
+        mappings: JSON = dict(pair.split("=", 1) for pair in pairs)
     else:
-        found = _object(data, name)
-    keys = [fields.text({name: key}, name) for key in found.values()]
+        mappings = _object(data, name)
+    keys = [fields.text({name: key}, name) for key in mappings.values()]
     if "role" in keys or "" in keys or len(set(keys)) < len(keys):
         raise errors.InvalidArgument(
             f"{name}: each claim needs a metadata key of its own, and 'role' is taken"
         )
-    return dict(zip(found, keys, strict=True))
+    return dict(zip(mappings, keys, strict=True))
 
 
 _READERS: Final = {"bound_claims": _object, "claim_mappings": _mappings, **dict.fromkeys(_LEEWAYS, _leeway)}

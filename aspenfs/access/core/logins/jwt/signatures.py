@@ -77,7 +77,7 @@ def from_jwks(document: JSON, configured: Sequence[str]) -> Sequence[Verificatio
     import jwt
 
     listed = document.get("keys")
-    found = []
+    keys = []
     if not isinstance(listed, list) or len(listed) > KEYS_MAX:
         raise errors.Unavailable(f"the answer is no key set with at most {KEYS_MAX} keys")
     for jwk in listed:
@@ -87,8 +87,8 @@ def from_jwks(document: JSON, configured: Sequence[str]) -> Sequence[Verificatio
                 key = jwt.PyJWK(jwk).key
                 algorithms = _algorithms(key, configured, jwk.get("alg"))
                 if algorithms and "verify" in jwk.get("key_ops", ["verify"]):
-                    found.append(VerificationKey(key, algorithms, jwk.get("kid")))
-    return found
+                    keys.append(VerificationKey(key, algorithms, jwk.get("kid")))
+    return keys
 
 
 def verified_claims(token: str, keys: Sequence[VerificationKey]) -> JSON | None:
