@@ -44,8 +44,8 @@ class LoginKeys(AbstractContextManager["LoginKeys"]):
         """Has nothing to close, since each request has its own connection."""
 
     def get(self, key: bytes, *, revision: int = 0) -> KeyRecord | None:
-        found = self._call("get", {"key": key, "revision": revision}).items
-        return _record(found[0]) if found else None
+        records = self._call("get", {"key": key, "revision": revision}).items
+        return _record(records[0]) if records else None
 
     def put(self, key: bytes, value: bytes) -> int:
         """Returns the new revision."""
@@ -97,7 +97,8 @@ class LoginKeys(AbstractContextManager["LoginKeys"]):
 
     def _call(self, method: str, params: Mapping[str, object], wait_s: float = 0) -> ControlResponse:
         sent = {
-            name: b64encode(one).decode() if isinstance(one, bytes) else one for name, one in params.items()
+            name: b64encode(value).decode() if isinstance(value, bytes) else value
+            for name, value in params.items()
         }
         # An earlier page's request may have renewed the token.
         login = saved_logins.load().logins.get(self._login.address, self._login)

@@ -32,14 +32,14 @@ class KeyParam(PathType):
     ) -> list[CompletionItem]:
 
         typed = os.fsencode(incomplete)
-        found: dict[str, None] = {}
+        completions: dict[str, None] = {}
         try:
             with completion_client(ctx) as client:
                 for record in client.range(typed, prefix_end(typed), limit=COMPLETIONS_MAX, keys_only=True):
                     head, slash, _ = record.key[len(typed) :].partition(b"/")
                     key = typed + head + slash
                     if escape_bytes(key) == key.decode("utf-8", "replace"):  # what a shell can type
-                        found[escape_bytes(key)] = None
+                        completions[escape_bytes(key)] = None
         except AspenError:
             return []  # no daemon: nothing to offer, and no place to say why
-        return [CompletionItem(key) for key in found]
+        return [CompletionItem(key) for key in completions]

@@ -75,11 +75,11 @@ def history(
             note_end_of_undo(node)
             return
         if isinstance(client, ControlClient):
-            found = history_items(client, start, end)
+            values = history_items(client, start, end)
         else:
-            found = client.history(start, is_prefix=prefix)
+            values = client.history(start, is_prefix=prefix)
         lacks_writer = False
-        for name, items in groupby(found, lambda item: item["record"][0]):
+        for name, items in groupby(values, lambda item: item["record"][0]):
             if not (as_json or count):
                 print_bytes(
                     [_LINE.format("REVISION", "WRITTEN", "STATE", "SIZE", "VALUE", "WRITER").encode()]

@@ -231,7 +231,7 @@ def record_json(record: KeyRecord) -> dict[str, Any]:
 
 def last_values(client: ControlClient, start: bytes, end: bytes) -> Iterator[tuple[KeyRecord, int]]:
     """Yields the values of the keys in [start, end), each with the revision at which it has ended, or 0."""
-    return ((KeyRecord(*one["record"][:8]), one["ended"]) for one in history_items(client, start, end))
+    return ((KeyRecord(*value["record"][:8]), value["ended"]) for value in history_items(client, start, end))
 
 
 def history_items(client: ControlClient, start: bytes, end: bytes) -> Iterator[dict[str, Any]]:
@@ -500,13 +500,13 @@ def cas(
             if as_json:
                 print_json({"succeeded": True} | json_bytes("key", name) | {"revision": result["revision"]})
             return
-        found = client.get(name, revision=result["revision"])  # what the compare saw, not what came after it
+        record = client.get(name, revision=result["revision"])  # what the compare saw, not what came after it
         if as_json:
-            print_json({"succeeded": False, "found": None if found is None else record_json(found)})
-        elif found is not None and found.value is not None:
-            print_bytes([found.value])
+            print_json({"succeeded": False, "found": None if record is None else record_json(record)})
+        elif record is not None and record.value is not None:
+            print_bytes([record.value])
         flush()
-        state = "absent" if found is None else f"at revision {found.mod_revision}, version {found.version}"
+        state = "absent" if record is None else f"at revision {record.mod_revision}, version {record.version}"
         raise Failure(
             f"{escape_bytes(name)}: compare failed: it is {state}, not {wanted}",
             advice="read it again before you retry; nothing was changed",

@@ -114,10 +114,10 @@ def keepalive(settings: GlobalOptions, lease_id: int, once: bool, as_json: bool)
 def list_(settings: GlobalOptions, as_json: bool) -> None:
     """List all leases with the time that they have left."""
     with failures(), settings.client() as client:
-        found = [one for page in client.call("lease.list").items for one in page]
+        leases = [lease for page in client.call("lease.list").items for lease in page]
         if not as_json:
             print_bytes([f"{'LEASE':>20}  {'TTL':>10}  {'LEFT':>10}\n".encode()])
-        for lease_id, ttl_ms, left_ms in found:
+        for lease_id, ttl_ms, left_ms in leases:
             if as_json:
                 print_json({"lease": lease_id, "ttl_ms": ttl_ms, "remaining_ms": left_ms})
             else:

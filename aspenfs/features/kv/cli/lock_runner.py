@@ -212,9 +212,9 @@ class LockRunner:
 
 def _in_session() -> list[int]:
     """Returns the pids of the descendants that are in this process's session."""
-    found = []
+    pids = []
     for pid in descendants.find():
         with contextlib.suppress(ProcessLookupError):
             if os.getsid(pid) == os.getsid(0):
-                found.append(pid)
-    return found
+                pids.append(pid)
+    return pids

@@ -77,7 +77,9 @@ def txn(settings: GlobalOptions, file: str | None, as_json: bool) -> None:
             raise click.UsageError(f"{file or 'stdin'}: {error}") from None
         if not then and not else_:
             raise click.UsageError(f'{file or "stdin"}: nothing to do: no "then" and no "else"')
-        written = dict.fromkeys(os.fsdecode(one["key"]) for one in (*then, *else_) if one["op"] == "put")
+        written = dict.fromkeys(
+            os.fsdecode(clause["key"]) for clause in (*then, *else_) if clause["op"] == "put"
+        )
         paths = [(KeyParam(Use.CREATE), key) for key in written]
         with with_advice(click.get_current_context(), paths), settings.client() as client:
             result = txn_result(client.txn(compares, then, else_))
@@ -104,7 +106,7 @@ def _show(result: TxnResult, operations: Sequence[Body], as_json: bool) -> None:
         for operation, (key_count, records) in zip(operations, result.results, strict=True):
             body: Body = {"op": operation["op"]}
             if operation["op"] in ("get", "range"):
-                body["records"] = [record_json(one) for one in records]
+                body["records"] = [record_json(record) for record in records]
             elif key_count is not None:
                 body["deleted"] = key_count
             responses.append(body)
@@ -116,5 +118,5 @@ def _show(result: TxnResult, operations: Sequence[Body], as_json: bool) -> None:
         subject = escape_bytes(operation["key"] if "key" in operation else operation["start"])
         count = "" if key_count is None else f": {key_count}"
         print_bytes([f"{branch} {operation['op']} {subject}{count}\n".encode()])
-        for one in records:
-            print_bytes([f"  {escape_bytes(one.key)} {escape_bytes(one.value or b'')}\n".encode()])
+        for record in records:
+            print_bytes([f"  {escape_bytes(record.key)} {escape_bytes(record.value or b'')}\n".encode()])

@@ -94,10 +94,10 @@ def _lines(text: str) -> Iterator[str]:
         line = line.rstrip("\r")
         start = 0
         if "\r" in line:
-            for found in _QUOTED_OR_RETURN.finditer(line):
-                if found[0] == "\r":
-                    yield line[start : found.start()]
-                    start = found.end()
+            for match in _QUOTED_OR_RETURN.finditer(line):
+                if match[0] == "\r":
+                    yield line[start : match.start()]
+                    start = match.end()
         yield line[start:]
 
 

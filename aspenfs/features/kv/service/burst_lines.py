@@ -109,21 +109,21 @@ class _WritersBursts:
         series = {KEYS + line.name: line for line in self.lines if line.times > 1}
         candidates: list[tuple[Change, set[bytes]]] = []  # a line for each burst, and its rows
         while steps and steps[-1].time_ns >= since_ns:
-            taken = await take_last_burst(self._timeline, steps)
-            changed = await self._changed_rows(taken)
+            burst_steps = await take_last_burst(self._timeline, steps)
+            changed = await self._changed_rows(burst_steps)
             if not changed:
                 continue
             name = self._common_name(list(changed))
-            burst = await self._burst(name, taken, changed)
-            self._bursts.update((step.time_ns, burst) for step in taken)
+            burst = await self._burst(name, burst_steps, changed)
+            self._bursts.update((step.time_ns, burst) for step in burst_steps)
             if len(changed) > 1:
                 self._deployed.update(row for row in changed if _overlaps(series.get(row), changed[row]))
-            line = await self._line(name, taken[-1], changed)
+            line = await self._line(name, burst_steps[-1], changed)
             candidates.append((line._replace(burst=burst), set(changed)))
         unfolded = {row for row in self._deployed if series[row].times <= _DEPLOYMENTS_LISTED_MAX}
         folded = series.keys() - unfolded
         own_lines = [line for line, rows in candidates if not rows <= folded]
-        listed = {one.command for one in map(self.burst_of, self.lines) if one}
+        listed = {listed_burst.command for listed_burst in map(self.burst_of, self.lines) if listed_burst}
         return [line for line in own_lines if line.burst and line.burst.command not in listed]
 
     async def _heartbeat_rows(self) -> set[bytes]:
@@ -145,11 +145,11 @@ class _WritersBursts:
         for step in steps:
             by_row[step.row].append(step)
         changed = {}
-        for row, own in by_row.items():
+        for row, row_steps in by_row.items():
             await self._timeline.pace()
-            _, before, after = self._timeline.difference(own)
+            _, before, after = self._timeline.difference(row_steps)
             if not is_same(before, after) and not is_transient(row, before, after):
-                changed[row] = own
+                changed[row] = row_steps
         return changed
 
     def _common_name(self, rows: list[bytes]) -> bytes:
@@ -162,12 +162,12 @@ class _WritersBursts:
     async def _burst(self, name: bytes, steps: list[Step], changed: dict[bytes, list[Step]]) -> Burst:
         revisions = [step.revision for step in steps if is_in(name, step.row)]
         created = []
-        for row, own in sorted(changed.items()):
+        for row, row_steps in sorted(changed.items()):
             await self._timeline.pace()
-            if not await self._timeline.existed(row, own[0].revision):
+            if not await self._timeline.existed(row, row_steps[0].revision):
                 created.append(name_of(row))
-        kept = await self._heartbeats_within(name, revisions[0], revisions[-1])
-        command = rewind_command(name, revisions[0], revisions[-1], kept)
+        heartbeats = await self._heartbeats_within(name, revisions[0], revisions[-1])
+        command = rewind_command(name, revisions[0], revisions[-1], heartbeats)
         return Burst(command, len(changed), tuple(created))
 
     async def _heartbeats_within(self, name: bytes, first: int, last: int) -> list[bytes]:

@@ -84,7 +84,7 @@ class _GrowingBurst:
             return True
         if len(transaction) != 2 or not _is_rename(transaction):
             return False
-        target, source = sorted(transaction, key=lambda one: one.is_deletion)
+        target, source = sorted(transaction, key=lambda part: part.is_deletion)
         return is_backup(source.row, target.row) and source.row in self._first_steps
 
     async def prepend(self, transaction: Sequence[Step]) -> None:

@@ -83,8 +83,8 @@ class KeyHistories:
     def values_of(self, change: Change) -> tuple[bytes, bytes] | None:
         """Returns a key's value before and after a change; None unless the caller may read both."""
         values = self._readable(change.name, self._values(change.name))
-        before = [one.record.value for one in values if one.ended == change.first]
-        after = [one.record.value for one in values if one.record.mod_revision == change.last]
+        before = [value.record.value for value in values if value.ended == change.first]
+        after = [value.record.value for value in values if value.record.mod_revision == change.last]
         if change.action == CREATED:
             before = [b""]
         elif change.action == DELETED:
@@ -105,7 +105,7 @@ class KeyHistories:
     def _changes(self, key: bytes, query: ChangeQuery) -> list[Change]:
         """Returns a key's changes, the oldest first."""
         values = self._values(key)
-        shown = {one.record.mod_revision for one in self._readable(key, values)}
+        shown = {value.record.mod_revision for value in self._readable(key, values)}
         changes: list[Change] = []
         created_ns = 0
         former: PastValue | None = None
@@ -148,7 +148,7 @@ class KeyHistories:
         """Whether the list has the deletion of a key at the revision `deleted`."""
         if not query.has_name(key):
             return False
-        return any(one.ended == deleted for one in self._readable(key, self._values(key)))
+        return any(value.ended == deleted for value in self._readable(key, self._values(key)))
 
     def _deleted_ns(self, ending: Ending) -> int:
         return time_in(ending.by) or self._tree.deletion_times.time_ns(ending)
@@ -228,5 +228,5 @@ def _join_save(changes: list[Change], write: Change, *, is_same: bool) -> None:
         changes.append(write._replace(action=CHANGED, first=removal.first))
         return
     # Nothing has changed, so this save must not keep the last real change from being undone.
-    at = max(at for at, one in enumerate(changes) if one.action in (CREATED, CHANGED))
+    at = max(at for at, change in enumerate(changes) if change.action in (CREATED, CHANGED))
     changes[at] = changes[at]._replace(last=write.last)

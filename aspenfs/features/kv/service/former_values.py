@@ -42,7 +42,7 @@ def at_time(values: list[PastValue], time_ns: int, ended_ns: Callable[[PastValue
 
 def at_revision(store: Store, key: bytes, values: list[PastValue], revision: int) -> Former:
     """Raises FutureRevision."""
-    lasting = [one for one in values if not one.ended or one.ended > revision]
+    lasting = [value for value in values if not value.ended or value.ended > revision]
     try:
         record = store.get(KEYS + key, revision=revision)
     except errors.Compacted:

@@ -125,12 +125,12 @@ class RewindPlan:
         return [step for step in steps if step.revision <= self._through and step.writer == first_writer]
 
     async def _reset(self, row: bytes, revision: int) -> None:
-        now = self._store.get(row)
-        if now is not None:
-            now = now._replace(value=b"")  # the plan holds all its rows in memory
-        then = self.timeline.before(row, revision)
-        deletes_name = then is None and not await self.timeline.existed(row, revision)
-        self.resets[row] = Reset(row, revision, now, then, deletes_name)
+        present = self._store.get(row)
+        if present is not None:
+            present = present._replace(value=b"")  # the plan holds all its rows in memory
+        former = self.timeline.before(row, revision)
+        deletes_name = former is None and not await self.timeline.existed(row, revision)
+        self.resets[row] = Reset(row, revision, present, former, deletes_name)
         self.staying.pop(row, None)
 
     async def _plan_folders_of(self, reset: Reset) -> None:
@@ -148,10 +148,10 @@ class RewindPlan:
             ):
                 continue  # the value has also lain in the folder as it is restored
             planned = folder_reset.then if folder_reset else self._store.get(folder)
-            then = self.timeline.before(folder, reset.revision)
-            if then is not None and planned is None and not folder_reset:
+            former = self.timeline.before(folder, reset.revision)
+            if former is not None and planned is None and not folder_reset:
                 await self._reset(folder, reset.revision)
-            elif is_closed(then) and not is_same(planned, then):
+            elif is_closed(former) and not is_same(planned, former):
                 when = "after the rollback" if folder_reset else "now"
                 self.objections[folder] = f"it was closed at that time, and may have other readers {when}"
 

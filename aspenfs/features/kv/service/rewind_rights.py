@@ -239,14 +239,19 @@ class RewindRights:
 
     def _may_change_in_place(self, reset: Reset) -> bool:
         """Whether write(2), chmod(2), chgrp(1) and setxattr(2) are enough."""
-        row, _, now, then, _ = reset
-        present = self._ownership(row, now)
-        former = self._ownership(row, then)
-        if now is None or then is None or stat.S_ISLNK(present.mode) or stat.S_ISLNK(former.mode):
+        row, _, present_row, former_row, _ = reset
+        present = self._ownership(row, present_row)
+        former = self._ownership(row, former_row)
+        if (
+            present_row is None
+            or former_row is None
+            or stat.S_ISLNK(present.mode)
+            or stat.S_ISLNK(former.mode)
+        ):
             return False
-        if not is_folder(row) and lasting(now) == lasting(then):
+        if not is_folder(row) and lasting(present_row) == lasting(former_row):
             return self._may(os.W_OK, present)
-        is_own = present.uid == former.uid == self._user.uid and _makers(now) == _makers(then)
+        is_own = present.uid == former.uid == self._user.uid and _makers(present_row) == _makers(former_row)
         # chmod(2) drops the set-group-ID bit for a user outside the group.
         keeps_group = former.gid == present.gid and not former.mode & ~present.mode & stat.S_ISGID
         return is_own and (former.gid in self._user.groups or keeps_group)
@@ -260,7 +265,7 @@ class RewindRights:
         return passes_sticky_bit and self._may(os.W_OK | os.X_OK, parent)
 
     def _may_create(self, reset: Reset, plan: RewindPlan) -> bool:
-        row, _, _, then, _ = reset
+        row, _, _, former_row, _ = reset
         folder = _folder_of(row)
         if is_folder(row):
             namesake = KEYS + name_of(row).removesuffix(b"/")
@@ -271,9 +276,9 @@ class RewindRights:
         if not self._remains(folder, plan):
             return False  # it would come back without a marker, and so as the daemon's user's
         parent = self._parent(folder, plan)
-        former = self._ownership(row, then)
+        former = self._ownership(row, former_row)
         inherits_group = parent.mode & stat.S_ISGID and parent.gid == former.gid
-        is_own = then is not None and former.uid == self._user.uid and not any(_makers(then))
+        is_own = former_row is not None and former.uid == self._user.uid and not any(_makers(former_row))
         has_group = former.gid in self._user.groups or bool(inherits_group)
         return is_own and has_group and self._may(os.W_OK | os.X_OK, parent)
 

@@ -88,30 +88,42 @@ class Rewriter:
         would open the key again, and commits if the key is still `now`.
         """
         space = self._space
-        then = value.record
+        former = value.record
         # The present key is updated in place, unless either side is a symbolic link: then it is made anew.
-        kept = None if now is None or is_symlink(now) or is_symlink(then) else now
+        updated = None if now is None or is_symlink(now) or is_symlink(former) else now
         directories = self._directories(key, value.ended - 1) if now is None else {}
-        missing = {prefix: one for prefix, one in directories.items() if not space.is_stored(prefix)}
-        notes = [note for prefix in missing if (note := self._note_on(prefix, missing[prefix], value))]
+        missing_directories = {
+            prefix: ownership for prefix, ownership in directories.items() if not space.is_stored(prefix)
+        }
+        notes = [
+            note
+            for prefix in missing_directories
+            if (note := self._note_on(prefix, missing_directories[prefix], value))
+        ]
         attributes = stamp(space.clock.time_ns())
-        if kept is None:
+        if updated is None:
             names = (MODE, TYPE) if self._user else (MODE, TYPE, UID, GID, MAKER, CREATOR)
             attributes |= {
-                name: one for name, one in then.attributes.items() if name in names or name.startswith(XATTR)
+                name: setting
+                for name, setting in former.attributes.items()
+                if name in names or name.startswith(XATTR)
             }
-        elif replaced := self._replaced_rights(key, value, kept):
-            attributes |= self._changes_to(replaced, kept)
+        elif replaced := self._replaced_rights(key, value, updated):
+            attributes |= self._changes_to(replaced, updated)
             notes.append("it gets back the mode and owner that it had before another file replaced it")
-        change = [delete(KEYS + key)] if now is not kept else []
-        change.append(update(KEYS + key, then.value, 0, attributes))
+        change = [delete(KEYS + key)] if now is not updated else []
+        change.append(update(KEYS + key, former.value, 0, attributes))
         compares, change = (
-            self._as_user(self._user, change, missing) if self._user else self._as_root(change, missing)
+            self._as_user(self._user, change, missing_directories)
+            if self._user
+            else self._as_root(change, missing_directories)
         )
-        attributes = next(one[4] for one in change if one[0] == UPDATE)  # with the owner that it gets
-        owner = self._owner({**kept.attributes, **attributes} if kept else attributes)
-        reopen = self._reopen_directories(missing, change)
-        if not is_symlink(then):
+        attributes = next(
+            operation[4] for operation in change if operation[0] == UPDATE
+        )  # with the owner that it gets
+        owner = self._owner({**updated.attributes, **attributes} if updated else attributes)
+        reopen = self._reopen_directories(missing_directories, change)
+        if not is_symlink(former):
             narrowed = self._within(owner, self._limits(key, value, directories))
             if narrowed != owner:
                 mode = stat.S_IMODE(narrowed.mode)
@@ -119,10 +131,10 @@ class Rewriter:
                 attributes[MODE] = mode
                 notes.append(f"its mode becomes {mode:04o}, so that the value gets no new readers")
             path = path_of(key, is_directory=space.is_stored(key + b"/"))
-            for_former_readers = self._reopen(path, narrowed, self._owner(then.attributes))
+            for_former_readers = self._reopen(path, narrowed, self._owner(former.attributes))
             reopen += for_former_readers or self._reopen(path, narrowed, owner)
         revision = await self._commit(key, now, compares, change)
-        self._made.update(missing)
+        self._made.update(missing_directories)
         return Rewritten(revision, notes, reopen)
 
     async def delete(self, key: bytes, now: Record) -> int:
@@ -168,7 +180,9 @@ class Rewriter:
         arrived = value.ended
         if value.ending.is_deletion:
             values = store.past_values(KEYS + key, whole=True)
-            arrived = min(one.record.create_revision for one in values if one.record.mod_revision > arrived)
+            arrived = min(
+                past.record.create_revision for past in values if past.record.mod_revision > arrived
+            )
         try:
             successor = now if now.mod_revision == arrived else store.get(KEYS + key, revision=arrived)
         except errors.Compacted:
@@ -188,11 +202,11 @@ class Rewriter:
         self, missing: dict[bytes, Ownership | None], change: list[Operation]
     ) -> list[str]:
         commands = []
-        for _, marker, _, _, attributes in sorted(one for one in change if one[0] == PUT):
+        for _, marker, _, _, attributes in sorted(operation for operation in change if operation[0] == PUT):
             prefix = marker[len(MARKERS) :]
-            made = directory_ownership(attributes, self._space.uid, self._space.gid)
-            wanted = missing.get(prefix) or made._replace(mode=stat.S_IFDIR | 0o755)
-            commands += self._reopen([level.name for level in levels(prefix)], made, wanted)
+            created = directory_ownership(attributes, self._space.uid, self._space.gid)
+            wanted = missing.get(prefix) or created._replace(mode=stat.S_IFDIR | 0o755)
+            commands += self._reopen([level.name for level in levels(prefix)], created, wanted)
         return commands
 
     def _reopen(self, names: list[bytes], got: Ownership, wanted: Ownership) -> list[str]:
@@ -206,7 +220,10 @@ class Rewriter:
             commands.append(f"chmod {stat.S_IMODE(wanted.mode):04o}")
         needs_root = self._user is not None and (has_other_owner or self._user.uid != got.uid)
         sudo = "sudo " if needs_root else ""
-        return [command_line(sudo + one, b"/".join([self._mountpoint(), b"kv", *names])) for one in commands]
+        return [
+            command_line(sudo + command, b"/".join([self._mountpoint(), b"kv", *names]))
+            for command in commands
+        ]
 
     def _owner(self, attributes: Attributes) -> Ownership:
         return file_ownership(attributes, self._space.uid, self._space.gid)
@@ -214,15 +231,15 @@ class Rewriter:
     def _directories(self, key: bytes, revision: int) -> dict[bytes, Ownership | None]:
         """Returns the directories of a key as they were, or None from the first one that is unknown."""
         rights = self._rights
-        found = dict[bytes, Ownership | None]()
+        directories = dict[bytes, Ownership | None]()
         is_known = True
         path = directories_of(place_of(key)[0])
         if rights.may_have_been_directory(key + b"/", revision, if_compacted=False):
             path.append(key + b"/")
         for prefix in path:
             is_known = is_known and rights.is_known(prefix, revision)
-            found[prefix] = rights.ownership(rights.marker_at(prefix, revision)) if is_known else None
-        return found
+            directories[prefix] = rights.ownership(rights.marker_at(prefix, revision)) if is_known else None
+        return directories
 
     def _note_on(self, prefix: bytes, then: Ownership | None, value: PastValue) -> str:
         is_exact = value.ended > self._rights.known_from or self._rights.marker_at(prefix, value.ended - 1)
@@ -238,14 +255,14 @@ class Rewriter:
         """Returns the modes beyond whose readers a value must not go."""
         space = self._space
         limits = [self._owner(value.record.attributes)]
-        for prefix, then in directories.items():
-            is_other = prefix not in self._made and space.is_stored(prefix) and then != self._now(prefix)
-            if is_other and (then is None or then.mode & _SEARCHABLE != _SEARCHABLE):
+        for prefix, former in directories.items():
+            is_other = prefix not in self._made and space.is_stored(prefix) and former != self._now(prefix)
+            if is_other and (former is None or former.mode & _SEARCHABLE != _SEARCHABLE):
                 limits.append(_PRIVATE)
         if value.has_left:
             values = space.store.past_values(KEYS + key, whole=True)
-            later = [one.ending for one in reversed(values) if one.ended >= value.ended]
-            moves = [(one.moved_to, one.revision) for one in later if one and one.moved_to]
+            later = [past.ending for past in reversed(values) if past.ended >= value.ended]
+            moves = [(ending.moved_to, ending.revision) for ending in later if ending and ending.moved_to]
             if moves:
                 target, moved = min(moves, key=lambda move: is_backup(KEYS + key, move[0]))
                 exists = space.head(target) is not None
@@ -261,15 +278,19 @@ class Rewriter:
             if is_that_file and value.ending and value.ending.is_deletion and value.ending.moved_to == b"":
                 directories = self._rights.directories_at(target[len(KEYS) :], value.ended - 1)
                 was_open = directories is not None and all(
-                    key.startswith(prefix) or then.mode & _SEARCHABLE == _SEARCHABLE
-                    for prefix, then in directories.items()
+                    key.startswith(prefix) or former.mode & _SEARCHABLE == _SEARCHABLE
+                    for prefix, former in directories.items()
                 )
                 return self._owner(value.record.attributes) if was_open else _PRIVATE
         return _PRIVATE
 
     def _readers_at(self, target: bytes, key: bytes) -> Ownership:
         """Returns the mode of the key to which `key` was renamed, if no other directory closes that."""
-        others = (one for one in directories_of(place_of(target[len(KEYS) :])[0]) if not key.startswith(one))
+        others = (
+            prefix
+            for prefix in directories_of(place_of(target[len(KEYS) :])[0])
+            if not key.startswith(prefix)
+        )
         is_open = all(self._now(prefix).mode & _SEARCHABLE == _SEARCHABLE for prefix in others)
         return (
             self._owner(record.attributes) if is_open and (record := self._space.head(target)) else _PRIVATE
@@ -283,9 +304,9 @@ class Rewriter:
     ) -> tuple[list[Compare], list[Operation]]:
         space = self._space
         markers = []
-        for prefix, then in missing.items():
-            if then != self._rights.ownership(None):
-                mode, uid, gid = then or (stat.S_IRWXU, space.uid, space.gid)
+        for prefix, former in missing.items():
+            if former != self._rights.ownership(None):
+                mode, uid, gid = former or (stat.S_IRWXU, space.uid, space.gid)
                 attributes = {MODE: stat.S_IMODE(mode), UID: uid, GID: gid, MTIME: space.clock.time_ns()}
                 markers.append(put(MARKERS + prefix, b"", 0, attributes))
         return [absent(MARKERS + prefix) for prefix in missing], [*markers, *change]
@@ -295,11 +316,11 @@ class Rewriter:
     ) -> tuple[list[Compare], list[Operation]]:
         checked = UserTransaction(self._rights, user)
         change = checked.branch(change)
-        for _, marker, _, _, attributes in (one for one in change if one[0] == PUT):
-            made = directory_ownership(attributes, user.uid, user.gid)
-            then = missing.get(marker[len(MARKERS) :]) or _PRIVATE
+        for _, marker, _, _, attributes in (operation for operation in change if operation[0] == PUT):
+            created = directory_ownership(attributes, user.uid, user.gid)
+            former = missing.get(marker[len(MARKERS) :]) or _PRIVATE
             attributes[MODE] = stat.S_IMODE(
-                _narrowed(made._replace(mode=then.mode | stat.S_IRWXU), then, 0o077)
+                _narrowed(created._replace(mode=former.mode | stat.S_IRWXU), former, 0o077)
             )
         return list(checked.guards), change
 

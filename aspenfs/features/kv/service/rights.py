@@ -34,15 +34,15 @@ class LocalKeyRights(ResourceRights):
         owners = [self._rights.ownership(space.marker(place_of(key)[0]))]
         if record := space.store.get(KEYS + key):
             owners.append(file_ownership(record.attributes, space.uid, space.gid))
-        return [name for one in owners for name in (str(one.uid), f"@{one.gid}")]
+        return [name for owner in owners for name in (str(owner.uid), f"@{owner.gid}")]
 
     async def verdicts(self, credential: Credential, path: str) -> Sequence[ActionVerdict]:
         if (user := credential.user) is None or not path.startswith("kv/"):
             return ()
         if user.uid in (0, self._owner):
             return [
-                ActionVerdict(name, "socket", decide(UNRESTRICTED, one, path, _OPERATOR))
-                for name, one in _ACTIONS.items()
+                ActionVerdict(name, "socket", decide(UNRESTRICTED, operation, path, _OPERATOR))
+                for name, operation in _ACTIONS.items()
             ]
         if self._rights is None:
             return ()

@@ -247,14 +247,16 @@ class KeyMethods:
         params = call.params
         start, end = key_range(params)
         limit = int_param(params, "limit", 0)
-        asked = int_param(params, "revision", 0)
+        requested_revision = int_param(params, "revision", 0)
         keys_only = param(params, "keys_only", bool, False)
         sizes_only = param(params, "sizes_only", bool, False)
         is_bare = keys_only or sizes_only
         revision = await self._store.barrier(REVISION)
-        if asked > revision:
-            raise errors.FutureRevision(f"revision {asked} is not there yet; the newest is {revision}")
-        revision = asked or revision
+        if requested_revision > revision:
+            raise errors.FutureRevision(
+                f"revision {requested_revision} is not there yet; the newest is {revision}"
+            )
+        revision = requested_revision or revision
         is_one_revision = True
         count = 0
         while True:
@@ -267,7 +269,7 @@ class KeyMethods:
                 at = revision if is_one_revision else None
                 rows, rest = self._store.page(start, end, room, revision=at, keys_only=is_bare)
             except errors.Compacted:
-                if asked:
+                if requested_revision:
                     raise
                 is_one_revision = False
                 continue
@@ -294,7 +296,7 @@ class KeyMethods:
         """
         compares, then, else_ = self.transaction(call.params)
         # What only reads is not remembered: it may be repeated, and its result may be large.
-        is_remembered = any(one[0] not in _READS for one in chain(then, else_))
+        is_remembered = any(operation[0] not in _READS for operation in chain(then, else_))
         dedup = dedup_of(call.params, call.client) if is_remembered else None
         result = await self.run(compares, then, else_, dedup)
         return await self.answer(call, result, then if result.succeeded else else_)
@@ -332,8 +334,8 @@ class KeyMethods:
                 responses.append(_count(response))
         if read:
             with call.holding(sum(len(key) + len(row.value) for key, row in chain(*read.values()) if row)):
-                for number, found in read.items():
-                    for page in pages(found):
+                for number, records in read.items():
+                    for page in pages(records):
                         await call.item({"response": number, "records": page})
         return _txn_result(result, responses)
 

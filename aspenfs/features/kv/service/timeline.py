@@ -97,7 +97,7 @@ def is_same(one: Record | None, other: Record | None) -> bool:
 
 def is_transient(row: bytes, *states: Record | None) -> bool:
     """Whether a key belongs to a running program in one of these states, by a lease or as a swap file."""
-    return any(one.lease or is_swap_file(row, one.attributes) for one in states if one is not None)
+    return any(state.lease or is_swap_file(row, state.attributes) for state in states if state is not None)
 
 
 class Timeline:

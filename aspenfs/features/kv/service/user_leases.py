@@ -99,8 +99,8 @@ class UserLeases:
         await self._store.barrier()
         await call.wait_room()
         prefix = _rows_of(call.uid)
-        own = {row.lease for _, row in self._store.range(prefix, prefix_end(prefix))}
-        leases = sorted(lease for lease in self._store.leases() if lease[0] in own) if own else []
+        lease_ids = {row.lease for _, row in self._store.range(prefix, prefix_end(prefix))}
+        leases = sorted(lease for lease in self._store.leases() if lease[0] in lease_ids) if lease_ids else []
         if leases:
             await call.item(leases)
         return {"count": len(leases)}

@@ -115,7 +115,9 @@ async def _check_changes(rights: KeyRights, access: Callable[[], UserAccess], fi
             last = min(rights.known_from, await rights.space.store.committed(0))
             while changes.next_revision <= last and (batch := changes.poll()) is None:
                 await trio.lowlevel.checkpoint()
-        if batch and not rights.is_known(prefix, batch.revision - any(one.previous for one in batch.events)):
+        if batch and not rights.is_known(
+            prefix, batch.revision - any(event.previous for event in batch.events)
+        ):
             raise errors.Compacted(rights.known_from + 1)
 
 
@@ -155,7 +157,9 @@ class _UserKeys:
             revision = item["revision"]
             await self._check_past(access(), revision)
             judge = access()  # a new one, since modes may have changed during that wait
-            shown = [one for one in item["records"] if judge.reads_at(one[0], one[7], max(revision, one[4]))]
+            shown = [
+                wire for wire in item["records"] if judge.reads_at(wire[0], wire[7], max(revision, wire[4]))
+            ]
             page = shown[: limit - result["count"]] if limit else shown
             result.update(revision=revision, count=result["count"] + len(page))
             if page:
@@ -189,8 +193,10 @@ class _UserKeys:
             checked = UserTransaction(self._rights, call.user)
             holds = checked.holds(compares)
             branches = [_ELSE, *checked.branch(else_)], [_THEN, *checked.branch(then)]
-            if all(one[0] == types.GET for one in (*then, *else_)):
-                return TxnResult(store.revision, holds, [store.get(one[1]) for one in branches[holds][1:]])
+            if all(operation[0] == types.GET for operation in (*then, *else_)):
+                return TxnResult(
+                    store.revision, holds, [store.get(operation[1]) for operation in branches[holds][1:]]
+                )
             try:
                 result = await self._keys.run(list(checked.guards), branches[holds], [_ABORT], dedup)
             except errors.LeaseNotFound:
@@ -214,9 +220,9 @@ class _UserKeys:
         following = position
         began = self._store.revision
         size = 0
-        found: list[bytes] = []
+        keys: list[bytes] = []
         more = True
-        while more and not found:
+        while more and not keys:
             await call.wait_room()
             page = self._store.range(position, end, limit=CONTROL_PAGE_KEYS, keys_only=True)
             judge = access()
@@ -224,17 +230,17 @@ class _UserKeys:
             for key, _ in page:
                 position = key + b"\0"
                 if judge.finds(key[len(KEYS) :]) and (record := self._store.get(key)):
-                    found.append(key)
+                    keys.append(key)
                     size += len(record.value)
-                    if len(found) == _DELETE_KEYS or size > READ_BYTES_MAX // 2:
+                    if len(keys) == _DELETE_KEYS or size > READ_BYTES_MAX // 2:
                         break
-        if not found:
+        if not keys:
             return {"revision": began, "deleted": 0, "more": False, "next": following[len(KEYS) :]}
-        result = await self._run(call, [], [types.delete(key) for key in found], [])
+        result = await self._run(call, [], [types.delete(key) for key in keys], [])
         call.accepted()
         await self._store.committed(result.revision)
         if result.revision > began:  # else it is the remembered result of a repetition
-            following = found[-1] + b"\0"
+            following = keys[-1] + b"\0"
         deleted = sum(result.responses)
         return {"revision": result.revision, "deleted": deleted, "more": True, "next": following[len(KEYS) :]}
 

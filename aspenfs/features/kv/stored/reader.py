@@ -91,9 +91,9 @@ class KeyFile(Node):
 
     def entry(self, name: bytes) -> Entry:
         record = self._record()
-        own = [pair for pair in _xattrs(record).items() if not pair[0].startswith(b"user.aspen.")]
+        xattrs = [pair for pair in _xattrs(record).items() if not pair[0].startswith(b"user.aspen.")]
         target = record.value if attributes.is_symlink(record) else b""
-        return Entry(name, self.attr, tuple, lambda: [inline_extent(record.value)], target, own)
+        return Entry(name, self.attr, tuple, lambda: [inline_extent(record.value)], target, xattrs)
 
 
 class KeyDirectory(Node):

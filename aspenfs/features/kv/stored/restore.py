@@ -38,12 +38,12 @@ _ROW_BYTES: Final = 32  # of an operation and its compare, besides key, value an
 
 def _target(names: Sequence[bytes]) -> paths.ChildTarget:
     """Returns the key and the prefix that a path stands for. Raises InvalidArgument."""
-    found: paths.ChildTarget | None = paths.ChildTarget(None, b"")
+    target: paths.ChildTarget | None = paths.ChildTarget(None, b"")
     for name in names:
-        found = None if found is None or found.directory is None else paths.child(found.directory, name)
-    if found is None:
+        target = None if target is None or target.directory is None else paths.child(target.directory, name)
+    if target is None:
         raise errors.InvalidArgument(f"{shown(KIND, names)} is not the path of a key: write % as %25")
-    return found
+    return target
 
 
 def _path(key: bytes) -> bytes:
@@ -75,7 +75,7 @@ async def diff(job: Diff) -> None:
         async for rest, row in rows_below(job.new, start, job.report, _PAGE_ROWS):
             if row.mod_revision > job.earlier.revision:
                 await compare(start + rest, job.old.get(start + rest), row)
-        for changed in sorted(one for one in job.changed if one.startswith(start)):
+        for changed in sorted(row_key for row_key in job.changed if row_key.startswith(start)):
             if job.new.get(changed) is None:
                 await job.report.note(REMOVED, _path(changed))
             await job.report.pause()
@@ -200,13 +200,13 @@ class KeysRestore:
 
     async def _apply(self, batch: Sequence[_Change]) -> None:
         """Runs changes whose rows are still as they were read, and skips the others."""
-        compares = [compare_mod_revision(one.operation[1], EQUAL, one.revision) for one in batch]
-        operations = [one.operation for one in batch]
-        deleted = [one.operation[1] for one in batch if one.action == DELETED]
+        compares = [compare_mod_revision(change.operation[1], EQUAL, change.revision) for change in batch]
+        operations = [change.operation for change in batch]
+        deleted = [change.operation[1] for change in batch if change.action == DELETED]
         operations += [record_removal(key[len(MARKERS) :]) for key in deleted if key.startswith(MARKERS)]
         if self._job.is_dry_run or not batch or (await self._store.txn(compares, operations)).succeeded:
-            for one in batch:
-                await self._report.note(one.action, _path(one.operation[1]))
+            for change in batch:
+                await self._report.note(change.action, _path(change.operation[1]))
         elif len(batch) == 1:
             await self._report.note(SKIPPED, _path(batch[0].operation[1]), reason="it was changed meanwhile")
         else:

@@ -59,7 +59,7 @@ class KeyGate:
             if (path := self._path_in(parent, name)) is None:
                 return None
             prefix = path + b"/"
-            is_directory = space.marker(prefix) or any(one.startswith(prefix) for one in stored)
+            is_directory = space.marker(prefix) or any(key.startswith(prefix) for key in stored)
             lasts = is_directory and not name.startswith(b"%")  # %value leads to the key, not the directory
             scope += scopes.of_permissions(prefix) if lasts else scopes.of_name(path)
         return scope

@@ -73,21 +73,22 @@ class HistoryTree(Tree):
 
     def _owners(self, prefix: bytes) -> dict[bytes, Ownership]:
         space = self._space
-        found = {}
-        for each in directories_of(prefix):
-            marker = space.marker(each)
+        owners = {}
+        for directory in directories_of(prefix):
+            marker = space.marker(directory)
             attributes = marker.attributes if marker else NO_ATTRIBUTES
-            found[each] = directory_ownership(attributes, space.uid, space.gid)
-        return found
+            owners[directory] = directory_ownership(attributes, space.uid, space.gid)
+        return owners
 
     def _was_open(self, key: bytes, value: PastValue) -> bool:
         """Whether all who can pass a key's directories now could pass them before `value` has ended."""
         if not value.ended:
             return True
-        then = self._rights.directories_at(key, value.ended - 1) if self._rights else None
-        now = self._owners(key + b"/")
-        return then is not None and all(
-            one.mode & _SEARCHABLE == _SEARCHABLE or one == now.get(prefix) for prefix, one in then.items()
+        former = self._rights.directories_at(key, value.ended - 1) if self._rights else None
+        present = self._owners(key + b"/")
+        return former is not None and all(
+            owner.mode & _SEARCHABLE == _SEARCHABLE or owner == present.get(prefix)
+            for prefix, owner in former.items()
         )
 
     def _owner_of(self, key: bytes, value: PastValue) -> Ownership:
@@ -109,20 +110,20 @@ class HistoryTree(Tree):
 
     def _key(self, key: bytes, newest: PastValue) -> _Node:
         mode, uid, gid = self._owner_of(key, newest)
-        own = Ownership(stat.S_IFDIR | mode & 0o444 | (mode & 0o444) >> 2, uid, gid)
-        return _Node(_KEY, key, (*self._owners(key + b"/").values(), own))
+        directory = Ownership(stat.S_IFDIR | mode & 0o444 | (mode & 0o444) >> 2, uid, gid)
+        return _Node(_KEY, key, (*self._owners(key + b"/").values(), directory))
 
     def _values(self, above: _Node) -> dict[bytes, tuple[_Node, bytes]]:
         """Returns the files in a key's directory by name, each with its content."""
         key = above.path
-        found = {}
+        files = {}
         for value in reversed(self._store.past_values(KEYS + key)):
             record = value.record
             owners = (*above.owners, self._owner_of(key, value))
             written_ns = time_of_write(value.stamp(KEYS + key), times(record)[1])
             node = _Node(_VALUE, key, owners, record.mod_revision, len(record.value), written_ns)
-            found[b"%d" % node.revision] = node, record.value
-        return found
+            files[b"%d" % node.revision] = node, record.value
+        return files
 
     def _child(self, parent: bytes, name: bytes, caller: Caller | None) -> _Node:
         """Finds a directory of kv/, or else a key, or else a directory that only deleted keys were in. A
@@ -178,8 +179,8 @@ class HistoryTree(Tree):
         above = self._checked(self._node(parent))
         if above.kind == _DIRECTORY:
             return self._attr(self._child(above.path, name, caller))
-        found = self._values(above).get(name)
-        return self._attr(found[0] if found else self._child(above.path + b"/", name, caller))
+        file = self._values(above).get(name)
+        return self._attr(file[0] if file else self._child(above.path + b"/", name, caller))
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
         return await self.lookup_by(parent, name, None)

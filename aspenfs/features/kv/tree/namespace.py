@@ -80,18 +80,18 @@ async def make_file(
     retry = Retry()
     while retry.attempt():
         directory = space.existing_directory(parent)
-        found = resolve(space, directory, name)
-        if isinstance(found, DirectoryInode):
+        existing = resolve(space, directory, name)
+        if isinstance(existing, DirectoryInode):
             raise errors.AlreadyExists(name) if flags & os.O_EXCL else errors.IsADirectory(name)
-        if found is not None:
+        if existing is not None:
             if flags & os.O_EXCL:
                 raise errors.AlreadyExists(name)
-            if is_symlink(found[1]):
+            if is_symlink(existing[1]):
                 raise errors.LoopDetected(name)  # the kernel follows links, and looked before this one came
-            return *found, False
-        made = await _make(space, directory, name, b"", space.owner(directory, mode, caller))
-        if made is not None:
-            return *made, True
+            return *existing, False
+        created = await _make(space, directory, name, b"", space.owner(directory, mode, caller))
+        if created is not None:
+            return *created, True
 
 
 async def make_symlink(
@@ -105,9 +105,9 @@ async def make_symlink(
         if resolve(space, directory, name) is not None:
             raise errors.AlreadyExists(name)
         attributes = space.owner(directory, FILE_MODE, caller) | {TYPE: SYMLINK}  # a link shows 0777
-        made = await _make(space, directory, name, target, attributes)
-        if made is not None:
-            return made
+        created = await _make(space, directory, name, target, attributes)
+        if created is not None:
+            return created
 
 
 async def make_copy(space: KeySpace, parent: int, name: bytes, source: Record) -> tuple[FileInode, Record]:
@@ -119,8 +119,8 @@ async def make_copy(space: KeySpace, parent: int, name: bytes, source: Record) -
         directory = space.existing_directory(parent)
         if resolve(space, directory, name) is not None:
             raise errors.AlreadyExists(name)
-        if (made := await _make(space, directory, name, source.value, attributes)) is not None:
-            return made
+        if (created := await _make(space, directory, name, source.value, attributes)) is not None:
+            return created
 
 
 async def _make(
@@ -183,12 +183,12 @@ async def unlink(space: KeySpace, parent: int, name: bytes) -> None:
     retry = Retry()
     while retry.attempt():
         directory = space.directory(parent)
-        found = resolve(space, directory, name)
-        if found is None:
+        entry = resolve(space, directory, name)
+        if entry is None:
             raise errors.NotFound(name)
-        if isinstance(found, DirectoryInode):
+        if isinstance(entry, DirectoryInode):
             raise errors.IsADirectory(name)
-        inode, record = found
+        inode, record = entry
         key = inode.key
         assert key is not None  # it was found under it
         change = TxnPart([compare_mod_revision(key, EQUAL, record.mod_revision)], [delete(key)])
@@ -209,12 +209,12 @@ async def rmdir(space: KeySpace, parent: int, name: bytes) -> None:
     retry = Retry()
     while retry.attempt():
         directory = space.directory(parent)
-        found = resolve(space, directory, name)
-        if found is None:
+        entry = resolve(space, directory, name)
+        if entry is None:
             raise errors.NotFound(name)
-        if not isinstance(found, DirectoryInode):
+        if not isinstance(entry, DirectoryInode):
             raise errors.NotADirectory(name)
-        prefix = found.prefix
+        prefix = entry.prefix
         if not space.is_removable(prefix):
             raise errors.DirectoryNotEmpty(name)
         change = together(removing(space, prefix), TxnPart([], [delete(MARKERS + prefix)]))
@@ -222,7 +222,7 @@ async def rmdir(space: KeySpace, parent: int, name: bytes) -> None:
         stays = space.leaving(directory, prefix, end, space.clock.time_ns())
         with space.inodes.changing((), (prefix,)):
             if await space.commit(together(change, stays, guarding_locks())) is not None:
-                if space.inodes.directories.get(prefix) is found:
+                if space.inodes.directories.get(prefix) is entry:
                     space.inodes.remove_directory(prefix)
                 return
 

@@ -58,8 +58,10 @@ def find(space: KeySpace, directory: DirectoryInode, name: bytes) -> FileInode |
 
 
 def names(space: KeySpace, directory: DirectoryInode) -> list[bytes]:
-    plans = [one.plan for one in space.inodes.provisional.values() if one.plan]
-    return [one.name for one in plans if one.prefix == directory.prefix and find(space, directory, one.name)]
+    plans = [inode.plan for inode in space.inodes.provisional.values() if inode.plan]
+    return [
+        plan.name for plan in plans if plan.prefix == directory.prefix and find(space, directory, plan.name)
+    ]
 
 
 def at_or_below(space: KeySpace, parent: int, name: bytes) -> list[FileInode]:

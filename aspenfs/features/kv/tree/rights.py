@@ -99,8 +99,8 @@ class KeyRights:
             ):
                 prefix = key[len(MARKERS) :]
                 if previous is not None:  # without its extended attributes, which may be large
-                    kept = dict(zip(Ownership._fields, self.ownership(previous), strict=True))
-                    previous = previous._replace(attributes=kept, mod_revision=mode_since(previous))
+                    ownership = dict(zip(Ownership._fields, self.ownership(previous), strict=True))
+                    previous = previous._replace(attributes=ownership, mod_revision=mode_since(previous))
                 self._former.setdefault(prefix, deque()).append((revision, previous))
                 self._order.append((revision, prefix))
                 if self.ownership(record) != self.ownership(previous):
@@ -117,22 +117,22 @@ class KeyRights:
 
     def is_guarded(self, prefix: bytes) -> bool:
         """Whether a directory, or one above it, is closed to all but root and the daemon's user."""
-        path = (self.ownership(self.space.marker(one)) for one in directories_of(prefix))
-        return any(one.uid in (0, self.space.uid) and not one.mode & 0o011 for one in path)
+        path = (self.ownership(self.space.marker(directory)) for directory in directories_of(prefix))
+        return any(owner.uid in (0, self.space.uid) and not owner.mode & 0o011 for owner in path)
 
     def is_public(self, prefix: bytes) -> bool:
         """Whether the modes of a directory and of those above it let everybody enter it."""
-        path = (self.ownership(self.space.marker(one)) for one in directories_of(prefix))
-        return all(one.mode & 0o011 == 0o011 for one in path)
+        path = (self.ownership(self.space.marker(directory)) for directory in directories_of(prefix))
+        return all(owner.mode & 0o011 == 0o011 for owner in path)
 
     def marker_at(self, prefix: bytes, revision: int) -> Record | None:
         """Returns a directory's marker after `revision`, or the oldest one that is known."""
-        found = self.space.marker(prefix)
+        oldest = self.space.marker(prefix)
         for ended, marker in reversed(self._former.get(prefix, ())):
             if ended <= revision:
                 break
-            found = marker
-        return found
+            oldest = marker
+        return oldest
 
     @property
     def known_from(self) -> int:
@@ -176,9 +176,9 @@ class KeyRights:
         None if their modes and owners are no longer known.
         """
         path = directories_of(place_of(key)[0])
-        own = key + b"/"
-        if self.may_have_been_directory(own, revision, if_compacted=False):
-            path.append(own)
+        as_directory = key + b"/"
+        if self.may_have_been_directory(as_directory, revision, if_compacted=False):
+            path.append(as_directory)
         if not all(self.is_known(prefix, revision) for prefix in path):
             return None
         return {prefix: self.ownership(self.marker_at(prefix, revision)) for prefix in path}
@@ -187,14 +187,14 @@ class KeyRights:
         """Caches `Store.departure`, which reads all later versions, for a watch that asks about each."""
         known = self._departures.get(key)
         if known is None or not known[0] <= revision < known[2].revision:
-            if (found := self.space.store.departure(KEYS + key, revision)) is None:
+            if (departure := self.space.store.departure(KEYS + key, revision)) is None:
                 return None
-            known = self._departures.keep(key, (revision, found[0].attributes, found[1]))
+            known = self._departures.keep(key, (revision, departure[0].attributes, departure[1]))
         return known[1:]
 
 
 def _originals(key: bytes) -> list[bytes]:
-    return [one.encode("latin-1") for one in copy_names.originals(key.decode("latin-1"))]
+    return [name.encode("latin-1") for name in copy_names.originals(key.decode("latin-1"))]
 
 
 def is_for_root(key: bytes, value: PastValue) -> bool:
@@ -264,11 +264,15 @@ class UserAccess:
         Raises Compacted if that is no longer known.
         """
         rights = self._rights
-        own = key + b"/"  # a key that is also a directory lies inside it
-        if not (self._enters(place_of(key)[0], revision) and self._allows(own, os.X_OK, revision)):
+        as_directory = key + b"/"  # a key that is also a directory lies inside it
+        if not (self._enters(place_of(key)[0], revision) and self._allows(as_directory, os.X_OK, revision)):
             return False
         is_old = 0 < revision < rights.known_from
-        if is_old and rights.may_have_been_directory(own, revision) and not rights.is_known(own, revision):
+        if (
+            is_old
+            and rights.may_have_been_directory(as_directory, revision)
+            and not rights.is_known(as_directory, revision)
+        ):
             raise errors.Compacted(rights.known_from + 1)
         return True
 
@@ -284,9 +288,10 @@ class UserAccess:
         """Whether the user could read a value of a key just before it has `ended`, and can read the key now.
         That revision may be compacted. What is no longer known counts as closed.
         """
-        then = self._rights.directories_at(key, ended - 1) if self.reads(key, attributes, 0) else None
-        return then is not None and all(
-            self._view.allows(self._user, self._wanted(prefix), one) for prefix, one in then.items()
+        directories = self._rights.directories_at(key, ended - 1) if self.reads(key, attributes, 0) else None
+        return directories is not None and all(
+            self._view.allows(self._user, self._wanted(prefix), owner)
+            for prefix, owner in directories.items()
         )
 
     def reads_at(self, key: bytes, attributes: Attributes, revision: int) -> bool:
@@ -305,7 +310,7 @@ class UserAccess:
             if moved_to:
                 key = moved_to[len(KEYS) :]
             elif originals := _originals(key):
-                key = max(originals, key=lambda one: self._space.head(KEYS + one) is not None)
+                key = max(originals, key=lambda original: self._space.head(KEYS + original) is not None)
             else:
                 return not count or self.read_until(key, attributes, revision)
         return False
@@ -316,10 +321,10 @@ class UserAccess:
         programs leave copies under random names, which no later chmod(2) reaches.
         """
         shown = [
-            one
-            for one in values
-            if not is_for_root(key, one)
-            and (self.read_until if one.ended else self.reads)(key, one.record.attributes, one.ended)
+            value
+            for value in values
+            if not is_for_root(key, value)
+            and (self.read_until if value.ended else self.reads)(key, value.record.attributes, value.ended)
         ]
         if not shown or shown[0] is not values[0]:
             return []
@@ -348,11 +353,11 @@ class UserAccess:
         rights = self._rights
         wanted = self._wanted(prefix)
         before, after = (
-            self._view.allows(self._user, wanted, rights.ownership(rights.marker_at(prefix, one)))
-            for one in (revision - 1, revision)
+            self._view.allows(self._user, wanted, rights.ownership(rights.marker_at(prefix, at_revision)))
+            for at_revision in (revision - 1, revision)
         )
         parents = directories_of(prefix)[:-1]
-        return before != after and all(self._allows(one, self._wanted(one), 0) for one in parents)
+        return before != after and all(self._allows(parent, self._wanted(parent), 0) for parent in parents)
 
     def require_range(self, start: bytes) -> None:
         """Raises AccessDenied unless the user may list the directory, or read the one key, that the request
@@ -420,9 +425,13 @@ class UserAccess:
         if (verdict := self._verdicts.get((prefix, revision))) is None:
             path = directories_of(prefix)
             verdict = self._view.allows(self._user, os.X_OK, _MOUNT_ROOT) and all(
-                self._allows(one, self._wanted(one), revision) for one in path
+                self._allows(directory, self._wanted(directory), revision) for directory in path
             )
-            if verdict and revision and not all(self._rights.is_known(one, revision) for one in path):
+            if (
+                verdict
+                and revision
+                and not all(self._rights.is_known(directory, revision) for directory in path)
+            ):
                 raise errors.Compacted(self._rights.known_from + 1)
             self._verdicts[prefix, revision] = verdict
         return verdict
@@ -445,8 +454,8 @@ def _named_directory(start: bytes, end: bytes) -> bytes | None:
     """
     if end == start + b"\0":
         return None
-    found = b""
+    deepest = b""
     for level in levels(start[: start.rfind(b"/") + 1]):
         if end and end <= prefix_end(level.directory):
-            found = level.directory
-    return found
+            deepest = level.directory
+    return deepest

@@ -122,8 +122,8 @@ class KvScope:
         if isinstance(inode, FileInode) and inode.plan is not None and inode.orphan is not None:
             plan = inode.plan
             attributes = inode.orphan.attributes.items()
-            kept = {name: value for name, value in attributes if isinstance(value, int) or name == MAKER}
-            return b"p" + bytes(msgpack.packb((plan[1:], kept)))  # its place gives the key
+            settings = {name: value for name, value in attributes if isinstance(value, int) or name == MAKER}
+            return b"p" + bytes(msgpack.packb((plan[1:], settings)))  # its place gives the key
         description, record = self._unparked.get(ino, (b"", None))
         return description if isinstance(inode, FileInode) and inode.orphan is record else b""
 
@@ -143,9 +143,9 @@ class KvScope:
     def _unpark(self, description: bytes) -> int:
         """Returns the same inode to all open files, until its content changes."""
         for ino in list(self._unparked):
-            if not (found := self.describe(ino)):
+            if not (current := self.describe(ino)):
                 del self._unparked[ino]
-            elif found == description:
+            elif current == description:
                 return ino
         if (record := self._space.store.get(description[1:])) is None:
             raise errors.Stale("this unlinked key is no longer kept")
@@ -176,9 +176,12 @@ class KvScope:
         if invalidation.parent is None or invalidation.child != 0:
             return
         space = self._space
-        _, made = space.try_child(space.directory(invalidation.parent), invalidation.name) or (None, None)
+        _, new_prefix = space.try_child(space.directory(invalidation.parent), invalidation.name) or (
+            None,
+            None,
+        )
         for prefix in list(self._prefixes.values()):
-            if made and prefix.startswith(made) and prefix in space.inodes.directories:
+            if new_prefix and prefix.startswith(new_prefix) and prefix in space.inodes.directories:
                 self._fronts.invalidate(tree, Invalidation(space.inodes.directories[prefix].ino, True))
 
     def invalidate_all(self) -> None:

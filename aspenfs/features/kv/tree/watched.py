@@ -35,4 +35,4 @@ class WatchedDirectories:
 
     def keep(self, prefix: bytes) -> bool:
         """Whether a directory at or below a prefix is watched, and nobody has removed it."""
-        return any(not (one.removed or one.has_lost_marker) for one in self.below.get(prefix, ()))
+        return any(not (inode.removed or inode.has_lost_marker) for inode in self.below.get(prefix, ()))

@@ -35,10 +35,10 @@ def read_fields(words: Sequence[str]) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     for word in words:
         with failures():
-            some = _fields_of(word)
-        if twice := some.keys() & fields.keys():
+            new_fields = _fields_of(word)
+        if twice := new_fields.keys() & fields.keys():
             raise click.UsageError(f"{min(twice)} comes twice")
-        fields |= some
+        fields |= new_fields
     return fields
 
 
@@ -47,16 +47,16 @@ def reads_standard_input(word: str) -> bool:
 
 
 def _fields_of(word: str) -> dict[str, Any]:
-    name, given, value = word.partition("=")
-    if word == "-" or (word.startswith("@") and (not given or os.path.isfile(word[1:]))):
+    name, equals, value = word.partition("=")
+    if word == "-" or (word.startswith("@") and (not equals or os.path.isfile(word[1:]))):
         return _object(word.removeprefix("@"))
     if not name:
         raise click.UsageError(f"{word!r} is not NAME=VALUE")
-    if name.startswith("{") or (not given and re.search(r"[./]", name) and os.path.exists(name)):
+    if name.startswith("{") or (not equals and re.search(r"[./]", name) and os.path.exists(name)):
         raise click.UsageError(
             f"give NAME=VALUE or NAME=@FILE, or a JSON object as @FILE or -; {_OTHER_FILES}"
         )
-    if not given:
+    if not equals:
         return {name: click.prompt(name, hide_input=True, err=True)}
     if value == "-" or value.startswith("@"):
         return {name: _text(name, user_files.read_bytes(value.removeprefix("@"), CONTROL_FRAME_BYTES_MAX))}

@@ -50,10 +50,10 @@ class SecretPath(PathType):
 
         try:
             with completion_client(ctx) as client:
-                found = sorted(set(_secrets(client, incomplete)))
+                paths = sorted(set(_secrets(client, incomplete)))
         except (AspenError, UnicodeEncodeError):
             return []  # no daemon, sealed, not allowed: nothing to offer, and no place to say why
-        return [CompletionItem(path) for path in found if escape_bytes(path.encode()) == path]
+        return [CompletionItem(path) for path in paths if escape_bytes(path.encode()) == path]
 
 
 class KeyPrefix(PathType):

@@ -46,10 +46,13 @@ def given_fields(
     if sum(map(reads_standard_input, [*words, *(f"@{file}" for file in files)])) > 1:
         raise click.UsageError("standard input can be read only once")
     fields: dict[str, Any] = {}
-    for some in [*(_read(file, format or _format_of(file), expands) for file in files), read_fields(words)]:
-        if twice := some.keys() & fields.keys():
+    for new_fields in [
+        *(_read(file, format or _format_of(file), expands) for file in files),
+        read_fields(words),
+    ]:
+        if twice := new_fields.keys() & fields.keys():
             raise click.UsageError(f"{min(twice)} comes twice")
-        fields |= some
+        fields |= new_fields
     return fields
 
 

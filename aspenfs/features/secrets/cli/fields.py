@@ -66,12 +66,12 @@ class _Target:
 
     def read(self) -> _Version:
         try:
-            found = ask(self._settings, "read", self._api_path)["data"]
+            secret = ask(self._settings, "read", self._api_path)["data"]
         except Failure as failure:
             if failure.name != "NotFound":
                 raise
             return _Version({}, {"version": 0}, exists=False)
-        return _Version(found["data"] or {}, found["metadata"], exists=found["data"] is not None)
+        return _Version(secret["data"] or {}, secret["metadata"], exists=secret["data"] is not None)
 
     def change(self, shown: _Version, changes: FieldChanges, cas: int | None = None) -> _Version:
         """Applies changes that were made to `shown`, and returns the version that has them."""
@@ -106,7 +106,9 @@ class _Target:
         written = ask(self._settings, "update", self._api_path, request)["data"]
         if theirs := FieldChanges.between(shown.fields, newest.fields).names:
             self.note(f"somebody else has changed {listed(theirs)} meanwhile; both changes are kept")
-        was_plain, is_plain = (SecretValue.of_fields(one).kind == RAW for one in (newest.fields, fields))
+        was_plain, is_plain = (
+            SecretValue.of_fields(content).kind == RAW for content in (newest.fields, fields)
+        )
         if newest.exists and was_plain != is_plain:
             self.note(
                 f"its file now holds {'the bare value, not JSON' if is_plain else 'JSON, not the bare value'}"

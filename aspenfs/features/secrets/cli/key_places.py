@@ -30,7 +30,9 @@ def warn_if_in_mount(file: Path, advice: str) -> None:
 def _is_in_mount(file: Path | IO[str]) -> bool:
     """Compares devices, so links and bind mounts count."""
     try:
-        found = os.stat((file if file.exists() else file.parent) if isinstance(file, Path) else file.fileno())
-        return any(os.makedev(mount.major, mount.minor) == found.st_dev for mount in aspen_mounts())
+        status = os.stat(
+            (file if file.exists() else file.parent) if isinstance(file, Path) else file.fileno()
+        )
+        return any(os.makedev(mount.major, mount.minor) == status.st_dev for mount in aspen_mounts())
     except OSError:  # a stream without a descriptor, or a path whose use will fail too
         return False

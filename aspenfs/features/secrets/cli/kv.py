@@ -46,18 +46,18 @@ class Secret(NamedTuple):
     def at(cls, settings: GlobalOptions, path: str) -> "Secret":
         path = path.strip("/")
         try:
-            found = ask(settings, "read", f"sys/internal/ui/mounts/{path}")["data"]
+            engine = ask(settings, "read", f"sys/internal/ui/mounts/{path}")["data"]
         except Failure as failure:
             if failure.reason == Reason.NO_ENGINE:
                 failure.advice = _spelling_advice(path) or failure.advice
             raise
-        mount = found["path"].rstrip("/")
-        if found["type"] != "kv":
+        mount = engine["path"].rstrip("/")
+        if engine["type"] != "kv":
             raise Failure(
-                f"{mount} has no secrets with versions, it is {found['type']}",
+                f"{mount} has no secrets with versions, it is {engine['type']}",
                 advice=f"`aspen secrets read {shlex.quote(path)}` asks any path",
             )
-        return cls(mount, path[len(mount) + 1 :], found["options"]["version"] != "1")
+        return cls(mount, path[len(mount) + 1 :], engine["options"]["version"] != "1")
 
     def api_path(self, kind: str) -> str:
         """Returns the API path for `kind`, such as secret/data/app/db. KV version 1 has the same path for
@@ -308,8 +308,8 @@ def destroy(settings: GlobalOptions, path: str, versions: Sequence[int]) -> None
 def _metadata(settings: GlobalOptions, path: str) -> Mapping[str, Any]:
     secret = Secret.at(settings, path)
     secret.require_versions()
-    found = ask(settings, "read", secret.api_path("metadata"), missing=f"{path}: no such secret")
-    return dict(found["data"])
+    answer = ask(settings, "read", secret.api_path("metadata"), missing=f"{path}: no such secret")
+    return dict(answer["data"])
 
 
 def _change(settings: GlobalOptions, kind: str, path: str, versions: Sequence[int]) -> None:

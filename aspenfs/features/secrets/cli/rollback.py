@@ -27,7 +27,7 @@ from aspenfs.stored.rollback import Outcome, Span
 from aspenfs.stored.undo_commands import command_line
 
 _OF_ONE_SECRET: Final = {
-    one.__name__: one for one in (errors.NotFound, errors.AccessDenied, errors.InvalidArgument)
+    kind.__name__: kind for kind in (errors.NotFound, errors.AccessDenied, errors.InvalidArgument)
 }
 
 

@@ -117,30 +117,30 @@ def _listed(names: Sequence[str]) -> str:
 
 
 def _recipients(openers: Sequence[str]) -> Mapping[str, str]:
-    found: dict[str, str] = {}
+    recipients: dict[str, str] = {}
     for name, _, key in (opener.partition("=") for opener in openers):
-        if key in ("", "-") or name in found:
+        if key in ("", "-") or name in recipients:
             raise click.UsageError(f"--opener {name}: give each opener once, as NAME=FILE or NAME=age1…")
         if not key.startswith("age1"):
             require_outside_mounts(Path(key))
         try:
             with failures():
-                found[name] = key if key.startswith("age1") else read_recipient(Path(key))
+                recipients[name] = key if key.startswith("age1") else read_recipient(Path(key))
         except Failure as failure:
             failure.advice = (
                 f"--opener {name} needs a key of `aspen secrets keygen`; a SOPS file is no opener, and gets "
                 "the share of --shares 1 as its unseal_key"
             )
             raise
-    return found
+    return recipients
 
 
 def _write_shares(settings: GlobalOptions, file: Path, shares: int | None, threshold: int | None) -> None:
     wanted = {"secret_shares": shares, "secret_threshold": threshold}
-    made = ask(settings, "update", "sys/root-key/shares", wanted)["data"]
-    lines = [f"share {number}: {share}\n" for number, share in enumerate(made["keys_base64"], 1)]
+    answer = ask(settings, "update", "sys/root-key/shares", wanted)["data"]
+    lines = [f"share {number}: {share}\n" for number, share in enumerate(answer["keys_base64"], 1)]
     with failures():
-        write_key_file(file, f"{''.join(lines)}check: {made['check']}\n")
+        write_key_file(file, f"{''.join(lines)}check: {answer['check']}\n")
 
 
 def _read_shares(file: Path, shares: int | None, threshold: int | None) -> tuple[Sequence[str], str]:

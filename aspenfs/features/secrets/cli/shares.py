@@ -17,8 +17,8 @@ _LAST_WORD: Final = re.compile(r"(\S+)|.*\s([A-Za-z0-9+/=]{40,})")  # as in Vaul
 
 def shares_in(text: str) -> list[str]:
     """Returns the shares of a text. A word that stands alone counts, so that a mistyped share is refused."""
-    found = (
+    matches = (
         _LABELLED.match(line) or (None if line.startswith(_OTHER) else _LAST_WORD.fullmatch(line))
         for line in map(str.strip, text.splitlines())
     )
-    return [match[1] or match[2] for match in found if match]
+    return [match[1] or match[2] for match in matches if match]

@@ -68,21 +68,21 @@ class _File:
     def of(cls, name: str, input_type: str | None, called: str | None = None) -> "_File":
         if name == "-" and not (input_type or called):
             raise click.UsageError("stdin has no name to tell its format from: use --input-type")
-        found = cls(name, input_type or formats.of_file(called or name))
+        source = cls(name, input_type or formats.of_file(called or name))
         former = formats.of_file((called or name).lower())  # release 0.2.0 encrypted app.YAML as YAML
-        if not input_type and former != found.format and name != "-" and os.path.isfile(name):
+        if not input_type and former != source.format and name != "-" and os.path.isfile(name):
             with failures():
-                return cls(name, former) if formats.is_encrypted_as(former, found.read()) else found
-        return found
+                return cls(name, former) if formats.is_encrypted_as(former, source.read()) else source
+        return source
 
     def read(self) -> bytes:
         return user_files.read_bytes(self.name, _BYTES_MAX)
 
     def open(self, keys: Sequence[str]) -> file.DecryptedSopsFile:
         data = self.read()
-        found = identities(keys, os.environ)
+        private_keys = identities(keys, os.environ)
         with _named(self.name):
-            return file.open_file(data, self.format, found, unwrap)
+            return file.open_file(data, self.format, private_keys, unwrap)
 
 
 @contextlib.contextmanager
@@ -209,16 +209,16 @@ def _metadata(
     """
     groups = [creation_rules.age_group(",".join(age))] if age else []
     chosen = {rule: text for rule, text in rules.items() if text}
-    found = Path(config) if config else _rules_above(Path(name))
-    if found is None and not groups:
+    rules_file = Path(config) if config else _rules_above(Path(name))
+    if rules_file is None and not groups:
         raise Failure(
             "nobody to encrypt for", advice=f"name recipients with --age, or in a {creation_rules.FILE}"
         )
     metadata = None
-    if found is not None:
-        path = os.path.relpath(os.path.abspath(name), found.parent.absolute())
-        with contextlib.suppress(*([errors.NotFound] if groups else [])), _named(str(found)):
-            metadata = creation_rules.for_file(path, user_files.read_bytes(found, _BYTES_MAX), groups)
+    if rules_file is not None:
+        path = os.path.relpath(os.path.abspath(name), rules_file.parent.absolute())
+        with contextlib.suppress(*([errors.NotFound] if groups else [])), _named(str(rules_file)):
+            metadata = creation_rules.for_file(path, user_files.read_bytes(rules_file, _BYTES_MAX), groups)
     if metadata is None:
         metadata = creation_rules.metadata(groups, EncryptionRule())
     if chosen:
@@ -390,9 +390,9 @@ def edit(name: str, keys: Sequence[str], input_type: str | None, **choices: Any)
             metadata = _metadata(name, **choices)
             plain = b""
         else:
-            found = identities(keys, os.environ)
+            private_keys = identities(keys, os.environ)
             with _named(name):
-                opened = file.open_file(former, source.format, found, unwrap)
+                opened = file.open_file(former, source.format, private_keys, unwrap)
                 plain = opened.plain
 
         def encrypted(text: bytes) -> bytes:

@@ -32,18 +32,18 @@ def identities(files: Sequence[str], environment: Mapping[str, str]) -> Sequence
     Raises InvalidArgument, which names the invalid source.
     """
     if files:
-        return [each for name in files for each in _read_file(name)]
-    found: list[age.AgeIdentity] = []
+        return [key for name in files for key in _read_file(name)]
+    keys: list[age.AgeIdentity] = []
     if text := environment.get("SOPS_AGE_KEY"):
-        found += _read("SOPS_AGE_KEY", text.encode())
+        keys += _read("SOPS_AGE_KEY", text.encode())
     if name := environment.get("SOPS_AGE_KEY_FILE"):
-        found += _read_file(name)
+        keys += _read_file(name)
     if command := environment.get("SOPS_AGE_KEY_CMD"):
-        found += _read("SOPS_AGE_KEY_CMD", _printed(command))
+        keys += _read("SOPS_AGE_KEY_CMD", _printed(command))
     default = _configuration(environment) / "sops/age/keys.txt"
     if default.exists():
-        found += _read_file(str(default))
-    return found
+        keys += _read_file(str(default))
+    return keys
 
 
 def _configuration(environment: Mapping[str, str]) -> Path:

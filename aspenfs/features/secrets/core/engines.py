@@ -44,7 +44,7 @@ ENGINES: Final = {
     ),
     "keys": EngineType(lambda it: PlainKeys(it.store, it.clock), built_in=MOUNT),
 }
-FIRST_MOUNTS: Final = {one.first_path: kind for kind, one in ENGINES.items() if one.first_path}
+FIRST_MOUNTS: Final = {engine.first_path: kind for kind, engine in ENGINES.items() if engine.first_path}
 
 
 class SecretsCore(AccessCore):

@@ -124,7 +124,7 @@ class PlainKeys:
                 return await self._change(operations, [*unchanged, *same_key, *fences])
             except errors.Conflict:
                 were_locks_reclaimed = await fence() != fences
-                is_same_key = all(holds_for(self._store.get(key), one) for one in same_key)
+                is_same_key = all(holds_for(self._store.get(key), compare) for compare in same_key)
                 # Without other conditions, the key has come and gone again since this attempt looked at it.
                 has_other_conditions = bool(unchanged or fences)
                 if is_same_key and has_other_conditions and not were_locks_reclaimed:

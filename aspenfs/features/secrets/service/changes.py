@@ -41,16 +41,16 @@ def may_find(who: Authorizer, path: str) -> bool:
 async def find_secrets(core: AccessCore, who: Authorizer, found: Findings) -> None:
     """Adds the changes in all KV mounts, and audits a listing of each. Raises Sealed."""
     mounts = core.opened().mounts
-    asked = found.query.name.decode(errors="replace")
+    wanted_name = found.query.name.decode(errors="replace")
     # A row without a date was last changed before feature level 8.
     undated_ns = writers_since_ns(core.store.all_rows()) or found.query.until_ns
     for mount in list((await mounts.table()).values()):
-        is_inside = asked.startswith(f"{mount.path}/")
+        is_inside = wanted_name.startswith(f"{mount.path}/")
         is_wanted = is_inside or found.query.has_name(mount.path.encode())
         if mount.type == "kv" and is_wanted and who.may_reach(mount.path):
             engine = mounts.engine(mount)
             assert isinstance(engine, KvEngine | UnversionedEngine)
-            prefix = asked[len(mount.path) + 1 :] if is_inside else ""
+            prefix = wanted_name[len(mount.path) + 1 :] if is_inside else ""
             await _MountHistories(mount.path, engine, who, found).find(prefix, undated_ns)
 
 
@@ -105,7 +105,7 @@ class _MountHistories:
             for row, entry in zip(rows, await self._storage.get_many(rows), strict=True):
                 if entry is not None:
                     changes = self._changes(row[len(METADATA) :], SecretMetadata.unpacked(entry.value))
-                    self._found.add(sorted(changes, key=lambda one: one.time_ns))
+                    self._found.add(sorted(changes, key=lambda change: change.time_ns))
             await trio.lowlevel.checkpoint()
 
     def _changes(self, path: str, metadata: SecretMetadata) -> Iterator[Change]:
@@ -163,9 +163,9 @@ class _MountHistories:
         if not endings and version.is_deleted(self._versions.clock.time_ns()):  # as before feature level 8
             endings.append(Change(SECRET, name, DELETED, version.deletion_ns, None, detail=detail))
         for ending in endings:
-            one = ending._replace(created_ns=version.created_ns)
-            can_undo = is_newest and not version.destroyed and one.time_ns == version.deletion_ns
-            yield one._replace(first=one.time_ns, last=one.time_ns) if can_undo else one
+            change = ending._replace(created_ns=version.created_ns)
+            can_undo = is_newest and not version.destroyed and change.time_ns == version.deletion_ns
+            yield change._replace(first=change.time_ns, last=change.time_ns) if can_undo else change
 
     async def _find_erased(self) -> None:
         rows = self._storage.walk(ERASURES, after=erasures_from(self._found.query.since_ns))

@@ -53,7 +53,9 @@ def _actions(metadata: Change, path: str, changes: Sequence[Change]) -> Iterator
         yield "delete", {}
         return
     start = metadata.key[:_PATH_AT] + f"{VALUES}{path}/".encode()
-    versions = [(number, one) for one in changes if (number := one.key.removeprefix(start)).isdigit()]
+    versions = [
+        (number, change) for change in changes if (number := change.key.removeprefix(start)).isdigit()
+    ]
     actions = [
         ("destroy" if change.new is None else "write", {"version": int(number)})
         for number, change in versions

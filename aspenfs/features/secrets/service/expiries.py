@@ -48,22 +48,22 @@ class ExpiryMonitor:
 
     async def look(self) -> None:
         now_s = self._core.clock.time_ns() / 1e9
-        found: dict[str, dict[str, ValidityPeriod]] = {kind: {} for kind in _ADVICE}
+        by_kind: dict[str, dict[str, ValidityPeriod]] = {kind: {} for kind in _ADVICE}
         # The status reports the first three. NotFound: an engine was removed meanwhile.
         with suppress(errors.Sealed, errors.Corrupt, errors.Diverged, errors.NotFound):
             if self._core.seal.is_open:
-                found = {"tokens": await self._tokens(now_s), "issuers": await self._issuers()}
+                by_kind = {"tokens": await self._tokens(now_s), "issuers": await self._issuers()}
         logged, self._logged = self._logged, set()
-        for kind, periods in found.items():
-            self._ending[kind] = {name: one for name, one in periods.items() if one.is_ending(now_s)}
-            for name, one in self._ending[kind].items():
+        for kind, periods in by_kind.items():
+            self._ending[kind] = {name: period for name, period in periods.items() if period.is_ending(now_s)}
+            for name, period in self._ending[kind].items():
                 self._logged.add(line := (name, now_s // 86_400))  # daily, since the log is rotated
                 if line not in logged:
-                    log.info("expiry: %s %s", name, one.describe(now_s))
+                    log.info("expiry: %s %s", name, period.describe(now_s))
 
     async def _tokens(self, now_s: float) -> dict[str, ValidityPeriod]:
         rows = self._core.opened().tokens.rows
-        found = {}
+        periods = {}
         ignored = set()
         for id_ in rows.expiring(int(now_s + NOTICE_S_MAX)):
             await trio.lowlevel.checkpoint()
@@ -73,38 +73,38 @@ class ExpiryMonitor:
                 if is_issued and max(token.ttl_s, token.period_s) >= LIFETIME_S_MIN:
                     name = f"the token {token.display_name!r} with the accessor {token.accessor}"
                     end_s = token.expires_ns / 1e9
-                    found[name] = ValidityPeriod(end_s - max(token.ttl_s, token.period_s), end_s)
+                    periods[name] = ValidityPeriod(end_s - max(token.ttl_s, token.period_s), end_s)
                     continue
             ignored.add(id_)
         self._ignored = ignored
-        return found
+        return periods
 
     async def _issuers(self) -> dict[str, ValidityPeriod]:
         mounts = self._core.opened().mounts
-        found = {}
+        periods = {}
         for mount in list((await mounts.table()).values()):
             if mount.type == "pki" and isinstance(engine := mounts.engine(mount), PkiEngine):
                 authority = await engine.mount.authority()
                 if issuer := authority.state.issuers.get(authority.state.default_issuer):
                     certificate = authority.certificate(issuer)
                     start_s = certificate.not_valid_before_utc.timestamp()
-                    found[f"the default issuer of {mount.path!r}"] = ValidityPeriod(
+                    periods[f"the default issuer of {mount.path!r}"] = ValidityPeriod(
                         start_s, expiry_s(certificate)
                     )
-        return found
+        return periods
 
     def warnings(self) -> Sequence[ClusterProblem]:
-        found = [*self._renewer.warnings()]
+        problems = [*self._renewer.warnings()]
         now_s = self._core.clock.time_ns() / 1e9
         for kind, periods in self._ending.items():
-            if first := min(periods.values(), key=lambda one: one.end_s, default=None):
+            if first := min(periods.values(), key=lambda period: period.end_s, default=None):
                 cause = f"{kind} are about to expire ({len(periods)}): the first {first.describe(now_s)}"
                 finding = conditions.TOKENS_EXPIRING if kind == "tokens" else conditions.ISSUERS_EXPIRING
-                found.append(finding(cause, f"`grep expiry: daemon.log` names them; {_ADVICE[kind]}"))
-        return found
+                problems.append(finding(cause, f"`grep expiry: daemon.log` names them; {_ADVICE[kind]}"))
+        return problems
 
     def series(self) -> dict[str, float]:
         return {
             **self._renewer.series(),
-            **{f"{kind}_expiring": len(some) for kind, some in self._ending.items()},
+            **{f"{kind}_expiring": len(periods) for kind, periods in self._ending.items()},
         }

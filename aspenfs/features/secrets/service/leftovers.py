@@ -33,11 +33,11 @@ async def send_leftovers(core: AccessCore, call: Call) -> None:
         versions = engine.versions
         rows = engine.versions.storage.walk(METADATA)
         while paths := [row.removeprefix(METADATA) for row in islice(rows, _ROWS_A_STEP)]:
-            found = []
+            leftovers = []
             with suppress(errors.Corrupt):  # `secrets.check` reports those rows
                 await versions.load("", paths)
-                found = [f"{mount.path}/{path}" for path in paths if await _is_leftover(versions, path)]
-            await call.item(found)
+                leftovers = [f"{mount.path}/{path}" for path in paths if await _is_leftover(versions, path)]
+            await call.item(leftovers)
 
 
 async def _is_leftover(versions: VersionStore, path: str) -> bool:
@@ -49,5 +49,5 @@ async def _is_leftover(versions: VersionStore, path: str) -> bool:
     held = [version for number, version in metadata.versions.items() if versions.size(path, number)]
     # A deletion reads the clock twice, and the renames of release 0.4.0 read it once.
     is_renamed = held == [newest] and newest.deletion_ns == metadata.updated_ns
-    is_temporary = all(0 < one.deletion_ns < one.created_ns + _TEMPORARY_NS for one in held)
+    is_temporary = all(0 < version.deletion_ns < version.created_ns + _TEMPORARY_NS for version in held)
     return bool(held) and (is_renamed or is_temporary or bool(copy_names.originals(path)))

@@ -107,24 +107,24 @@ class CertificateRenewer:
         if self._has_new_rules:
             self._has_new_rules, self._outdated = False, set(self._outlooks)
         mounts = self._core.opened().mounts
-        found = {
+        places = {
             f"{mount.path}/{row}": (mount.path, engine.mount, OwnedName.of_row(row))
             for mount in (await mounts.table()).values()
             if mount.type == "pki" and isinstance(engine := mounts.engine(mount), PkiEngine)
             for row in engine.mount.storage.walk(ROWS)
         }
-        self._outlooks = {path: one for path, one in self._outlooks.items() if path in found}
+        self._outlooks = {path: outlook for path, outlook in self._outlooks.items() if path in places}
         for step in self._review, self._attempt:  # all warnings come first, since an attempt needs a quorum
-            for path, place in found.items():
+            for path, place in places.items():
                 # Another node was first, or the row is damaged, which `aspen check` reports.
                 try:
                     await step(path, *place)
                 except (errors.Conflict, errors.NotFound, errors.Corrupt):
                     self._outdated.add(path)
         recurring.RENEWALS.keep_only(
-            {path for path, one in self._outlooks.items() if one.attempt_s == math.inf}
+            {path for path, outlook in self._outlooks.items() if outlook.attempt_s == math.inf}
         )
-        return min((one.attempt_s for one in self._outlooks.values()), default=math.inf)
+        return min((outlook.attempt_s for outlook in self._outlooks.values()), default=math.inf)
 
     async def _review(self, path: str, mount_path: str, mount: PkiMount, name: OwnedName) -> None:
         """Computes the outlook of a certificate, unless the last one still holds."""
@@ -199,32 +199,32 @@ class CertificateRenewer:
         """
         now_s = self._now_s()
         outlooks = self._outlooks if self._core.seal.is_open else {}
-        found = []
+        unrenewed = []
         logged = self._logged
         self._logged = set()
-        for path, one in outlooks.items():
-            if causes := [cause for from_s, cause in one.warnings if from_s <= now_s]:
-                found.append((one, causes[0]))
-                facts = one.id, path, one.refusal or causes[0]
+        for path, outlook in outlooks.items():
+            if causes := [cause for from_s, cause in outlook.warnings if from_s <= now_s]:
+                unrenewed.append((outlook, causes[0]))
+                facts = outlook.id, path, outlook.refusal or causes[0]
                 self._logged.add(line := (*facts, now_s // _LOG_AGAIN_S))
                 if line not in logged:
                     log.warning("the certificate %s expires unrenewed: %r: %r", *facts)
-        return sorted(found, key=lambda each: each[0].expires_s)
+        return sorted(unrenewed, key=lambda pair: pair[0].expires_s)
 
     def warnings(self) -> list[ClusterProblem]:
-        found = [
-            f"{one.id} of uid {one.uid} (valid until {rfc3339(one.expires_s)}; {cause})"
-            for one, cause in self._unrenewed()
+        descriptions = [
+            f"{outlook.id} of uid {outlook.uid} (valid until {rfc3339(outlook.expires_s)}; {cause})"
+            for outlook, cause in self._unrenewed()
         ]
         return (
-            [conditions.RENEWAL_FAILING(f"certificates expire unrenewed: {first_few(found)}", _ADVICE)]
-            if found
+            [conditions.RENEWAL_FAILING(f"certificates expire unrenewed: {first_few(descriptions)}", _ADVICE)]
+            if descriptions
             else []
         )
 
     def series(self) -> dict[str, float]:
-        found: dict[str, float] = {
-            f'certificate_unrenewed_expiry_timestamp_seconds{{id="{one.id}",uid="{one.uid}"}}': one.expires_s
-            for one, _ in self._unrenewed()
+        expiries: dict[str, float] = {
+            f'certificate_unrenewed_expiry_timestamp_seconds{{id="{due.id}",uid="{due.uid}"}}': due.expires_s
+            for due, _ in self._unrenewed()
         }
-        return {"certificates_unrenewed": len(found), **found}
+        return {"certificates_unrenewed": len(expiries), **expiries}

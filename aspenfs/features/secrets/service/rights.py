@@ -72,13 +72,13 @@ class SecretRights(ResourceRights):
             return {}
         below = at.name.removesuffix("*")
         spellings = {f"{at.mount.path}/{kind}{below}" for _, _, kind in at.requests}
-        found = {}
+        verdicts = {}
         for place in places_in(credential.subject.acl, spellings):
             await trio.lowlevel.checkpoint()
             is_pattern = place.endswith("*") or "+" in place.split("/")
             inner = at._replace(name=below + place)
-            found[top + place] = await self._verdicts(credential, inner, is_pattern=is_pattern)
-        return found
+            verdicts[top + place] = await self._verdicts(credential, inner, is_pattern=is_pattern)
+        return verdicts
 
     async def verdicts(self, credential: Credential, path: str) -> Sequence[ActionVerdict]:
         at = await self._locate(path)
@@ -92,9 +92,9 @@ class SecretRights(ResourceRights):
         elif top != "secrets":
             return None
         mounts = self._core.opened().mounts
-        if (found := await mounts.find(path)) is None:
+        if (located := await mounts.find(path)) is None:
             raise errors.NotFound(f"no secrets engine is mounted at {path}")
-        mount, name = found
+        mount, name = located
         is_versioned = mount.type == "kv" and not is_unversioned(mount)
         if (
             is_versioned
@@ -111,12 +111,12 @@ class SecretRights(ResourceRights):
         mounts = self._core.opened().mounts
         verdicts = []
         for action, verb, kind in at.requests:
-            asked = f"{at.mount.path}/{kind}{at.name}"
+            api_path = f"{at.mount.path}/{kind}{at.name}"
             if kind or not at.name:  # otherwise a final slash may belong to a key
-                asked = asked.rstrip("/")
-            asked = asked.removesuffix("/*") if verb == "list" else asked
+                api_path = api_path.rstrip("/")
+            api_path = api_path.removesuffix("/*") if verb == "list" else api_path
             operations = [SecretsOperation(verb)]
-            target = RequestTarget(mounts, await mounts.find(asked), asked, operations[0])
+            target = RequestTarget(mounts, await mounts.find(api_path), api_path, operations[0])
             if credential.kind in ("ssh-key", "anonymous") and not target.is_open:
                 continue
             writes = verb in ("update", "patch")
@@ -125,5 +125,5 @@ class SecretRights(ResourceRights):
                 operations = of_new + operations if is_pattern else of_new
             for operation in operations:
                 decision = target.decide(credential.subject, operation, None if writes else NO_DATA)
-                verdicts.append(ActionVerdict(action, f"{operation} {asked}", decision))
+                verdicts.append(ActionVerdict(action, f"{operation} {api_path}", decision))
         return verdicts

@@ -35,7 +35,7 @@ class EmptyDirectories:
 
     def below(self, path: str) -> list[str]:
         """Returns the names of the empty directories in `path`."""
-        return [name for above, _, name in (one.rpartition("/") for one in self.shown) if above == path]
+        return [name for above, _, name in (empty.rpartition("/") for empty in self.shown) if above == path]
 
     def make(self, path: str) -> None:
         if not self._make_room():

@@ -32,12 +32,12 @@ class SecretChanges(ChangeSource):
 
     async def entry(self, ino: int, name: bytes) -> Entry | None:
         try:
-            found = await self._inodes.find_unaudited(ino, self._path(ino, name))
+            view_stat = await self._inodes.find_unaudited(ino, self._path(ino, name))
         except (errors.NotFound, errors.NameTooLong):
             return None
-        if found.is_way:
-            return Entry(0, found.mode, _WAY)
-        return Entry(0, found.mode, () if stat.S_ISDIR(found.mode) else found[1:4])
+        if view_stat.is_way:
+            return Entry(0, view_stat.mode, _WAY)
+        return Entry(0, view_stat.mode, () if stat.S_ISDIR(view_stat.mode) else view_stat[1:4])
 
     async def names(self, ino: int) -> AsyncIterator[Sequence[bytes]]:
         pager = await self._inodes.list_unaudited(ino)
@@ -86,7 +86,7 @@ class SecretChanges(ChangeSource):
     def _paths(self, events: Iterable[Event]) -> Iterator[tuple[str, Event]]:
         """Yields the path of each changed secret or key, and for other engines that of their mount."""
         core = self._inodes.core
-        mounts = {one.storage: one for one in core.opened().mounts.known} if core.seal.is_open else {}
+        mounts = {known.storage: known for known in core.opened().mounts.known} if core.seal.is_open else {}
         for event in events:
             key = event.key
             if key.startswith(KEYS):

@@ -76,7 +76,9 @@ def entries(keys: "PlainKeys", prefix: bytes, first: bytes) -> Iterator[tuple[by
 
 def _components(keys: "PlainKeys", prefix: bytes, first: bytes = b"") -> Iterator[bytes]:
     least = paths.name_bytes_min(prefix)
-    return (one for one in keys.components(prefix, first) if paths.escaped_bytes(one.rstrip(b"/")) >= least)
+    return (
+        name for name in keys.components(prefix, first) if paths.escaped_bytes(name.rstrip(b"/")) >= least
+    )
 
 
 def _name(prefix: bytes, raw: bytes) -> bytes:

@@ -92,10 +92,10 @@ class KvSecretsView(EngineView, WrittenView):
         data = {"version": version} if version else NO_DATA
         response = await who.request(SecretsOperation.READ, self._data(secret), data)
         assert response.data is not None
-        found = response.data["data"] if self._is_versioned else response.data
-        if found is None:
+        fields = response.data["data"] if self._is_versioned else response.data
+        if fields is None:
             raise errors.NotFound(secret)
-        return SecretValue.of_fields(found), response.version
+        return SecretValue.of_fields(fields), response.version
 
     async def write(
         self,
@@ -226,7 +226,7 @@ class KvSecretsView(EngineView, WrittenView):
             await self._stays(above) or await self.exists(above)
         ):
             gone.add(above)
-        self._directories.note_deleted(path, lambda one: one not in gone)
+        self._directories.note_deleted(path, lambda ancestor: ancestor not in gone)
 
     def _folder(self, who: Authorizer, path: str) -> ViewStat:
         return folder(who, self._directory(path), self._data(path))
@@ -256,23 +256,25 @@ class KvSecretsView(EngineView, WrittenView):
             return self._folder(who, path)._replace(lasts=path not in self._empty)
         secret = secret_of(path)
         reads, writes = (
-            who.may(one, self._data(secret)) for one in (SecretsOperation.READ, SecretsOperation.UPDATE)
+            who.may(verb, self._data(secret)) for verb in (SecretsOperation.READ, SecretsOperation.UPDATE)
         )
         # The capability `create` alone shows a secret while its creator has it open.
-        own = self._writers.of(self._mount, secret, who)
-        if not (reads or writes or own or who.may(SecretsOperation.LIST, self._directory(_parent(secret)))):
+        own_writers = self._writers.of(self._mount, secret, who)
+        if not (
+            reads or writes or own_writers or who.may(SecretsOperation.LIST, self._directory(_parent(secret)))
+        ):
             raise who.hide(self._data(secret))
         metadata = await self._versions.metadata(secret)
         now_ns = self._versions.clock.time_ns()
         newest = metadata.versions.get(metadata.current) if metadata is not None else None
         if metadata is not None and newest is not None and newest.is_readable(now_ns):
             size = self._versions.size(secret, metadata.current)
-            found = value_file(size, newest.created_ns, reads=reads, writes=writes)
-            return found._replace(lasts=not own and not newest.deletion_ns)
+            file_stat = value_file(size, newest.created_ns, reads=reads, writes=writes)
+            return file_stat._replace(lasts=not own_writers and not newest.deletion_ns)
         # No readable version is stored, so the file exists only while this caller is creating it.
-        if not any(writer.writing.is_new for writer in own):
+        if not any(writer.writing.is_new for writer in own_writers):
             raise errors.NotFound(path)
-        return ViewStat(stat.S_IFREG | 0o600, len(own[-1].buffer), now_ns)
+        return ViewStat(stat.S_IFREG | 0o600, len(own_writers[-1].buffer), now_ns)
 
     async def value_name(self, path: str) -> str:
         return secret_of(path) if (field := await self._field(path)) is None else field[0]
@@ -303,10 +305,10 @@ class KvSecretsView(EngineView, WrittenView):
             return None
         if self._has_below(real := secret + FIELDS_END) and await self._folders.has_live_below(real):
             return None
-        found = await self._versions.read(secret)
-        if found is None or found.value is None:
+        newest = await self._versions.read(secret)
+        if newest is None or newest.value is None:
             return None
-        fields = _files_of(found.value)
+        fields = _files_of(newest.value)
         return (secret, name, fields) if not name or name in fields else None
 
     async def names(self, who: Authorizer, path: str) -> NamePager:
@@ -340,7 +342,7 @@ class KvSecretsView(EngineView, WrittenView):
 
     def _unstored_in(self, path: str) -> set[str]:
         """Returns the names of the empty directories and the new open files in a directory."""
-        new = (one.rpartition("/") for one in self._writers.new_names(self._mount))
+        new = (secret.rpartition("/") for secret in self._writers.new_names(self._mount))
         return {*self._directories.below(path), *(name for above, _, name in new if above == path)}
 
     # --- open files ---
@@ -359,8 +361,8 @@ class KvSecretsView(EngineView, WrittenView):
             await who.check(SecretsOperation.READ, path)
             return VersionFile(draft, 0)
         newest = await self.newest(secret) if writes else 0
-        own = self._writers.of(self._mount, secret, who) if writes else ()
-        is_new = any(writer.writing.is_new and writer.writing.emptied_at == newest for writer in own)
+        own_writers = self._writers.of(self._mount, secret, who) if writes else ()
+        is_new = any(writer.writing.is_new and writer.writing.emptied_at == newest for writer in own_writers)
         # Whoever keeps a part of the value could find out its length, and test guesses against a policy.
         reads = access != os.O_WRONLY or not (flags & os.O_TRUNC or is_new)
         if reads:

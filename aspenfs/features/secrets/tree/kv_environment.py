@@ -33,14 +33,14 @@ class EnvironmentView(EngineView):
         return await self._secrets.names(who, path)
 
     async def find(self, who: Authorizer, path: str) -> ViewStat:
-        found = await self._secrets.find(who, path)
+        view_stat = await self._secrets.find(who, path)
         size = 0
-        if stat.S_ISDIR(found.mode):
-            return found
-        stored = await self._versions.read(secret_of(path)) if found.mode & stat.S_IRUSR else None
+        if stat.S_ISDIR(view_stat.mode):
+            return view_stat
+        stored = await self._versions.read(secret_of(path)) if view_stat.mode & stat.S_IRUSR else None
         if stored is not None and stored.value is not None:
             size = len(environment_file(stored.value.fields()))
-        return found._replace(mode=found.mode & ~stat.S_IWUSR, size=size)
+        return view_stat._replace(mode=view_stat.mode & ~stat.S_IWUSR, size=size)
 
     async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
         if flags & (os.O_ACCMODE | os.O_TRUNC):

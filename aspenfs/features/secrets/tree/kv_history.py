@@ -77,8 +77,8 @@ class VersionsView(_HistoryView):
     async def find(self, who: Authorizer, path: str) -> ViewStat:
         secret, _, number = path.rpartition("/")
         if number.isdecimal() and secret:
-            found = await self.versions.metadata(secret)
-            version = found.versions.get(int(number)) if found is not None else None
+            metadata = await self.versions.metadata(secret)
+            version = metadata.versions.get(int(number)) if metadata is not None else None
             if version is not None and version.is_readable(self.versions.clock.time_ns()):
                 data = f"{self.mount}/data/{secret}"
                 reads = who.may(SecretsOperation.READ, data, {"version": int(number)})
@@ -106,12 +106,12 @@ class VersionsView(_HistoryView):
         if flags & os.O_ACCMODE != os.O_RDONLY:
             raise errors.AccessDenied("a version is read-only")
         secret, _, number = path.rpartition("/")
-        found = await who.request(
+        response = await who.request(
             SecretsOperation.READ, f"{self.mount}/data/{secret}", {"version": int(number)}
         )
-        if found.data is None or found.data["data"] is None:
+        if response.data is None or response.data["data"] is None:
             raise errors.NotFound(path)
-        return FrozenFile(SecretValue.of_fields(found.data["data"]).content)
+        return FrozenFile(SecretValue.of_fields(response.data["data"]).content)
 
     async def remove(self, who: Authorizer, path: str) -> None:
         secret, _, number = path.rpartition("/")

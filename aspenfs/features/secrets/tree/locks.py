@@ -89,7 +89,7 @@ class SecretLocks:
         handle = wanted.handle
 
         def is_recorded(file: LockedFile) -> bool:
-            return any(one[:3] == file[:3] for one in self.files.get(handle, ())[:1])
+            return any(first[:3] == file[:3] for first in self.files.get(handle, ())[:1])
 
         async def check() -> None:
             await self._mount.wait_invalidated(file.ino)
@@ -138,7 +138,7 @@ class SecretLocks:
 
     def _keep(self, handle: int, *names: LockedFile) -> list[Signal | None]:
         """Gives an open file exactly these names, and releases its locks under the others."""
-        gone = {one.number for one in self.files.get(handle, ())} - {one.number for one in names}
+        gone = {file.number for file in self.files.get(handle, ())} - {file.number for file in names}
         signals = [self.manager.released(number, handle) for number in gone]
         if names:
             self.files[handle] = names
@@ -149,7 +149,7 @@ class SecretLocks:
     # --- renames ---
 
     def _at(self, path: str) -> dict[int, LockedFile]:
-        return {handle: one for handle, names in self.files.items() for one in names if one.path == path}
+        return {handle: file for handle, names in self.files.items() for file in names if file.path == path}
 
     def is_asked_for(self, path: str) -> bool:
         """Whether an open file has asked for the lock of a value."""
@@ -158,7 +158,7 @@ class SecretLocks:
     def is_held_elsewhere(self, path: str) -> bool:
         """Whether this node has locked a key through another tree, such as kv/."""
         number = self.key_number(path)
-        return number is not None and any(one not in self.files for one in self.manager.holders(number))
+        return number is not None and any(handle not in self.files for handle in self.manager.holders(number))
 
     async def moving_number(self, path: str) -> tuple[int, list[Compare]]:
         """Returns the number that a key's rename must give its target so that its locks follow, or 0 and the
@@ -191,16 +191,16 @@ class SecretLocks:
             check_right()
             fence()
         old = {
-            handle: one
-            for handle, one in self._at(path).items()
-            if not manager.host.has_lost_since(one.number, one.times_lost)
+            handle: file
+            for handle, file in self._at(path).items()
+            if not manager.host.has_lost_since(file.number, file.times_lost)
         }
         before = {handle: self.files[handle] for handle in old}
         new = dict[int, LockedFile]()
-        for handle, one in old.items():
-            new[handle] = LockedFile(one.ino, new_path, number or one.number, manager.host.times_lost)
+        for handle, file in old.items():
+            new[handle] = LockedFile(file.ino, new_path, number or file.number, manager.host.times_lost)
             self.files[handle] = tuple(dict.fromkeys((*before[handle], new[handle])))
-        held = {one.number for handle, one in old.items() if handle in manager.holders(one.number)}
+        held = {file.number for handle, file in old.items() if handle in manager.holders(file.number)}
         self.renames[path] = self.renames[new_path] = done
         try:
             if number is not None and old:
@@ -217,9 +217,11 @@ class SecretLocks:
             done.set()
         # This maps an open file to the names that it keeps. If held locks have come along, the files of the
         # replaced value keep none, which releases their locks. The renamed files keep the new name.
-        kept: dict[int, Names] = dict.fromkeys(self._at(new_path) if held else (), ())
-        kept |= {handle: (new[handle],) for handle in old.keys() & self.files.keys()}
-        for signal in [one for handle, names in kept.items() for one in self._keep(handle, *names)]:
+        remaining: dict[int, Names] = dict.fromkeys(self._at(new_path) if held else (), ())
+        remaining |= {handle: (new[handle],) for handle in old.keys() & self.files.keys()}
+        for signal in [
+            release for handle, names in remaining.items() for release in self._keep(handle, *names)
+        ]:
             if signal is not None:
                 await signal.wait()
 
@@ -227,7 +229,7 @@ class SecretLocks:
 
     def _check(self, path: str) -> LockCheck:
         """Takes the fence for a write. Each user has other inodes, so a journal's database goes by path."""
-        numbers = [one.number for one in self._at(path).values()]
+        numbers = [file.number for file in self._at(path).values()]
         stem = database_of(as_bytes(path))
         databases = [file.number for file in self.all() if as_bytes(file.path) == stem]
         return self.manager.fences.check(*numbers, self.key_number(path) or 0, databases=databases)

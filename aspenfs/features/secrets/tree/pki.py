@@ -161,10 +161,10 @@ class PkiView(EngineView):
                 row = self._row(who, role, name)
                 if self._storage.stat(row) is not None or name == REQUESTS:
                     raise errors.AlreadyExists(path)
-                made = await self._ask(who, SecretsOperation.UPDATE, f"issue/{role}", {"common_name": name})
+                issued = await self._ask(who, SecretsOperation.UPDATE, f"issue/{role}", {"common_name": name})
                 try:
                     with slots.completing():
-                        await self._storage.commit({row: self._packed(who, made)}, {row: 0})
+                        await self._storage.commit({row: self._packed(who, issued)}, {row: 0})
                 except errors.Conflict:  # a program may have read the key of the other mkdir(1) already
                     raise errors.AlreadyExists(path) from None
             case _:

@@ -138,8 +138,10 @@ class PlainKeysView(EngineView, WrittenView):
             return value_file(0, 0, reads=reads, writes=writes)
         time_ns = record.attributes.get("mtime")
         time_ns = time_ns if isinstance(time_ns, int) else record.mod_revision  # as in kv/
-        found = value_file(len(record.value), time_ns, reads=reads, writes=writes)
-        return found._replace(mode=found.mode | self._shown_bits(raw, record), version=record.mod_revision)
+        file_stat = value_file(len(record.value), time_ns, reads=reads, writes=writes)
+        return file_stat._replace(
+            mode=file_stat.mode | self._shown_bits(raw, record), version=record.mod_revision
+        )
 
     def _shown_bits(self, key: bytes, record: Record) -> int:
         """Returns the bits of a key's mode in kv/ that policies do not replace.
@@ -175,9 +177,11 @@ class PlainKeysView(EngineView, WrittenView):
         def listed(position: str, limit: int) -> tuple[list[str], str | None]:
             page = list(islice(entries(self.keys, prefix, as_bytes(position)), limit + 1))
             following = as_text(page.pop()[0]) if len(page) > limit else None
-            own = [VALUE_NAME] if not position and key and self.keys.get(as_text(key)) is not None else []
-            own += [] if position else self._emptied_in(path)
-            return own + [as_text(name) for _, name in page], following
+            extra_names = (
+                [VALUE_NAME] if not position and key and self.keys.get(as_text(key)) is not None else []
+            )
+            extra_names += [] if position else self._emptied_in(path)
+            return extra_names + [as_text(name) for _, name in page], following
 
         return listed
 
@@ -302,8 +306,8 @@ class PlainKeysView(EngineView, WrittenView):
         return who.may(SecretsOperation.READ, self._policy_path(name))
 
     async def content(self, who: Authorizer, name: str) -> bytes:
-        found = await who.request(SecretsOperation.READ, self._policy_path(name))
-        return SecretValue.of_fields(found.data or {}).content
+        response = await who.request(SecretsOperation.READ, self._policy_path(name))
+        return SecretValue.of_fields(response.data or {}).content
 
     async def store(
         self,

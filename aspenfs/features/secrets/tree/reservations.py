@@ -43,7 +43,7 @@ class Reservations:
         return with_tag(Lock(0, self.client_id or handle, True, True, 0, END_MAX, handle, pid, 0), self.tag)
 
     def _keep(self, number: int, lock: Lock) -> None:
-        for former in [handle for handle, one in self.held.items() if one[:2] == (number, lock.owner)]:
+        for former in [handle for handle, held in self.held.items() if held[:2] == (number, lock.owner)]:
             del self.held[former]  # a client has repeated its call
         self.held[lock.handle] = Reservation(number, lock.owner, self._manager.host.times_lost)
 
@@ -74,18 +74,20 @@ class Reservations:
 
     def check(self, handle: int) -> None:
         """Raises LockLost if an open file has lost its reservation."""
-        if (one := self.held.get(handle)) and self._manager.host.has_lost_since(one.number, one.times_lost):
+        if (held := self.held.get(handle)) and self._manager.host.has_lost_since(
+            held.number, held.times_lost
+        ):
             raise errors.LockLost("another host may have created this secret while this one was cut off")
 
     async def free(self, handle: int) -> None:
         """Ends the reservation of an open file, and leaves its other locks."""
-        if one := self.held.pop(handle, None):
-            await self._manager.unlock(one.number, self._lock(handle)._replace(owner=one.owner))
+        if held := self.held.pop(handle, None):
+            await self._manager.unlock(held.number, self._lock(handle)._replace(owner=held.owner))
 
     def released(self, handle: int) -> None:
         """Ends the reservation of a file whose draft a crash has lost, at its RELEASE."""
-        if one := self.held.pop(handle, None):
-            self._manager.released(one.number, handle)
+        if held := self.held.pop(handle, None):
+            self._manager.released(held.number, handle)
 
 
 async def _at_once() -> None:

@@ -91,10 +91,10 @@ class SshView(EngineView):
         """Returns the content and the time of one of the caller's files. Raises NotFound."""
         parent, _, name = path.rpartition("/")
         entry = await self._storage.get(self._row(who, path if path.split("/")[2] == "sign" else parent))
-        kept = json.loads(entry.value) if entry is not None else {"files": {}}
-        if name not in kept["files"]:
+        stored = json.loads(entry.value) if entry is not None else {"files": {}}
+        if name not in stored["files"]:
             raise errors.NotFound(path)
-        return kept["files"][name].encode(), kept["time_ns"]
+        return stored["files"][name].encode(), stored["time_ns"]
 
     async def names(self, who: Authorizer, path: str) -> NamePager:
         match path.split("/"):
@@ -135,8 +135,8 @@ class SshView(EngineView):
         return (await who.request(SecretsOperation.UPDATE, f"{self._mount}/{verb}/{role}", data)).data or {}
 
     async def _keep(self, who: Authorizer, path: str, files: Mapping[str, str]) -> None:
-        kept = {"files": files, "time_ns": self._clock.time_ns()}
-        await self._storage.commit({self._row(who, path): json.dumps(kept).encode()})
+        stored = {"files": files, "time_ns": self._clock.time_ns()}
+        await self._storage.commit({self._row(who, path): json.dumps(stored).encode()})
 
     async def make_directory(self, who: Authorizer, path: str) -> None:
         match path.split("/"):
@@ -145,13 +145,13 @@ class SshView(EngineView):
             case ["roles", role, name]:
                 kind = next(filter((await self._engine.role(role)).allows, _KINDS), _KINDS[0])
                 data = {"key_type": kind.type, "key_bits": kind.bits}
-                made = await self._certify(who, "issue", role, name, data)
-                certificate = serialization.load_ssh_public_identity(made["signed_key"].encode())
+                issued = await self._certify(who, "issue", role, name, data)
+                certificate = serialization.load_ssh_public_identity(issued["signed_key"].encode())
                 assert isinstance(certificate, serialization.SSHCertificate)
                 files = {
                     "expires": fields.show_time(certificate.valid_before * 1_000_000_000) + "\n",
-                    "id": made["private_key"],
-                    "id-cert.pub": made["signed_key"],
+                    "id": issued["private_key"],
+                    "id-cert.pub": issued["signed_key"],
                     "id.pub": keys.public_text(certificate.public_key()),
                 }
                 await self._keep(who, path, files)

@@ -112,7 +112,9 @@ class Views:
                     raise
 
     async def _request_as_client(self, operation: SecretsOperation, path: str, data: JSON) -> SecretsResponse:
-        return await self._as_client(lambda one: self.core.request(one, operation, path, data, barrier=False))
+        return await self._as_client(
+            lambda credentials: self.core.request(credentials, operation, path, data, barrier=False)
+        )
 
     async def at(self, place: UserPath, pid: int = 0) -> tuple[EngineView, Authorizer, str]:
         """Returns the view for a path, the user's `Authorizer`, and the path relative to the view."""
@@ -149,10 +151,10 @@ class Views:
         beside, _, rest = path.partition("/")
         await opened.mounts.table()
         beside, rest = (beside, rest) if beside in self._groups and not self._is_taken(beside) else ("", path)
-        found = await opened.mounts.find(rest)
-        if found is None or (beside, kind_of(found[0])) not in self.makes:
+        located = await opened.mounts.find(rest)
+        if located is None or (beside, kind_of(located[0])) not in self.makes:
             raise errors.NotFound(path)
-        mount, below = found
+        mount, below = located
         key = beside, mount.storage, mount.path, kind_of(mount)  # sys/remount and tuning change the last two
         area = self._areas.get(key)
         if area is None:

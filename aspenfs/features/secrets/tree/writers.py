@@ -118,13 +118,13 @@ class OpenWriters(list["SecretWriter"]):
         self._changing: dict[tuple[str, str], Signal] = {}
 
     def at(self, mount: str, name: str) -> list["SecretWriter"]:
-        return [one for one in self if one.writing[:2] == (mount, name)]
+        return [writer for writer in self if writer.writing[:2] == (mount, name)]
 
     def of(self, mount: str, name: str, who: Authorizer) -> list["SecretWriter"]:
-        return [one for one in self if one.writing[:3] == (mount, name, who.identity.uid)]
+        return [writer for writer in self if writer.writing[:3] == (mount, name, who.identity.uid)]
 
     def is_creating(self, mount: str, name: str, who: Authorizer) -> bool:
-        return any(one.writing.is_new for one in self.of(mount, name, who))
+        return any(writer.writing.is_new for writer in self.of(mount, name, who))
 
     async def draft_for(
         self, view: WrittenView, mount: str, name: str, who: Authorizer, flags: int
@@ -134,12 +134,14 @@ class OpenWriters(list["SecretWriter"]):
         """
         if flags & (O_DRAFT | os.O_ACCMODE) != O_DRAFT:
             return None
-        if drafts := [one for one in self.of(mount, name, who) if one.draft_size]:
+        if drafts := [writer for writer in self.of(mount, name, who) if writer.draft_size]:
             return drafts[-1].buffer.whole()
         return b"" if self.is_creating(mount, name, who) and not await view.exists(name) else None
 
     def new_names(self, mount: str) -> list[str]:
-        return [one.writing.name for one in self if one.writing.is_new and one.writing.mount == mount]
+        return [
+            writer.writing.name for writer in self if writer.writing.is_new and writer.writing.mount == mount
+        ]
 
     @asynccontextmanager
     async def changing(self, mount: str, *names: str) -> AsyncIterator[None]:
@@ -156,7 +158,7 @@ class OpenWriters(list["SecretWriter"]):
                 del self._changing[key]
             done.set()
         if self.reservations and self.reservations.held:  # until a file is stored, renamed or removed
-            for handle in [one.handle for one in self if not one.writing.is_new]:
+            for handle in [writer.handle for writer in self if not writer.writing.is_new]:
                 await self.reservations.free(handle)
 
     @asynccontextmanager
@@ -168,8 +170,8 @@ class OpenWriters(list["SecretWriter"]):
 
     def removed(self, mount: str, name: str) -> None:
         """Keeps the open files from bringing back a value that was removed or replaced."""
-        for one in self.at(mount, name):
-            one.lose_name()
+        for writer in self.at(mount, name):
+            writer.lose_name()
 
     async def renamed(
         self, mount: str, old: tuple[str, int], new: tuple[str, int], creator: Authorizer | None
@@ -180,9 +182,9 @@ class OpenWriters(list["SecretWriter"]):
         rename needs no right to read what the others hold.
         """
         self.removed(mount, new[0])
-        for one in self.at(mount, old[0]):
-            if creator is None or (one.writing.is_new and one.writing.uid == creator.identity.uid):
-                await one.follow(new[0], old[1], new[1])
+        for writer in self.at(mount, old[0]):
+            if creator is None or (writer.writing.is_new and writer.writing.uid == creator.identity.uid):
+                await writer.follow(new[0], old[1], new[1])
 
 
 Opener = Callable[[], Awaitable[tuple[WrittenView, Authorizer]]]
@@ -216,7 +218,7 @@ class SecretWriter(DraftFile):
         """Shares one buffer with the files that its thread has opened on the same version, if either appends.
         With a copy each, `>s 2>>s` would not keep the order of its lines.
         """
-        own = self.writing
+        writing = self.writing
         self.is_appender = bool(flags & os.O_APPEND)
         self.version = version
         self._is_changed &= bool(flags & (os.O_TRUNC | os.O_CREAT))  # or its creator will store a new one
@@ -224,9 +226,14 @@ class SecretWriter(DraftFile):
             self.tail = b""
         else:
             self.buffer.appended_from = len(self.buffer)
-        for other in reversed(self._writers) if own.pid else ():
+        for other in reversed(self._writers) if writing.pid else ():
             at = other.writing
-            if other is self or at[:4] != own[:4] or other.version != version or not other.buffer.is_whole:
+            if (
+                other is self
+                or at[:4] != writing[:4]
+                or other.version != version
+                or not other.buffer.is_whole
+            ):
                 continue
             if flags & os.O_TRUNC:
                 if other.is_appender and (at.is_new or other.draft_size is None):
@@ -245,7 +252,9 @@ class SecretWriter(DraftFile):
 
     def _sharers(self) -> list["SecretWriter"]:
         """Returns the files that have its buffer, including itself."""
-        return [one for one in self._writers if one.buffer is self.buffer] if self.is_shared else [self]
+        return (
+            [writer for writer in self._writers if writer.buffer is self.buffer] if self.is_shared else [self]
+        )
 
     async def truncate(self, size: int) -> None:
         """Emptying a replacement that was already stored yields to later writes, as O_TRUNC does."""
@@ -255,15 +264,15 @@ class SecretWriter(DraftFile):
                 await self._writers.barrier()
             view, _ = await self._opener()
             newest = await view.newest(at.name)
-            for one in self._sharers() if self.writing == at else ():
-                one.writing = one.writing._replace(emptied_at=newest)
+            for sharer in self._sharers() if self.writing == at else ():
+                sharer.writing = sharer.writing._replace(emptied_at=newest)
         self.resize(size)
 
     def resize(self, size: int) -> None:
         super().resize(size)
-        for one in self._sharers():
-            if one.tail and not size:
-                one.tail = b""
+        for sharer in self._sharers():
+            if sharer.tail and not size:
+                sharer.tail = b""
 
     def discard(self) -> None:
         if self._is_changed and len(self._sharers()) > 1:
@@ -294,17 +303,17 @@ class SecretWriter(DraftFile):
             return
         content = await view.content(who, name) if view.may_read(who, name) else None
         is_only_created = self.tail is None and self.writing.emptied_at is not None and not len(self.buffer)
-        has_changes = not is_only_created and any(one.draft_size is not None for one in self._sharers())
+        has_changes = not is_only_created and any(sharer.draft_size is not None for sharer in self._sharers())
         if content is None or has_changes or not self.buffer.is_whole or self.writing.name not in ("", name):
             return
         buffer = DraftBuffer(content, self.writing.bytes_max)
         buffer.appended_from = len(content)
-        for one in self._sharers():
-            one.buffer = buffer
-            one.version = newest
-            one.tail = None
-            one._is_changed = False  # noqa: SLF001 – of this class
-            one.writing = one.writing._replace(name=name, seen=newest, emptied_at=None, is_new=False)
+        for sharer in self._sharers():
+            sharer.buffer = buffer
+            sharer.version = newest
+            sharer.tail = None
+            sharer._is_changed = False  # noqa: SLF001 – of this class
+            sharer.writing = sharer.writing._replace(name=name, seen=newest, emptied_at=None, is_new=False)
 
     @property
     def is_removed(self) -> bool:
@@ -384,21 +393,21 @@ class SecretWriter(DraftFile):
     def _note_stored(self, version: int) -> None:
         """`version` is -1 if the value has bytes that this file lacks, so that its edits conflict."""
         at = self.writing
-        for one in self._writers.at(at.mount, at.name) if at.is_new else ():
-            if one.buffer is not self.buffer and one.writing.is_new and one.writing.uid == at.uid:
+        for writer in self._writers.at(at.mount, at.name) if at.is_new else ():
+            if writer.buffer is not self.buffer and writer.writing.is_new and writer.writing.uid == at.uid:
                 # Both have one new file open, as after mkstemp(3), so its creator has lost no race.
-                one.writing = one.writing._replace(seen=None)
-        for one in self._sharers():
-            seen = None if one.writing.seen is None and not one.is_appender else max(version, 0)
-            one.writing = one.writing._replace(seen=seen, emptied_at=None, is_new=False)
-            one.version = version
+                writer.writing = writer.writing._replace(seen=None)
+        for writer in self._sharers():
+            seen = None if writer.writing.seen is None and not writer.is_appender else max(version, 0)
+            writer.writing = writer.writing._replace(seen=seen, emptied_at=None, is_new=False)
+            writer.version = version
 
     def keep_append(self, added: bytes, base: int, version: int) -> None:
         """Notes that another file has made `version` by appending to the version `base`."""
         if self.tail is not None:
             at = self.writing
             self.tail = (self.tail + added)[: at.bytes_max + 1]  # enough to be refused
-            seen, emptied_at = (version if one == base else one for one in (at.seen, at.emptied_at))
+            seen, emptied_at = (version if number == base else number for number in (at.seen, at.emptied_at))
             self.writing = at._replace(seen=seen, emptied_at=emptied_at, is_new=False)
 
     def note_same_value(self, base: int, version: int) -> None:

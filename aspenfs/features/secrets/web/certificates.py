@@ -33,10 +33,10 @@ async def expiring(core: AccessCore, visit: Visit, caller: Authorizer) -> Mappin
             and isinstance(engine := mounts.engine(mount), PkiEngine)
         ):
             await caller.check(*needed)  # for its audit record
-            found, is_complete[mount.path] = await _valid(engine, now_s)
-            latest = {one["names"]: one for one in sorted(found, key=lambda one: one["end_s"])}
-            rows += (one | {"mount": mount.path} for one in latest.values() if one["is_ending"])
-    rows.sort(key=lambda one: one["end_s"])
+            valid, is_complete[mount.path] = await _valid(engine, now_s)
+            latest = {row["names"]: row for row in sorted(valid, key=lambda row: row["end_s"])}
+            rows += (row | {"mount": mount.path} for row in latest.values() if row["is_ending"])
+    rows.sort(key=lambda row: row["end_s"])
     cut = [path for path, is_whole in is_complete.items() if not is_whole]
     return {**visit.paged(rows), "cut": cut, "examined": EXAMINED_MAX} if is_complete else None
 
@@ -45,26 +45,26 @@ async def _valid(engine: PkiEngine, now_s: int) -> tuple[list[dict[str, Any]], b
     """Returns the issuers and the valid certificates, and whether these are all."""
     storage = engine.mount.storage
     after = f"{now_s:010x}"
-    found = [_described(one, now_s) for one in await engine.issuer_certificates()]
+    rows = [_described(issuer, now_s) for issuer in await engine.issuer_certificates()]
     for _ in range(EXAMINED_MAX // _BATCH):
         if not (names := storage.names("expiry/", after=after, limit=_BATCH)):
-            return found, True
+            return rows, True
         after = names[-1]
         serials = [name.partition(".")[2] for name in names]
         entries = await storage.get_many(
-            [f"cert/{one}" for one in serials if not storage.stat(f"revoked/{one}")]
+            [f"cert/{serial}" for serial in serials if not storage.stat(f"revoked/{serial}")]
         )
-        found += (_described(x509.load_der_x509_certificate(one.value), now_s) for one in entries if one)
+        rows += (_described(x509.load_der_x509_certificate(entry.value), now_s) for entry in entries if entry)
         await trio.lowlevel.checkpoint()
-    return found, False
+    return rows, False
 
 
 def _described(certificate: x509.Certificate, now_s: int) -> dict[str, Any]:
     common = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
-    names = [str(one.value) for one in common]
+    names = [str(attribute.value) for attribute in common]
     with suppress(x509.ExtensionNotFound, ValueError):  # a CSR may have brought a malformed extension
         others = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        names += sorted(str(one.value) for one in others)
+        names += sorted(str(name.value) for name in others)
     period = ValidityPeriod(certificate.not_valid_before_utc.timestamp(), expiry_s(certificate))
     return {
         "names": ", ".join(dict.fromkeys(names)) or certificate.subject.rfc4514_string(),

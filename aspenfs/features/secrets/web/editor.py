@@ -68,7 +68,7 @@ class EditorPage:
 
     def _page(self) -> WebPage:
         visit = self._visit
-        found = self._found if self._place.may(SecretsOperation.READ) else None
+        version = self._found if self._place.may(SecretsOperation.READ) else None
         values = {
             "is_typing": True,
             "is_paste": self._is_paste,
@@ -77,9 +77,9 @@ class EditorPage:
             "spare_rows": _SPARE_ROWS,
             "text": visit.concealed.add(visit.form.get("text", "")),
             "expands": bool(visit.form.get("expand")),
-            "is_bare": bool(found and found.value and found.value.kind == RAW),
+            "is_bare": bool(version and version.value and version.value.kind == RAW),
             "page": visit.page_number,
-            "has_more": len(fields_of(found)) > self._end,
+            "has_more": len(fields_of(version)) > self._end,
         }
         return WebPage("secret_editor.html", self._place.heading(visit) | values)
 
@@ -111,12 +111,12 @@ class EditorPage:
     async def _store(self, changes: FieldChanges) -> str:
         """Applies the changes to the newest version, again if another writer was faster."""
         shown = await self._seen_fields()
-        if taken := shown.keys() & {row.name for row in self._rows if row.is_new}:
-            raise errors.AlreadyExists(f"there is a field {listed(taken)} already: choose another name")
+        if clashes := shown.keys() & {row.name for row in self._rows if row.is_new}:
+            raise errors.AlreadyExists(f"there is a field {listed(clashes)} already: choose another name")
         retry = Retry("others keep changing this secret: try again")
         while retry.attempt():
-            self._found = found = await self._place.versions.read(self._place.name)
-            newest = await revealing.read(self._place, found) if mark_of(found) else {}
+            self._found = version = await self._place.versions.read(self._place.name)
+            newest = await revealing.read(self._place, version) if mark_of(version) else {}
             if self._is_paste:
                 _require_same_format(changes, newest)
             fields = await self._merged(changes, shown, newest)
@@ -159,15 +159,15 @@ class EditorPage:
 
     async def _write(self, fields: JSON) -> str:
         place = self._place
-        found = self._found
+        version = self._found
         if place.has_versions:
-            data: JSON = {"data": fields, "options": {"cas": found.number if found else 0}}
+            data: JSON = {"data": fields, "options": {"cas": version.number if version else 0}}
         else:
-            data = SecretValue.of_fields(fields).fields().only_at(found.metadata.stamp if found else 0)
+            data = SecretValue.of_fields(fields).fields().only_at(version.metadata.stamp if version else 0)
         answer = await place.who.request(SecretsOperation.UPDATE, place.path(place.name), data)
         if answer.warnings:
             return "below"
-        return "saved" if mark_of(found) == self._seen else "merged"
+        return "saved" if mark_of(version) == self._seen else "merged"
 
 
 def _require_same_format(pasted: FieldChanges, stored: JSON) -> None:

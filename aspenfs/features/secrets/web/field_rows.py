@@ -97,7 +97,7 @@ def changes_in(rows: Iterable[FieldRow]) -> FieldChanges:
     """Returns the changes in the touched rows. Raises InvalidArgument, which quotes no typed text."""
     written: dict[str, Any] = {}
     removed = set()
-    for row in (one for one in rows if one.is_touched):
+    for row in (row for row in rows if row.is_touched):
         if row.is_new and not (row.name and row.name.isprintable()):
             raise errors.InvalidArgument("a new field needs a name, without invisible characters")
         if row.name in written or row.name in removed:

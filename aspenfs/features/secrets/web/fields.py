@@ -44,26 +44,26 @@ class FieldsPage:
     def _page(self, revealed: JSON) -> WebPage:
         visit = self._visit
         place = self._place
-        found = self._found
+        version = self._found
         is_newest = not self._number
         may_list = place.may(SecretsOperation.LIST, "metadata")
-        page = visit.paged(list(fields_of(found)) if self._may_read else [])
+        page = visit.paged(list(fields_of(version)) if self._may_read else [])
         values = {
-            "exists": found is not None,
-            "is_folder": not found and may_list and place.has(f"{place.name}/"),
+            "exists": version is not None,
+            "is_folder": not version and may_list and place.has(f"{place.name}/"),
             "may_read": self._may_read,
-            "version": found and self._may_read and (found.number, found.version.created_ns / 1e9),
-            "is_destroyed": bool(found and found.version.destroyed),
-            "seen": mark_of(found) if self._may_read else "",
+            "version": version and self._may_read and (version.number, version.version.created_ns / 1e9),
+            "is_destroyed": bool(version and version.version.destroyed),
+            "seen": mark_of(version) if self._may_read else "",
             "revealed": {name: self._shown(revealed[name]) for name in page["rows"] if name in revealed},
             "pasted_warnings": pasted_warnings(visit.query.get("lines", "")),
             "has_versions": place.has_versions,
-            "may_write": is_newest and place.may_write(found),
+            "may_write": is_newest and place.may_write(version),
             "may_delete": is_newest and place.may(SecretsOperation.DELETE),
             "may_erase": is_newest and place.has_versions and place.may(SecretsOperation.DELETE, "metadata"),
             "may_undelete": place.may(SecretsOperation.UPDATE, "undelete"),
         }
-        status = 200 if found or values["may_write"] or "done" in visit.query else 404
+        status = 200 if version or values["may_write"] or "done" in visit.query else 404
         script = copying.SCRIPT if values["seen"] else ""
         return WebPage(
             "secret_fields.html", place.heading(visit) | page | values, status, script, fetches=True

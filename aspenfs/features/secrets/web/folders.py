@@ -82,13 +82,13 @@ def require_way(place: Place) -> None:
 def _way(place: Place, folder: str) -> list[str]:
     """Returns the entries that the visitor's own rules spell out, for a folder that it may not list."""
     acl = place.who.subject.acl
-    found = []
+    entries = []
     for name in {*acl.named_in(place.path(folder)), *acl.named_in(place.listing(folder))}:
         with suppress(errors.InvalidArgument, errors.NameTooLong):  # a rule can name any text
             may_read = place.who.may(SecretsOperation.READ, place.path(folder + name))
             candidates = [name, f"{name}/"] if may_read else [f"{name}/"]
-            found += [one for one in candidates if place.has(folder + one)]
-    return sorted(found)
+            entries += [entry for entry in candidates if place.has(folder + entry)]
+    return sorted(entries)
 
 
 def finder(place: Place) -> Callable[[str], bool]:
@@ -102,7 +102,7 @@ def finder(place: Place) -> Callable[[str], bool]:
     def is_shown(name: str) -> bool:
         folder = place.name
         *above, last = name.split("/")
-        for entry in (*(f"{one}/" for one in above), last):
+        for entry in (*(f"{component}/" for component in above), last):
             if (shown := shown_in(folder)) is not None and entry not in shown:
                 return False
             folder += entry
@@ -114,12 +114,12 @@ def finder(place: Place) -> Callable[[str], bool]:
 async def _search(place: Place, words: list[str], after: str) -> list[str]:
     """Returns one page and one more of the matching names that the visitor could find."""
     is_shown = finder(place)
-    found = []
+    matches = []
     for count, name in enumerate(place.walk(after)):
         if all(map(name.casefold().__contains__, words)) and is_shown(name):
-            found.append(name)
-            if len(found) > ROWS:
+            matches.append(name)
+            if len(matches) > ROWS:
                 break
         if count % _STEP == 0:
             await trio.lowlevel.checkpoint()
-    return found
+    return matches

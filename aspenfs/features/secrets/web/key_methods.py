@@ -165,7 +165,7 @@ class _KeyRequest:
         return {"next": "", "hidden": hidden}
 
     def _has_earlier_value(self, key: bytes) -> bool:
-        return any(one.ended for one in self._store.past_values(KEYS + key))
+        return any(value.ended for value in self._store.past_values(KEYS + key))
 
     async def _send_values(self, key: bytes) -> int:
         """Returns how many it has left out."""
@@ -228,11 +228,11 @@ class _KeyRequest:
             raise
 
     async def _roll_back(self, report: Report, gate: Gate, *, is_dry_run: bool) -> None:
-        given = self._given
-        if len(given.keys() & _TARGETS) > 1 or ("first" in given) != ("last" in given):
+        params = self._given
+        if len(params.keys() & _TARGETS) > 1 or ("first" in params) != ("last" in params):
             raise errors.InvalidArgument("give only one of to_ns, revision, first with last, and deleted")
-        numbers = {name: fields.integer(given, name) for name in ("to_ns", "revision") if name in given}
-        if any(one < 0 for one in numbers.values()):
+        numbers = {name: fields.integer(params, name) for name in ("to_ns", "revision") if name in params}
+        if any(number < 0 for number in numbers.values()):
             raise errors.InvalidArgument("to_ns and revision cannot be negative")
         rollback = KeyRollback(
             self._tree,
@@ -244,9 +244,9 @@ class _KeyRequest:
             revision=numbers.get("revision"),
             is_dry_run=is_dry_run,
         )
-        if "first" in given:
-            await rollback.undo(Span(fields.integer(given, "first"), fields.integer(given, "last")), report)
-        elif fields.boolean(given, "deleted"):
+        if "first" in params:
+            await rollback.undo(Span(fields.integer(params, "first"), fields.integer(params, "last")), report)
+        elif fields.boolean(params, "deleted"):
             await rollback.undelete_all(report)
         else:
             await rollback.run(report)

@@ -75,7 +75,7 @@ class KeyPage:
         values: dict[str, Any] = {"path": self._name, "revision": revision, "may_write": may_write}
         if self._visit.query.get("tab") == "history":
             past = self._store.past_values(self._key)
-            rows = [self._row(one) if self._may_read(one) else None for one in past]
+            rows = [self._row(value) if self._may_read(value) else None for value in past]
             return WebPage("key_history.html", values | {"rows": rows})
         values |= {
             "now": now and _shown(now, written_ns(now)),

@@ -99,14 +99,14 @@ class SecretPlace:
     async def described(self, names: Sequence[str]) -> dict[str, tuple[str, float]]:
         """Returns a remark and the time of the last write for secrets of this folder."""
         await self.versions.load(self.name[:-1], names)
-        found = {}
+        remarks = {}
         for name in names:
             metadata = await self.versions.metadata(self.name + name)
             if metadata and (newest := metadata.versions.get(metadata.current)):
                 remark = f"version {metadata.current}" if self.has_versions else ""
                 is_live = newest.is_readable(self.versions.clock.time_ns())
-                found[name] = remark if is_live else "deleted", newest.created_ns / 1e9
-        return found
+                remarks[name] = remark if is_live else "deleted", newest.created_ns / 1e9
+        return remarks
 
 
 class KeyPlace:
@@ -135,19 +135,19 @@ class KeyPlace:
 
     async def names(self, after: str, limit: int) -> Sequence[str]:
         await self.who.check(SecretsOperation.LIST, self.listing(self.name))  # the API's list has no pages
-        found = map(as_text, self._keys.components(as_bytes(self.name), as_bytes(after)))
-        return list(islice((name for name in found if not after or name != after), limit))
+        components = map(as_text, self._keys.components(as_bytes(self.name), as_bytes(after)))
+        return list(islice((name for name in components if not after or name != after), limit))
 
     def walk(self, after: str) -> Iterator[str]:
         return map(as_text, self._keys.walk(as_bytes(self.name), as_bytes(after)))
 
     async def described(self, names: Sequence[str]) -> dict[str, tuple[str, float]]:
-        found = {}
+        remarks = {}
         for name in names:
             await trio.lowlevel.checkpoint()  # each value may have a megabyte
             if record := self._keys.get(self.name + name):
-                found[name] = f"{len(record.value):,} B", written_ns(record) / 1e9
-        return found
+                remarks[name] = f"{len(record.value):,} B", written_ns(record) / 1e9
+        return remarks
 
     def may_read(self, name: str, value: PastValue) -> bool:
         """Judges a value of a key that the visitor may read. An earlier one needs `sudo`, unless etcd's API
@@ -156,8 +156,8 @@ class KeyPlace:
         if not value.ended or self.who.may_sudo(SecretsOperation.READ, self.path(name)):
             return True
         with suppress(errors.Compacted):
-            then = self._store.get(KEYS + as_bytes(name), revision=value.ended - 1)
-            is_served = then is not None and then.value == value.record.value and not value.has_left
+            served = self._store.get(KEYS + as_bytes(name), revision=value.ended - 1)
+            is_served = served is not None and served.value == value.record.value and not value.has_left
             return is_served and self.who.may_freely(SecretsOperation.READ, self.path(name))
         return False
 
@@ -177,7 +177,7 @@ class KeyPlace:
         """Returns those values of any key that the visitor may see."""
         if not self.shows_history(key):
             return []
-        return [one for one in values if self.may_read(as_text(key), one)]
+        return [value for value in values if self.may_read(as_text(key), value)]
 
     def require_change(self, value: bytes | None, *, exists: bool) -> None:
         """Raises AccessDenied unless the visitor may write this value to the key, or for None delete it."""
@@ -201,15 +201,15 @@ class KeyPlace:
         folder it may list. Like a folder's rollback, it omits leased and renamed keys and editors' files.
         """
         begin = KEYS + as_bytes(self.name)
-        found = list[str]()
+        names = list[str]()
         start = begin + as_bytes(after) + b"\0"
-        while len(found) < limit and (key := self._store.first_with_history(start, prefix_end(begin))):
+        while len(names) < limit and (key := self._store.first_with_history(start, prefix_end(begin))):
             await trio.lowlevel.checkpoint()
             start = key + b"\0"
             below = as_text(key[len(begin) :])
             if all(map(below.casefold().__contains__, words)) and self._can_return(self.name + below):
-                found.append(below)
-        return found
+                names.append(below)
+        return names
 
     def _can_return(self, name: str) -> bool:
         listing = self.listing(name[: name.rfind("/") + 1])

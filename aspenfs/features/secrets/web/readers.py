@@ -74,8 +74,8 @@ async def _is_bare(place: SecretPlace) -> bool:
     """Whether the secret has a bare value in place of fields. Only its readers may learn that."""
     if place.is_folder or not place.may(SecretsOperation.READ):
         return False
-    found = await place.versions.read(place.name)
-    return bool(found and found.value and found.value.kind == RAW)
+    newest = await place.versions.read(place.name)
+    return bool(newest and newest.value and newest.value.kind == RAW)
 
 
 async def _readers(site: Site, visit: Visit, place: SecretPlace, index: IdentityIndex) -> JSON:
@@ -109,16 +109,16 @@ async def _reads(site: Site, visit: Visit, place: SecretPlace) -> JSON:
     for page in pages:
         records += map(json.loads, page)
         await trio.lowlevel.checkpoint()
-    wanted = [("read", place.path(place.name), one) for one in (OK, errors.AccessDenied.__name__)]
+    wanted = [("read", place.path(place.name), outcome) for outcome in (OK, errors.AccessDenied.__name__)]
     accounts = await site.account_names(records)
     labels = people_labels(result)
-    for one in sorted(records, key=lambda one: one["time"], reverse=True):
-        if (one["operation"], one["path"], one["result"]) in wanted:
-            name = one.get("entity") or one.get("holder") or one.get("client") or one["token"]
-            name = name or accounts.get((one["member"], one["uid"]), "")
-            name = name or ("anonymous" if one["uid"] is None else f"uid {one['uid']}")
-            first = one | {"name": labels.get(name, name), "count": 0}
-            last.setdefault((name, one["result"] == OK), first)["count"] += one.get("count", 1)
+    for record in sorted(records, key=lambda record: record["time"], reverse=True):
+        if (record["operation"], record["path"], record["result"]) in wanted:
+            name = record.get("entity") or record.get("holder") or record.get("client") or record["token"]
+            name = name or accounts.get((record["member"], record["uid"]), "")
+            name = name or ("anonymous" if record["uid"] is None else f"uid {record['uid']}")
+            first = record | {"name": labels.get(name, name), "count": 0}
+            last.setdefault((name, record["result"] == OK), first)["count"] += record.get("count", 1)
     notes = [f"the records of {member} are missing: {cause}" for member, cause in result["missing"].items()]
     if len(records) >= _RECORDS:
         notes.append(

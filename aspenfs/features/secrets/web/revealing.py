@@ -30,9 +30,9 @@ def ticket(visit: Visit, place: SecretPlace, found: SecretVersion | None, which:
 
 async def revealed(visit: Visit, place: SecretPlace, found: SecretVersion | None, **asked: int) -> JSON:
     """Returns the fields that the page's address reveals: none, unless its ticket is valid."""
-    given = visit.query.get("show", "")
-    which = given.partition(".")[0]
-    is_valid = hmac.compare_digest(given.encode(), ticket(visit, place, found, which).encode())
+    presented = visit.query.get("show", "")
+    which = presented.partition(".")[0]
+    is_valid = hmac.compare_digest(presented.encode(), ticket(visit, place, found, which).encode())
     if not (is_valid and visit.is_recent):
         return {}
     fields = await read(place, found, **asked)

@@ -33,7 +33,7 @@ def add_to(site: Site, core: AccessCore, tree: KVTree, mountpoint: Callable[[], 
 
 def _mounts(core: AccessCore, who: Authorizer) -> list[str]:
     return sorted(
-        one.path for one in core.opened().mounts.known if one.type == "kv" and who.may_reach(one.path)
+        mount.path for mount in core.opened().mounts.known if mount.type == "kv" and who.may_reach(mount.path)
     )
 
 
@@ -43,16 +43,16 @@ async def _secrets(
     who = await site.admit(visit)
     path = name_in(visit.request.scope["raw_path"])
     mounts = core.opened().mounts
-    found = await mounts.find(path)
+    located = await mounts.find(path)
     usable = _mounts(core, who)
-    if found is None or found[0].path not in usable:
-        below = [f"{one}/" for one in usable if one.startswith(path)]
+    if located is None or located[0].path not in usable:
+        below = [f"{mount}/" for mount in usable if mount.startswith(path)]
         if path and not below:
             raise errors.NotPermitted("nothing at this path is shared with you")
         if len(below) == 1:
             return redirect(address_of(below[0], "secrets"))
         return WebPage("secret_mounts.html", visit.paged(below))
-    place = SecretPlace(who, found[0].path, found[1], mounts.engine(found[0]))
+    place = SecretPlace(who, located[0].path, located[1], mounts.engine(located[0]))
     # A week-old cookie must not reveal, share or replace a secret. The editor refuses it by itself, since it
     # must show the typed text again.
     is_editor = not place.is_folder and visit.query.get("tab") in ("edit", "paste")

@@ -46,7 +46,9 @@ async def share(visit: Visit, place: SecretPlace, index: IdentityIndex) -> str:
     if stops and visit.form.get("with_namesake"):
         data["with_namesake"] = True
     answer = await _send(place.who, data)
-    allowed = next(one["capabilities"] for one in answer["effects"] if one["path"] == place.path(name))
+    allowed = next(
+        effect["capabilities"] for effect in answer["effects"] if effect["path"] == place.path(name)
+    )
     if stops:
         return _after_ending(answer, place, index)
     if kept_out := answer["kept_out"]:
@@ -93,9 +95,9 @@ async def end_for_unix(place: SecretPlace, users: UnixUsers, rule_name: str) -> 
 def _still_readable(left: Sequence[JSON], place: SecretPlace, index: IdentityIndex) -> str:
     """Returns in words what somebody can read after a share has ended, and why."""
     parts = []
-    for one in left[:_RIGHTS_SHOWN]:
-        name = one["path"].removeprefix(place.path("") + "/")
-        parts.append(f"{as_typed(f'secrets/{place.top}{name}')} ({reason(one['rule'], place, index)})")
+    for right in left[:_RIGHTS_SHOWN]:
+        name = right["path"].removeprefix(place.path("") + "/")
+        parts.append(f"{as_typed(f'secrets/{place.top}{name}')} ({reason(right['rule'], place, index)})")
     if more := left[_RIGHTS_SHOWN:]:
         parts.append(f"and {len(more)} more")
     return "; ".join(parts)
@@ -122,10 +124,10 @@ def reason(rule: str, place: SecretPlace, index: IdentityIndex) -> str:
     """Returns a `rule` of `aspen access who` without the names that commands generate for policies."""
     if rule == "policy root":
         return "has every right"
-    found = _EXPLANATION.match(rule)
-    if found is None:
+    match = _EXPLANATION.match(rule)
+    if match is None:
         return rule
-    policies, pattern = found.groups()
+    policies, pattern = match.groups()
     words = " and ".join(dict.fromkeys(_source(policy, index) for policy in policies.split(", ")))
     values = place.path("") + "/"
     folder = pattern.removeprefix(values).removesuffix("*")

@@ -54,7 +54,7 @@ async def _page(visit: Visit, place: SecretPlace) -> WebPage:
     page = visit.paged(sorted(map(int, metadata["versions"]), reverse=True))
     rows = []
     for version in page["rows"]:
-        if (found := await place.versions.read(place.name, version)) is None:
+        if (stored := await place.versions.read(place.name, version)) is None:
             continue
         older = (
             await place.versions.read(place.name, version - 1)
@@ -63,13 +63,13 @@ async def _page(visit: Visit, place: SecretPlace) -> WebPage:
         )
         before = older.value if older else None
         changes = None
-        if found.value and may_read(version) and (before or version == 1):
-            changes = await trio.to_thread.run_sync(_changes, before, found.value)
-        state = "destroyed" if found.version.destroyed else "" if found.value else "deleted"
+        if stored.value and may_read(version) and (before or version == 1):
+            changes = await trio.to_thread.run_sync(_changes, before, stored.value)
+        state = "destroyed" if stored.version.destroyed else "" if stored.value else "deleted"
         writer, deleter = (
-            act and act.writer.label for act in (found.version.created_by, found.version.deleted_by)
+            act and act.writer.label for act in (stored.version.created_by, stored.version.deleted_by)
         )
-        rows.append((version, found.version.created_ns / 1e9, state, changes, writer, deleter))
+        rows.append((version, stored.version.created_ns / 1e9, state, changes, writer, deleter))
     values = {
         "rows": rows,
         "newest": metadata["current_version"],

@@ -88,23 +88,23 @@ class KeyImport:
 
     def _compare(self, keys: list[SourceKey], start: bytes, end: bytes) -> None:
         """Reads `keys` back, and names each one that differs and has no note yet."""
-        others = {one.key: one for one in keys}
+        unequal = {source.key: source for source in keys}
         for record in self._records(start, end) if keys else ():
-            if (one := others.get(record.key)) and record.value == one.value and not record.lease:
-                del others[record.key]
-                if one.lease:
+            if (source := unequal.get(record.key)) and record.value == source.value and not record.lease:
+                del unequal[record.key]
+                if source.lease:
                     self._lost_leases += 1
-        self.compared.update(keys=len(keys), equal=len(keys) - len(others))
-        for key in sorted(others.keys() - self._noted):
+        self.compared.update(keys=len(keys), equal=len(keys) - len(unequal))
+        for key in sorted(unequal.keys() - self._noted):
             self._note(key, "differs", "it was changed here during the import")
 
     def _copy(self, keys: list[SourceKey], start: bytes, end: bytes) -> None:
         """Copies `keys`, which are all that etcd has in [start, end)."""
-        wanted = {one.key: one for one in keys}
+        wanted = {source.key: source for source in keys}
         here = dict[bytes, tuple[int, bool]]()
         for record in self._records(start, end):
-            if one := wanted.get(record.key):
-                here[record.key] = record.mod_revision, record.value == one.value and not record.lease
+            if source := wanted.get(record.key):
+                here[record.key] = record.mod_revision, record.value == source.value and not record.lease
             else:
                 self.counts["only_here"] += 1
         for key, value, lease in keys:
@@ -293,8 +293,8 @@ def import_(
             click.echo(f"not imported: {text}", err=True)
         for name, outcome, reason in run.notes:
             click.echo(f"{outcome:<8} {escape_bytes(name)}: {reason}")
-        told = ", ".join(f"{count:,} {kind.replace('_', ' ')}" for kind, count in counts.items() if count)
-        click.echo(f"revision {revision}: {told or 'no keys'}")
+        summary = ", ".join(f"{count:,} {kind.replace('_', ' ')}" for kind, count in counts.items() if count)
+        click.echo(f"revision {revision}: {summary or 'no keys'}")
         if dry_run:
             click.echo("nothing was written: --dry-run")
         else:

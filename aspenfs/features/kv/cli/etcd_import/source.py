@@ -83,8 +83,8 @@ class SourceEtcd:
                 answer = self._range(key=_text(start), range_end=_text(end), limit=limit, revision=revision)
                 revision = revision or int(answer["header"]["revision"])  # later headers have the newest
                 keys = [
-                    SourceKey(_bytes(one["key"]), _bytes(one.get("value", "")), int(one.get("lease", 0)))
-                    for one in answer.get("kvs", ())
+                    SourceKey(_bytes(pair["key"]), _bytes(pair.get("value", "")), int(pair.get("lease", 0)))
+                    for pair in answer.get("kvs", ())
                 ]
                 remaining = int(answer.get("count", 0)) - len(keys)
                 if (keys and keys[0].key < start) or (answer.get("more") and not keys):
@@ -100,7 +100,7 @@ class SourceEtcd:
             if not answer.get("more"):
                 return
             start = keys[-1].key + b"\0"
-            size = sum(len(one.key) + len(one.value) for one in keys)
+            size = sum(len(pair.key) + len(pair.value) for pair in keys)
             limit = max(1, min(4 * limit, PAGE_KEYS_MAX, limit * PAGE_BYTES // size))
 
     def present(self, prefix: bytes) -> tuple[int, int]:

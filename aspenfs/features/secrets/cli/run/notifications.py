@@ -110,7 +110,7 @@ class Notifications:
 
     def _interpret(self, text: bytes, *, may_name_main: bool) -> bytes:
         """Returns the lines that are for systemd."""
-        kept = []
+        forwarded = []
         for line in text.split(b"\n"):
             match line.split(b"=", 1):
                 case [b"MAINPID", pid]:
@@ -132,8 +132,8 @@ class Notifications:
                     self._watchdog_s = _seconds(amount)
                 case [b"FDSTORE", b"1"]:
                     self._stores_descriptors = True
-            kept.append(line)
-        return b"\n".join(kept)
+            forwarded.append(line)
+        return b"\n".join(forwarded)
 
     def _send_as_other(self, text: bytes, descriptors: Sequence[int]) -> None:
         """Runs in a child, so that NotifyAccess= decides as it would about the sender. The barrier keeps the

@@ -34,12 +34,12 @@ def is_started_by_systemd() -> bool:
 
 def environment(variables: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
     """Returns the inherited variables and the given ones, without Python's own LC_CTYPE (PEP 538)."""
-    found = dict(os.environb)
+    inherited = dict(os.environb)
     with suppress(OSError):
-        original = (one.partition(b"=") for one in Path("/proc/self/environ").read_bytes().split(b"\0"))
-        found.pop(b"LC_CTYPE", None)
-        found |= {name: value for name, _, value in original if name == b"LC_CTYPE"}
-    return {**found, **variables}
+        original = (entry.partition(b"=") for entry in Path("/proc/self/environ").read_bytes().split(b"\0"))
+        inherited.pop(b"LC_CTYPE", None)
+        inherited |= {name: value for name, _, value in original if name == b"LC_CTYPE"}
+    return {**inherited, **variables}
 
 
 def execute(command: Sequence[str], variables: Mapping[bytes, bytes]) -> NoReturn:

@@ -52,7 +52,7 @@ class Turns:
             reason = "is not on a mount of aspenfs, so other hosts cannot see it"
         elif place.is_relative_to("secrets"):
             reason = "is a secret, so each poll would be audited"
-        elif any(real.is_relative_to(os.path.realpath(one)) for one in watched):
+        elif any(real.is_relative_to(os.path.realpath(path)) for path in watched):
             reason = "is watched, so each turn would be a change"
         elif not os.access(nearest, os.W_OK):
             reason = "cannot be written"

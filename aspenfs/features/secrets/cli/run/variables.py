@@ -35,18 +35,20 @@ class InputVariables(NamedTuple):
 
 def variables_of_each(secrets: Sequence[Secret], readings: Mapping[str, Reading]) -> list[InputVariables]:
     """Returns what each input gives, in their order. `readings` is by path. Raises as `variables_of` does."""
-    of_env = {one: variables_of(one, readings[one.path]) for one in secrets if not one.is_env_file}
+    of_env = {
+        secret: variables_of(secret, readings[secret.path]) for secret in secrets if not secret.is_env_file
+    }
     stronger: dict[bytes, bytes] = {}
     for secret in secrets:
         if secret in of_env:
             stronger.update(of_env[secret].values)
     weaker: dict[bytes, bytes] = {}
-    each = []
+    per_input = []
     for secret in secrets:
-        found = of_env.get(secret) or variables_of(secret, readings[secret.path], weaker, stronger)
-        weaker.update(found.values)
-        each.append(found)
-    return each
+        variables = of_env.get(secret) or variables_of(secret, readings[secret.path], weaker, stronger)
+        weaker.update(variables.values)
+        per_input.append(variables)
+    return per_input
 
 
 def variables_of(
@@ -58,14 +60,14 @@ def variables_of(
     """
     path = shown(secret.path)
     if secret.is_env_file:
-        found = _of_env_file(path, reading.content, weaker, stronger)
+        variables = _of_env_file(path, reading.content, weaker, stronger)
     elif secret.variable:
-        found = _of_whole_content(path, secret.variable, reading)
+        variables = _of_whole_content(path, secret.variable, reading)
     else:
-        found = _of_fields(path, reading.content)
-    for name, value in found.values.items():
+        variables = _of_fields(path, reading.content)
+    for name, value in variables.values.items():
         _check(path, name, value)
-    return found
+    return variables
 
 
 def _of_env_file(

@@ -91,7 +91,7 @@ class AccessImport:
 
     def translate(self, text: str) -> str:
         """Returns a policy or a role's field with the local accessors and group ids in its templates."""
-        return _IDS.sub(lambda found: self._ids.get(found[0], found[0]), text)
+        return _IDS.sub(lambda match: self._ids.get(match[0], match[0]), text)
 
     # --- before the policies ---
 
@@ -115,7 +115,8 @@ class AccessImport:
                 )
             if self._theirs[kind]:
                 self._ours[kind] = {
-                    one["name"].lower(): one for one in _read_all(self._destination, kind).values()
+                    identity["name"].lower(): identity
+                    for identity in _read_all(self._destination, kind).values()
                 }
         for group in self._theirs["group"].values():
             self._make_group(group)
@@ -148,11 +149,13 @@ class AccessImport:
             result = result._replace(origin=origin)
             ours = self._destination.read("sys/auth").get(f"{name}/")
         else:
-            own = self._destination.read(f"sys/{path}/tune")
-            differs = _differences({**limits, **{f"user_{name}": one for name, one in lockout.items()}}, own)
+            local_tuning = self._destination.read(f"sys/{path}/tune")
+            differs = _differences(
+                {**limits, **{f"user_{name}": value for name, value in lockout.items()}}, local_tuning
+            )
             write = partial(self._destination, "update", f"sys/{path}/tune", config)
             result = self._importer.decide(
-                differs, write, absent=bool(differs) and not _differences(_UNTUNED, own)
+                differs, write, absent=bool(differs) and not _differences(_UNTUNED, local_tuning)
             )
         if result.outcome != DIFFERS:
             self._methods.append(_Method(path, kind))
@@ -164,11 +167,11 @@ class AccessImport:
         name = group["name"].lower()
         try:
             if name not in self._ours["group"] and not self._importer.dry_run:
-                made = self._destination(
+                created = self._destination(
                     "update", "identity/group", {"name": group["name"], "type": group["type"]}
                 )
                 self._ours["group"][name] = {
-                    **self._destination.read(f"identity/group/id/{made['id']}"),
+                    **self._destination.read(f"identity/group/id/{created['id']}"),
                     "is_new": True,
                 }
         except (errors.InvalidArgument, errors.UpgradeNeeded):
@@ -185,10 +188,16 @@ class AccessImport:
             self._hindrance = ImportResult(
                 FAILED, "logins there may need a second factor, which cannot be copied"
             )
-        owners = {_key(alias): one for one in self._ours["entity"].values() for alias in one["aliases"] or ()}
+        owners = {
+            _key(alias): entity
+            for entity in self._ours["entity"].values()
+            for alias in entity["aliases"] or ()
+        }
         for entity in self._theirs["entity"].values():
             self._identity("entity", entity, partial(self._entity, entity, owners))
-        members = {key: groups.keys() & (one.get("member_group_ids") or ()) for key, one in groups.items()}
+        members = {
+            key: groups.keys() & (group.get("member_group_ids") or ()) for key, group in groups.items()
+        }
         for key in TopologicalSorter(members).static_order():
             self._identity("group", groups[key], partial(self._group, groups[key]))
         for method in self._methods:
@@ -212,16 +221,16 @@ class AccessImport:
     def _all_policies(self, theirs: JSON) -> set[str]:
         """Returns the policies of an entity or a group of the source, with those of all groups above it."""
         groups = self._theirs["group"]
-        found = set[str]()
+        policies = set[str]()
         seen = set[str]()
         waiting = [theirs]
         while waiting:
-            one = waiting.pop()
-            found.update(one.get("policies") or ())
-            above = groups.keys() & (one.get("group_ids") or one.get("parent_group_ids") or ())
+            identity = waiting.pop()
+            policies.update(identity.get("policies") or ())
+            above = groups.keys() & (identity.get("group_ids") or identity.get("parent_group_ids") or ())
             waiting += [groups[key] for key in above - seen]
             seen |= above
-        return found
+        return policies
 
     def _check_policies(self, data: JSON) -> None:
         """Raises InvalidArgument if an item would grant a policy that is not the source's."""
@@ -241,29 +250,29 @@ class AccessImport:
 
     def _aliases(self, aliases: Iterable[JSON]) -> tuple[Mapping[tuple[str, str], JSON], str]:
         """Returns the aliases whose auth methods are here, ready to be written, and a note on the others."""
-        found = {}
+        writable = {}
         lost = []
         for alias in aliases:
             if (accessor := self._ids.get(alias["mount_accessor"])) is None:
                 lost.append(str(alias.get("mount_path") or alias["mount_accessor"]))
                 continue
             data = {"name": alias["name"], "mount_accessor": accessor}
-            found[_key(data)] = data | (
+            writable[_key(data)] = data | (
                 {"custom_metadata": more} if (more := alias.get("custom_metadata")) else {}
             )
-        return found, f"its aliases at {', '.join(lost)}" if lost else ""
+        return writable, f"its aliases at {', '.join(lost)}" if lost else ""
 
     def _write_identity(self, kind: str, data: JSON, ours: JSON | None, aliases: Mapping[Any, JSON]) -> None:
         """Writes an entity or a group, and makes its aliases equal to `aliases`."""
         path = f"identity/{kind}" + (f"/id/{ours['id']}" if ours else "")
         answer = self._destination("update", path, data)
         key = (ours or answer)["id"]
-        own = _own_aliases(ours or {})
-        for name, alias in own.items():
+        local_aliases = _own_aliases(ours or {})
+        for name, alias in local_aliases.items():
             if name not in aliases or _differences(aliases[name], alias):
                 self._destination("delete", f"identity/{kind}-alias/id/{alias['id']}")
         for name, alias in aliases.items():
-            if name not in own or _differences(alias, own[name]):
+            if name not in local_aliases or _differences(alias, local_aliases[name]):
                 self._destination("update", f"identity/{kind}-alias", {**alias, "canonical_id": key})
         self._ours[kind][data["name"].lower()] = {"id": key}
 
@@ -273,13 +282,16 @@ class AccessImport:
         self._check_policies(data)
         ours = self._ours[kind].get(theirs["name"].lower())
         aliases, lost = self._aliases(_own_aliases(theirs).values())
-        own = _own_aliases(ours or {})
+        local_aliases = _own_aliases(ours or {})
         grants = _grants(ours or {})
         data = {**data, "policies": [*data["policies"], *grants]}
         if ours is not None and not is_unset:
-            has_others = any(name not in aliases or _differences(aliases[name], own[name]) for name in own)
+            has_others = any(
+                name not in aliases or _differences(aliases[name], local_aliases[name])
+                for name in local_aliases
+            )
             differs = _differences(data, ours) or ("it has other aliases here" if has_others else "")
-        absent = not differs and (ours is None or is_unset or bool(aliases.keys() - own.keys()))
+        absent = not differs and (ours is None or is_unset or bool(aliases.keys() - local_aliases.keys()))
         write = partial(self._write_identity, kind, {**data, "name": theirs["name"]}, ours, aliases)
         result = self._importer.decide(differs, write, absent=absent)
         self._ids[theirs["id"]] = self._ours[kind].get(theirs["name"].lower(), theirs)["id"]
@@ -297,9 +309,9 @@ class AccessImport:
     def _has_lost_its_user(self, theirs: JSON) -> bool:
         """Whether all logins of an entity are users that the source has deleted. Vault keeps such aliases."""
         return bool(theirs.get("aliases")) and all(
-            one.get("mount_type") == "userpass"
-            and not self._source.read(f"{one['mount_path']}users/{one['name']}")
-            for one in theirs["aliases"]
+            alias.get("mount_type") == "userpass"
+            and not self._source.read(f"{alias['mount_path']}users/{alias['name']}")
+            for alias in theirs["aliases"]
         )
 
     def _entity(self, theirs: JSON, owners: Mapping[Any, JSON]) -> ImportResult:
@@ -327,8 +339,8 @@ class AccessImport:
             return self._take_identity("entity", theirs, data, differs=differs)
         # Enabling it would revive the password and tokens of somebody who was locked out here.
         result = self._take_identity("entity", theirs, {**data, "disabled": True})
-        kept = f"it stays disabled here until you run `aspen identity enable {shlex.quote(ours['name'])}`"
-        return result._replace(left_behind="; ".join(filter(None, [result.left_behind, kept])), is_copy=False)
+        note = f"it stays disabled here until you run `aspen identity enable {shlex.quote(ours['name'])}`"
+        return result._replace(left_behind="; ".join(filter(None, [result.left_behind, note])), is_copy=False)
 
     def _namesake(self, entity: JSON) -> str:
         """Returns the path of a local user that has the name of an entity or of its alias; else ""."""
@@ -348,9 +360,13 @@ class AccessImport:
         }
         for field in ("member_entity_ids", "member_group_ids") if theirs["type"] == "internal" else ():
             # One that differs here stays a member, but does not become one.
-            kept = {key: own for key, own in self._kept.items() if own in (ours.get(field) or ())}
+            staying = {
+                key: local_id for key, local_id in self._kept.items() if local_id in (ours.get(field) or ())
+            }
             data[field] = [
-                own for key in theirs.get(field) or () if (own := self._ids.get(key) or kept.get(key))
+                local_id
+                for key in theirs.get(field) or ()
+                if (local_id := self._ids.get(key) or staying.get(key))
             ]
         is_bare = ours.get("type") == theirs["type"] and not any(
             ours.get(name) for name in (*_GROUP, "alias")
@@ -382,8 +398,8 @@ class AccessImport:
         path = f"{method.path}/config"
         lost = ""
         try:
-            found = self._source.read(path) or {}
-            theirs = {name: value for name, value in found.items() if not name.endswith("_cache_size")}
+            config = self._source.read(path) or {}
+            theirs = {name: value for name, value in config.items() if not name.endswith("_cache_size")}
             revoked = self._source.names(f"{method.path}/crls") if method.type == "cert" else ()
         except Refused as refused:
             return ImportResult(LEFT_OUT, f"there: {refused}")
@@ -495,8 +511,8 @@ def _authority(read: Callable[[str], JSON], mount: str) -> Sequence[str]:
 def _read_all(side: SourceVault | LocalSecrets, kind: str) -> Mapping[str, JSON]:
     keys = side.names(f"identity/{kind}/id")
     with ThreadPoolExecutor(CONNECTIONS_MAX) as pool:
-        found = pool.map(side.read, (f"identity/{kind}/id/{key}" for key in keys))
-        return {one["id"]: one for one in found if one}
+        identities = pool.map(side.read, (f"identity/{kind}/id/{key}" for key in keys))
+        return {identity["id"]: identity for identity in identities if identity}
 
 
 def _all_ids(item: JSON) -> list[str]:
@@ -519,8 +535,10 @@ def _own_aliases(item: JSON) -> Mapping[tuple[str, str], JSON]:
 def _without_older_names(role: JSON) -> dict[str, Any]:
     """Returns a role without its name, and with a field such as `period` under its name `token_period`."""
     older = {name for name in role if f"token_{name}" in role}
-    found = {name: value for name, value in role.items() if name not in older and name != "name"}
-    return found | {f"token_{name}": role[name] for name in older if role[name] and not role[f"token_{name}"]}
+    current = {name: value for name, value in role.items() if name not in older and name != "name"}
+    return current | {
+        f"token_{name}": role[name] for name in older if role[name] and not role[f"token_{name}"]
+    }
 
 
 def _supported(route: RouteMatch | None, theirs: JSON) -> JSON:

@@ -83,19 +83,19 @@ def left_behind(there: SourceVault) -> Mapping[str, str]:
     """Returns descriptions of the source's objects that are not imported, by path. The entry "sys" names what
     the token cannot list.
     """
-    found: dict[str, str] = {}
+    descriptions: dict[str, str] = {}
     unseen = []
     for path, kind in {**_TABLES, **_LISTS}.items():
         try:
             if path in _TABLES:
-                found.update(_of_table(path, there.read(path)))
+                descriptions.update(_of_table(path, there.read(path)))
             elif names := there.names(path):
-                found[path] = f"{kind}: {_shown(names)}"
+                descriptions[path] = f"{kind}: {_shown(names)}"
         except (Refused, Failure):
             unseen.append(f"{kind} ({path})")
     if unseen:
-        found["sys"] = f"whatever there is of these, which the token cannot list: {', '.join(unseen)}"
-    return found
+        descriptions["sys"] = f"whatever there is of these, which the token cannot list: {', '.join(unseen)}"
+    return descriptions
 
 
 def _of_table(path: str, table: Any) -> Iterator[tuple[str, str]]:
@@ -158,8 +158,8 @@ class ImportRun:
         mounts = dict(self._mounts(wanted))
         if unknown := sorted(self._renames.keys() - mounts.keys()):
             raise Failure(f"--rename: {unknown[0]} is not among the mounts that are imported")
-        if taken := sorted(mounts.keys() & self._renames.values()):
-            raise Failure(f"--rename: {taken[0]} is the path of another mount there")
+        if clashes := sorted(mounts.keys() & self._renames.values()):
+            raise Failure(f"--rename: {clashes[0]} is the path of another mount there")
         if self._copies:
             kinds = {path: kind_of(mount) for path, mount in mounts.items()}
             for copy in self._copies.unlisted(kinds, is_whole=not wanted):
@@ -168,14 +168,14 @@ class ImportRun:
         if not wanted:
             self._access.prepare()
         theirs = {} if wanted else self._read_policies()
-        made = [path for path, mount in mounts.items() if self._make(path, mount, theirs)]
+        fillable = [path for path, mount in mounts.items() if self._make(path, mount, theirs)]
         if not wanted:
             remains = left_behind(self._source)
             self.left_behind += [{"path": path, "reason": reason} for path, reason in remains.items()]
             if any(path in remains for path in SENTINEL):
                 theirs = {name: _under_sentinel(name, policy) for name, policy in theirs.items()}
             self._access.finish(self._write_policies(theirs, mounts), _SECOND_FACTOR in remains)
-        for path in made:
+        for path in fillable:
             self._fill(MountPaths(path, self._renames.get(path, path)), kind_of(mounts[path]))
         self.left_behind += (
             {"path": path, "reason": f"these fields of the {kind}: {', '.join(sorted(names))}"}
@@ -224,9 +224,9 @@ class ImportRun:
         if kind not in ("kv-v1", "kv-v2", "ssh", "transit"):
             self._note("mounts", path, ImportResult(LEFT_OUT, f"of type {kind}"))
             return False
-        taken = self._try(partial(self._take_mount, mount, theirs), path)
-        self._note("mounts", path, taken)
-        return taken.outcome != FAILED
+        mount_result = self._try(partial(self._take_mount, mount, theirs), path)
+        self._note("mounts", path, mount_result)
+        return mount_result.outcome != FAILED
 
     def _take_mount(
         self, mount: Mapping[str, Any], theirs: Mapping[str, SourcePolicy], path: str
@@ -305,8 +305,8 @@ class ImportRun:
         names = [name for name in self._source.names("sys/policies/acl") if name != "root"]
         self._reporter.say("policies")
         with ThreadPoolExecutor(CONNECTIONS_MAX) as pool:
-            found = zip(names, pool.map(read, names), strict=True)
-            return {name.strip().lower(): policy for name, policy in found if policy is not None}
+            policies = zip(names, pool.map(read, names), strict=True)
+            return {name.strip().lower(): policy for name, policy in policies if policy is not None}
 
     def _write_policies(self, theirs: Mapping[str, SourcePolicy], mounts: Mapping[str, Any]) -> PolicyPlan:
         unlike = {path: self._importer.obstacle(path, kind_of(mount)) for path, mount in mounts.items()}
@@ -342,10 +342,10 @@ class ImportRun:
         if wanted:
             for name in wanted:
                 path = name.strip("/")
-                found = self._source.object(f"sys/internal/ui/mounts/{path}")
-                if str(found.get("path", "")).strip("/") != path:
-                    raise Failure(f"{path} is no mount there, but lies in {found.get('path')}")
-                yield path, found
+                enclosing = self._source.object(f"sys/internal/ui/mounts/{path}")
+                if str(enclosing.get("path", "")).strip("/") != path:
+                    raise Failure(f"{path} is no mount there, but lies in {enclosing.get('path')}")
+                yield path, enclosing
             return
         for path, mount in sorted(self._source.object("sys/mounts").items()):
             if isinstance(mount, dict) and mount.get("type") not in _OWN:
@@ -556,8 +556,8 @@ def _show(run: ImportRun, dry_run: bool, overwrites: bool) -> None:
     for note in (*({"outcome": LEFT_OUT, **left} for left in run.left_behind), *run.notes):
         click.echo(f"{note['outcome']:<11}  {printable(note['path'])}: {printable(note['reason'])}")
     for kind, count in run.counts.items():
-        told = ", ".join(f"{count[outcome]} {outcome}" for outcome in OUTCOMES if count[outcome])
-        click.echo(f"{kind}: {told}")
+        summary = ", ".join(f"{count[outcome]} {outcome}" for outcome in OUTCOMES if count[outcome])
+        click.echo(f"{kind}: {summary}")
     if run.compared:
         if only_here := run.compared["only_here"]:
             click.echo(f"only here: {printable(_shown(only_here))}")

@@ -59,7 +59,7 @@ class Copies:
 
     def local_paths(self) -> dict[str, str]:
         """Returns where each item was copied to, by its path in the source."""
-        return {one.origin.there: here for here, one in self._copies.items()}
+        return {copy.origin.there: here for here, copy in self._copies.items()}
 
     def note(self, kind: str, path: str, result: ImportResult) -> None:
         """Records an item that both sides have now. One that was here before it came gets no digest."""
@@ -85,8 +85,8 @@ class Copies:
 
     def unlisted(self, mounts: Mapping[str, str], *, is_whole: bool) -> Iterator[Copy]:
         """Yields the copies that the source does not list. `mounts` has the types of those being imported."""
-        groups_first = sorted(self._copies.values(), key=lambda one: ("/group/" not in one.path, one.path))
-        for copy in sorted(groups_first, key=lambda one: _KINDS.index(one.kind)):
+        groups_first = sorted(self._copies.values(), key=lambda copy: ("/group/" not in copy.path, copy.path))
+        for copy in sorted(groups_first, key=lambda copy: _KINDS.index(copy.kind)):
             origin = copy.origin
             folder, _, name = copy.origin.there.rpartition("/")
             if not (mounts[origin.mount] == origin.type if origin.mount in mounts else is_whole):
@@ -143,31 +143,37 @@ class Copies:
         return ""
 
     def _has_local_ties(self, path: str) -> bool:
-        found = self._destination.read(path)
+        identity = self._destination.read(path)
         known = self._copies.keys() | self._removed
-        ids = (one for kind in ("direct", "parent", "member") for one in found.get(f"{kind}_group_ids") or ())
-        return "num_ssh_keys" in found or any(f"identity/group/id/{one}" not in known for one in ids)
+        ids = (
+            id_ for kind in ("direct", "parent", "member") for id_ in identity.get(f"{kind}_group_ids") or ()
+        )
+        return "num_ssh_keys" in identity or any(f"identity/group/id/{id_}" not in known for id_ in ids)
 
     def _has_settings(self, path: str) -> bool:
         mount = path.removeprefix("sys/").removeprefix("mounts/")
-        return any(one and one != "0s" for one in (self._destination.find(f"{mount}/config") or {}).values())
+        return any(
+            value and value != "0s" for value in (self._destination.find(f"{mount}/config") or {}).values()
+        )
 
     def _has_items(self, folder: str) -> bool:
         paths = (folder + name for name in self._destination.names(folder))
-        return any(self._has_items(one) if one.endswith("/") else one not in self._removed for one in paths)
+        return any(
+            self._has_items(path) if path.endswith("/") else path not in self._removed for path in paths
+        )
 
     def _state(self, path: str) -> str:
         """Returns a digest of a local item, without what logins change; "" if it does not exist."""
-        if table := next((one for one in _TABLES.values() if path.startswith(f"{one}/")), None):
-            found = self._destination.read(table).get(f"{path.removeprefix(table)[1:]}/")
-        elif (found := self._destination.find(path)) and path.startswith("identity/"):
-            aliases = filter(None, found.get("aliases") or [found.get("alias")])
-            found = {
-                "aliases": sorted(one["id"] for one in aliases),
-                "members": found.get("type") == "internal" and found["member_entity_ids"],
-                **{name: found.get(name) for name in ("name", "policies", "metadata", "disabled")},
+        if table := next((base for base in _TABLES.values() if path.startswith(f"{base}/")), None):
+            state = self._destination.read(table).get(f"{path.removeprefix(table)[1:]}/")
+        elif (state := self._destination.find(path)) and path.startswith("identity/"):
+            aliases = filter(None, state.get("aliases") or [state.get("alias")])
+            state = {
+                "aliases": sorted(alias["id"] for alias in aliases),
+                "members": state.get("type") == "internal" and state["member_entity_ids"],
+                **{name: state.get(name) for name in ("name", "policies", "metadata", "disabled")},
             }
-        return "" if found is None else _digest(json.dumps(found, sort_keys=True))
+        return "" if state is None else _digest(json.dumps(state, sort_keys=True))
 
 
 def _digest(text: str) -> str:

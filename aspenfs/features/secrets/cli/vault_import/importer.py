@@ -149,11 +149,11 @@ class LocalSecrets:
 
     def holders(self) -> Mapping[str, str]:
         """Returns, for each policy name in use, one user, role, entity, group or token that holds it."""
-        found: dict[str, str] = {}
+        holders: dict[str, str] = {}
         for accessor in self.names("auth/token/accessors"):
             with suppress(errors.AccessDenied, errors.InvalidArgument, errors.NotFound):  # it has just ended
                 token = self("update", "auth/token/lookup-accessor", {"accessor": accessor})
-                found.update(dict.fromkeys(token["policies"], "a token"))
+                holders.update(dict.fromkeys(token["policies"], "a token"))
         lists = [("auth/token/roles", "allowed_policies"), ("auth/unix/users", "policies")]
         for path, method in self.read("sys/auth").items():
             if method["type"] in ROLE_LISTS.keys() - {"token"}:
@@ -161,10 +161,10 @@ class LocalSecrets:
         lists += [("identity/entity/id", "policies"), ("identity/group/id", "policies")]
         for path, field in lists:
             for name in self.names(path):
-                found.update(
+                holders.update(
                     dict.fromkeys((self.find(f"{path}/{name}") or {}).get(field) or (), f"{path}/{name}")
                 )
-        return found
+        return holders
 
 
 class Importer:
@@ -199,8 +199,8 @@ class Importer:
 
     def note_fields(self, path: str, kind: str, *answers: JSON) -> None:
         """Adds the fields of these answers that are set, and not imported, to `other_fields`."""
-        if found := {name for one in answers for name in one if one[name]} - {*_KNOWN[kind].split()}:
-            self.other_fields.setdefault((path, kind), set()).update(found)
+        if names := {name for answer in answers for name in answer if answer[name]} - {*_KNOWN[kind].split()}:
+            self.other_fields.setdefault((path, kind), set()).update(names)
 
     def decide(self, differs: str, write: Callable[[], object], *, absent: bool = False) -> ImportResult:
         """Calls `write` if the item is absent, or if it differs and `overwrites` is set. Returns
@@ -220,11 +220,13 @@ class Importer:
         """Returns why a source mount of this `kind` conflicts with the local mounts at `path`; "" if it does
         not.
         """
-        for taken, known in self._mounts.items():
-            if taken == f"{path}/" and kind_of(known) != kind:
+        for local_path, known in self._mounts.items():
+            if local_path == f"{path}/" and kind_of(known) != kind:
                 return f"is of type {kind_of(known)} here and {kind} there"
-            if taken != f"{path}/" and (taken.startswith(f"{path}/") or path.startswith(taken)):
-                return f"overlaps the mount {taken} here"
+            if local_path != f"{path}/" and (
+                local_path.startswith(f"{path}/") or path.startswith(local_path)
+            ):
+                return f"overlaps the mount {local_path} here"
         return ""
 
     def is_unused(self, path: str) -> bool:
@@ -251,9 +253,9 @@ class Importer:
             "config": {name: limit for name, limit in limits.items() if limit not in (0, DEFAULT_TTL_S)},
         }
         if not replaces and (ours := self._mounts.get(f"{path}/")):
-            own = {**ours, **(ours.get("config") or {})}
+            local = {**ours, **(ours.get("config") or {})}
             wanted = {"description": data["description"], **data["config"]}
-            others = ", ".join(name for name, value in wanted.items() if value and value != own.get(name))
+            others = ", ".join(name for name, value in wanted.items() if value and value != local.get(name))
             return ImportResult(
                 UNCHANGED, left_behind=others and f"its {others}: write sys/mounts/{path}/tune"
             )
@@ -345,14 +347,14 @@ class Importer:
                 changed |= send({**request, "data": part})["changed"]
         numbers = [int(number) for number in metadata.get("versions") or ()]
         origins = dict(answer.get("origins") or zip(numbers, numbers, strict=True))
-        if taken := ", ".join(map(str, sorted({*numbers} - {*origins.values()}))):
+        if displaced := ", ".join(map(str, sorted({*numbers} - {*origins.values()}))):
             separator = "; " if lost else ""
-            lost += f"{separator}its earlier versions whose numbers are taken here: {taken}"
+            lost += f"{separator}its earlier versions whose numbers are taken here: {displaced}"
         result = ImportResult(UNCHANGED, left_behind=lost, is_copy=all(origins.values()))
         if differs:
-            own = max((number for number in origins if not origins[number]), default=0)
-            kept = f"; the value from here stays as version {own}" if own else ""
-            return result._replace(outcome=OVERWRITTEN, reason=differs + kept)
+            local_number = max((number for number in origins if not origins[number]), default=0)
+            note = f"; the value from here stays as version {local_number}" if local_number else ""
+            return result._replace(outcome=OVERWRITTEN, reason=differs + note)
         if (
             self._compares_values
             and not missing
@@ -370,10 +372,10 @@ class Importer:
             if (
                 not version.get("destroyed")
                 and str(number) not in deleted
-                and (own := local.get(int(number)))
+                and (local_number := local.get(int(number)))
             ):
                 theirs = self._source.object(f"{mount.there}/data/{path}", version=number)
-                ours = self._destination("read", f"{mount.here}/data/{path}", {"version": own})
+                ours = self._destination("read", f"{mount.here}/data/{path}", {"version": local_number})
                 if not exact_json.is_same(ours["data"], theirs["data"]):
                     return str(number)
         return ""
@@ -402,13 +404,13 @@ class Importer:
         """Imports a KV version 1 secret."""
         data = self._source.object(f"{mount.there}/{check_path(path)}")
         target = f"{mount.here}/{path}"
-        found = None if self._is_new(mount) else self._destination.find(target)
+        local = None if self._is_new(mount) else self._destination.find(target)
         differs = (
             "its value is another one here, and KV version 1 keeps no earlier one"
-            if found is not None and not exact_json.is_same(found, data)
+            if local is not None and not exact_json.is_same(local, data)
             else ""
         )
-        return self.decide(differs, lambda: self._destination("update", target, data), absent=found is None)
+        return self.decide(differs, lambda: self._destination("update", target, data), absent=local is None)
 
     # --- policies and keys ---
 
@@ -432,10 +434,12 @@ class Importer:
         if ours is not None and not ours["exportable"]:
             differs = "it may not be exported here"
         elif ours is not None:
-            own_key, own = read_export(*_export(self._destination.read, mount.here, ours), time.time_ns())
+            own_key, own_versions = read_export(
+                *_export(self._destination.read, mount.here, ours), time.time_ns()
+            )
             secrets = _secrets(versions)
-            own_secrets = _secrets(own)
-            hidden = range(max(1, fields.integer(ours, "min_available_version")), min(own))
+            own_secrets = _secrets(own_versions)
+            hidden = range(max(1, fields.integer(ours, "min_available_version")), min(own_versions))
             destroys = not (own_secrets.items() <= secrets.items() and {*hidden} <= secrets.keys())
             if own_secrets != secrets:
                 differs = "it has other versions here"

@@ -20,8 +20,8 @@ class ListedSource(SourceVault):
         return self._source.read(path, **query)
 
     def names(self, path: str) -> Sequence[str]:
-        found = self._listings[path.rstrip("/")] = self._source.names(path)
-        return found
+        names = self._listings[path.rstrip("/")] = self._source.names(path)
+        return names
 
     def only_here(self, here: LocalSecrets, renames: Mapping[str, str]) -> Iterator[str]:
         """Yields the local paths in the listed directories that the source lacks."""

@@ -70,15 +70,17 @@ class SourcePolicy(NamedTuple):
     def read(cls, text: str) -> "SourcePolicy":
         text = rules.as_formerly_read(text)  # as in Vault, a comment does not end at a bare CR
         try:
-            found = rules.read(text)
+            parsed = rules.read(text)
         except errors.InvalidArgument as error:
             return cls(text, [AclRule(path=path, allows=DENY) for path, _ in _named_paths(text)], str(error))
-        if any(rule.allows & DENY and "{{" in rule.path for rule in found):
-            return cls(text, found, "it denies by a template whose value may be missing here")
-        optional = [rule for rule in found if "{{" in rule.path and not rules.resolve(rule.path, "name")]
-        if any(_restricts(one, rule) for one in optional for rule in found if "{{" not in rule.path):
-            return cls(text, found, "it narrows a rule by a template whose value may be missing here")
-        return cls(text, found)
+        if any(rule.allows & DENY and "{{" in rule.path for rule in parsed):
+            return cls(text, parsed, "it denies by a template whose value may be missing here")
+        optional = [rule for rule in parsed if "{{" in rule.path and not rules.resolve(rule.path, "name")]
+        if any(
+            _restricts(template, rule) for template in optional for rule in parsed if "{{" not in rule.path
+        ):
+            return cls(text, parsed, "it narrows a rule by a template whose value may be missing here")
+        return cls(text, parsed)
 
     def at_most(self) -> Sequence[AclRule]:
         """Returns an upper bound of the policy's rights: its rules, or for a refused policy, read on
@@ -124,13 +126,15 @@ class PolicyPlan:
         self._decide()
         self._pairs = [
             [
-                (Acl([AclPolicy("", found), *more]), Acl([AclPolicy("", own), *more]))
+                (Acl([AclPolicy("", source_rules), *more]), Acl([AclPolicy("", local_rules), *more]))
                 for more in ([], [_READS_ALL])
             ]
-            for found, own in ((theirs[name].at_most(), self._ours.get(name, ())) for name in self._kept)
+            for source_rules, local_rules in (
+                (theirs[name].at_most(), self._ours.get(name, ())) for name in self._kept
+            )
         ]
         self._each_here = (
-            [Acl([AclPolicy("", found)]) for found in self._ours.values()] if self._pairs else []
+            [Acl([AclPolicy("", local_rules)]) for local_rules in self._ours.values()] if self._pairs else []
         )
 
     def _is_same(self, name: str) -> bool:
@@ -171,7 +175,10 @@ class PolicyPlan:
             if other in self._withheld or other in self._kept:
                 continue
             granted = self._theirs[other].rules
-            if path := next((one.path for one in lost for rule in granted if _restricts(one, rule)), None):
+            if path := next(
+                (lost_rule.path for lost_rule in lost for rule in granted if _restricts(lost_rule, rule)),
+                None,
+            ):
                 self._withhold(other, f"the policy {name} restricts it at {path} there, but would not here")
 
     def _withhold(self, name: str, cause: str) -> None:
@@ -187,12 +194,12 @@ class PolicyPlan:
         """Returns the rules of a source policy for which the local policy of that name has no equally strict
         rule.
         """
-        own = self._ours.get(name, ())
+        local_rules = self._ours.get(name, ())
         return [
             rule
             for rule in self._theirs[name].rules
             if not (name == DEFAULT and _is_stock(rule))
-            and not any(mine.path == rule.path and _is_as_strict(mine, rule) for mine in own)
+            and not any(mine.path == rule.path and _is_as_strict(mine, rule) for mine in local_rules)
         ]
 
     def _default(self, policy: SourcePolicy) -> ImportResult:
@@ -231,14 +238,14 @@ class PolicyPlan:
     @cached_property
     def foreign(self) -> Sequence[str]:
         """The names of the policies that are not the source's after the steps, and are no stand-ins."""
-        own = [name for name in self._texts if name not in self._theirs]
-        return sorted({*own, *self._kept} - {DEFAULT})
+        only_local = [name for name in self._texts if name not in self._theirs]
+        return sorted({*only_local, *self._kept} - {DEFAULT})
 
     def restricts_others(self, name: str) -> bool:
         """Whether a holder of the source's policies can lose a right by also holding the policy `name`."""
         others = [rule for other, policy in self._theirs.items() if other != name for rule in policy.rules]
-        own = self._theirs[name].rules if name in self._theirs else ()
-        return any(_restricts(rule, other) for rule in own for other in others)
+        its_rules = self._theirs[name].rules if name in self._theirs else ()
+        return any(_restricts(rule, other) for rule in its_rules for other in others)
 
     def _denies(self, name: str) -> bool:
         return name in self._withheld or not all(map(_grants, self._theirs[name].rules))
@@ -268,7 +275,7 @@ class PolicyPlan:
         others = [
             policy.rules for other, policy in self._theirs.items() if other != name and not policy.refusal
         ]
-        others += [found for other, found in self._ours.items() if other != name]
+        others += [local_rules for other, local_rules in self._ours.items() if other != name]
         denied = set()
         for rule in self._theirs[name].rules:
             if _is_exact(rule.path):
@@ -278,8 +285,8 @@ class PolicyPlan:
             denied.add(prefix)
             denied.update(
                 other.path
-                for found in others
-                for other in found
+                for other_rules in others
+                for other in other_rules
                 if _grants(other) and not _is_outranked(other.path, prefix) and _overlap(other.path, prefix)
             )
         body = "".join(_deny(path) for path in sorted(denied))
@@ -357,8 +364,8 @@ def _named_paths(text: str) -> Sequence[tuple[str, hcl.Value]]:
         items = [item for item in hcl.parse(text).items if item.keys[0].lower() == "path"]
     except errors.InvalidArgument:
         return [(_ANY_PATH, None)]
-    found = [[(item.keys[1], item.value)] if item.keys[1:] else inside(item.value) for item in items]
-    return [(path.removeprefix("/"), block) for blocks in found for path, block in blocks]
+    per_item = [[(item.keys[1], item.value)] if item.keys[1:] else inside(item.value) for item in items]
+    return [(path.removeprefix("/"), block) for blocks in per_item for path, block in blocks]
 
 
 def _says_deny(value: hcl.Value) -> bool:

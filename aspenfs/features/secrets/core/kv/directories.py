@@ -58,13 +58,13 @@ class StoredDirectories:
         made the one that is there now.
         """
         row = f"{_MADE}{path}/"
-        while (found := await self._storage.get(row)) is not None:
-            if only_of is not None and found.value != _holder(only_of):
+        while (entry := await self._storage.get(row)) is not None:
+            if only_of is not None and entry.value != _holder(only_of):
                 raise errors.AccessDenied(f"permission denied: somebody else has made {path}")
             try:
                 with slots.completing():
                     changes = {row: None, _REMOVED + path: b"" if has_history else None}
-                    await self._storage.commit(changes, {row: found.revision})
+                    await self._storage.commit(changes, {row: entry.revision})
                 return
             except errors.Conflict:
                 continue

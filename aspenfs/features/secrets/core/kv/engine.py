@@ -81,16 +81,16 @@ class KvEngine(FolderEngine):
         self.folders: KvFolders = KvFolders(self.versions, "data/")
 
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
-        found = ROUTES.find(request.path, request.operation)
+        matched = ROUTES.find(request.path, request.operation)
         is_list = request.operation is SecretsOperation.LIST
-        if found is None or (is_list and SecretsOperation.LIST not in found.route.verbs):
+        if matched is None or (is_list and SecretsOperation.LIST not in matched.route.verbs):
             if request.path.rstrip("/") == "data" and not is_list:
                 raise errors.InvalidArgument("the path of a secret is missing behind data/")
             raise errors.NotFound(
                 "no handler for this path: KV version 2 has secrets at data/PATH and lists at metadata/PATH; "
                 "for version 1, which Vault's type kv means, mount the type kv-v1"
             ).because(Reason.NOT_AN_API_PATH)
-        return await found.answer(request, self._handle)
+        return await matched.answer(request, self._handle)
 
     async def _handle(self, request: SecretsRequest) -> SecretsResponse:
         operation = request.operation
@@ -158,19 +158,23 @@ class KvEngine(FolderEngine):
         return DONE
 
     async def _read(self, path: str, number: int) -> SecretsResponse:
-        found = await self.versions.read(path, number)
-        if found is None:
+        version = await self.versions.read(path, number)
+        if version is None:
             raise errors.NotFound
-        if found.value is None:
-            return SecretsResponse(data={"data": None, "metadata": _show_found(found)}, status=404)
-        shown = {"data": found.value.fields(), "metadata": _show_found(found)}
-        return SecretsResponse(data=shown, version=found.number)
+        if version.value is None:
+            return SecretsResponse(data={"data": None, "metadata": _show_found(version)}, status=404)
+        shown = {"data": version.value.fields(), "metadata": _show_found(version)}
+        return SecretsResponse(data=shown, version=version.number)
 
     async def _write_like(self, path: str, data: JSON, cas: int | None, number: int) -> SecretsResponse:
         """Stores the bytes of version `number` if they have these fields. The answer does not tell which."""
-        value, found = SecretValue.of_fields(data), await self.versions.read(path, number)
-        if found is not None and found.value is not None and exact_json.is_same(found.value.fields(), data):
-            value = found.value
+        value, version = SecretValue.of_fields(data), await self.versions.read(path, number)
+        if (
+            version is not None
+            and version.value is not None
+            and exact_json.is_same(version.value.fields(), data)
+        ):
+            value = version.value
         return _written(*await self.versions.write(path, lambda: value, cas))
 
     async def _patch(self, path: str, patch: JSON, cas: int | None) -> SecretsResponse:
@@ -181,14 +185,14 @@ class KvEngine(FolderEngine):
         return _written(*await self.versions.merge(path, merge, cas))
 
     async def _subkeys(self, path: str, data: JSON) -> SecretsResponse:
-        found = await self.versions.read(path, fields.integer(data, "version"))
-        if found is None:
+        version = await self.versions.read(path, fields.integer(data, "version"))
+        if version is None:
             raise errors.NotFound
-        if found.value is None:
-            return SecretsResponse(data={"subkeys": None, "metadata": _show_found(found)}, status=404)
+        if version.value is None:
+            return SecretsResponse(data={"subkeys": None, "metadata": _show_found(version)}, status=404)
         depth = fields.integer(data, "depth") or DEPTH_MAX
-        shown = {"subkeys": _skeleton(found.value.fields(), depth), "metadata": _show_found(found)}
-        return SecretsResponse(data=shown, version=found.number)
+        shown = {"subkeys": _skeleton(version.value.fields(), depth), "metadata": _show_found(version)}
+        return SecretsResponse(data=shown, version=version.number)
 
     async def _import(self, path: str, data: JSON, caller: CallerIdentity) -> SecretsResponse:
         """Handles import/PATH. Only root may use it, since it could forge a history.
@@ -198,11 +202,11 @@ class KvEngine(FolderEngine):
         """
         if "root" not in caller.policies:
             raise errors.AccessDenied("permission denied: only root imports versions")
-        given = _object(data, "metadata")
+        source = _object(data, "metadata")
         now_ns = self.versions.clock.time_ns()
         theirs = SecretMetadata(now_ns, now_ns)
-        _change_metadata(theirs, given, patches=False)
-        read_versions(theirs, given)
+        _change_metadata(theirs, source, patches=False)
+        read_versions(theirs, source)
         written = _object(data, "data") if data.get("data") else {}
         values = {
             fields.integer({"data": number}, "data"): SecretValue.of_fields(_object(written, number))
@@ -217,7 +221,9 @@ class KvEngine(FolderEngine):
             dry_run=fields.boolean(data, "dry_run"),
             keeps=fields.boolean(data, "keep"),
         )
-        return SecretsResponse(data={name: one for name, one in outcome._asdict().items() if one is not None})
+        return SecretsResponse(
+            data={name: field for name, field in outcome._asdict().items() if field is not None}
+        )
 
 
 def merged(target: Any, patch: Any) -> Any:
@@ -283,10 +289,14 @@ def _change_metadata(metadata: SecretMetadata, data: JSON, patches: bool) -> Non
     metadata.settings = _settings(data, metadata.settings)
     if "custom_metadata" not in data:
         return
-    given = data["custom_metadata"]
-    if given is not None and not isinstance(given, Mapping):
+    requested = data["custom_metadata"]
+    if requested is not None and not isinstance(requested, Mapping):
         raise errors.InvalidArgument("custom_metadata: is not an object of texts")
-    custom = merged(metadata.custom, given or {}) if patches and given is not None else dict(given or {})
+    custom = (
+        merged(metadata.custom, requested or {})
+        if patches and requested is not None
+        else dict(requested or {})
+    )
     for name, value in custom.items():
         if not isinstance(value, str) or not name:
             raise errors.InvalidArgument(f"custom_metadata: {name[:40]!r} is not a name with a text")

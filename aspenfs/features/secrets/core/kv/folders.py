@@ -44,18 +44,18 @@ class KvFolders:
     def _may_use(self, subject: Subject, mount: str, secret: str) -> bool:
         path = f"{mount}/{self._data}{secret}"
         uses = (SecretsOperation.READ, SecretsOperation.UPDATE)
-        return any(decide(subject, one, path, data=None).is_allowed for one in uses)
+        return any(decide(subject, use, path, data=None).is_allowed for use in uses)
 
     async def way(self, subject: Subject, mount: str, path: str) -> list[str]:
-        found = []
+        names = []
         start = f"{path}/" if path else ""
         for name in subject.acl.named_in(f"{mount}/{self._data}{path}"):
             with suppress(errors.InvalidArgument, errors.NameTooLong):  # a rule can name any text
                 if self._may_use(subject, mount, below := start + name) and await self.is_live(below):
-                    found.append(name)
+                    names.append(name)
                 if self.has_below(below) or self._versions.directories.has(below):
-                    found.append(f"{name}/")
-        return found
+                    names.append(f"{name}/")
+        return names
 
     async def file_above(self, subject: Subject, mount: str, path: str) -> str:
         above = path.partition("/")[2] if self._data else path

@@ -51,12 +51,12 @@ class UnversionedEngine(FolderEngine):
             case SecretsOperation.LIST:
                 return self.versions.listed(path, data)
             case SecretsOperation.READ:
-                found = await self.versions.read(path) if path else None
-                if found is None or found.value is None:
+                version = await self.versions.read(path) if path else None
+                if version is None or version.value is None:
                     raise errors.NotFound
-                secret = found.value.fields()
+                secret = version.value.fields()
                 return SecretsResponse(
-                    data=secret, version=found.number, lease=SecretLease(duration_s=self._ttl_s(secret))
+                    data=secret, version=version.number, lease=SecretLease(duration_s=self._ttl_s(secret))
                 )
             case SecretsOperation.DELETE:
                 await self.versions.remove(path)

@@ -14,11 +14,11 @@ def read_versions(metadata: SecretMetadata, data: Mapping[str, Any]) -> None:
     """Copies the version numbers and times from `data`, Vault's response for metadata/PATH, into
     `metadata`.
     """
-    given = data.get("versions") or {}
-    if not isinstance(given, Mapping):
+    entries = data.get("versions") or {}
+    if not isinstance(entries, Mapping):
         raise errors.InvalidArgument("versions: is not an object")
     metadata.versions = {}
-    for key, entry in given.items():
+    for key, entry in entries.items():
         number = fields.integer({"versions": key}, "versions")
         if not isinstance(entry, Mapping) or not 0 < number < NUMBER_MAX:
             raise errors.InvalidArgument(f"versions: {str(key)[:40]!r} is not a number with an object")

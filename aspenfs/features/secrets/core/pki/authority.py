@@ -84,26 +84,26 @@ class PkiAuthority:
     # --- parsed once ---
 
     def certificate(self, issuer: Issuer) -> x509.Certificate:
-        found = self._certificates.get(issuer.id)
-        if found is None:
-            found = self._certificates[issuer.id] = x509.load_der_x509_certificate(issuer.der)
-        return found
+        certificate = self._certificates.get(issuer.id)
+        if certificate is None:
+            certificate = self._certificates[issuer.id] = x509.load_der_x509_certificate(issuer.der)
+        return certificate
 
     def private_key(self, issuer: Issuer) -> PrivateKey:
         return self.private_key_of(self.state.keys[issuer.key_id])
 
     def private_key_of(self, key: PkiKey) -> PrivateKey:
-        found = self._private_keys.get(key.id)
-        if found is None:
-            found = self._private_keys[key.id] = load_trusted(key.der)
-        return found
+        private_key = self._private_keys.get(key.id)
+        if private_key is None:
+            private_key = self._private_keys[key.id] = load_trusted(key.der)
+        return private_key
 
     def chain(self, issuer: Issuer) -> Sequence[Issuer]:
         """Returns `issuer` followed by its ancestors, as far as this mount has them."""
-        found = self._chains.get(issuer.id)
-        if found is None:
-            found = self._chains[issuer.id] = self._chain(issuer)
-        return found
+        chain = self._chains.get(issuer.id)
+        if chain is None:
+            chain = self._chains[issuer.id] = self._chain(issuer)
+        return chain
 
     def _chain(self, issuer: Issuer) -> Sequence[Issuer]:
         if issuer.manual_chain:
@@ -122,27 +122,27 @@ class PkiAuthority:
         """Returns the issuer of this mount that signed `certificate`, or None. One with a private key is
         preferred.
         """
-        found = [i for i in self.state.issuers.values() if has_signed(self.certificate(i), certificate)]
-        return max(found, key=lambda issuer: bool(issuer.key_id), default=None)
+        signers = [i for i in self.state.issuers.values() if has_signed(self.certificate(i), certificate)]
+        return max(signers, key=lambda issuer: bool(issuer.key_id), default=None)
 
     def constraints(self, issuer: Issuer) -> Sequence[x509.NameConstraints]:
         """Returns the name constraints of every certificate in the chain of `issuer`."""
-        found = self._constraints.get(issuer.id)
-        if found is None:
-            own = [constraints.from_certificate(self.certificate(one)) for one in self.chain(issuer)]
-            found = self._constraints[issuer.id] = [one for one in own if one is not None]
-        return found
+        limits = self._constraints.get(issuer.id)
+        if limits is None:
+            per_issuer = [constraints.from_certificate(self.certificate(link)) for link in self.chain(issuer)]
+            limits = self._constraints[issuer.id] = [limit for limit in per_issuer if limit is not None]
+        return limits
 
     # --- what it puts into each certificate ---
 
     def extensions(self, issuer: Issuer) -> list[x509.Extension[Any]]:
         """Returns the extensions that `issuer` adds to each certificate: its key identifier and its URLs."""
-        found = self._extensions.get(issuer.id)
-        if found is None:
+        extensions = self._extensions.get(issuer.id)
+        if extensions is None:
             identifier = x509.AuthorityKeyIdentifier(key_identifier(self.certificate(issuer)), None, None)
-            found = [_plain(identifier), *url_extensions(self.urls(issuer))]
-            self._extensions[issuer.id] = found
-        return found
+            extensions = [_plain(identifier), *url_extensions(self.urls(issuer))]
+            self._extensions[issuer.id] = extensions
+        return extensions
 
     def urls(self, issuer: Issuer | None) -> IssuerUrls:
         """Returns the issuer's URLs, or else the mount's, with templates expanded. Pass None for a root being
@@ -166,10 +166,12 @@ class PkiAuthority:
 
 
 def _find_by_reference(those: Mapping[str, Named], reference: str, noun: str) -> Named:
-    found = those.get(reference) or next((one for one in those.values() if one.name == reference), None)
-    if found is None or not reference:
+    named = those.get(reference) or next(
+        (candidate for candidate in those.values() if candidate.name == reference), None
+    )
+    if named is None or not reference:
         raise errors.NotFound(f"unable to find PKI {noun} for reference: {reference}")
-    return found
+    return named
 
 
 def _expand_url(template: str, known: Mapping[str, str]) -> str:
@@ -200,11 +202,11 @@ def signer_id(name: x509.Name, identifier: bytes) -> str:
 def url_extensions(urls: IssuerUrls) -> list[x509.Extension[Any]]:
     places = [
         x509.AccessDescription(method, x509.UniformResourceIdentifier(url))
-        for method, found in (
+        for method, addresses in (
             (Access.OCSP, urls.ocsp_servers),
             (Access.CA_ISSUERS, urls.issuing_certificates),
         )
-        for url in found
+        for url in addresses
     ]
     extensions: list[x509.Extension[Any]] = []
     if places:

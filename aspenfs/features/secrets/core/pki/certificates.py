@@ -59,17 +59,17 @@ class CertificateSigner:
 
 
 def subject(names: CertificateNames, attributes: Mapping[str, Sequence[str]]) -> x509.Name:
-    found = [
+    parts = [
         _attribute(field, oid, text)
         for field, oid in _ATTRIBUTES
         for text in dict.fromkeys(attributes[field])
     ]
     if names.common_name:
-        found.append(_attribute("common_name", NameOID.COMMON_NAME, names.common_name))
+        parts.append(_attribute("common_name", NameOID.COMMON_NAME, names.common_name))
     if names.serial_number:
-        found.append(_attribute("serial_number", NameOID.SERIAL_NUMBER, names.serial_number))
-    found += [_attribute("user_ids", NameOID.USER_ID, text) for text in names.user_ids]
-    return x509.Name(found)
+        parts.append(_attribute("serial_number", NameOID.SERIAL_NUMBER, names.serial_number))
+    parts += [_attribute("user_ids", NameOID.USER_ID, text) for text in names.user_ids]
+    return x509.Name(parts)
 
 
 def _attribute(field: str, oid: x509.ObjectIdentifier, text: str) -> x509.NameAttribute[str]:
@@ -107,34 +107,34 @@ def leaf_extensions(role: PkiRole) -> Sequence[x509.Extension[Any]]:
 def _leaf_extensions(
     key_usage: Texts, extended: Texts, oids: Texts, policies: Texts, with_basic_constraints: bool
 ) -> Sequence[x509.Extension[Any]]:
-    found: Extensions = []
+    extensions: Extensions = []
     if (usage := usages.key_usage(key_usage)) is not None:
-        found.append(extension(usage, critical=True))
+        extensions.append(extension(usage, critical=True))
     if purposes := usages.extended(extended, oids):
-        found.append(extension(x509.ExtendedKeyUsage(purposes)))
+        extensions.append(extension(x509.ExtendedKeyUsage(purposes)))
     if with_basic_constraints:
-        found.append(extension(x509.BasicConstraints(ca=False, path_length=None), critical=True))
+        extensions.append(extension(x509.BasicConstraints(ca=False, path_length=None), critical=True))
     if (identifiers := usages.policies(policies)) is not None:
-        found.append(extension(identifiers))
-    return tuple(found)
+        extensions.append(extension(identifiers))
+    return tuple(extensions)
 
 
 def alternative_names(names: CertificateNames, subject: x509.Name) -> Extensions:
     """Returns the SAN extension, if there are any SANs. It is critical if the subject is empty (RFC 5280
     §4.2.1.6).
     """
-    found = names.extension()
-    return [] if found is None else [extension(found, critical=not subject.rdns)]
+    alternatives = names.extension()
+    return [] if alternatives is None else [extension(alternatives, critical=not subject.rdns)]
 
 
 def requested_extensions(csr: x509.CertificateSigningRequest) -> Extensions:
     """Returns the extensions of a CSR, without those that only the issuer may set."""
-    return [found for found in csr.extensions if found.oid not in _ISSUER_CONTROLLED]
+    return [requested for requested in csr.extensions if requested.oid not in _ISSUER_CONTROLLED]
 
 
 def merge_extensions(first: Iterable[x509.Extension[Any]], then: Iterable[x509.Extension[Any]]) -> Extensions:
     """Merges two lists of extensions. If both have the same OID, the one from `first` wins."""
-    return list({found.oid: found for found in (*then, *first)}.values())
+    return list({entry.oid: entry for entry in (*then, *first)}.values())
 
 
 def sign(

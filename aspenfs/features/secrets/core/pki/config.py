@@ -88,12 +88,12 @@ async def read_cluster(mount: PkiMount, request: SecretsRequest) -> SecretsRespo
 
 async def write_cluster(mount: PkiMount, request: SecretsRequest) -> SecretsResponse:
     def decide(authority: PkiAuthority) -> tuple[PkiState, None]:
-        found: dict[str, Any] = {}
+        urls: dict[str, Any] = {}
         for field in ("path", "aia_path"):
-            found[field] = fields.text(request.data, field, getattr(authority.state, field)).rstrip("/")
-            if found[field] and not _is_url(found[field], False):
-                raise errors.InvalidArgument(f"{field}: {found[field]:.200} is not a URL")
-        return replace(authority.state, **found), None
+            urls[field] = fields.text(request.data, field, getattr(authority.state, field)).rstrip("/")
+            if urls[field] and not _is_url(urls[field], False):
+                raise errors.InvalidArgument(f"{field}: {urls[field]:.200} is not a URL")
+        return replace(authority.state, **urls), None
 
     await mount.change(decide)
     return await read_cluster(mount, request)
@@ -129,16 +129,16 @@ async def write_crl(mount: PkiMount, request: SecretsRequest) -> SecretsResponse
 
 
 def _read_crl(data: Mapping[str, Any], present: CrlConfig) -> CrlConfig:
-    found: dict[str, Any] = {}
+    changes: dict[str, Any] = {}
     for known in dataclasses.fields(CrlConfig):
         if data.get(known.name) is None:
             continue
         if known.type is bool:
-            found[known.name] = fields.boolean(data, known.name)
+            changes[known.name] = fields.boolean(data, known.name)
         else:
             fields.duration_s(data, known.name)
-            found[known.name] = fields.text(data, known.name)
-    config = replace(present, **found)
+            changes[known.name] = fields.text(data, known.name)
+    config = replace(present, **changes)
     expiry_s = seconds(config, "expiry")
     if expiry_s < 1:
         raise errors.InvalidArgument("expiry: a CRL must be valid for a second at least")

@@ -34,16 +34,16 @@ def from_request(data: Mapping[str, Any]) -> x509.NameConstraints | None:
 
 
 def _side(data: Mapping[str, Any], side: str) -> list[x509.GeneralName] | None:
-    found = []
+    subtrees = []
     for kind, make in _KINDS.items():
         for text in fields.texts(data, f"{side}_{kind}"):
             if not text:
                 continue
             try:
-                found.append(make(text))
+                subtrees.append(make(text))
             except ValueError as error:
                 raise errors.InvalidArgument(f"{side}_{kind}: {text!r:.60}: {error}") from None
-    return found or None
+    return subtrees or None
 
 
 def from_certificate(certificate: x509.Certificate) -> x509.NameConstraints | None:
@@ -57,10 +57,12 @@ def check(general: x509.SubjectAlternativeName | None, constraints: Sequence[x50
     """Raises InvalidArgument if a subject alternative name violates one of `constraints`."""
     for name in general or ():
         for constraint in constraints:
-            same = [one for one in constraint.permitted_subtrees or () if type(one) is type(name)]
-            forbidden = [one for one in constraint.excluded_subtrees or () if type(one) is type(name)]
-            if (same and not any(_is_within(name, one) for one in same)) or any(
-                _is_within(name, one) or _may_overlap(name, one) for one in forbidden
+            same = [subtree for subtree in constraint.permitted_subtrees or () if type(subtree) is type(name)]
+            forbidden = [
+                subtree for subtree in constraint.excluded_subtrees or () if type(subtree) is type(name)
+            ]
+            if (same and not any(_is_within(name, subtree) for subtree in same)) or any(
+                _is_within(name, subtree) or _may_overlap(name, subtree) for subtree in forbidden
             ):
                 raise errors.InvalidArgument(
                     f"{names.for_message(str(name.value))} is outside of the name constraints of the issuer"

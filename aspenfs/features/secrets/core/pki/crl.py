@@ -93,17 +93,17 @@ async def _extend_entries(
     """
     prefix = f"crl/{signer}/"
     end = generation_path(signer, edition.number)
-    found = [known.der]
+    encoded = [known.der]
     names = []
     for path in mount.storage.walk(prefix, after=f"{prefix}{known.until:08x}"):
         if path >= end:
             break
         names.append(path[len(end) :])
         if len(names) == _PAGE:
-            found.append(await mount.work(functools.partial(_encode_entries, names)))
+            encoded.append(await mount.work(functools.partial(_encode_entries, names)))
             names = []
-    found.append(_encode_entries(names))
-    return EncodedCrlEntries(edition.number, known.swept, b"".join(found))
+    encoded.append(_encode_entries(names))
+    return EncodedCrlEntries(edition.number, known.swept, b"".join(encoded))
 
 
 def _next_head(
@@ -159,7 +159,7 @@ def _sign_crl(
     if base is not None:
         extensions.append(extension(x509.DeltaCRLIndicator(base.number), critical=True))
     else:
-        extensions += [one for one in authority.extensions(issuer) if one.oid == x509.FreshestCRL.oid]
+        extensions += [added for added in authority.extensions(issuer) if added.oid == x509.FreshestCRL.oid]
     empty = x509.CertificateRevocationListBuilder(
         certificate.subject, lifetime.naive(edition.this_s), lifetime.naive(edition.next_s), extensions
     ).sign(
@@ -199,7 +199,7 @@ def _entry(serial: str, moment: str) -> bytes:
 
 @functools.lru_cache(maxsize=4096)
 def _time(moment: str) -> bytes:
-    found: datetime = lifetime.utc(int(moment, 16))
-    if found.year < _UTC_TIME_UNTIL:
-        return der.element(der.UTC_TIME, found.strftime("%y%m%d%H%M%SZ").encode())
-    return der.element(der.GENERALIZED_TIME, found.strftime("%Y%m%d%H%M%SZ").encode())
+    time: datetime = lifetime.utc(int(moment, 16))
+    if time.year < _UTC_TIME_UNTIL:
+        return der.element(der.UTC_TIME, time.strftime("%y%m%d%H%M%SZ").encode())
+    return der.element(der.GENERALIZED_TIME, time.strftime("%Y%m%d%H%M%SZ").encode())

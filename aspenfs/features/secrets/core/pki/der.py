@@ -36,7 +36,7 @@ def children(content: bytes) -> list[tuple[bytes, int]]:
     """Splits `content` into its elements. Returns each one's full encoding and content size. Raises
     ValueError.
     """
-    found = []
+    elements = []
     at = 0
     while at < len(content):
         start, at = at, at + 2
@@ -48,8 +48,8 @@ def children(content: bytes) -> list[tuple[bytes, int]]:
         at += size
         if size < 0 or at > len(content):
             raise ValueError("an element is longer than what it is in")
-        found.append((content[start:at], size))
-    return found
+        elements.append((content[start:at], size))
+    return elements
 
 
 def content_of(der: bytes) -> bytes:

@@ -53,7 +53,10 @@ class _Path(ApiRoute):
         is_open: bool = False,
         **verbs: PkiHandler | tuple[PkiHandler, Fields],
     ) -> None:
-        pairs = {verb: one if isinstance(one, tuple) else (one, NONE) for verb, one in verbs.items()}
+        pairs = {
+            verb: handler if isinstance(handler, tuple) else (handler, NONE)
+            for verb, handler in verbs.items()
+        }
         super().__init__(
             path,
             sudo=sudo,
@@ -213,10 +216,10 @@ class PkiEngine(SpecialPaths):
         self.mount = PkiMount(storage, clock, entropy, work, tuned)
 
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
-        found = ROUTES.find(request.path, request.operation)
-        if found is None:
+        matched = ROUTES.find(request.path, request.operation)
+        if matched is None:
             raise no_route(request.path)
-        route, parameters = found
+        route, parameters = matched
         assert isinstance(route, _Path)
 
         async def answer(checked: SecretsRequest) -> SecretsResponse:
@@ -226,7 +229,7 @@ class PkiEngine(SpecialPaths):
             return await route.answers[verb](self.mount, checked, *parameters.values())
 
         try:
-            return await found.answer(request, answer)
+            return await matched.answer(request, answer)
         except errors.Sealed:
             self.mount.forget()
             raise
@@ -238,12 +241,12 @@ class PkiEngine(SpecialPaths):
         return True
 
     def is_open(self, path: str, operation: SecretsOperation) -> bool:
-        found = ROUTES.find(path, operation)
-        return found is not None and found.route.is_open and operation in found.route.verbs
+        matched = ROUTES.find(path, operation)
+        return matched is not None and matched.route.is_open and operation in matched.route.verbs
 
     def needs_sudo(self, path: str) -> bool:
-        found = ROUTES.find(path, SecretsOperation.UPDATE)
-        return found is not None and found.route.sudo
+        matched = ROUTES.find(path, SecretsOperation.UPDATE)
+        return matched is not None and matched.route.sudo
 
     async def has_revoked(self, certificate: x509.Certificate) -> bool:
         return await revocation.is_revoked(self.mount, certificate)

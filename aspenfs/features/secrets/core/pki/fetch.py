@@ -41,7 +41,7 @@ async def read_ca(mount: PkiMount, request: SecretsRequest, *, form: str = "der"
 
 
 def _chain(authority: PkiAuthority, issuer: Issuer) -> str:
-    return "\n".join(pem.certificate_pem(one.der) for one in authority.chain(issuer))
+    return "\n".join(pem.certificate_pem(link.der) for link in authority.chain(issuer))
 
 
 async def read_chain(mount: PkiMount, request: SecretsRequest) -> SecretsResponse:
@@ -140,10 +140,10 @@ async def read_issuers_crl(
     except errors.NotFound as error:
         return issuers.not_found_response(error)
     issuer = authority.signing(reference, "crl-signing")
-    found = await crl.get(mount, authority, issuer, delta=delta)
+    crl_der = await crl.get(mount, authority, issuer, delta=delta)
     if form == "json":
-        return SecretsResponse(data={"crl": pem.pem("X509 CRL", found)})
-    return _crl(found, form)
+        return SecretsResponse(data={"crl": pem.pem("X509 CRL", crl_der)})
+    return _crl(crl_der, form)
 
 
 def _crl(found: bytes, form: str) -> SecretsResponse:
@@ -174,5 +174,7 @@ async def rotate_delta(mount: PkiMount, request: SecretsRequest) -> SecretsRespo
 
 async def _rotate(mount: PkiMount, authority: PkiAuthority, what: str) -> None:
     certificates = map(authority.certificate, authority.state.issuers.values())
-    for signer in {signer_id(one.subject, key_identifier(one)) for one in certificates}:
+    for signer in {
+        signer_id(certificate.subject, key_identifier(certificate)) for certificate in certificates
+    }:
         await crl.current(mount, authority.state.crl, signer, what)

@@ -86,16 +86,16 @@ def issuer_extensions(data: Mapping[str, Any], path_length: int | None) -> Exten
     """Returns the extensions of a CA certificate: basic constraints, key usages and name constraints."""
     usage = usages.key_usage(fields.texts(data, "key_usage"), issuer=True)
     assert usage is not None
-    found = [
+    extensions = [
         extension(x509.BasicConstraints(ca=True, path_length=path_length), critical=True),
         extension(usage, critical=True),
     ]
     chosen = usages.extended(fields.texts(data, "ext_key_usage"), fields.texts(data, "ext_key_usage_oids"))
     if chosen:
-        found.append(extension(x509.ExtendedKeyUsage(chosen)))
+        extensions.append(extension(x509.ExtendedKeyUsage(chosen)))
     if (limits := constraints.from_request(data)) is not None:
-        found.append(extension(limits, critical=True))
-    return found
+        extensions.append(extension(limits, critical=True))
+    return extensions
 
 
 def path_length(data: Mapping[str, Any]) -> int | None:
@@ -120,9 +120,9 @@ async def rotate_root(mount: PkiMount, request: SecretsRequest, exported: str) -
     default.
     """
     name = checked_name(request.data, "issuer")
-    taken = {issuer.name for issuer in (await mount.authority()).state.issuers.values()}
+    used_names = {issuer.name for issuer in (await mount.authority()).state.issuers.values()}
     return await _generate_root(
-        mount, request.data, exported, name or ("next" if "next" not in taken else "")
+        mount, request.data, exported, name or ("next" if "next" not in used_names else "")
     )
 
 
@@ -132,14 +132,14 @@ async def _generate_root(
     names = sans.from_request(data)
     own_name = subject(data, names)
     length = path_length(data)
-    own = issuer_extensions(data, length)
+    ca_extensions = issuer_extensions(data, length)
     lasting = validity(mount.now_s(), data, LifetimeLimits.of_issuer(mount.tuned(), _back_s(data)), None)
-    made = await _key(mount, data, exported)
+    ca_key = await _key(mount, data, exported)
     urls = (await mount.authority()).urls(None)
-    identifier = x509.SubjectKeyIdentifier.from_public_key(made.private.public_key()).digest
+    identifier = x509.SubjectKeyIdentifier.from_public_key(ca_key.private.public_key()).digest
     signer = CertificateSigner(
         own_name,
-        made.private,
+        ca_key.private,
         [
             extension(x509.AuthorityKeyIdentifier(identifier, None, None)),
             *authority.url_extensions(urls),
@@ -147,29 +147,29 @@ async def _generate_root(
         fields.integer(data, "signature_bits"),
         fields.boolean(data, "use_pss"),
     )
-    extensions = [*own, *certificates.alternative_names(names, own_name)]
+    extensions = [*ca_extensions, *certificates.alternative_names(names, own_name)]
     certificate = certificates.sign(
-        signer, own_name, made.private.public_key(), mount.new_serial(), lasting, extensions
+        signer, own_name, ca_key.private.public_key(), mount.new_serial(), lasting, extensions
     )
     der = certificate.public_bytes(Encoding.DER)
-    issuer = Issuer(id=mount.new_id(), name=name, key_id=made.key.id, der=der)
+    issuer = Issuer(id=mount.new_id(), name=name, key_id=ca_key.key.id, der=der)
 
     def decide(present: PkiAuthority) -> tuple[PkiState, None]:
-        return state.with_issuer(state.with_key(present.state, made.key), issuer), None
+        return state.with_issuer(state.with_key(present.state, ca_key.key), issuer), None
 
     await mount.change(decide, certificate_rows(certificate))
-    warnings = [*lasting.warnings, *([] if urls else [NO_URLS]), *path_warning(length), *made.warnings]
+    warnings = [*lasting.warnings, *([] if urls else [NO_URLS]), *path_warning(length), *ca_key.warnings]
     if not (data.get("ttl") or data.get("not_after")):
         warnings.append(f"no ttl was given: this issuer expires at {rfc3339(lasting.not_after_s)}")
-    answer = output_formats.certificate(data, der, [der], made.exported)
+    answer = output_formats.certificate(data, der, [der], ca_key.exported)
     answer.pop("ca_chain")
     answer |= {
         "serial_number": serial_text(certificate.serial_number),
         "expiration": lasting.not_after_s,
         "issuer_id": issuer.id,
         "issuer_name": issuer.name,
-        "key_id": made.key.id,
-        "key_name": made.key.name,
+        "key_id": ca_key.key.id,
+        "key_name": ca_key.key.name,
     }
     return SecretsResponse(data=answer, warnings=warnings)
 
@@ -189,26 +189,28 @@ async def generate_intermediate(mount: PkiMount, request: SecretsRequest, export
     data = request.data
     names = sans.from_request(data)
     own_name = subject(data, names)
-    found = certificates.alternative_names(names, own_name)
+    extensions = certificates.alternative_names(names, own_name)
     if (usage := usages.key_usage(fields.texts(data, "key_usage"))) is not None:
-        found.append(extension(usage, critical=True))
+        extensions.append(extension(usage, critical=True))
     warnings = unused(data, "ttl not_after not_before_duration", "the issuer decides the lifetime")
     if fields.boolean(data, "add_basic_constraints"):
-        found.append(extension(x509.BasicConstraints(ca=True, path_length=path_length(data)), critical=True))
+        extensions.append(
+            extension(x509.BasicConstraints(ca=True, path_length=path_length(data)), critical=True)
+        )
     else:
         warnings += unused(data, "max_path_length", "add_basic_constraints is not set", max_path_length=-1)
-    made = await _key(mount, data, exported)
-    algorithm = keys.signing_hash(made.private, fields.integer(data, "signature_bits"))
-    csr = x509.CertificateSigningRequestBuilder(own_name, found).sign(
-        made.private,
+    ca_key = await _key(mount, data, exported)
+    algorithm = keys.signing_hash(ca_key.private, fields.integer(data, "signature_bits"))
+    csr = x509.CertificateSigningRequestBuilder(own_name, extensions).sign(
+        ca_key.private,
         algorithm,
-        rsa_padding=keys.rsa_padding(made.private, algorithm, fields.boolean(data, "use_pss")),
+        rsa_padding=keys.rsa_padding(ca_key.private, algorithm, fields.boolean(data, "use_pss")),
     )
     if exported != "existing":
-        await mount.change(lambda present: (state.with_key(present.state, made.key), None))
-    answer = _csr_data(data, csr, made.exported)
-    answer |= {"key_id": made.key.id, "key_name": made.key.name}
-    return SecretsResponse(data=answer, warnings=warnings + made.warnings)
+        await mount.change(lambda present: (state.with_key(present.state, ca_key.key), None))
+    answer = _csr_data(data, csr, ca_key.exported)
+    answer |= {"key_id": ca_key.key.id, "key_name": ca_key.key.name}
+    return SecretsResponse(data=answer, warnings=warnings + ca_key.warnings)
 
 
 async def cross_sign(mount: PkiMount, request: SecretsRequest) -> SecretsResponse:

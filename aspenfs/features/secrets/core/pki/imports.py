@@ -35,14 +35,14 @@ async def set_signed(mount: PkiMount, request: SecretsRequest) -> SecretsRespons
 
     Raises InvalidArgument unless at least one of the certificates matches a key of this mount.
     """
-    found = pem.certificates(fields.text(request.data, "certificate"), "certificate")
+    certificates = pem.certificates(fields.text(request.data, "certificate"), "certificate")
     present = await mount.authority()
-    if not any(present.key_for(keys.public_der(one.public_key())) for one in found):
+    if not any(present.key_for(keys.public_der(certificate.public_key())) for certificate in certificates):
         raise errors.InvalidArgument(
             "the certificate belongs to none of the keys of this mount: set-signed takes the answer to a CSR "
             "of intermediate/generate"
         )
-    return await _import(mount, found, [])
+    return await _import(mount, certificates, [])
 
 
 async def import_certificates(mount: PkiMount, request: SecretsRequest) -> SecretsResponse:
@@ -69,10 +69,10 @@ async def import_key(mount: PkiMount, request: SecretsRequest) -> SecretsRespons
         known = present.key_for(key.public)
         return (present.state, known) if known else (state.with_key(present.state, key), key)
 
-    kept = await mount.change(decide)
-    warnings = unused(request.data, "key_name", "the key was here already", key_name=kept.name)
+    stored = await mount.change(decide)
+    warnings = unused(request.data, "key_name", "the key was here already", key_name=stored.name)
     return SecretsResponse(
-        data={"key_id": kept.id, "key_name": kept.name, "key_type": kept.type}, warnings=warnings
+        data={"key_id": stored.id, "key_name": stored.name, "key_type": stored.type}, warnings=warnings
     )
 
 
@@ -131,16 +131,16 @@ def _with_all(
         "existing_issuers": [],
     }
     for key in given:
-        known = next((one for one in result.keys.values() if one.public == key.public), None)
+        known = next((stored for stored in result.keys.values() if stored.public == key.public), None)
         if known is None:
             result = state.with_key(result, key)
         answer["existing_keys" if known else "imported_keys"].append((known or key).id)
     for issuer, public in issuers:
-        same = next((one for one in result.issuers.values() if one.der == issuer.der), None)
+        same = next((other for other in result.issuers.values() if other.der == issuer.der), None)
         if same is None:
             key_id = next((key.id for key in result.keys.values() if key.public == public), "")
             result = state.with_issuer(result, replace(issuer, key_id=key_id))
-        kept = result.issuers[(same or issuer).id]
-        answer["existing_issuers" if same else "imported_issuers"].append(kept.id)
-        answer["mapping"][kept.id] = kept.key_id
+        stored_issuer = result.issuers[(same or issuer).id]
+        answer["existing_issuers" if same else "imported_issuers"].append(stored_issuer.id)
+        answer["mapping"][stored_issuer.id] = stored_issuer.key_id
     return result, answer

@@ -48,7 +48,7 @@ async def sign_intermediate(
     csr = pem.request(fields.text(data, "csr"))
     role_checks.check_key(_ANY_KEY, keys.kind_of(csr.public_key()))
     length = _path_length(generate.path_length(data), authority.certificate(issuer))
-    own = generate.issuer_extensions(data, length)
+    extensions = generate.issuer_extensions(data, length)
     key_id = _subject_key_id(data)
     warnings = unused(data, "issuer_name", "no issuer is added to this mount")
     warnings += [*output_formats.unused_key_format(data, None), *generate.path_warning(length)]
@@ -57,12 +57,14 @@ async def sign_intermediate(
             data, " ".join((sans.NAME_FIELDS, *certificates.SUBJECT_FIELDS)), "use_csr_values is set"
         )
         subject = csr.subject
-        own = certificates.merge_extensions(own, certificates.requested_extensions(csr))
+        extensions = certificates.merge_extensions(extensions, certificates.requested_extensions(csr))
     else:
         names = _names(data, csr)
         subject = generate.subject(data, names)
-        own += certificates.alternative_names(names, subject)
-    alternatives = next((one.value for one in own if one.oid == x509.SubjectAlternativeName.oid), None)
+        extensions += certificates.alternative_names(names, subject)
+    alternatives = next(
+        (added.value for added in extensions if added.oid == x509.SubjectAlternativeName.oid), None
+    )
     constraints.check(alternatives, authority.constraints(issuer))
     lasting = _validity(mount, data, authority, issuer)
     signer = CertificateSigner(
@@ -74,13 +76,15 @@ async def sign_intermediate(
     )
     certificate = await mount.signed(
         signer.key,
-        lambda serial: certificates.sign(signer, subject, csr.public_key(), serial, lasting, own, key_id),
+        lambda serial: certificates.sign(
+            signer, subject, csr.public_key(), serial, lasting, extensions, key_id
+        ),
         holder=_requester(request),
     )
-    chain = [one.der for one in authority.chain(issuer)]
+    chain = [link.der for link in authority.chain(issuer)]
     der = certificate.public_bytes(Encoding.DER)
     answer = output_formats.certificate(data, der, chain)
-    answer["ca_chain"] = [output_formats.text_of(data, "CERTIFICATE", one) for one in (der, *chain)]
+    answer["ca_chain"] = [output_formats.text_of(data, "CERTIFICATE", encoded) for encoded in (der, *chain)]
     answer |= {
         "serial_number": serial_text(certificate.serial_number),
         "expiration": lasting.not_after_s,
@@ -106,14 +110,14 @@ def _path_length(asked: int | None, issuer: x509.Certificate) -> int | None:
     """Returns the requested path length, capped below the issuer's own. Raises InvalidArgument if the
     issuer's is 0.
     """
-    own = issuer.extensions.get_extension_for_class(x509.BasicConstraints).value.path_length
-    if own is None:
+    issuer_length = issuer.extensions.get_extension_for_class(x509.BasicConstraints).value.path_length
+    if issuer_length is None:
         return asked
-    if own == 0:
+    if issuer_length == 0:
         raise errors.InvalidArgument(
             "signing certificate has a max path length of zero, and cannot issue further CA certificates"
         )
-    return own - 1 if asked is None else min(asked, own - 1)
+    return issuer_length - 1 if asked is None else min(asked, issuer_length - 1)
 
 
 def _names(data: Mapping[str, Any], csr: x509.CertificateSigningRequest) -> CertificateNames:
@@ -159,31 +163,33 @@ async def sign_self_issued(
     data = request.data
     authority = await mount.authority()
     issuer = authority.signing(reference)
-    found = pem.certificates(fields.text(data, "certificate"), "certificate")
-    if len(found) != 1:
-        raise errors.InvalidArgument(f"{len(found)} certificates found in PEM file, expected 1")
-    given = found[0]
-    if not pem.is_issuer(given):
+    submitted = pem.certificates(fields.text(data, "certificate"), "certificate")
+    if len(submitted) != 1:
+        raise errors.InvalidArgument(f"{len(submitted)} certificates found in PEM file, expected 1")
+    root = submitted[0]
+    if not pem.is_issuer(root):
         raise errors.InvalidArgument("given certificate is not a CA certificate")
-    if given.issuer != given.subject:
+    if root.issuer != root.subject:
         raise errors.InvalidArgument("given certificate is not self-issued")
-    own = authority.certificate(issuer)
-    _check_algorithms(data, given, own)
-    start_s = int(given.not_valid_before_utc.timestamp())
-    end_s = expiry_s(given)
+    signing = authority.certificate(issuer)
+    _check_algorithms(data, root, signing)
+    start_s = int(root.not_valid_before_utc.timestamp())
+    end_s = expiry_s(root)
     if bound_s := mount.tuned().bound_s:
         end_s = min(end_s, mount.now_s() + bound_s)
     if issuer.leaf_not_after_behavior != "permit":
-        end_s = min(end_s, expiry_s(own))
-    signer = CertificateSigner(own.subject, authority.private_key(issuer), authority.extensions(issuer))
-    given_length = given.extensions.get_extension_for_class(x509.BasicConstraints).value.path_length
-    constraints = x509.BasicConstraints(ca=True, path_length=_path_length(given_length, own))
-    kept = [one for one in given.extensions if one.oid not in _REPLACED]
-    kept.append(certificates.extension(constraints, critical=True))
+        end_s = min(end_s, expiry_s(signing))
+    signer = CertificateSigner(signing.subject, authority.private_key(issuer), authority.extensions(issuer))
+    given_length = root.extensions.get_extension_for_class(x509.BasicConstraints).value.path_length
+    constraints = x509.BasicConstraints(ca=True, path_length=_path_length(given_length, signing))
+    extensions = [original for original in root.extensions if original.oid not in _REPLACED]
+    extensions.append(certificates.extension(constraints, critical=True))
     lasting = Validity(start_s, end_s, [])
     certificate = await mount.signed(
         signer.key,
-        lambda serial: certificates.sign(signer, given.subject, given.public_key(), serial, lasting, kept),
+        lambda serial: certificates.sign(
+            signer, root.subject, root.public_key(), serial, lasting, extensions
+        ),
         holder=_requester(request),
     )
     texts: Sequence[str] = [
@@ -206,7 +212,7 @@ _REPLACED: Final = frozenset(
 
 def _check_algorithms(data: Mapping[str, Any], given: x509.Certificate, own: x509.Certificate) -> None:
     if fields.boolean(data, "require_matching_certificate_algorithms"):
-        types = [keys.kind_of(one.public_key()).type for one in (own, given)]
+        types = [keys.kind_of(certificate.public_key()).type for certificate in (own, given)]
         if types[0] != types[1]:
             raise errors.InvalidArgument(
                 f"the issuer has a key of type {types[0]}, the given certificate one of type {types[1]}, and "

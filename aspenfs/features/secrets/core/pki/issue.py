@@ -156,20 +156,22 @@ async def _sign_verbatim(
     if role is None and names:
         raise errors.InvalidArgument(f"unknown role: {names[0]}")
     wanted = roles.read({name: data[name] for name in VERBATIM_FIELDS if name in data}, _VERBATIM)
-    own = _with_role_settings(wanted, role) if role is not None else wanted
-    place = IssuanceContext(own, authority, authority.signing(reference or own.issuer_ref), request.caller)
+    effective = _with_role_settings(wanted, role) if role is not None else wanted
+    place = IssuanceContext(
+        effective, authority, authority.signing(reference or effective.issuer_ref), request.caller
+    )
     csr = pem.request(fields.text(data, "csr"))
-    role_checks.check_key(own, keys.kind_of(csr.public_key()))
+    role_checks.check_key(effective, keys.kind_of(csr.public_key()))
     lasting = _validity(mount, data, place)
     extensions = certificates.merge_extensions(
-        certificates.requested_extensions(csr), certificates.leaf_extensions(own)
+        certificates.requested_extensions(csr), certificates.leaf_extensions(effective)
     )
     certificate = await _sign_and_store(mount, place, csr.subject, csr.public_key(), lasting, extensions)
     warnings = [
         *lasting.warnings,
         *unused(data, sans.NAME_FIELDS, "sign-verbatim takes the names of the CSR"),
     ]
-    requested = {one.oid for one in csr.extensions}
+    requested = {extension.oid for extension in csr.extensions}
     if x509.KeyUsage.oid in requested:
         warnings += unused(data, "key_usage", "the CSR has its own")
     if x509.ExtendedKeyUsage.oid in requested:
@@ -302,14 +304,14 @@ def _validity(mount: PkiMount, data: Mapping[str, Any], place: IssuanceContext) 
 def _ignored_field_warnings(
     role: PkiRole, data: Mapping[str, Any], csr: x509.CertificateSigningRequest
 ) -> list[str]:
-    found = []
+    warnings = []
     if role.use_csr_common_name and sans.in_subject(csr).common_name:
-        found += unused(data, "common_name", "the role has use_csr_common_name")
+        warnings += unused(data, "common_name", "the role has use_csr_common_name")
     if role.use_csr_sans:
-        found += unused(data, "alt_names ip_sans uri_sans other_sans", "the role has use_csr_sans")
+        warnings += unused(data, "alt_names ip_sans uri_sans other_sans", "the role has use_csr_sans")
     if any(extension.oid == x509.BasicConstraints.oid for extension in csr.extensions):
-        found.append("the Basic Constraints of the CSR were ignored")
-    return found
+        warnings.append("the Basic Constraints of the CSR were ignored")
+    return warnings
 
 
 # --- signing and answering ---
@@ -324,13 +326,15 @@ async def _sign_and_store(
     extensions: Iterable[x509.Extension[Any]],
 ) -> x509.Certificate:
     """Checks the name constraints, signs the certificate, and stores it unless the role has `no_store`."""
-    found = list(extensions)
-    alternatives = next((one.value for one in found if one.oid == x509.SubjectAlternativeName.oid), None)
+    all_extensions = list(extensions)
+    alternatives = next(
+        (added.value for added in all_extensions if added.oid == x509.SubjectAlternativeName.oid), None
+    )
     constraints.check(alternatives, place.authority.constraints(place.issuer))
     signer = place.signer()
 
     def sign(serial: int) -> x509.Certificate:
-        return certificates.sign(signer, subject, public_key, serial, lasting, found)
+        return certificates.sign(signer, subject, public_key, serial, lasting, all_extensions)
 
     return await mount.signed(signer.key, sign, store=not place.role.no_store, holder=place.holder)
 
@@ -350,7 +354,9 @@ def _answer(
         data, certificate.public_bytes(Encoding.DER), [issuer.der for issuer in chain], key
     )
     if fields.boolean(data, "remove_roots_from_chain"):
-        is_root = [authority.certificate(one).issuer == authority.certificate(one).subject for one in chain]
+        is_root = [
+            authority.certificate(link).issuer == authority.certificate(link).subject for link in chain
+        ]
         shown["ca_chain"] = [text for text, root in zip(shown["ca_chain"], is_root, strict=True) if not root]
     serial = serial_text(certificate.serial_number)
     shown |= {

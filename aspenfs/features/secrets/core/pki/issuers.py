@@ -49,7 +49,7 @@ def issuer_data(authority: PkiAuthority, issuer: Issuer) -> dict[str, Any]:
         "key_id": issuer.key_id,
         "certificate": pem.certificate_pem(issuer.der),
         "manual_chain": list(issuer.manual_chain) or None,
-        "ca_chain": [pem.certificate_pem(one.der) for one in authority.chain(issuer)],
+        "ca_chain": [pem.certificate_pem(link.der) for link in authority.chain(issuer)],
         "leaf_not_after_behavior": issuer.leaf_not_after_behavior,
         "usage": ",".join(issuer.usage),
         "revocation_signature_algorithm": "",
@@ -75,7 +75,7 @@ def not_found_response(error: errors.NotFound) -> SecretsResponse:
 
 async def list_issuers(mount: PkiMount, request: SecretsRequest) -> SecretsResponse:
     authority = await mount.authority()
-    found = authority.state.issuers
+    issuers = authority.state.issuers
     info = {
         id: {
             "issuer_name": issuer.name,
@@ -83,9 +83,9 @@ async def list_issuers(mount: PkiMount, request: SecretsRequest) -> SecretsRespo
             "is_default": id == authority.state.default_issuer,
             "serial_number": serial_text(authority.certificate(issuer).serial_number),
         }
-        for id, issuer in found.items()
+        for id, issuer in issuers.items()
     }
-    return list_response(sorted(found), info)
+    return list_response(sorted(issuers), info)
 
 
 def list_response(names: Sequence[str], info: Mapping[str, Any]) -> SecretsResponse:
@@ -174,18 +174,18 @@ def _manual_chain(authority: PkiAuthority, issuer: Issuer, references: Sequence[
 def _usage(authority: PkiAuthority, issuer: Issuer, data: Mapping[str, Any]) -> Sequence[str]:
     if data.get("usage") is None:
         return issuer.usage
-    asked = {word.lower() for word in fields.texts(data, "usage") if word} | {"read-only"}
-    if unknown := asked - set(USAGES):
+    requested = {word.lower() for word in fields.texts(data, "usage") if word} | {"read-only"}
+    if unknown := requested - set(USAGES):
         raise errors.InvalidArgument(
             f"Unable to parse specified usages: {sorted(unknown)} - valid values are {', '.join(USAGES)}"
         )
-    if issuer.revoked_s and "issuing-certificates" in asked:
+    if issuer.revoked_s and "issuing-certificates" in requested:
         raise errors.InvalidArgument("usage: the issuer was revoked, and signs no certificates any more")
-    if "crl-signing" in asked and not _may_sign_crls(authority.certificate(issuer)):
+    if "crl-signing" in requested and not _may_sign_crls(authority.certificate(issuer)):
         raise errors.InvalidArgument(
             "usage: the certificate of the issuer has no key usage CRLSign, so it can not sign CRLs"
         )
-    return [usage for usage in USAGES if usage in asked]
+    return [usage for usage in USAGES if usage in requested]
 
 
 def _may_sign_crls(certificate: x509.Certificate) -> bool:

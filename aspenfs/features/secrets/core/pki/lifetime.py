@@ -78,7 +78,9 @@ def validity(
             "Either ttl or not_after should be provided. Both should not be provided in the same request."
         )
     end_s = moment_s(until, "not_after") if until else now_s + (ttl_s or limits.default_s)
-    max_s = min((one for one in (0 if limits.until else limits.max_s, limits.bound_s) if one), default=0)
+    max_s = min(
+        (limit_s for limit_s in (0 if limits.until else limits.max_s, limits.bound_s) if limit_s), default=0
+    )
     if max_s and end_s > now_s + max_s:
         if ttl_s or until:
             warnings.append(

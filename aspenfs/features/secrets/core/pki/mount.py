@@ -132,9 +132,9 @@ class PkiMount:
     async def role(self, name: str) -> PkiRole | None:
         path = f"role/{name}"
         stat = self.storage.stat(path)
-        kept = self._roles.get(name)
-        if stat is None or (kept is not None and kept[0] == stat.revision):
-            return kept[1] if stat is not None and kept is not None else None
+        cached = self._roles.get(name)
+        if stat is None or (cached is not None and cached[0] == stat.revision):
+            return cached[1] if stat is not None and cached is not None else None
         entry = await self.storage.get(path)
         if entry is None:
             return None
@@ -186,17 +186,17 @@ class PkiMount:
 
 async def requested_by(mount: PkiMount, marks: Set[str]) -> list[str]:
     """Returns the serial numbers of the valid certificates that a holder has requested."""
-    found = list[str]()
+    serials = list[str]()
     after = f"{mount.now_s():010x}"
     while names := mount.storage.names("expiry/", after=after, limit=_PAGE_ROWS):
         after = names[-1]
         entries = await mount.storage.get_many([f"expiry/{name}" for name in names])
-        found += (
+        serials += (
             name.partition(".")[2]
             for name, entry in zip(names, entries, strict=True)
             if entry and not marks.isdisjoint(entry.value.decode().splitlines())
         )
-    return [serial_text(serial) for serial in found if not mount.storage.stat(f"revoked/{serial}")]
+    return [serial_text(serial) for serial in serials if not mount.storage.stat(f"revoked/{serial}")]
 
 
 def authority_marks(marks: Iterable[str]) -> list[str]:

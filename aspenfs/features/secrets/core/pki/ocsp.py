@@ -39,11 +39,11 @@ async def answer(mount: PkiMount, request: SecretsRequest, *encoded: str) -> Sec
     authority = await mount.authority()
     if authority.state.crl.ocsp_disable:
         return _UNAUTHORIZED
-    asked = _read(request, "/".join(encoded))
-    if asked is None:
+    query = _read(request, "/".join(encoded))
+    if query is None:
         return _MALFORMED
     known = [
-        issuer for issuer in authority.state.issuers.values() if _matches_cert_id(authority, issuer, asked)
+        issuer for issuer in authority.state.issuers.values() if _matches_cert_id(authority, issuer, query)
     ]
     issuer = next(filter(_may_answer, known), known[0] if known else None)
     signer = issuer or (authority.issuer(DEFAULT) if authority.state.default_issuer else None)
@@ -52,11 +52,11 @@ async def answer(mount: PkiMount, request: SecretsRequest, *encoded: str) -> Sec
     revoked = None
     if issuer is not None:
         certificate = authority.certificate(issuer)
-        found = await revocation.status(mount, serial_path(asked.serial_number))
-        if found and found.signer == signer_id(certificate.subject, key_identifier(certificate)):
-            revoked = found
+        record = await revocation.status(mount, serial_path(query.serial_number))
+        if record and record.signer == signer_id(certificate.subject, key_identifier(certificate)):
+            revoked = record
     status = ocsp.OCSPCertStatus.UNKNOWN if issuer is None else ocsp.OCSPCertStatus.GOOD
-    return await _signed(mount, authority, signer, asked, status, revoked)
+    return await _signed(mount, authority, signer, query, status, revoked)
 
 
 def _may_answer(issuer: Issuer) -> bool:
@@ -80,11 +80,11 @@ def _read(request: SecretsRequest, encoded: str) -> ocsp.OCSPRequest | None:
     if not isinstance(body, bytes) or len(body) > REQUEST_BYTES_MAX:
         return None
     try:
-        asked = ocsp.load_der_ocsp_request(body)
-        _ = asked.serial_number, asked.hash_algorithm, asked.extensions
+        query = ocsp.load_der_ocsp_request(body)
+        _ = query.serial_number, query.hash_algorithm, query.extensions
     except (ValueError, NotImplementedError, UnsupportedAlgorithm, x509.DuplicateExtension):
         return None
-    return asked if asked.serial_number >= 0 else None
+    return query if query.serial_number >= 0 else None
 
 
 def _matches_cert_id(authority: PkiAuthority, issuer: Issuer, asked: ocsp.OCSPRequest) -> bool:
@@ -121,9 +121,9 @@ async def _signed(
         None,
     )
     builder = builder.responder_id(ocsp.OCSPResponderEncoding.HASH, authority.certificate(signer))
-    for found in asked.extensions:
-        if isinstance(found.value, x509.OCSPNonce):
-            builder = builder.add_extension(found.value, critical=False)
+    for extension in asked.extensions:
+        if isinstance(extension.value, x509.OCSPNonce):
+            builder = builder.add_extension(extension.value, critical=False)
     key = authority.private_key(signer)
     signed = await mount.signing(key, lambda: builder.sign(key, keys.signing_hash(key, 0)))
     return SecretsResponse(body=signed.public_bytes(Encoding.DER), content_type=_TYPE)

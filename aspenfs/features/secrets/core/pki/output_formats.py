@@ -43,7 +43,7 @@ def certificate(
     """
     shown = private_key(data, key) if key is not None else {}
     shown["certificate"] = text_of(data, "CERTIFICATE", der)
-    shown["ca_chain"] = [text_of(data, "CERTIFICATE", one) for one in issuers]
+    shown["ca_chain"] = [text_of(data, "CERTIFICATE", issuer) for issuer in issuers]
     shown["issuing_ca"] = shown["ca_chain"][0]
     if chosen_format(data) == "pem_bundle":
         parts = [shown["certificate"], *(text for text in shown["ca_chain"] if text != shown["certificate"])]

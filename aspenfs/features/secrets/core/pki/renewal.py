@@ -83,7 +83,7 @@ class Renewal:
 
     async def run_for(self, who: Authorizer) -> None:
         """Renews at the owner's request. Raises like `run`, and Busy."""
-        if sum(expiry_s(one) >= self._mount.now_s() for one in self._certificates) > FORMER_MAX:
+        if sum(expiry_s(issued) >= self._mount.now_s() for issued in self._certificates) > FORMER_MAX:
             raise errors.Busy(f"{FORMER_MAX} former certificates are still valid: wait until one expires")
         await self._renew(who, who.subject, owned_by(self._core, who.identity, self.owned), "requested")
 
@@ -147,18 +147,18 @@ class Renewal:
             response, rows = await (await self._plan(owner)).sign(mount)
             data = response.data or {}
             now_s = mount.now_s()
-            valid = [one for one in self._certificates if expiry_s(one) >= now_s]
-            expired = [one for one in self._certificates if expiry_s(one) < now_s]
+            valid = [issued for issued in self._certificates if expiry_s(issued) >= now_s]
+            expired = [issued for issued in self._certificates if expiry_s(issued) < now_s]
             renewed = replace(
                 owned,
                 certificate=data["certificate"],
                 chain=data["ca_chain"],
                 expiration=data["expiration"],
                 time_ns=mount.clock.time_ns(),
-                former=[one.public_bytes(Encoding.PEM).decode() for one in valid],
+                former=[issued.public_bytes(Encoding.PEM).decode() for issued in valid],
                 host=self._core.host(),
             )
-            gone = {path: None for one in expired for path in certificate_rows(one)}
+            gone = {path: None for issued in expired for path in certificate_rows(issued)}
             absent = dict.fromkeys([*rows, *map(_revocation_row, self._certificates)], 0)
             # It is one commit, so a node that comes second leaves no certificate behind.
             await mount.storage.commit(

@@ -113,13 +113,17 @@ async def is_revoked(mount: PkiMount, certificate: x509.Certificate) -> bool:
     """Returns whether this mount has revoked a certificate, which any authority may have issued."""
     authority = await mount.authority()
     signed = certificate.tbs_certificate_bytes
-    revoked = [authority.certificate(one) for one in authority.state.issuers.values() if one.revoked_s]
-    if any(one.tbs_certificate_bytes == signed for one in revoked):
+    revoked = [
+        authority.certificate(issuer) for issuer in authority.state.issuers.values() if issuer.revoked_s
+    ]
+    if any(ca.tbs_certificate_bytes == signed for ca in revoked):
         return True
     serial = certificate.serial_number
-    found = await status(mount, serial_path(serial)) if serial >= 0 else None
+    revocation = await status(mount, serial_path(serial)) if serial >= 0 else None
     # Authorities that count from 1 share their serial numbers; a long one is random.
-    return found is not None and (serial >= 1 << 64 or found.signer == signer_of(authority, certificate))
+    return revocation is not None and (
+        serial >= 1 << 64 or revocation.signer == signer_of(authority, certificate)
+    )
 
 
 async def record(mount: PkiMount, serial: str, signer: str, rows: Rows) -> RevocationRecord:
@@ -169,10 +173,10 @@ async def revoke_issued(mount: PkiMount, certificate: x509.Certificate) -> None:
 async def _revoke(mount: PkiMount, certificate: x509.Certificate, rows: Rows) -> SecretsResponse:
     authority = await mount.authority()
     der = certificate.public_bytes(Encoding.DER)
-    own = next((issuer for issuer in authority.state.issuers.values() if issuer.der == der), None)
-    if own is not None:
+    ca = next((issuer for issuer in authority.state.issuers.values() if issuer.der == der), None)
+    if ca is not None:
         raise errors.InvalidArgument(
-            f"adding issuer (id: {own.id}) to its own CRL is not allowed; issuer/{own.id}/revoke revokes it"
+            f"adding issuer (id: {ca.id}) to its own CRL is not allowed; issuer/{ca.id}/revoke revokes it"
         )
     serial = serial_path(certificate.serial_number)
     if expiry_s(certificate) < mount.now_s() + _GRACE_S and await status(mount, serial) is None:
@@ -237,10 +241,10 @@ def list_serials(mount: PkiMount, request: SecretsRequest, prefix: str) -> Secre
     """Lists the serial numbers below `prefix`, paginated by the request's `after` and `limit`."""
     after = fields.text(request.data, "after", "")
     limit = max(0, fields.integer(request.data, "limit"))
-    found = mount.storage.names(prefix, after=read_serial(after) if after else "", limit=limit)
-    if not found:
+    serials = mount.storage.names(prefix, after=read_serial(after) if after else "", limit=limit)
+    if not serials:
         raise errors.NotFound
-    return SecretsResponse(data={"keys": [serial_text(name) for name in found]})
+    return SecretsResponse(data={"keys": [serial_text(name) for name in serials]})
 
 
 async def revoke_issuer(mount: PkiMount, request: SecretsRequest, reference: str) -> SecretsResponse:

@@ -126,16 +126,16 @@ def expand_identity_template(template: str, caller: CallerIdentity) -> str | Non
     Returns None if a value is missing or has special characters: a caller named `*` must not match every
     name.
     """
-    found = template
+    expanded = template
     values = dict(caller.person.values)
     # A token's own metadata counts only for AppRoles and callers without an entity: its creator chooses it.
-    own = caller.metadata if not caller.person.is_linked or ":" in caller.entity else {}
+    metadata = caller.metadata if not caller.person.is_linked or ":" in caller.entity else {}
     for match in _TEMPLATE.finditer(template):
-        value = rules.value_of(match[1], caller.entity, values) or own.get(match[2] or "", "")
+        value = rules.value_of(match[1], caller.entity, values) or metadata.get(match[2] or "", "")
         if not _PLAIN.fullmatch(value):
             return None
-        found = found.replace(match[0], value)
-    return None if "{{" in found else found
+        expanded = expanded.replace(match[0], value)
+    return None if "{{" in expanded else expanded
 
 
 def _any_glob(patterns: Sequence[str], text: str) -> bool:

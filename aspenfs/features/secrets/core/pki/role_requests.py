@@ -14,10 +14,10 @@ from aspenfs.features.secrets.core.pki.roles import PkiRole
 async def list_roles(mount: PkiMount, request: SecretsRequest) -> SecretsResponse:
     after = fields.text(request.data, "after", "")
     limit = max(0, fields.integer(request.data, "limit"))
-    found = mount.storage.names("role/", after=after, limit=limit)
-    if not found:
+    names = mount.storage.names("role/", after=after, limit=limit)
+    if not names:
         raise errors.NotFound
-    return SecretsResponse(data={"keys": found})
+    return SecretsResponse(data={"keys": names})
 
 
 async def read_role(mount: PkiMount, request: SecretsRequest, name: str) -> SecretsResponse:
@@ -54,14 +54,14 @@ async def patch_role(mount: PkiMount, request: SecretsRequest, name: str) -> Sec
 
 def _warnings(request: SecretsRequest, role: PkiRole, authority: PkiAuthority) -> list[str]:
     """Returns warnings about ignored fields and an `issuer_ref` that matches no issuer."""
-    found = unused(request.data, "backend", "the path names the mount")
+    warnings = unused(request.data, "backend", "the path names the mount")
     if fields.boolean(request.data, "generate_lease") and role.no_store:
-        found.append("generate_lease was ignored, since no_store is set")
+        warnings.append("generate_lease was ignored, since no_store is set")
     try:
         authority.issuer(role.issuer_ref)
     except errors.NotFound as error:
-        found.append(f"issuer_ref: {error}")
-    return found
+        warnings.append(f"issuer_ref: {error}")
+    return warnings
 
 
 async def delete_role(mount: PkiMount, request: SecretsRequest, name: str) -> SecretsResponse:

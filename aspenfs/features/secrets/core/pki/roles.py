@@ -94,13 +94,13 @@ _FIELDS: Final = dataclasses.fields(PkiRole)
 
 def read(data: Mapping[str, Any], base: PkiRole) -> PkiRole:
     """Returns `base` updated with the fields in `data`. Raises InvalidArgument, naming the invalid field."""
-    found: dict[str, Any] = {}
-    for one in _FIELDS:
-        if data.get(one.name) is not None:
-            value = one.metadata.get("read", _READERS[one.type])(data, one.name)
-            found[one.name] = tuple(value) if one.type == Texts else value
-    role = dataclasses.replace(base, **found)
-    if "key_type" in found and "key_bits" not in found:
+    changes: dict[str, Any] = {}
+    for role_field in _FIELDS:
+        if data.get(role_field.name) is not None:
+            value = role_field.metadata.get("read", _READERS[role_field.type])(data, role_field.name)
+            changes[role_field.name] = tuple(value) if role_field.type == Texts else value
+    role = dataclasses.replace(base, **changes)
+    if "key_type" in changes and "key_bits" not in changes:
         role = dataclasses.replace(role, key_bits=0)
     return _checked(role)
 

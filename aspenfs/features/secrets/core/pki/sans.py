@@ -64,7 +64,7 @@ def from_request(data: Mapping[str, Any], *, common_name: str | None = None) -> 
         own_dns, own_emails = _of_common_name(common)
         dns = own_dns + dns
         emails = own_emails + emails
-    found = CertificateNames(
+    names = CertificateNames(
         common_name=common,
         dns=_unique(dns),
         emails=_unique(emails),
@@ -74,8 +74,8 @@ def from_request(data: Mapping[str, Any], *, common_name: str | None = None) -> 
         serial_number=fields.text(data, "serial_number", ""),
         user_ids=tuple(fields.texts(data, "user_ids")),
     )
-    _check(found)
-    return found
+    _check(names)
+    return names
 
 
 def _split_alt_names(alternatives: Sequence[str]) -> tuple[list[str], list[str]]:
@@ -117,25 +117,25 @@ def in_subject(csr: x509.CertificateSigningRequest) -> CertificateNames:
 
 def in_csr(csr: x509.CertificateSigningRequest) -> CertificateNames:
     """Returns the subject names and SANs of a CSR. Its common name is not added to the SANs."""
-    found = in_subject(csr)
+    names = in_subject(csr)
     try:
         general = csr.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
-        return found
-    found = replace(
-        found,
+        return names
+    names = replace(
+        names,
         dns=tuple(general.get_values_for_type(x509.DNSName)),
         emails=tuple(general.get_values_for_type(x509.RFC822Name)),
         addresses=tuple(_single(item) for item in general.get_values_for_type(x509.IPAddress)),
         uris=tuple(general.get_values_for_type(x509.UniformResourceIdentifier)),
         others=tuple(_other(name) for name in general.get_values_for_type(x509.OtherName)),
     )
-    if _count(found) != len(list(general)):
+    if _count(names) != len(list(general)):
         raise errors.InvalidArgument(
             "csr: has a subject alternative name of a kind that is not possible here"
         )
-    _check(found)
-    return found
+    _check(names)
+    return names
 
 
 def with_common_name(found: CertificateNames, common: str, *, exclude: bool) -> CertificateNames:
@@ -153,8 +153,8 @@ def with_subject(
 
 
 def _attribute(subject: x509.Name, oid: x509.ObjectIdentifier) -> str:
-    found = subject.get_attributes_for_oid(oid)
-    return str(found[0].value) if found else ""
+    attributes = subject.get_attributes_for_oid(oid)
+    return str(attributes[0].value) if attributes else ""
 
 
 def _single(value: Address | Network) -> Address:
@@ -207,11 +207,11 @@ def networks(texts: Sequence[str], field: str) -> tuple[Network, ...]:
 
 def other_names(texts: Sequence[str], field: str) -> tuple[tuple[str, str], ...]:
     """Parses otherName SANs such as `1.3.6.1.4.1.311.20.2.3;UTF8:text` into (OID, text) pairs."""
-    found = []
+    pairs = []
     for text in texts:
         oid, semicolon, typed = text.partition(";")
         kind, colon, value = typed.partition(":")
         if not semicolon or not colon or kind.lower() not in ("utf8", "utf-8"):
             raise errors.InvalidArgument(f"{field}: {text!r:.60} is not <oid>;UTF8:<text>")
-        found.append((usages.oid(oid, field).dotted_string, value))
-    return tuple(found)
+        pairs.append((usages.oid(oid, field).dotted_string, value))
+    return tuple(pairs)

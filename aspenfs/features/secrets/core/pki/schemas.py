@@ -13,7 +13,7 @@ from aspenfs.features.secrets.core.pki.state import CrlConfig
 
 
 def _of(kind: Any) -> Fields:
-    return Fields(" ".join(one.name for one in dataclasses.fields(kind)))
+    return Fields(" ".join(field.name for field in dataclasses.fields(kind)))
 
 
 PAGE: Final = Fields("after limit")

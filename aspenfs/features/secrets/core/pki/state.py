@@ -23,7 +23,7 @@ def from_known_fields(kind: type[T], row: Mapping[str, Any]) -> T:
     """Builds the dataclass `kind` from a stored mapping, and ignores fields that a later release
     has added.
     """
-    names = {one.name for one in dataclasses.fields(kind)}  # type: ignore[arg-type]  # a dataclass
+    names = {known.name for known in dataclasses.fields(kind)}  # type: ignore[arg-type]  # a dataclass
     return kind(**{name: value for name, value in row.items() if name in names})
 
 
@@ -99,17 +99,17 @@ class PkiState:
 
     @classmethod
     def unpacked(cls, row: bytes) -> "PkiState":
-        found: dict[str, Any] = msgpack.unpackb(row, use_list=False)
-        found["urls"], found["crl"] = (
-            from_known_fields(IssuerUrls, found["urls"]),
-            from_known_fields(CrlConfig, found["crl"]),
+        stored: dict[str, Any] = msgpack.unpackb(row, use_list=False)
+        stored["urls"], stored["crl"] = (
+            from_known_fields(IssuerUrls, stored["urls"]),
+            from_known_fields(CrlConfig, stored["crl"]),
         )
-        found["keys"] = {id: from_known_fields(PkiKey, key) for id, key in found["keys"].items()}
-        found["issuers"] = {
+        stored["keys"] = {id: from_known_fields(PkiKey, key) for id, key in stored["keys"].items()}
+        stored["issuers"] = {
             id: from_known_fields(Issuer, {**issuer, "urls": from_known_fields(IssuerUrls, issuer["urls"])})
-            for id, issuer in found["issuers"].items()
+            for id, issuer in stored["issuers"].items()
         }
-        return from_known_fields(cls, found)
+        return from_known_fields(cls, stored)
 
 
 def new_key(private: PrivateKey, id: str, name: str = "") -> PkiKey:
@@ -120,7 +120,7 @@ def new_key(private: PrivateKey, id: str, name: str = "") -> PkiKey:
 
 
 def _check_free(those: Mapping[str, Issuer] | Mapping[str, PkiKey], name: str, id: str, noun: str) -> None:
-    if name and any(one.id != id and name in (one.name, one.id) for one in those.values()):
+    if name and any(other.id != id and name in (other.name, other.id) for other in those.values()):
         raise errors.InvalidArgument(f"{noun} name already in use")
 
 

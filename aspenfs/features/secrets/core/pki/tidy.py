@@ -82,11 +82,11 @@ class TidyStatus:
 
 
 def _read(data: Mapping[str, Any], base: Any) -> Any:
-    found = {}
-    for one in dataclasses.fields(base):
-        if data.get(one.name) is not None:
-            found[one.name] = one.metadata.get("read", fields.boolean)(data, one.name)
-    return replace(base, **found)
+    changes = {}
+    for setting in dataclasses.fields(base):
+        if data.get(setting.name) is not None:
+            changes[setting.name] = setting.metadata.get("read", fields.boolean)(data, setting.name)
+    return replace(base, **changes)
 
 
 def _config(data: Mapping[str, Any], base: TidyConfig) -> TidyConfig:
@@ -178,8 +178,10 @@ async def _load(mount: PkiMount) -> TidyStatus | None:
     entry = await mount.storage.get(_ROW)
     if entry is None:
         return None
-    found = msgpack.unpackb(entry.value)
-    return from_known_fields(TidyStatus, {**found, "config": from_known_fields(TidyConfig, found["config"])})
+    stored = msgpack.unpackb(entry.value)
+    return from_known_fields(
+        TidyStatus, {**stored, "config": from_known_fields(TidyConfig, stored["config"])}
+    )
 
 
 async def may_have_removed(mount: PkiMount, certificate: x509.Certificate) -> bool:
@@ -242,7 +244,7 @@ async def _remove(mount: PkiMount, status: TidyStatus, expired: Sequence[str]) -
             elif row is not None or not config.tidy_cert_store:
                 continue
             changes |= {f"cert/{serial}": None, f"expiry/{name}": None}
-        heads = sorted({f"crl/{one.signer}" for one in revoked.values()})
+        heads = sorted({f"crl/{revocation.signer}" for revocation in revoked.values()})
         entries = await mount.storage.get_many(heads)
         expected = {path: entry.revision if entry else 0 for path, entry in zip(heads, entries, strict=True)}
         for path, entry in zip(heads, entries, strict=True):
@@ -271,11 +273,11 @@ async def _remove_issuers(mount: PkiMount, config: TidyConfig) -> None:
 
     def decide(authority: PkiAuthority) -> tuple[PkiState, None]:
         present = authority.state
-        kept = {
+        remaining = {
             id: issuer
             for id, issuer in present.issuers.items()
             if id == present.default_issuer or expiry_s(authority.certificate(issuer)) >= end_s
         }
-        return replace(present, issuers=kept), None
+        return replace(present, issuers=remaining), None
 
     await mount.change(decide)

@@ -64,10 +64,10 @@ def extended(names: Sequence[str], oids: Sequence[str]) -> tuple[ObjectIdentifie
 
 
 def _word(name: str, field: str, prefix: str, words: Mapping[str, T]) -> T:
-    found = words.get(name.strip().lower().removeprefix(prefix))
-    if found is None:
+    meaning = words.get(name.strip().lower().removeprefix(prefix))
+    if meaning is None:
         raise errors.InvalidArgument(f"{field}: {name!r:.60} is not known; known are {', '.join(words)}")
-    return found
+    return meaning
 
 
 @functools.lru_cache(maxsize=256)
@@ -99,8 +99,8 @@ def policy_texts(data: Mapping[str, Any], name: str) -> Sequence[str]:
 
 
 def policies(texts: Sequence[str]) -> x509.CertificatePolicies | None:
-    found = [_policy(text) for text in texts]
-    return x509.CertificatePolicies(found) if found else None
+    parsed = [_policy(text) for text in texts]
+    return x509.CertificatePolicies(parsed) if parsed else None
 
 
 def _policy(text: str) -> x509.PolicyInformation:

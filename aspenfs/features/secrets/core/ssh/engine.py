@@ -75,14 +75,16 @@ class SshEngine(SpecialPaths):
         self._tuned = tuned
 
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
-        found = ROUTES.find(request.path, request.operation)
-        if found is None and request.path.startswith(_OTP_PATHS):
+        matched = ROUTES.find(request.path, request.operation)
+        if matched is None and request.path.startswith(_OTP_PATHS):
             raise errors.InvalidArgument(roles.NO_OTP)
-        if found is None:
+        if matched is None:
             raise no_route(request.path)
-        if "role" in found.parameters and request.data.get("key_type") == "otp":  # before its fields' errors
+        if (
+            "role" in matched.parameters and request.data.get("key_type") == "otp"
+        ):  # before its fields' errors
             raise errors.InvalidArgument(f"key_type: {roles.NO_OTP}")
-        return await found.answer(request, partial(self._answer, found.parameters.get("role", "")))
+        return await matched.answer(request, partial(self._answer, matched.parameters.get("role", "")))
 
     async def _answer(self, name: str, request: SecretsRequest) -> SecretsResponse:
         match request.path.partition("/")[0], request.operation:
@@ -98,7 +100,7 @@ class SshEngine(SpecialPaths):
                 return await self._configure(request.data)
             case "roles", SecretsOperation.LIST:
                 names = self.role_names()
-                info = {one: {"key_type": "ca"} for one in names}
+                info = {role: {"key_type": "ca"} for role in names}
                 return SecretsResponse(data={"keys": names, "key_info": info})
             case "roles", SecretsOperation.READ:
                 return SecretsResponse(data=asdict(await self.role(name)))
@@ -130,18 +132,20 @@ class SshEngine(SpecialPaths):
         return load_trusted(entry.value)
 
     async def _configure(self, data: JSON) -> SecretsResponse:
-        taken = errors.InvalidArgument("keys are already configured; delete them before reconfiguring")
+        already_configured = errors.InvalidArgument(
+            "keys are already configured; delete them before reconfiguring"
+        )
         if self._storage.stat(AUTHORITY) is not None:
-            raise taken
+            raise already_configured
         private, public = (fields.text(data, name, "") for name in ("private_key", "public_key"))
         if fields.boolean(data, "generate_signing_key", not (private or public)) == bool(private or public):
             raise errors.InvalidArgument(
                 "give either generate_signing_key=true, or private_key and public_key"
             )
         if private or public:
-            given = keys.read_public(public)
+            public_key = keys.read_public(public)
             key = await self._work(partial(keys.read_private, private))
-            if key.public_key() != given:
+            if key.public_key() != public_key:
                 raise errors.InvalidArgument("public_key: does not belong to private_key")
             warnings = unused(data, "key_type key_bits", "the key was given", key_type="ssh-rsa")
             answer = SecretsResponse(warnings=warnings)
@@ -154,7 +158,7 @@ class SshEngine(SpecialPaths):
         try:
             await self._storage.commit({AUTHORITY: to_pkcs8(key)}, {AUTHORITY: 0})
         except errors.Conflict:
-            raise taken from None
+            raise already_configured from None
         return answer
 
     async def _certify(self, name: str, request: SecretsRequest, *, issues: bool) -> SecretsResponse:
@@ -189,8 +193,8 @@ class SshEngine(SpecialPaths):
         return True
 
     def is_open(self, path: str, operation: SecretsOperation) -> bool:
-        found = ROUTES.find(path, operation)
-        return found is not None and found.route.is_open and operation in found.route.verbs
+        matched = ROUTES.find(path, operation)
+        return matched is not None and matched.route.is_open and operation in matched.route.verbs
 
     async def tidy(self, now_ns: int) -> None:
         pass

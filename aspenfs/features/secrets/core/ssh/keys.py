@@ -67,10 +67,10 @@ def kind(key_type: str, bits: int, rsa_bits: int) -> KeyKind:
     """Returns the kind of a key to generate; `rsa_bits` is RSA's default size. Raises InvalidArgument."""
     if (named := KINDS.get(key_type)) is None:
         raise errors.InvalidArgument(f"key_type: is not one of {', '.join(KINDS)}")
-    found = keys.kind(named.type, bits or named.bits or (rsa_bits if named.type == "rsa" else 0))
-    if named.bits not in (0, found.bits) or found == ("ec", 224):
+    chosen = keys.kind(named.type, bits or named.bits or (rsa_bits if named.type == "rsa" else 0))
+    if named.bits not in (0, chosen.bits) or chosen == ("ec", 224):
         raise errors.InvalidArgument(f"key_bits: SSH has no {key_type} keys of {bits} bits")
-    return found
+    return chosen
 
 
 def read_public(text: str) -> PublicKey:
@@ -183,7 +183,7 @@ def _signature(authority: PrivateKey, signer: str, data: bytes) -> bytes:
         return _strings(b"rsa-sha2-%d" % bits, authority.sign(data, padding.PKCS1v15(), digests[bits]))
     if isinstance(authority, ec.EllipticCurvePrivateKey):
         pair = decode_dss_signature(authority.sign(data, ec.ECDSA(digests[authority.key_size])))
-        numbers = (one.to_bytes(one.bit_length() // 8 + 1, "big") for one in pair)
+        numbers = (number.to_bytes(number.bit_length() // 8 + 1, "big") for number in pair)
         return _strings(b"ecdsa-sha2-nistp%d" % authority.key_size, _strings(*numbers))
     return _strings(b"ssh-ed25519", authority.sign(data))
 

@@ -102,8 +102,8 @@ def _check(role: SshRole) -> None:
             "OpenSSH refuses"
         )
     for name in ("allowed_domains", "allowed_users", "default_extensions", "default_user"):
-        given = getattr(role, name)
-        text = given if isinstance(given, str) else " ".join(given.values())
+        setting = getattr(role, name)
+        text = setting if isinstance(setting, str) else " ".join(setting.values())
         if getattr(role, f"{name}_template") and (unknown := rules.unknown_templates(text)):
             raise errors.InvalidArgument(f"{name}: these templates are unknown: {listed(unknown)}")
     if not set(_KEY_ID_PART.findall(role.key_id_format)) <= set(_KEY_ID_PARTS):
@@ -111,28 +111,30 @@ def _check(role: SshRole) -> None:
 
 
 def _object(data: JSON, name: str) -> JSON:
-    given = data.get(name) or {}
-    if isinstance(given, list) and all(isinstance(one, Mapping) for one in given):  # as HCL's blocks arrive
-        given = {key: value for one in given for key, value in one.items()}
-    if not isinstance(given, Mapping) or len(given) > NAMES_MAX:
+    mapping = data.get(name) or {}
+    if isinstance(mapping, list) and all(
+        isinstance(block, Mapping) for block in mapping
+    ):  # as HCL's blocks arrive
+        mapping = {key: value for block in mapping for key, value in block.items()}
+    if not isinstance(mapping, Mapping) or len(mapping) > NAMES_MAX:
         raise errors.InvalidArgument(f"{name}: is not an object with at most {NAMES_MAX} names")
-    return given
+    return mapping
 
 
 def _options(data: JSON, name: str) -> dict[str, str]:
-    given = _object(data, name)
-    return {_plain(name, key): _plain(name, fields.text({name: given[key]}, name, "")) for key in given}
+    options = _object(data, name)
+    return {_plain(name, key): _plain(name, fields.text({name: options[key]}, name, "")) for key in options}
 
 
 def _key_lengths(data: JSON) -> dict[str, list[int]]:
     name = "allowed_user_key_lengths"
-    found = {}
+    lengths = {}
     for key_type, sizes in _object(data, name).items():
         if key_type not in (*keys.KINDS, "dsa", "ssh-dss"):  # Vault's roles may list DSA; it is never signed
             raise errors.InvalidArgument(f"{name}: {key_type[:40]!r} is not one of {', '.join(keys.KINDS)}")
         words = fields.texts({name: sizes}, name) if isinstance(sizes, list | str) else [sizes]
-        found[key_type] = [fields.integer({name: word}, name) for word in words]
-    return found
+        lengths[key_type] = [fields.integer({name: word}, name) for word in words]
+    return lengths
 
 
 def _plain(name: str, text: str) -> str:
@@ -155,13 +157,13 @@ def _names(text: str, is_template: bool, caller: CallerIdentity) -> list[str]:
 
     The list is split before the templates are filled, so a caller's value can never add a name.
     """
-    found = []
+    names = []
     for item in _split(text):
         if not is_template or "{{" not in item:
-            found.append(item)
+            names.append(item)
         elif (name := _filled(item, caller)) and not _NOT_ONE_NAME.search(name):
-            found.append(name)
-    return found
+            names.append(name)
+    return names
 
 
 class CertificateRequest:

@@ -199,12 +199,14 @@ def _entries(
     archived = archive.get("keys") or []
     if not isinstance(keys, dict) or not isinstance(archived, list):
         raise errors.InvalidArgument("backup: keys: are not an object")
-    found = dict(enumerate(archived, first))
-    found.update(
+    entries = dict(enumerate(archived, first))
+    entries.update(
         {int(number): entry for number, entry in keys.items() if number.isascii() and number.isdigit()}
     )
     return {
-        number: entry for number, entry in sorted(found.items()) if 0 < number <= latest and _is_filled(entry)
+        number: entry
+        for number, entry in sorted(entries.items())
+        if 0 < number <= latest and _is_filled(entry)
     }
 
 
@@ -213,17 +215,17 @@ def _is_filled(entry: object) -> bool:
 
 
 def _read_type(policy: Mapping[str, Any]) -> str:
-    given = policy.get("type", 0)
-    if given in _HMAC and not isinstance(given, bool):
+    key_type = policy.get("type", 0)
+    if key_type in _HMAC and not isinstance(key_type, bool):
         entries = policy.get("keys")
-        one = next(iter(entries.values()), None) if isinstance(entries, dict) else None
-        is_hmac = isinstance(one, dict) and one.get("key") == one.get("hmac_key")
-        return "hmac" if is_hmac or given != _XCHACHA else "xchacha20-poly1305"
-    if isinstance(given, int) and 0 <= given < len(_NUMBERS):
-        return _NUMBERS[given]
-    if isinstance(given, str) and given in KEY_TYPES:
-        return given
-    raise errors.InvalidArgument(f"backup: type {str(given)[:40]} is not supported")
+        entry = next(iter(entries.values()), None) if isinstance(entries, dict) else None
+        is_hmac = isinstance(entry, dict) and entry.get("key") == entry.get("hmac_key")
+        return "hmac" if is_hmac or key_type != _XCHACHA else "xchacha20-poly1305"
+    if isinstance(key_type, int) and 0 <= key_type < len(_NUMBERS):
+        return _NUMBERS[key_type]
+    if isinstance(key_type, str) and key_type in KEY_TYPES:
+        return key_type
+    raise errors.InvalidArgument(f"backup: type {str(key_type)[:40]} is not supported")
 
 
 def _read_versions(

@@ -53,19 +53,19 @@ class BatchItems(NamedTuple):
 
     @classmethod
     def of(cls, data: JSON) -> "BatchItems":
-        given = data.get("batch_input")
-        if given is None:
+        inputs = data.get("batch_input")
+        if inputs is None:
             return cls([data], True)
-        if not isinstance(given, list):
+        if not isinstance(inputs, list):
             raise errors.InvalidArgument("batch_input: is not a list")
-        if not given:
+        if not inputs:
             raise errors.InvalidArgument("missing batch input to process")
-        if len(given) > ITEMS_MAX:
-            raise errors.InvalidArgument(f"batch_input: {len(given)} items; {ITEMS_MAX} are possible")
-        for index, item in enumerate(given):
+        if len(inputs) > ITEMS_MAX:
+            raise errors.InvalidArgument(f"batch_input: {len(inputs)} items; {ITEMS_MAX} are possible")
+        for index, item in enumerate(inputs):
             if not isinstance(item, Mapping):
                 raise errors.InvalidArgument(f"batch_input: item {index} is not an object")
-        return cls(given, False)
+        return cls(inputs, False)
 
     def have_context(self) -> bool:
         """Returns whether the items have a derivation context. Raises InvalidArgument if only some of them

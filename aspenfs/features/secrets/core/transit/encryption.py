@@ -51,23 +51,23 @@ class EncryptionHandlers:
     async def decrypt(self, name: str, data: JSON) -> SecretsResponse:
         items = BatchItems.of(data)
         items.have_context()
-        found = await self._find(name)
-        key = check_encrypts(found.key, "decryption")
+        stored = await self._find(name)
+        key = check_encrypts(stored.key, "decryption")
 
         def do(task: BatchTask, versions: Mapping[int, KeyVersion]) -> ItemResult:
             plaintext = self._decrypt(key, task, versions)
             return {"plaintext": base64.b64encode(plaintext).decode()}
 
         outcomes = await perform(
-            self._keys, self._work, found, items, lambda item: read_ciphertext(key, item), do
+            self._keys, self._work, stored, items, lambda item: read_ciphertext(key, item), do
         )
         return respond(items, outcomes, {"plaintext": ""}, failure_status(data, outcomes))
 
     async def rewrap(self, name: str, data: JSON) -> SecretsResponse:
         items = BatchItems.of(data)
         items.have_context()
-        found = await self._find(name)
-        key = check_encrypts(found.key, "decryption")
+        stored = await self._find(name)
+        key = check_encrypts(stored.key, "decryption")
 
         def read(item: JSON) -> BatchTask:
             return read_ciphertext(key, item)._replace(
@@ -78,7 +78,7 @@ class EncryptionHandlers:
             plaintext = self._decrypt(key, task, versions)
             return self._encrypt(key, task, task.target, plaintext, versions)
 
-        outcomes = await perform(self._keys, self._work, found, items, read, do)
+        outcomes = await perform(self._keys, self._work, stored, items, read, do)
         return respond(items, outcomes, {})
 
     async def data_key(self, name: str, kind: str, data: JSON) -> SecretsResponse:
@@ -87,8 +87,8 @@ class EncryptionHandlers:
         bits = fields.integer(data, "bits", 256)
         if bits not in DATA_KEY_BITS:
             raise errors.InvalidArgument(f"invalid bit length: {bits}; there are 128, 256 and 512")
-        found = await self._find(name)
-        key = check_encrypts(found.key, "encryption")
+        stored = await self._find(name)
+        key = check_encrypts(stored.key, "encryption")
         secret = self._entropy.random_bytes(bits // 8)
         task = BatchTask(
             version_to_use(key, data, "encryption"),
@@ -96,17 +96,17 @@ class EncryptionHandlers:
             fields.decoded(data, "context", b""),
             read_associated(key, data),
         )
-        versions = await self._keys.versions(found, [task.version])
+        versions = await self._keys.versions(stored, [task.version])
         answer = self._encrypt(key, task, task.version, secret, versions)
         if kind == "plaintext":
             answer["plaintext"] = base64.b64encode(secret).decode()
         return SecretsResponse(data=answer)
 
     async def _find(self, name: str) -> StoredKey:
-        found = await self._keys.find(name)
-        if found is None:
+        stored = await self._keys.find(name)
+        if stored is None:
             raise errors.InvalidArgument(ABSENT)
-        return found
+        return stored
 
     def _encrypt(
         self,

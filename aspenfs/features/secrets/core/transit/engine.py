@@ -59,8 +59,8 @@ class TransitEngine:
         if parts[0] not in _WITH_KEY:
             return await self._manage(parts, request.operation, data)
         response = await self._serve(parts, request.operation, data)
-        found = await self._keys.find(parts[2] if parts[0] == "datakey" else parts[1])
-        warnings = unused_with(found.key, parts, data) if found is not None else ()
+        stored = await self._keys.find(parts[2] if parts[0] == "datakey" else parts[1])
+        warnings = unused_with(stored.key, parts, data) if stored is not None else ()
         return replace(response, warnings=[*response.warnings, *warnings]) if warnings else response
 
     async def _serve(self, parts: list[str], operation: SecretsOperation, data: JSON) -> SecretsResponse:
@@ -173,12 +173,12 @@ class TransitEngine:
         return SecretsResponse(data={"disable_upsert": disabled})
 
     async def _encrypt(self, name: str, operation: SecretsOperation, data: JSON) -> SecretsResponse:
-        found = await self._keys.find(name)
-        if found is None:
+        stored = await self._keys.find(name)
+        if stored is None:
             if operation is not SecretsOperation.CREATE or self._storage.stat(CONFIG) is not None:
                 raise errors.InvalidArgument(ABSENT)
-            found = await self._upsert(name, data)
-        return await self._encryption.encrypt(found, data)
+            stored = await self._upsert(name, data)
+        return await self._encryption.encrypt(stored, data)
 
     async def _upsert(self, name: str, data: JSON) -> StoredKey:
         """Creates the missing key for an `encrypt` request. It is a derived key if the items have a
@@ -193,22 +193,22 @@ class TransitEngine:
             "convergent_encryption": data.get("convergent_encryption"),
         }
         await self._keys.create(read_new(name, wanted))
-        found = await self._keys.find(name)
-        if found is None:
+        stored = await self._keys.find(name)
+        if stored is None:
             raise errors.InvalidArgument(ABSENT)
-        return found
+        return stored
 
     # --- backups: refusals have the status 500, as in Vault ---
 
     async def _backup(self, name: str) -> SecretsResponse:
-        found = await self._keys.find(name)
-        if found is None:
+        stored = await self._keys.find(name)
+        if stored is None:
             return _refused(f'key "{name}" not found')
-        if not found.key.exportable:
+        if not stored.key.exportable:
             return _refused("exporting is disallowed on the policy")
-        if not found.key.allow_plaintext_backup:
+        if not stored.key.allow_plaintext_backup:
             return _refused("plaintext backup is disallowed on the policy")
-        event = BackupInfo(time_ns=self._clock.time_ns(), version=found.key.latest_version)
+        event = BackupInfo(time_ns=self._clock.time_ns(), version=stored.key.latest_version)
         key = await self._keys.change(name, lambda key: replace(key, backup=event), f'key "{name}" not found')
         versions = await self._keys.all_versions(key)
         return SecretsResponse(data={"backup": await self._work(lambda: write_backup(key, versions))})

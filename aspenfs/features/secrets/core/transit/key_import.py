@@ -53,24 +53,24 @@ class KeyImportHandlers:
 
     async def add_version(self, name: str, data: JSON) -> None:
         absent = f"no key found with name {name}; to import a new key, use the import endpoint"
-        found = await self._keys.find(name)
-        if found is None:
+        stored = await self._keys.find(name)
+        if stored is None:
             raise errors.InvalidArgument(absent)
-        if not found.key.imported:
+        if not stored.key.imported:
             raise errors.InvalidArgument("the import_version endpoint can only be used with an imported key")
-        await self._keys.rotate(name, absent, secret=await self._unwrap(found.key.key_type, data))
+        await self._keys.rotate(name, absent, secret=await self._unwrap(stored.key.key_type, data))
 
     async def _wrapping_key(self) -> bytes:
         storage = self._keys.storage
         entry = await storage.get(WRAPPING_KEY)
         if entry is not None:
             return entry.value
-        made = await self._work(lambda: to_der(rsa.generate_private_key(65537, 8 * WRAPPED_BYTES)))
+        generated = await self._work(lambda: to_der(rsa.generate_private_key(65537, 8 * WRAPPED_BYTES)))
         try:
-            await storage.commit({WRAPPING_KEY: made}, {WRAPPING_KEY: 0})
+            await storage.commit({WRAPPING_KEY: generated}, {WRAPPING_KEY: 0})
         except errors.Conflict:
             return await self._wrapping_key()  # another node was faster
-        return made
+        return generated
 
     async def _unwrap(self, key_type: KeyType, data: JSON) -> bytes:
         """Decrypts the key in the request's `ciphertext`, and returns its secret in the stored form."""

@@ -30,17 +30,17 @@ class KeyManagementHandlers:
 
     async def create(self, name: str, data: JSON) -> SecretsResponse:
         context = fields.decoded(data, "context", b"")
-        made = await self._keys.create(read_new(name, data))
-        return await self.show(name, context, () if made else (f"key {name} already existed",))
+        is_new = await self._keys.create(read_new(name, data))
+        return await self.show(name, context, () if is_new else (f"key {name} already existed",))
 
     async def show(self, name: str, context: bytes = b"", warnings: tuple[str, ...] = ()) -> SecretsResponse:
-        found = await self._keys.find(name)
-        if found is None:
+        stored = await self._keys.find(name)
+        if stored is None:
             raise errors.NotFound
-        versions = await self._usable(found)
-        shown = {**show_settings(found.key)}
+        versions = await self._usable(stored)
+        shown = {**show_settings(stored.key)}
         shown["keys"] = await self._run(
-            found, versions, lambda version: show_version(found.key, version, context)
+            stored, versions, lambda version: show_version(stored.key, version, context)
         )
         return SecretsResponse(data=shown, warnings=warnings)
 
@@ -72,17 +72,17 @@ class KeyManagementHandlers:
         form = fields.text(data, "format", "")
         if form not in ("", "raw", "der", "pem"):
             raise errors.InvalidArgument(f"invalid format: {form[:40]}; there are raw, der and pem")
-        found = await self._keys.find(name)
-        if found is None:
+        stored = await self._keys.find(name)
+        if stored is None:
             raise errors.NotFound
-        key = found.key
+        key = stored.key
         check_export(key, kind)
         if version:
             number = read_version(key, version)
-            versions: Mapping[int, KeyVersion] = {number: await self._keys.version(found, number)}
+            versions: Mapping[int, KeyVersion] = {number: await self._keys.version(stored, number)}
         else:
-            versions = await self._usable(found)
-        texts = await self._run(found, versions, lambda version: export_version(key, version, kind, form))
+            versions = await self._usable(stored)
+        texts = await self._run(stored, versions, lambda version: export_version(key, version, kind, form))
         return SecretsResponse(data={"name": key.name, "type": key.type, "keys": texts})
 
     async def _usable(self, found: StoredKey) -> Mapping[int, KeyVersion]:
@@ -229,12 +229,12 @@ def read_version(key: TransitKey, text: str) -> int:
     number = text.removeprefix("v")
     if text != "latest" and not (number.isascii() and number.isdigit() and len(number) < 10):
         raise errors.InvalidArgument("invalid key version")
-    found = key.latest_version if text == "latest" else int(number)
-    if found < key.oldest_version:
+    version = key.latest_version if text == "latest" else int(number)
+    if version < key.oldest_version:
         raise errors.InvalidArgument("version for export is below minimum decryption version")
-    if found > key.latest_version:
+    if version > key.latest_version:
         raise errors.InvalidArgument("version does not exist or cannot be found")
-    return found
+    return version
 
 
 # --- answers ---

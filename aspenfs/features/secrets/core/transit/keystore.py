@@ -69,23 +69,23 @@ class KeyStore:
         except errors.Sealed:
             self._kept.clear()  # no keys in memory that nobody may use
             raise
-        kept = self._kept.get(name)
+        cached = self._kept.get(name)
         if stat is None:
             self._kept.drop(name)
             return None
-        if kept is not None and kept.revision == stat.revision:
-            return kept
+        if cached is not None and cached.revision == stat.revision:
+            return cached
         entry = await self.storage.get(path)
         if entry is None:
             return None
-        found = StoredKey(TransitKey.unpacked(name, entry.value), entry.revision)
-        if kept is not None and kept.key.id == found.key.id:
-            found.versions = {
+        stored = StoredKey(TransitKey.unpacked(name, entry.value), entry.revision)
+        if cached is not None and cached.key.id == stored.key.id:
+            stored.versions = {
                 number: version
-                for number, version in kept.versions.items()
-                if number >= found.key.oldest_version
+                for number, version in cached.versions.items()
+                if number >= stored.key.oldest_version
             }
-        return self._keep(found)
+        return self._keep(stored)
 
     def _keep(self, found: StoredKey) -> StoredKey:
         """Caches a key. Its size is its number of versions, with a minimum that limits the cache to
@@ -165,17 +165,17 @@ class KeyStore:
 
         `secret` is the key material of an imported version; by default it is generated.
         """
-        found = await self.find(name)
-        if found is None:
+        stored = await self.find(name)
+        if stored is None:
             raise errors.InvalidArgument(absent)
-        if not is_due(found.key):
+        if not is_due(stored.key):
             return
-        if not found.key.may_rotate and not secret:
+        if not stored.key.may_rotate and not secret:
             raise errors.InvalidArgument(f"imported key {name} does not allow rotation within Vault")
-        version = await self._new_version(found.key, secret)
+        version = await self._new_version(stored.key, secret)
 
         def decide(key: TransitKey) -> tuple[TransitKey, Rows]:
-            if key.id != found.key.id:
+            if key.id != stored.key.id:
                 raise errors.Conflict(f"key {name} was made again meanwhile")
             if not is_due(key):
                 return key, {}
@@ -204,13 +204,13 @@ class KeyStore:
         """
         retry = Retry(_contended(name))
         while retry.attempt():
-            found = await self.find(name)
-            if found is None:
+            stored = await self.find(name)
+            if stored is None:
                 raise errors.InvalidArgument(absent)
-            check(found.key)
-            rows = {KEYS + name: None, ROTATIONS + name: None, **_purge_marker(found.key)}
-            if await self._commits(rows, {KEYS + name: found.revision}):
-                await self._purge(found.key.id)
+            check(stored.key)
+            rows = {KEYS + name: None, ROTATIONS + name: None, **_purge_marker(stored.key)}
+            if await self._commits(rows, {KEYS + name: stored.revision}):
+                await self._purge(stored.key.id)
                 return
 
     async def restore(
@@ -266,13 +266,13 @@ class KeyStore:
     ) -> TransitKey:
         retry = Retry(_contended(name))
         while retry.attempt():
-            found = await self.find(name)
-            if found is None:
+            stored = await self.find(name)
+            if stored is None:
                 raise errors.InvalidArgument(absent)
-            key, rows = decide(found.key)
-            if key == found.key:
+            key, rows = decide(stored.key)
+            if key == stored.key:
                 return key
-            if await self._commits({**rows_of(key, found.key), **rows}, {KEYS + name: found.revision}):
+            if await self._commits({**rows_of(key, stored.key), **rows}, {KEYS + name: stored.revision}):
                 return key
 
     async def _commits(self, rows: Rows, expected: Mapping[str, int]) -> bool:

@@ -148,7 +148,7 @@ KEY_TYPES: Final = {key_type.name: key_type for key_type in _TYPES}
 
 
 def find_type(name: str) -> KeyType:
-    found = KEY_TYPES.get(name)
-    if found is None:
+    key_type = KEY_TYPES.get(name)
+    if key_type is None:
         raise errors.InvalidArgument(f"unknown key type {name[:40]}; there are {', '.join(KEY_TYPES)}")
-    return found
+    return key_type

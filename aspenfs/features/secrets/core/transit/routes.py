@@ -109,22 +109,22 @@ def unused_with(key: TransitKey, path: Sequence[str], data: JSON) -> list[str]:
     segments.
     """
     items = BatchItems.of(data)
-    found = []
+    warnings = []
 
     def add(names: str, reason: str) -> None:
-        found.extend(unused(data, names, reason, **_DEFAULTS))
+        warnings.extend(unused(data, names, reason, **_DEFAULTS))
 
     if not items.one:
         add("plaintext ciphertext input context associated_data nonce signature hmac", "batch_input is given")
     if not key.derived and any(item.get("context") for item in items.items):
-        found.append("context was ignored, since the key is not derived")
+        warnings.append("context was ignored, since the key is not derived")
     if data.get("type") != key.type:
         add("type", "the key exists")
     if not key.convergent:
         add("convergent_encryption", "the key exists")
     if path[0] not in ("sign", "verify", "hmac"):
-        return found
-    found += unused_hashes(data, "".join(path[2:]))
+        return warnings
+    warnings += unused_hashes(data, "".join(path[2:]))
     if path[0] == "hmac" or items.items[0].get("hmac"):
         add(_SIGNING_OPTIONS, "an HMAC is no signature")
     elif key.type.startswith("ecdsa-"):
@@ -136,4 +136,4 @@ def unused_with(key: TransitKey, path: Sequence[str], data: JSON) -> list[str]:
         )
     elif data.get("signature_algorithm") == "pkcs1v15":
         add("salt_length", "pkcs1v15 has no salt")
-    return found
+    return warnings

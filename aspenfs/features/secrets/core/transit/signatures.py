@@ -43,8 +43,8 @@ class SignatureHandlers:
     async def sign(self, name: str, algorithm: str, data: JSON) -> SecretsResponse:
         how = read_signing(data, algorithm)
         items = BatchItems.of(data)
-        found = await self._find(name, "signing key not found")
-        key = check_signs(found.key, how, "signing")
+        stored = await self._find(name, "signing key not found")
+        key = check_signs(stored.key, how, "signing")
 
         def read(item: JSON) -> BatchTask:
             number = version_to_use(key, {**data, **item}, "signing")
@@ -58,7 +58,7 @@ class SignatureHandlers:
                 answer["public_key" if items.one else "publickey"] = material.public("")
             return answer
 
-        outcomes = await perform(self._keys, self._work, found, items, read, do)
+        outcomes = await perform(self._keys, self._work, stored, items, read, do)
         return respond(items, outcomes, {"key_version": 0})
 
     async def verify(self, name: str, algorithm: str, data: JSON) -> SecretsResponse:
@@ -67,8 +67,8 @@ class SignatureHandlers:
         if _compared(items) == "hmac":
             return await self._verify_hmac(name, algorithm, data, items)
         how = read_signing(data, algorithm)
-        found = await self._find(name, "signature verification key not found")
-        key = check_signs(found.key, how, "verification")
+        stored = await self._find(name, "signature verification key not found")
+        key = check_signs(stored.key, how, "verification")
 
         def read(item: JSON) -> BatchTask | ItemResult:
             message = read_input(item, items.one)
@@ -85,13 +85,13 @@ class SignatureHandlers:
             material = pick(versions, task.version).material(key, task.context)
             return {"valid": material.verify(task.data, task.extra, how)}
 
-        return respond(items, await perform(self._keys, self._work, found, items, read, do), _WRONG)
+        return respond(items, await perform(self._keys, self._work, stored, items, read, do), _WRONG)
 
     async def hmac(self, name: str, algorithm: str, data: JSON) -> SecretsResponse:
         hash_name = read_hash(data, algorithm)
         items = BatchItems.of(data)
-        found = await self._find(name, ABSENT)
-        key = found.key
+        stored = await self._find(name, ABSENT)
+        key = stored.key
 
         def read(item: JSON) -> BatchTask:
             if item.get("input") is None:
@@ -102,12 +102,12 @@ class SignatureHandlers:
             digest = pick(versions, task.version).hmac(task.data, hash_name)
             return {"hmac": versioned(task.version, base64.b64encode(digest).decode())}
 
-        return respond(items, await perform(self._keys, self._work, found, items, read, do), {})
+        return respond(items, await perform(self._keys, self._work, stored, items, read, do), {})
 
     async def _verify_hmac(self, name: str, algorithm: str, data: JSON, items: BatchItems) -> SecretsResponse:
         hash_name = read_hash(data, algorithm)
-        found = await self._find(name, ABSENT)
-        key = found.key
+        stored = await self._find(name, ABSENT)
+        key = stored.key
 
         def read(item: JSON) -> BatchTask | ItemResult:
             message = read_input(item, items.one)
@@ -123,13 +123,13 @@ class SignatureHandlers:
             digest = pick(versions, task.version).hmac(task.data, hash_name)
             return {"valid": hmac.compare_digest(digest, task.extra)}
 
-        return respond(items, await perform(self._keys, self._work, found, items, read, do), _WRONG)
+        return respond(items, await perform(self._keys, self._work, stored, items, read, do), _WRONG)
 
     async def _find(self, name: str, absent: str) -> StoredKey:
-        found = await self._keys.find(name)
-        if found is None:
+        stored = await self._keys.find(name)
+        if stored is None:
             raise errors.InvalidArgument(absent)
-        return found
+        return stored
 
 
 def check_signs(key: TransitKey, how: SigningOptions, what: str) -> TransitKey:
