@@ -8,7 +8,7 @@ from itertools import cycle
 from tools.reference_pages.markdown import escaped, prose, table, verbatim
 
 _LEFT_OUT = ("NAME", "QUOTAS AND THE TRASH", "SNAPSHOTS", "SEE ALSO")
-_TITLES = {"OPTIONS": "Command-line flags", "SYSTEMD": "systemd"}
+_TITLES = {"OPTIONS": "Command-line flags", "SYSTEMD": "systemd", "HTTP AND PROXIES": "HTTP and proxies"}
 _ESCAPES = {"-": "-", "&": "", "e": "\\", " ": " ", "(aq": "'", "(dq": '"'}
 
 
@@ -20,9 +20,19 @@ def blocks() -> Iterator[str]:
     for section in re.sub(r"\n\.(RS|RE|IP|br)(?=\n)", "", source).split("\n.SH ")[1:]:
         title, _, body = section.partition("\n")
         if title not in _LEFT_OUT:
-            yield f"## {_TITLES.get(title, title.capitalize())}"
+            yield f"## {_heading(title)}"
             for paragraph in body.split("\n.PP\n"):
                 yield from _paragraph(paragraph, is_usage=title == "SYNOPSIS")
+
+
+def _heading(title: str) -> str:
+    return _TITLES.get(title, title.capitalize())
+
+
+def _link(reference: re.Match[str]) -> str:
+    """Turns a reference to a section, such as "see POLLING", into a link."""
+    heading = _heading(reference[2])
+    return f"{reference[1]} [{heading}](#{heading.lower().replace(' ', '-')})"
 
 
 def _paragraph(source: str, *, is_usage: bool) -> Iterator[str]:
@@ -42,7 +52,8 @@ def _code(lines: list[str]) -> str:
 
 
 def _text(lines: list[str]) -> str:
-    return escaped(re.sub(r"`(\(\d\))", r"\1`", " ".join(map(_line, lines))))
+    text = escaped(re.sub(r"`(\(\d\))", r"\1`", " ".join(map(_line, lines))))
+    return re.sub(r"\b(see|Read) ([A-Z]{2,}(?: [A-Z]+)*)\b", _link, text)
 
 
 def _line(line: str) -> str:
