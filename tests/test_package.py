@@ -107,3 +107,24 @@ def test_dpkg_orders_the_versions_of_releases_commits_and_revisions(tmp_path: Pa
     assert versions[-2] == "0.3.0-1"
     for older, newer in itertools.pairwise(versions):
         subprocess.run(["dpkg", "--compare-versions", older, "lt", newer], check=True)
+
+
+@pytest.mark.parametrize(
+    ("preparation", "tag", "cause"),
+    [
+        ("git tag v0.3.1", "v0.3.1", "pyproject.toml has the version 0.3.0"),
+        ("git tag v0.3.0 && git commit -q --allow-empty -m later", "v0.3.0", "does not have the tag v0.3.0"),
+        ("git tag v0.3.0 && touch forgotten.py", "v0.3.0", "has changes that v0.3.0 lacks"),
+    ],
+)
+def test_a_release_is_built_only_from_what_its_tag_names(tmp_path, preparation, tag, cause):
+    (tmp_path / "tools/setup").mkdir(parents=True)
+    for name in ("tools/dist", "tools/setup/lib.sh"):
+        shutil.copy(ROOT / name, tmp_path / name)
+    (tmp_path / "pyproject.toml").write_text('version = "0.3.0"\n')
+    creation = "git init -q && git config user.name a && git config user.email a@b"
+    script = f"{creation} && git add . && git commit -qm one && {preparation} && tools/dist {tag}"
+    build = subprocess.run(["sh", "-c", script], cwd=tmp_path, capture_output=True, text=True)
+    assert build.returncode == 1
+    assert cause in build.stderr
+    assert not (tmp_path / ".venv").exists()
