@@ -8,9 +8,16 @@ from typing import Any, NamedTuple
 from aspenfs import errors
 
 
+def bad_value(key: str, text: str, expected: str) -> errors.InvalidArgument:
+    """Returns the error for an option's value. `expected` completes a sentence that begins with "give"."""
+    return errors.InvalidArgument(f"option {key} cannot be {text!r}: give {expected}")
+
+
 def absolute_path(key: str, text: str) -> str:
     if not os.path.isabs(text):
-        raise errors.InvalidArgument(f"option {key} is an absolute path; not {text!r}")
+        raise errors.InvalidArgument(
+            f"option {key} is an absolute path and cannot be {text!r}: give a path that begins with /"
+        )
     return os.path.normpath(text)
 
 
@@ -40,7 +47,7 @@ def check_tls(name: str, values: Mapping[str, Any], danger: str) -> None:
         raise errors.InvalidArgument(f"options {name}_cert and {name}_key belong together: give both")
     if certificate is not None:
         if where is None:
-            raise errors.InvalidArgument(f"option {name}_cert needs an address: {name}=HOST:PORT")
+            raise errors.InvalidArgument(f"option {name}_cert needs an address: add {name}=HOST:PORT")
     elif where is not None:
         from aspenfs.cluster.peers import addresses  # imported late: it loads trio
 

@@ -1,7 +1,10 @@
 """How `mount.aspen` reads a mount: the spec, the options after -o, where the state is."""
 
+import json
 import os
 import pwd
+import re
+from importlib.resources import files
 from pathlib import Path
 
 import pytest
@@ -9,7 +12,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.daemon.mount_options import MountOptions, changed_words, join_options, parse_mount, parse_spec
+from aspenfs.daemon.mount_options import (
+    DECLARED,
+    FORGET,
+    MountOptions,
+    changed_words,
+    is_remembered,
+    join_options,
+    parse_mount,
+    parse_spec,
+)
 from aspenfs.host.paths import SOCKET_PATH_BYTES_MAX, state_directory
 
 
@@ -343,3 +355,44 @@ def test_a_label_of_selinux_reaches_libfuse_whole_and_outlasts_a_restart(name):
     assert parse(join_options(changed_words(options.words, []))) == options
     with pytest.raises(errors.InvalidArgument, match="a label of SELinux"):
         parse(f"{name}=httpd_sys_content_t")
+
+
+# --- the manual page, and earlier releases ---
+
+
+def options_in_manual() -> str:
+    page = files("aspenfs").joinpath("system/mount.aspen.8").read_text(encoding="utf-8")
+    return page.partition(".SH MOUNT OPTIONS")[2].partition("\n.SH ")[0]
+
+
+def test_the_manual_page_has_an_entry_for_each_option_and_for_no_other() -> None:
+    headings = " ".join(re.findall(r"^\.TP\n\.B[IR]? (.*)", options_in_manual(), re.MULTILINE))
+    without_values = re.sub(r'=[ "]*[^ "]+( \| \w+)*', " ", headings)
+    declared = {key for option in DECLARED for key in option.keys}
+    # The entry of sync explains dirsync.
+    assert set(re.findall(r"\w+", without_values)) == declared - {"dirsync"} | {FORGET, "bg", "remount"}
+
+
+def test_the_manual_page_lists_the_options_that_a_node_remembers() -> None:
+    listed = options_in_manual().partition("that configure it:\n")[2].partition("Each mount")[0]
+    remembered = {key for option in DECLARED for key in option.keys if is_remembered(key)}
+    # The page explains acl apart, and joinable has no effect any more.
+    assert set(re.findall(r"[a-z_]+", listed)) - {"and"} == remembered - {"acl", "joinable"}
+
+
+FIELDS_OF_0_3_0 = """
+name subtree mountpoint state_dir allow_other client create foreground read_only acl sync wsync dev suid
+exec atime uid gid umask consistency attr_timeout_s entry_timeout_s spin_us metrics http http_cert http_key
+etcd etcd_cert etcd_key unseal hooks upload cache_bytes log_level listen advertise fsname keeper pause_max_s
+unit words
+"""
+
+
+def test_a_mount_without_newer_options_sends_just_the_fields_of_release_0_3_0() -> None:
+    """A daemon refuses a field that it does not know, so a restart into an earlier release would fail."""
+    assert json.loads(parse().to_json()).keys() == set(FIELDS_OF_0_3_0.split())
+
+
+def test_newer_options_reach_the_daemon_once_they_are_given() -> None:
+    options = parse("etcd=127.0.0.1:2379,etcd_advertise=db1:2379,etcd_mode=keep,hard,scrub=off")
+    assert MountOptions.from_json(options.to_json()) == options

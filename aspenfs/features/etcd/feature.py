@@ -9,8 +9,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from aspenfs import errors
-from aspenfs.features.options import MountOption, address, check_tls
+from aspenfs.features.options import MountOption, address, bad_value, check_tls
 from aspenfs.features.record import Feature
 
 if TYPE_CHECKING:
@@ -24,19 +23,19 @@ _WITHOUT_TLS: Final = "other hosts could read and change all keys"
 
 def _read_address(key: str, text: str) -> str:
     if not re.search(r"(^[^:]+|\]):0*[1-9]\d*$", text):
-        raise errors.InvalidArgument(f"option {key} is HOST:PORT, such as 127.0.0.1:2379; not {text!r}")
+        raise bad_value(key, text, "HOST:PORT, such as 127.0.0.1:2379")
     return address(key, text)
 
 
 def _read_advertised(key: str, text: str) -> str:
     if text.startswith(("*", "0.0.0.0:", "[::]")):
-        raise errors.InvalidArgument(f"option {key} is the address that clients connect to; not {text!r}")
+        raise bad_value(key, text, "the one address that clients connect to, not a wildcard")
     return _read_address(key, text)
 
 
 def _read_mode(key: str, text: str) -> str:
     if text not in ("keep", "private"):
-        raise errors.InvalidArgument(f"option {key} is keep or private; not {text!r}")
+        raise bad_value(key, text, "keep or private")
     return text
 
 
