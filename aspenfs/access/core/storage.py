@@ -51,7 +51,8 @@ _DATE: Final = "mtime"  # the attribute of a `Dated` row
 _PAGE: Final = 256  # names read at a time
 
 GuardedChanges = tuple[Mapping[str, bytes | None], Mapping[str, int]]  # the arguments of a commit
-Commit = Callable[[Mapping[str, bytes | None], Mapping[str, int]], Awaitable[int]]  # one that adds other rows
+# Takes the place of `EngineStorage.commit`, for a caller that adds rows of its own to the transaction.
+Commit = Callable[[Mapping[str, bytes | None], Mapping[str, int]], Awaitable[int]]
 
 
 class StorageEntry(NamedTuple):
@@ -139,7 +140,8 @@ class SealedStorage:
     the cache of `stat`.
     """
 
-    _has_large_rows = False  # `stat` then loads no values, which is slower for small ones
+    # Once `stat` has met a large row, it reads rows without their values. That is slower for small rows.
+    _has_large_rows = False
 
     def __init__(
         self,
@@ -154,7 +156,9 @@ class SealedStorage:
         self._keys = keys
         self._entropy = entropy
         self._prefix = ENTRIES + mount
+        # The start of each row's associated data, which binds the row to these secrets and this mount.
         self._bound = b"aspenfs secrets row 1\0" + realm + mount
+        # By path. The tuple lets the cache hold None for an absent row.
         self._stats: RevisionCache[str, tuple[StorageStat | None]] = RevisionCache(
             parts.below(self._prefix) if parts else store
         )
@@ -184,7 +188,7 @@ class SealedStorage:
             except errors.Corrupt:  # a term is missing: it may be new, or dropped since the rows were read
                 if not await self._has_new_keyring(guards):
                     raise
-        return [
+        return [  # `keys` has one key for each row that exists
             StorageEntry(self._open(path, record, next(keys)), record.mod_revision)
             if record is not None
             else None
@@ -206,7 +210,7 @@ class SealedStorage:
             key = self._key(path)
             status = None
             if self._has_large_rows:
-                row = next(self._store.heads(key, key + b"\0"), (key, None))[1]
+                _, row = next(self._store.heads(key, key + b"\0"), (key, None))
             else:
                 row = self._store.get(key)
             if row is not None:
@@ -241,8 +245,10 @@ class SealedStorage:
 
     def walk(self, prefix: str = "", *, after: str = "") -> Iterator[str]:
         self._check_open()
-        begin = self._key(prefix)
-        start, end = max(begin, self._key(after) + b"\0") if after else begin, prefix_end(begin)
+        start = self._key(prefix)
+        end = prefix_end(start)
+        if after:
+            start = max(start, self._key(after) + b"\0")
         while page := self._store.range(start, end, limit=_PAGE, keys_only=True):
             for key, _ in page:
                 yield key[len(self._prefix) :].decode()
@@ -266,7 +272,11 @@ class SealedStorage:
         return await self.commit_together({self: (changes, expected or {})}, *fence)
 
     async def commit_together(self, parts: Mapping["SealedStorage", GuardedChanges], *fence: Compare) -> int:
-        """Does what `commit` does for several mounts of the same secrets, in one transaction."""
+        """Commits the changes of several mounts in one transaction, and otherwise works like `commit`.
+
+        The transaction also compares the keyring. If a rotation has changed that, the values are encrypted
+        again with the new term, and the caller notices nothing.
+        """
         self._check_open()
         compares = list(fence)
         for storage, (changes, expected) in parts.items():
@@ -275,7 +285,8 @@ class SealedStorage:
                     raise errors.TooLarge(f"{path}: {len(value)} bytes; {VALUE_BYTES_MAX} are possible")
             compares += [compare_mod_revision(storage._key(path), EQUAL, at) for path, at in expected.items()]  # noqa: SLF001 – of this class
         while True:
-            guards = self._keys.guards  # of the keyring whose term seals: no await before that is read
+            # `_sealed` reads the term before its first await, so these are the guards of that term's keyring.
+            guards = self._keys.guards
             try:
                 operations: list[Operation] = []
                 for storage, (changes, _) in parts.items():
@@ -285,22 +296,24 @@ class SealedStorage:
                     continue
                 raise
             if (slot := slots.CURRENT.get()) is not None and slot.is_completing:
-                operations += slots.outcome()
+                operations += slots.outcome()  # so that a client mount's repeated call has no second effect
             result = await self._store.txn([*compares, *guards, *slots.fence()], operations)
             if result.succeeded:
-                await self._store.committed(result.revision)  # which returns a later one if there is one
+                await self._store.committed(result.revision)  # its own result may be a later revision
                 return result.revision
             if not await self._has_new_keyring(guards):
-                slots.fence()
+                slots.fence()  # raises OutcomeUnknown if the cause is that the client has reconnected
                 raise errors.Conflict("somebody else has changed it")
 
     async def _has_new_keyring(self, guards: Sequence[Compare]) -> bool:
-        """Refreshes the keyring. Returns whether it has changed since `guards` were read, by this call or
-        another request.
+        """Refreshes the keyring, and returns whether it has changed since `guards` were read.
+
+        Another request may have loaded the new keyring already.
         """
         return await self._keys.refresh() or self._keys.guards != guards
 
     async def _sealed(self, changes: Mapping[str, bytes | None]) -> list[Operation]:
+        """Returns the store's operations for `changes`, with each value encrypted by a new row key."""
         term = self._keys.term
         written = {path: value for path, value in changes.items() if value is not None}
         salts = [self._entropy.random_bytes(SALT_BYTES) for _ in written]

@@ -38,10 +38,11 @@ class RequestTarget:
         operation: SecretsOperation,
     ) -> None:
         """Resolves the route. `found` is the result of `mounts.find(path)`."""
+        # `_below` is the rest of the path below the mount. Without a mount, `mount` is an empty stand-in.
         self.mount, self._below = found or (EngineMount("", "", ""), path)
         self._path = path
         self._engine = mounts.engine(self.mount) if found else None
-        self._has_table = self.mount.type in routes.ROUTE_PREFIXES
+        self._has_table = self.mount.type in routes.ROUTE_PREFIXES  # `routes.py` lists this mount's paths
         self._match = routes.find(self.mount.type, self._below, operation) if self._has_table else None
         self.is_open = self.is_login = self._needs_sudo = self.is_preflight = False
         if self._match is not None:
@@ -78,19 +79,20 @@ class RequestTarget:
     def decide(
         self, subject: Subject, operation: SecretsOperation, data: JSON | None, wrap_ttl_s: int = 0
     ) -> Decision:
+        """Returns whether the policies allow the request. With `data` None, its fields are not checked."""
         if self.is_preflight or self.is_open:
             return Decision(True, subject, operation, self._path, listed=Listed(True, "it needs no policy"))
-        if self._match is not None and (other := self._match.route.admitted_as):
-            return decide(subject, operation, other, data=data and {"name": data.get("name")})
+        if self._match is not None and (admitted_as := self._match.route.admitted_as):
+            # The route needs the right for another path. Its engine then checks each change by itself.
+            return decide(subject, operation, admitted_as, data=data and {"name": data.get("name")})
         decision = decide(
             subject, operation, self._path, data=data, sudo=self._needs_sudo, wrap_ttl_s=wrap_ttl_s
         )
-        if (
-            decision.is_allowed
-            and self._match is not None
-            and self._match.route.path.startswith(routes.FOLDED)
-        ):
-            # role/ADMIN is the role admin, so a rule for role/* must not lead past one for role/admin.
+        if not decision.is_allowed or self._match is None:
+            return decision
+        if self._match.route.path.startswith(routes.FOLDED):
+            # This route ignores case, so role/ADMIN is the role admin. The policies must allow that spelling
+            # too, or a rule for role/* would get around a stricter one for role/admin.
             folded = "/".join([self.mount.path, *(part.strip() for part in self._below.lower().split("/"))])
             if folded != self._path and not subject.acl.has_capitals(self._path):
                 return decide(subject, operation, folded, data=data, wrap_ttl_s=wrap_ttl_s)
@@ -110,14 +112,16 @@ class RequestTarget:
 
     async def creates(self) -> bool:
         """Whether a write needs the capability `create` in place of `update`."""
-        if self._has_table and (
-            self._match is None or SecretsOperation.CREATE not in self._match.route.verbs
-        ):
+        route_can_create = self._match is not None and SecretsOperation.CREATE in self._match.route.verbs
+        if self._has_table and not route_can_create:
             return False
         return self._engine is not None and not await self._engine.exists(self._below)
 
     async def write(self, operation: SecretsOperation, data: JSON, subject: Subject) -> SecretsResponse:
-        """Like `handle`, and warns if the request has turned the file of another secret into a directory."""
+        """Passes a write to `handle`, and warns if it has turned another secret's file into a directory.
+
+        Writing app/db does that to the secret app.
+        """
         folders = self._engine.folders if isinstance(self._engine, FolderEngine) else None
         file = await folders.file_above(subject, self.mount.path, self._below) if folders else ""
         response = await self.handle(operation, data, subject.identity)

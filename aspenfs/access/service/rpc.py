@@ -20,7 +20,8 @@ from aspenfs.host import exact_json
 from aspenfs.host.local_user import MountView, Ownership
 from aspenfs.web import json_body
 
-# Some of their routes need no policy, such as sys/init, and others turn a policy into a token or more rights.
+# The users' socket refuses these trees, except for reads of `_READ_BY_USERS`. Some of their routes need no
+# policy, such as sys/init, and others turn a policy into a token or more rights.
 _NO_ENGINES: Final = ("sys", "auth", "identity")
 _READ_BY_USERS: Final = ("sys/seal-status/", "sys/internal/ui/mounts/")
 # The routes of Vault's API that work through all tokens, leases or certificates of a kind.
@@ -83,9 +84,10 @@ def _is_slow(params: Mapping[str, object]) -> bool:
 
 
 def _admit(call: Call, view: MountView, operation: SecretsOperation, params: Mapping[str, Any]) -> None:
-    """Raises AccessDenied unless a user's request is one to an engine, which the mount's options allow.
+    """Raises AccessDenied unless the users' socket serves this request.
 
-    The user's policies decide afterwards, as they do for a file of secrets/.
+    It must go to an engine, and the mount's options must allow it. The user's policies decide afterwards, as
+    they do for a file of secrets/.
     """
     if not isinstance(params.get("path"), str) or not isinstance(params.get("data") or {}, dict):
         raise errors.InvalidArgument("a request needs text as its path, and a map as its data")
@@ -93,25 +95,32 @@ def _admit(call: Call, view: MountView, operation: SecretsOperation, params: Map
         raise errors.AccessDenied("tokens are for Vault's API: this socket knows its users by their uid")
     path = clean(params["path"])
     reads = operation in (SecretsOperation.READ, SecretsOperation.LIST)
-    if path.partition("/")[0] in _NO_ENGINES and not (reads and f"{path}/".startswith(_READ_BY_USERS)):
+    is_open_to_users = reads and f"{path}/".startswith(_READ_BY_USERS)
+    if path.partition("/")[0] in _NO_ENGINES and not is_open_to_users:
         raise errors.AccessDenied(
             f"only root and the user who runs the daemon may ask for {path!r:.80}"
         ).because(Reason.NOT_OWNER)
-    if not view.allows(call.user, os.R_OK if reads else os.W_OK, Ownership(0o600, call.uid, call.gid)):
+    # The request is judged like an access to a file of the caller's own, so only the options can refuse it.
+    own_file = Ownership(0o600, call.uid, call.gid)
+    if not view.allows(call.user, os.R_OK if reads else os.W_OK, own_file):
         raise errors.AccessDenied("permission denied by the mount's option ro, uid= or umask=")
 
 
 def audit_commands(trail: AuditTrail, **others: AuditTrail) -> Mapping[str, Command]:
     async def heads(call: Call) -> Mapping[str, Any]:
-        """Returns `first`, the oldest retained record's number, and `links`: [number, hash] of the newest and
-        the last published record. `trails` has the same for the other trails, by name, and `condensed` for
-        the condensed files of each.
+        """Returns how far each audit trail of this node reaches.
+
+        `first` is the oldest retained record's number. `links` has [number, hash] of the newest and the last
+        published record. `condensed` has both for the condensed files. `trails` has all that for the other
+        trails, by name.
         """
         return {**extent(trail), "trails": {name: extent(other) for name, other in others.items()}}
 
     def extent(trail: AuditTrail) -> Mapping[str, Any]:
-        known = trail.known()
-        links = [trail.head.link, *([known.link] if known is not None else [])]
+        published = trail.known()
+        links = [trail.head.link]
+        if published is not None:
+            links.append(published.link)
         head = trail.condenser.head
         condensed = {"first": head.first, "links": [[*head.link]]} if head else {}
         return {"first": trail.head.first, "links": [[*link] for link in links], "condensed": condensed}
@@ -131,7 +140,7 @@ def replica_commands(core: AccessCore) -> Mapping[str, Command]:
 
 
 def audited(core: AccessCore, commands: Mapping[str, Command]) -> Mapping[str, Command]:
-    """Returns the control socket's methods, of which those that administer record each call."""
+    """Returns `commands`, with each one that is marked `audited` wrapped so that its calls are recorded."""
 
     async def run(method: str, command: Command, call: Call) -> Any:
         if not holds(command.audited, call.params):

@@ -1,5 +1,4 @@
-"""Vault's HTTP API below /v1/: translates methods, headers, paths and queries into requests to the secrets
-engine.
+"""Serves Vault's HTTP API below /v1/, by translating each HTTP request into one to the secrets engines.
 
 Authorization and the handlers, including those of sys/, are behind `access/core/router.py`.
 """
@@ -39,7 +38,7 @@ _OPERATIONS: Final = {
     "DELETE": SecretsOperation.DELETE,
 }
 _WRITES: Final = (SecretsOperation.UPDATE, SecretsOperation.PATCH)
-_WITH_SHARES: Final = ("sys/init", "sys/rekey/update")  # their answers have the only copy
+_WITH_SHARES: Final = ("sys/init", "sys/rekey/update")  # their answers have the only copy of new key shares
 _CANCEL_REKEY: Final = (SecretsOperation.DELETE, "sys/rekey/init")  # the only DELETE whose body Vault reads
 _MERGE_PATCH: Final = "application/merge-patch+json"
 _OCSP: Final = "application/ocsp-request"
@@ -84,18 +83,21 @@ class VaultApi:
         except Exception:
             log.exception("http: a request to Vault's API failed method=%s", scope["method"])
             answer = envelope.of_refusal(500, "the daemon failed at this request; its log has the cause")
-        if answer.status_code >= 400 and scope["raw_path"].endswith(b"/login") and _lacks_certificate(scope):
+        is_failed_login = answer.status_code >= 400 and scope["raw_path"].endswith(b"/login")
+        if is_failed_login and _lacks_certificate(scope):
             answer.headers["connection"] = "close"
         await answer(scope, receive, send)
 
     async def _answer(self, scope: Scope, receive: Receive) -> HTTPResponse:
-        body = await self._bodies.receive(receive)  # also where none belongs: else the connection has to end
+        # Even the body of a GET is read, since a connection with an unread body cannot be used again.
+        body = await self._bodies.receive(receive)
         # Of a repeated header the first counts, as in Starlette's slower `Headers`.
         headers = {name.decode(): value.decode("latin-1") for name, value in reversed(scope["headers"])}
         operation, path, data = _parse_request(scope, headers, body)
         misplaced = _misplaced(scope, operation, path, body)
         if "x-vault-mfa" in headers and path.startswith("auth/") and "/login/" in path:
-            data = {**data, "code": headers["x-vault-mfa"].rpartition(":")[2]}  # after any method's id
+            # The header has the second factor, as CODE or as METHOD_ID:CODE.
+            data = {**data, "code": headers["x-vault-mfa"].rpartition(":")[2]}
 
         async def answer() -> HTTPResponse:
             response = await self._core.request(
@@ -112,8 +114,9 @@ class VaultApi:
 async def _cancel_on_disconnect(
     receive: Receive, answer: Callable[[], Awaitable[HTTPResponse]]
 ) -> HTTPResponse:
-    """Runs `answer`, and cancels it if the client disconnects: key shares that nobody receives must not take
-    effect.
+    """Runs `answer`, and cancels it if the client disconnects.
+
+    Key shares that nobody receives must not take effect.
     """
     response = envelope.of_refusal(400, "the request was given up because the client closed its connection")
     async with trio.open_nursery() as nursery:
@@ -160,14 +163,16 @@ def _parse_request(
 
 
 def _misplaced(scope: Scope, operation: SecretsOperation, path: str, body: bytes) -> str:
-    """Returns a warning about ignored fields in the query of a write or in the body of another request; else
-    "".
+    """Returns a warning if a write has fields in its query, or another request has some in its body.
+
+    Those fields are ignored. Without any, it returns "".
     """
     writes = operation in _WRITES
-    if not (scope["query_string"] if writes else body) or (operation, path) == _CANCEL_REKEY:
+    ignored_text = scope["query_string"] if writes else body
+    if not ignored_text or (operation, path) == _CANCEL_REKEY:
         return ""
     try:
-        misplaced = parse_query(scope["query_string"]) if writes else parse(body)
+        misplaced = parse_query(ignored_text) if writes else parse(ignored_text)
     except AspenError:
         return ""  # no fields at all
     names = [name for name, value in misplaced.items() if value is not None]
@@ -179,8 +184,8 @@ def check_headers(headers: Mapping[str, str]) -> None:
     """Refuses namespaces and web pages. Raises InvalidArgument or HTTPException."""
     if headers.get("x-vault-namespace", "").strip().strip("/") not in _ROOT_NAMESPACE:
         raise InvalidArgument("X-Vault-Namespace: there are no namespaces here; leave the header out")
-    # Browsers name the page that sends a write. A page of a name that suddenly means this host may set any
-    # header, so no other header proves anything.
+    # A browser sends Origin with each write of a page. By DNS rebinding, a foreign page can reach this host
+    # as its own origin and set any other header, so none of those proves that the client is no page.
     if "origin" in headers:
         raise HTTPException(403, "web pages may not send requests: leave the header Origin out")
 
@@ -206,8 +211,9 @@ def _path(raw: bytes) -> tuple[str, bool]:
 
 
 def _whole_ocsp(path: str) -> str:
-    """Replaces '/' by '_' in a base64 OCSP request in the path (RFC 6960 §A.1), where normalization would
-    drop some.
+    """Protects an OCSP request in the path (RFC 6960 §A.1) from the removal of empty segments.
+
+    Its base64 may contain "//" or end in '/'. Each '/' is then replaced by '_', as in base64 for URLs.
     """
     before, mark, request = path.partition("/ocsp/")
     if len(request) >= _OCSP_CHARS_MIN and ("//" in request or request.endswith("/")):

@@ -130,8 +130,7 @@ class SystemEngine:
     async def handle(self, request: SecretsRequest) -> SecretsResponse:  # noqa: C901 – a table of routes
         """Serves a route of sys/. A case that returns nothing is answered with DONE.
 
-        The cases are the patterns of `routes.py`. `name` is the value of the pattern's parameter, and is used
-        only where there is at most one.
+        The cases are the patterns of `routes.py`, which has already checked the verb and the fields.
         """
         matched = routes.find("system", request.path, request.operation)
         if matched is None:
@@ -140,8 +139,10 @@ class SystemEngine:
             return await self._rekey_handler.handle(request)
         opened = self._opened()
         data = request.data
+        # The value of the pattern's parameter, such as "ci" for openers/ci. Routes with two do not use it.
         name = "".join(matched.parameters.values())
         match matched.route.path.removeprefix("sys/"):
+            # The keys.
             case "seal":
                 await self._close()
             case "rotate":
@@ -158,19 +159,15 @@ class SystemEngine:
                 if request.operation is SecretsOperation.READ:
                     raise errors.InvalidArgument("no backed-up keys found: aspenfs stores no shares")
             case "key-status":
-                return SecretsResponse(
-                    data={
-                        "term": self._seal.keys.term,
-                        "install_time": fields.show_time(self._seal.needed().created_ns),
-                        "encryptions": 0,
-                    }
-                )
+                return SecretsResponse(data=self._key_status())
             case "openers":  # the recipients whose key unseals a node at its start; Vault has no such path
                 return SecretsResponse(data={"keys": sorted(self._seal.needed().wraps)})
             case "openers/{name*}" if request.operation is SecretsOperation.DELETE:
                 await self._seal.remove_opener(name)
             case "openers/{name*}":
                 await self._seal.add_opener(name, fields.text(data, "recipient"))
+
+            # The records of imports, and the audit devices.
             case "imports/{source}" | "imports/{source}/{row}":
                 return await _import_records(opened, request)
             case "audit":
@@ -179,6 +176,8 @@ class SystemEngine:
                 return await audit_devices.handle_device(self._store, self._audit, opened, request, name)
             case "audit-hash/{path*}":
                 return await audit_devices.hash_input(opened, name, data)
+
+            # The mounts of engines and of auth methods.
             case "mounts":
                 return SecretsResponse(data=await mount_requests.list_mounts(opened, ""))
             case "mounts/{path*}":
@@ -197,6 +196,8 @@ class SystemEngine:
                 return await mount_requests.remount_status(opened, name)
             case "internal/ui/mounts" | "internal/ui/mounts/{path*}":
                 return await mount_requests.preflight(opened, request.caller, name, data)
+
+            # Lockouts and policies.
             case "locked-users":
                 return await lockout.list_locked(opened.mounts, data)
             case "locked-users/{mount_accessor}/unlock/{alias_identifier*}":
@@ -216,6 +217,13 @@ class SystemEngine:
             case _:
                 raise no_route(f"sys/{request.path}")
         return DONE
+
+    def _key_status(self) -> JSON:
+        return {
+            "term": self._seal.keys.term,
+            "install_time": fields.show_time(self._seal.needed().created_ns),
+            "encryptions": 0,
+        }
 
     async def exists(self, path: str) -> bool:
         return True

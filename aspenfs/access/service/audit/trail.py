@@ -74,8 +74,8 @@ class AuditTrail:
         name: str = SECRETS,
     ) -> None:
         self._name = name
-        self._loss = ""
-        self._label = "" if name == SECRETS else f',"trail":"{name}"'
+        self._loss = ""  # why the last offered record could not be written
+        self._label = "" if name == SECRETS else f',"trail":"{name}"'  # a field of each record
         self._encrypted: set[int] = set()  # the `hash` of each HMAC whose path the current file has
         self._directory = directory
         self._clock = clock
@@ -83,22 +83,22 @@ class AuditTrail:
         self._file_bytes = file_bytes
         self._files_max = files_max
         self.condenser = Condenser(directory, heads.of_condensed(), file_bytes * files_max)
-        self._file = -1
+        self._file = -1  # the descriptor of the current file, once there is one
         self._size = 0
         self._replaced: list[int] = []  # files that are full, and not on disk yet
         self._failed = ""  # why the current file gets no more records
-        self._link = ChainLink()
-        self._first = 1
+        self._link = ChainLink()  # of the newest record
+        self._first = 1  # the number of the oldest record in the files
         self.synced = self._published = TrailHead(ChainLink(), 1)
         self._written = trio.Event()
         # For `copies.py`: the records since the last sync, those of earlier syncs, and its failures.
         self._uncopied: list[bytes] = []
         self._to_copy, self.batches = trio.open_memory_channel[bytes](_BATCHES_MAX)
         self.copy_problems: dict[str, ClusterProblem] = {}
-        self._second = -1
-        self._shown = ""
-        self._strangers = _RateLimit()
-        self._left_out = 0
+        self._second = -1  # the second that `_time` has formatted last, as `_second_text`
+        self._second_text = ""
+        self._rate_limit = _RateLimit()
+        self._left_out = 0  # records dropped since the last written one; the next one has their number
 
     @property
     def place(self) -> str:
@@ -118,7 +118,7 @@ class AuditTrail:
         if self._size > self._file_bytes - _LAST_BYTES or self._file < 0 or self._failed:
             try:
                 if self._file < 0 and not self._failed:
-                    self._go_on()
+                    self._resume()
                 else:
                     self._begin_file()
             except OSError as error:
@@ -128,7 +128,7 @@ class AuditTrail:
                 self.check_room()
 
     def write(self, access: AuditRecord) -> None:
-        if _is_limited(access) and not self._strangers.take(self._clock.monotonic_ns()):
+        if _is_limited(access) and not self._rate_limit.take(self._clock.monotonic_ns()):
             self._left_out += 1
             return
         path = access.path
@@ -143,7 +143,9 @@ class AuditTrail:
             self._failed = error.strerror or "failed"
             os.ftruncate(self._file, self._size)
             raise self._refusal(error) from None
-        self._link, self._size, self._left_out = link, self._size + len(line), 0
+        self._link = link
+        self._size += len(line)
+        self._left_out = 0
         self._encrypted.add(hash(path))
         self._uncopied.append(line)
         self._written.set()
@@ -154,7 +156,8 @@ class AuditTrail:
             self.write(access)
             self._loss = ""
         except (errors.AspenError, OSError) as error:
-            self._left_out, self._loss = self._left_out + 1, str(error)
+            self._left_out += 1
+            self._loss = str(error)
 
     def losses(self) -> list[ClusterProblem]:
         """Returns a warning for `aspen status` if the last offered record could not be written."""
@@ -169,58 +172,66 @@ class AuditTrail:
         return errors.Unavailable(f"{message}: {error.strerror}")
 
     def _fields(self, access: AuditRecord, encrypted: str) -> str:
+        """Returns a record's fields as JSON without braces. Optional fields are left out if empty."""
         operation, path, result, version, revision, uid, gid, pid, token, remote, client = access[:11]
-        name = quoted(CALLERS.command_name(pid)) if pid else '""'
-        return (
+        command = quoted(CALLERS.command_name(pid)) if pid else '""'
+        text = (
             f'"time":"{self._time()}","uid":{_number(uid)},"gid":{_number(gid)},"pid":{_number(pid or None)},'
-            f'"command":{name},"token":{quoted(token)},"remote":{quoted(remote)},"operation":"{operation}",'
-            f'"path":{quoted(path)}{encrypted},"version":{version or "null"},'
+            f'"command":{command},"token":{quoted(token)},"remote":{quoted(remote)},'
+            f'"operation":"{operation}","path":{quoted(path)}{encrypted},"version":{version or "null"},'
             f'"result":"{result}","revision":{revision}'
-            + (f',"client":{quoted(client)}' if client else "")
-            + (f',"owner_id":{quoted(access.owner_id)}' if access.owner_id else "")
-            + (f',"reason":{quoted(access.reason)}' if access.reason else "")
-            + (
-                f',"entity":{quoted(access.entity)},"entity_id":{quoted(access.entity_id)}'
-                if access.entity
-                else ""
-            )
-            + (f',"holder":{quoted(access.holder)}' if access.holder else "")
-            + self._label
-            + _login_field(pid)
-            + (f',"act":{quoted(access.act)}' if access.act else "")
-            + (f',"details":{access.details}' if access.details else "")
-            + (f',"left_out":{self._left_out}' if self._left_out else "")
         )
+        if client:
+            text += f',"client":{quoted(client)}'
+        if access.owner_id:
+            text += f',"owner_id":{quoted(access.owner_id)}'
+        if access.reason:
+            text += f',"reason":{quoted(access.reason)}'
+        if access.entity:
+            text += f',"entity":{quoted(access.entity)},"entity_id":{quoted(access.entity_id)}'
+        if access.holder:
+            text += f',"holder":{quoted(access.holder)}'
+        text += self._label + _login_field(pid)
+        if access.act:
+            text += f',"act":{quoted(access.act)}'
+        if access.details:
+            text += f',"details":{access.details}'
+        if self._left_out:
+            text += f',"left_out":{self._left_out}'
+        return text
 
     def _time(self) -> str:
         second, rest = divmod(self._clock.time_ns(), 1_000_000_000)
         if second != self._second:
-            self._second, self._shown = second, show_time(second * 1_000_000_000)[:-1]
-        return f"{self._shown}.{rest // 1000:06d}Z"
+            self._second_text = show_time(second * 1_000_000_000)[:-1]  # without the Z
+            self._second = second
+        return f"{self._second_text}.{rest // 1000:06d}Z"
 
     # --- files ---
 
-    def _go_on(self) -> None:
-        """Resumes the last file of the previous run after its last whole record, or starts a new file if that
-        is not possible.
+    def _resume(self) -> None:
+        """Continues the last file of the previous run after its last whole record.
+
+        If that record is unreadable, or older than the published one, it starts a new file instead.
         """
         self._directory.parent.mkdir(mode=0o700, exist_ok=True)
         self._directory.mkdir(mode=0o700, exist_ok=True)
         existing = files(self._directory)
-        known = self.known()
-        self._link = known.link if known is not None else ChainLink()
+        published = self.known()
+        self._link = published.link if published is not None else ChainLink()
         if existing:
             self._first = int(existing[0].stem)
             descriptor = os.open(existing[-1], os.O_RDWR | os.O_APPEND | os.O_CLOEXEC)
             size = os.fstat(descriptor).st_size
             start = max(0, size - _LAST_BYTES)
             tail = os.pread(descriptor, _LAST_BYTES, start)
-            whole = tail.rfind(b"\n") + 1
-            link = read_link(tail[tail.rfind(b"\n", 0, max(whole - 1, 0)) + 1 : whole])
+            last_line_end = tail.rfind(b"\n") + 1
+            last_line_start = tail.rfind(b"\n", 0, max(last_line_end - 1, 0)) + 1
+            link = read_link(tail[last_line_start:last_line_end])
             if link is not None and link.record >= self._link.record:
-                os.ftruncate(descriptor, start + whole)  # a line that a loss of power has cut
+                os.ftruncate(descriptor, start + last_line_end)  # drops a line that a loss of power has cut
                 self._file = descriptor
-                self._size = start + whole
+                self._size = start + last_line_end
                 self._link = link
                 self._written.set()  # the previous daemon may not have synced or published its last records
                 return
@@ -233,8 +244,9 @@ class AuditTrail:
         self._begin_file()
 
     def _begin_file(self) -> None:
-        """Starts a new file and retires the oldest ones beyond the limit. Raises OSError, changing nothing,
-        if there is no room.
+        """Starts a new file, and retires the oldest ones beyond the limit.
+
+        Raises OSError, changing nothing, if there is no room.
         """
         line, link = self._link.begin_file(self._time(), self._label)
         path = self._directory / f"{link.record:016d}.jsonl"
@@ -249,7 +261,10 @@ class AuditTrail:
             raise
         if self._file >= 0:
             self._replaced.append(self._file)
-        self._file, self._size, self._link, self._failed = descriptor, len(line), link, ""
+        self._file = descriptor
+        self._size = len(line)
+        self._link = link
+        self._failed = ""
         self._encrypted.clear()
         existing = files(self._directory)
         kept_count = self._files_max
@@ -323,7 +338,8 @@ class AuditTrail:
             os.fdatasync(descriptor)
         if not os.fstat(descriptors[-1]).st_nlink:
             raise OSError(errno.ENOENT, "somebody has removed or replaced its file; a new one begins")
-        if len(descriptors) > 1 or self.synced.link.record == 0:
+        may_have_new_file = len(descriptors) > 1 or self.synced.link.record == 0
+        if may_have_new_file:
             directory = os.open(self._directory, os.O_RDONLY | os.O_CLOEXEC)
             try:
                 os.fsync(directory)
@@ -331,27 +347,27 @@ class AuditTrail:
                 os.close(directory)
 
     def problem(self) -> ClusterProblem | None:
-        """Returns a problem for `aspen status` if the audit disk is nearly full or a write has failed;
-        otherwise None.
-        """
+        """Returns a problem for `aspen status` if the audit disk is nearly full or a write has failed."""
         if self._file < 0 and not self._failed:
             return None
         if self._free_bytes() >= 2 * self._file_bytes and not self._failed:
             return None
-        left = 0 if self._failed else max(0, self._file_bytes - _LAST_BYTES - self._size)
-        after = f"after {left >> 10} KiB of records more " if left else ""
+        room_bytes = 0 if self._failed else max(0, self._file_bytes - _LAST_BYTES - self._size)
+        after = f"after {room_bytes >> 10} KiB of records more " if room_bytes else ""
         return conditions.AUDIT_DISK_FULL(
-            f"the disk of the audit trail {self._directory} is {'nearly ' if left else ''}full",
+            f"the disk of the audit trail {self._directory} is {'nearly ' if room_bytes else ''}full",
             f"free some space there: {after}reading and writing secrets fails with ENOSPC, and nothing else, "
             "until there is space",
         )
 
 
 def _is_limited(access: AuditRecord) -> bool:
-    """Whether a flood may cost this record: its request has had no effect, or needed no credential."""
-    if access.result != OK and not access.result.startswith(_MAYBE_DONE):
+    """Whether the rate limit applies to a record: its request has had no effect, or needed no credential."""
+    had_no_effect = access.result != OK and not access.result.startswith(_MAYBE_DONE)
+    if had_no_effect:
         return True
-    if access.uid is not None or access.token or access.entity or access.holder or access.client:
+    names_caller = access.uid is not None or access.token or access.entity or access.holder or access.client
+    if names_caller:
         return False
     # Without an act, only a request with a proof has details: an unwrap, a renewal, or the last key share.
     return bool(access.act) or not access.details
