@@ -9,6 +9,8 @@ unless any `deny` matches the path. So adding one takes no right away, and lifts
 
 A share for writing has three such rules: for a secret's data/, metadata/ and undelete/. People usually deny
 only data/, so that also keeps the other two from changing the secret.
+
+In the code, a *way* is a rule's path split into its segments: ["secret", "+", "db*"].
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -69,8 +71,8 @@ ROOT_POLICY: Final = AclPolicy("root", ())  # it may do everything
 class _TrieNode(NamedTuple):
     """A node in a trie of rules, which has one level for each path segment."""
 
-    named: dict[str, "_TrieNode"]
-    any: list["_TrieNode"]  # behind '+': none or one
+    named: dict[str, "_TrieNode"]  # the children, by their literal segment
+    any: list["_TrieNode"]  # the child for the segment '+': none or one
     prefixes: dict[str, AclRule]  # how the next segment may begin, for rules that end with '*'
     lengths: list[int]  # of `prefixes`, the longest first
     ends: list[AclRule]  # the rule that ends here: none or one
@@ -107,8 +109,10 @@ def _with_segment(path: str, position: int, segment: str) -> str:
 
 
 class Acl:
-    """The merged rules of a caller's policies, indexed for fast checks. `entity` and `values` are
-    substituted into path templates. `limit` grants nothing, but `decide` applies its `deny`.
+    """The merged rules of a caller's policies, indexed for fast checks.
+
+    `entity` and `values` are substituted into path templates. `limit` has further rules that grant nothing,
+    but whose `deny` binds the caller (`Person.limit`); `decide` applies it.
     """
 
     def __init__(
@@ -124,43 +128,51 @@ class Acl:
         decides. Additive rules take no part in that, and have the trie `_additive`. The trie `_granting` has
         the rules of both kinds that lead a caller through directories (`reaches`, `named_in`).
         """
-        policies, known = tuple(policies), dict(values)
+        policies = tuple(policies)
         self.is_root = any(policy.name == "root" for policy in policies)
         self.limit = None if self.is_root else limit
-        self._wild = _new_node()
-        self._granting = _new_node()
-        self._ranks: dict[str, int] = {}
-        merged: dict[str, AclRule] = {}
+        self._rules: dict[str, AclRule] = {}  # the ranked rules by path, merged
         self._sources: dict[str, list[tuple[str, int]]] = {}  # by path: policies and their capabilities
         self._additions: dict[str, list[_Addition]] = {}  # by path; they are never merged
+        template_values = dict(values)
         for policy in policies:
-            siblings = {rule.path for rule in policy.rules}
-            for rule in policy.rules:
-                for path in rules.paths_for(rule, entity, known):
-                    if rule.is_additive:
-                        section_at = _section_position(rule.path, siblings)
-                        addition = _Addition(replace(rule, path=path), policy.name, section_at)
-                        self._additions.setdefault(path, []).append(addition)
-                        continue
-                    self._sources.setdefault(path, []).append((policy.name, rule.allows))
-                    merged[path] = (
-                        _merge_rules(merged[path], rule) if path in merged else replace(rule, path=path)
-                    )
-        wild = [rule for rule in merged.values() if rule.path.endswith("*") or "+" in rule.path.split("/")]
+            self._add_policy(policy, entity, template_values)
+
+        self._wild = _new_node()
+        self._ranks: dict[str, int] = {}  # by the path of a wildcard rule; the highest rank wins
+        wild = [rule for path, rule in self._rules.items() if path.endswith("*") or "+" in path.split("/")]
         for rank, rule in enumerate(sorted(wild, key=_precedence)):
             self._ranks[rule.path] = rank
             self._insert(self._wild, rule)
-        for rule in merged.values():
-            if not rule.allows & DENY:
-                self._insert(self._granting, rule)
-        self._rules = merged
-        self._exact = {path: rule for path, rule in merged.items() if path not in self._ranks}
-        self._denied = [path.split("/") for path, rule in merged.items() if rule.allows & DENY]
+        self._exact = {path: rule for path, rule in self._rules.items() if path not in self._ranks}
+        self._denied = [path.split("/") for path, rule in self._rules.items() if rule.allows & DENY]
+
         self._additive = _new_node()  # finds the paths of `_additions` that match
         for first, *_ in self._additions.values():
             self._insert(self._additive, first.rule)
+
+        self._granting = _new_node()
+        for rule in self._rules.values():
+            if not rule.allows & DENY:
+                self._insert(self._granting, rule)
         for rule in self._usable_additions():
             self._insert(self._granting, rule)
+
+    def _add_policy(self, policy: AclPolicy, entity: str, template_values: Mapping[str, str]) -> None:
+        """Adds a policy's rules to `_rules` or `_additions`, under each path that their templates give."""
+        siblings = {rule.path for rule in policy.rules}
+        for rule in policy.rules:
+            for path in rules.paths_for(rule, entity, template_values):
+                if rule.is_additive:
+                    section_at = _section_position(rule.path, siblings)
+                    addition = _Addition(replace(rule, path=path), policy.name, section_at)
+                    self._additions.setdefault(path, []).append(addition)
+                    continue
+                self._sources.setdefault(path, []).append((policy.name, rule.allows))
+                if path in self._rules:
+                    self._rules[path] = _merge_rules(self._rules[path], rule)
+                else:
+                    self._rules[path] = replace(rule, path=path)
 
     def _usable_additions(self) -> Iterator[AclRule]:
         """Yields the additive rules, except those that a `deny` covers entirely."""
@@ -188,7 +200,10 @@ class Acl:
         ]
 
     def _narrowed(self, addition: _Addition, path: str) -> _Addition:
-        """Takes the rights to change from a share's rule, if the value of the secret at `path` is denied."""
+        """Reduces a share's rule for metadata/ or undelete/ to `read` and `list` if data/ is denied.
+
+        With a `deny` on secret/data/app/db, a share of app/ does not allow deleting secret/metadata/app/db.
+        """
         if addition.section_at is None:
             return addition
         value = _with_segment(path, addition.section_at, "data")
@@ -219,12 +234,14 @@ class Acl:
     def unreadable_original(
         self, path: str, may_read: Callable[[str, bool], bool], *, is_prefix: bool = False
     ) -> str:
-        """Returns a path of which `path` is named as a copy and which `may_read` refuses, or "". The flag of
-        `may_read` means a prefix. A copy that its own rule names needs no right to its original.
+        """Returns an original of the copy `path` that the caller may not read, or "" if there is none.
+
+        An editor's app/db~ is a copy of app/db, and a copy can have copies (`copy_names.py`). `may_read`
+        takes a path, and whether that is a prefix. A copy whose name a rule spells out is exempt.
         """
         if self.is_root or not (self._rules or self._additions) or path.startswith(_WITHOUT_COPIES):
             return ""
-        copies = [(path, is_prefix)]
+        copies = [(path, is_prefix)]  # each with whether it is a prefix
         for _ in range(copy_names.NESTING_MAX):
             sources: list[tuple[str, bool]] = []
             for copy, is_start in copies:
@@ -234,7 +251,7 @@ class Acl:
                     sources += ((original, False) for original in originals)
             if not sources:
                 break
-            copies = list(dict.fromkeys(sources))
+            copies = list(dict.fromkeys(sources))  # the originals may be copies in turn
             if refused := next((source for source, is_start in copies if not may_read(source, is_start)), ""):
                 return refused
         return ""
@@ -307,19 +324,23 @@ class Acl:
         )
         if is_added and not self.has_deny(prefix, is_prefix=True):
             return True
-        covering = [rank for path, rank in self._ranks.items() if _covers(path.split("/"), segments)]
-        if not covering:
+        covering_ranks = [rank for path, rank in self._ranks.items() if _covers(path.split("/"), segments)]
+        if not covering_ranks:
             return self.is_root
-        least = max(covering)
-        return self.is_root or all(
-            _is_free(rule, operation)
+        # The best rule that covers the whole prefix can be overridden by a higher rank, and by an exact rule,
+        # which has no rank.
+        best_rank = max(covering_ranks)
+        deciding_rules = (
+            rule
             for path, rule in self._rules.items()
-            if self._ranks.get(path, least) >= least and _meets(path.split("/"), segments)
+            if self._ranks.get(path, best_rank) >= best_rank and _meets(path.split("/"), segments)
         )
+        return self.is_root or all(_is_free(rule, operation) for rule in deciding_rules)
 
     def has_deny(self, path: str, *, is_prefix: bool = False) -> bool:
-        """Whether a rule with `deny` matches `path`, or with `is_prefix` a path that begins so, even if a
-        narrower rule overrides it.
+        """Whether a rule with `deny` matches `path`, even if a narrower rule overrides it.
+
+        With `is_prefix`, it is enough that the rule matches some path that begins with `path`.
         """
         segments = path.split("/")
         if is_prefix:
@@ -333,13 +354,14 @@ class Acl:
         listing = operation is SecretsOperation.LIST
         rule = self._find(path, listing)
         additions = self._additions_at(path, listing=listing)
-        giving = [addition for addition in additions if addition.rule.allows & _BITS[operation]]
-        if giving and not _is_free(rule, operation):
-            shown = min(giving, key=lambda addition: addition.rule.has_conditions).rule
-            return _explanation(
-                shown, {addition.policy for addition in giving if addition.rule == shown}, operation
-            )
+        allowing = [addition for addition in additions if addition.rule.allows & _BITS[operation]]
+        if allowing and not _is_free(rule, operation):
+            # An additive rule adds something here. One without conditions explains that best.
+            shown = min(allowing, key=lambda addition: addition.rule.has_conditions).rule
+            names = {addition.policy for addition in allowing if addition.rule == shown}
+            return _explanation(shown, names, operation)
         if rule is not None:
+            # It names the policies that deny or allow the operation, or all with this path if none does.
             deciding = rule.allows & (DENY | _BITS[operation])
             names = {name for name, bits in self._sources[rule.path] if bits & deciding or not deciding}
             return _explanation(rule, names, operation)
@@ -375,9 +397,7 @@ class Acl:
         return rule is not None and rule.path != rule.path.lower()
 
     def reaches(self, path: str) -> bool:
-        """Whether any rule grants something at `path` or below it. The caller may then traverse that
-        directory.
-        """
+        """Whether any rule grants something at or below `path`, so that the caller may traverse it."""
         places = [self._granting]
         for segment in path.rstrip("/").split("/"):
             onward = []
@@ -389,15 +409,15 @@ class Acl:
         return self.is_root or bool(places)
 
     def named_in(self, path: str) -> list[str]:
-        """Returns the sorted names in a directory that granting rules spell out, for themselves or on the way
-        to a longer path.
+        """Returns the sorted names in the directory `path` that granting rules spell out.
+
+        A rule for secret/data/app/db gives `app` in secret/data, and `db` in secret/data/app.
         """
         places = [self._granting]
         for segment in path.rstrip("/").split("/"):
-            places = [
-                child for at in places for child in (at.named.get(segment), *at.any) if child is not None
-            ]
-        return sorted({name for at in places for name in at.named} - {"", ".", ".."})
+            children = (child for place in places for child in (place.named.get(segment), *place.any))
+            places = [child for child in children if child is not None]
+        return sorted({name for place in places for name in place.named} - {"", ".", ".."})
 
     def creates_below(self, path: str) -> bool:
         """Whether the caller may create something below `path`, and so may make that directory.
@@ -421,8 +441,10 @@ class Acl:
         return sorted({rule.path for rule in every if rule.allows & bits == bits})
 
     def _find(self, path: str, listing: bool) -> AclRule | None:
-        """Returns the rule that applies to `path`, or None. For a listing, the path is tried with and without
-        a final '/'.
+        """Returns the ranked rule that applies to `path`, or None.
+
+        For a listing, the path is tried with and without a final '/'. Among wildcard rules, the one without
+        it wins, unless the other denies.
         """
         if not listing or path.endswith("//"):  # a rule for keys/ does not list the keys below "/"
             return self._exact.get(path) or self._match(path)
@@ -466,7 +488,9 @@ class ScopedAcl(Acl):
     def explain(self, operation: SecretsOperation, path: str) -> str:
         if not super().allows(operation, path):
             return f"the token's scope lacks {operation.value} on {path}"
-        return min(self._bounds, key=lambda bound: bound.allows(operation, path)).explain(operation, path)
+        # That is the first bound that refuses, if any does.
+        strictest = min(self._bounds, key=lambda bound: bound.allows(operation, path))
+        return strictest.explain(operation, path)
 
     def capabilities(self, path: str) -> Sequence[str]:
         others = (bound.capabilities(path) for bound in self._bounds)
@@ -539,7 +563,8 @@ def _permits(
         return False
     if data is None or not (rule.required or rule.denied or rule.allowed):
         return True
-    return operation in (SecretsOperation.LIST, SecretsOperation.DELETE) or parameters.satisfy(data, rule)
+    ignores_parameters = operation in (SecretsOperation.LIST, SecretsOperation.DELETE)
+    return ignores_parameters or parameters.satisfy(data, rule)
 
 
 def _names_for_reading(rule: AclRule | None, path: str) -> bool:
@@ -577,32 +602,38 @@ def _leads(way: Sequence[str], segments: Sequence[str]) -> bool:
 
 
 def _is_free(rule: AclRule | None, operation: SecretsOperation) -> bool:
+    """Whether a rule allows the operation without conditions on parameters or wrapping."""
     if rule is None or not rule.allows & _BITS[operation]:
         return False
     return not rule.has_conditions
 
 
 def _covers(way: Sequence[str], prefix: Sequence[str]) -> bool:
-    """Whether the rule path `way` matches every path with a prefix, whose last segment is incomplete."""
-    return (
-        way[-1].endswith("*")
-        and len(way) <= len(prefix)
-        and all(part in ("+", segment) for part, segment in zip(way[:-1], prefix, strict=False))
-        and prefix[len(way) - 1].startswith(way[-1][:-1])
-    )
+    """Whether the rule path `way` matches every path that begins with `prefix`.
+
+    The last segment of `prefix` is incomplete: keys/d* covers the prefix keys/db, but keys/db1* does not.
+    """
+    if not way[-1].endswith("*") or len(way) > len(prefix):
+        return False
+    if not all(part in ("+", segment) for part, segment in zip(way[:-1], prefix, strict=False)):
+        return False
+    return prefix[len(way) - 1].startswith(way[-1][:-1])
 
 
 def _meets(way: Sequence[str], prefix: Sequence[str]) -> bool:
-    """Whether the rule path `way` matches some path with such a prefix."""
+    """Whether the rule path `way` matches some path that begins with `prefix`, as keys/db1 does keys/db."""
     for number, (part, segment) in enumerate(zip(way, prefix, strict=False), 1):
         if part.endswith("*") and segment.startswith(part[:-1]):
             return True
-        if part != "+" and not (part.startswith(segment) if number == len(prefix) else part == segment):
+        is_incomplete = number == len(prefix)
+        fits = part.startswith(segment) if is_incomplete else part == segment
+        if part != "+" and not fits:
             return False
     return len(way) >= len(prefix)
 
 
 def _next(place: _TrieNode, segment: str) -> _TrieNode:
+    """Returns a node's child for a segment, and creates it if necessary."""
     if segment != "+":
         return place.named.setdefault(segment, _new_node())
     if not place.any:
@@ -614,9 +645,12 @@ def _precedence(rule: AclRule) -> tuple[int, bool, int, int, str]:
     """Returns the sort key of a wildcard rule. Among matching rules, the greatest key wins."""
     segments = rule.path.split("/")
     bare = rule.path.removesuffix("*")
-    plus = segments.count("+")
-    first = sum(len(segment) + 1 for segment in segments[: segments.index("+")]) if plus else len(bare)
-    return first, bare == rule.path, -plus, len(bare), bare
+    plus_count = segments.count("+")
+    first_wildcard_at = len(bare)
+    if plus_count:
+        first_wildcard_at = sum(len(segment) + 1 for segment in segments[: segments.index("+")])
+    lacks_star = bare == rule.path
+    return first_wildcard_at, lacks_star, -plus_count, len(bare), bare
 
 
 def _merge_rules(one: AclRule, other: AclRule) -> AclRule:
@@ -635,16 +669,23 @@ def _merge_rules(one: AclRule, other: AclRule) -> AclRule:
 
 
 def _merge_parameters(one: Parameters, other: Parameters) -> Parameters:
-    values = dict(one)
-    for name, more in other.items():
-        known = values.get(name)
-        values[name] = () if known is not None and not (known and more) else (*(known or ()), *more)
-    return values
+    """Joins the values that two rules list for each parameter. An empty list means any value, and wins."""
+    merged = dict(one)
+    for name, values in other.items():
+        if name not in merged:
+            merged[name] = tuple(values)
+        elif merged[name] and values:
+            merged[name] = (*merged[name], *values)
+        else:
+            merged[name] = ()
+    return merged
 
 
 def _least(one: int, other: int) -> int:
+    """Returns the smaller of two limits, of which 0 means none."""
     return min(one, other) if one and other else one or other
 
 
 def _fits(rule: AclRule, wrap_ttl_s: int) -> bool:
+    """Whether the response is to be wrapped, and for a time within the rule's limits."""
     return bool(wrap_ttl_s) and rule.wrapping_min_s <= wrap_ttl_s <= (rule.wrapping_max_s or wrap_ttl_s)

@@ -2,6 +2,9 @@
 
 The inputs are rows that are readable while sealed: the share sets (`share_sets.py`), the init marker
 (`init_state.py`) and the encrypted keyring in `s/c/keyring`. The plain keys stay behind `KeyHolderClient`.
+
+Shares open the root key, the root key opens the keyring, and the keyring has one key for each *term*. A
+`root` in this file is the root key as a set of shares has encrypted it, and so also identifies that set.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -43,7 +46,7 @@ from aspenfs.state_machine.watch import Signal
 KEYRING: Final = b"s/c/keyring"
 REALM_BYTES: Final = 16
 ROW_KEYS_KEPT: Final = 4_096
-_STATE: Final = "state"  # a key in the ledger, whose value is one of the next two, or None
+_STATE: Final = "state"  # a key in `inherited`, whose value is one of the next two, or None
 _OPEN: Final = "open"
 _SEALED_BY_REQUEST: Final = "sealed by request"
 _REMOVED: Final = "this node was removed from the cluster, so its secrets stay sealed: use a member"
@@ -65,7 +68,7 @@ class KeyHolderClient(Protocol):
 
     @property
     def opening(self) -> AbstractAsyncContextManager[None]:
-        """The lock of an init and of each attempt of `unseal=`, which end the key process if they fail."""
+        """The lock that an init and each attempt of `unseal=` hold, since a failure ends the key process."""
 
     @property
     def has_exited(self) -> bool:
@@ -116,7 +119,7 @@ class Seal:
         self.takeover: Signal | None = None  # requests wait for it, while a successor opens the secrets
         # Each returns operations that void a feature's credentials in the commit of `replace_root`.
         self.voiding: list[Callable[[], Awaitable[Sequence[Operation]]]] = []
-        self._keyring_at = 0
+        self._keyring_at = 0  # the revision of the keyring that the key process has loaded; 0 for none
         self._row_keys: Lru[Derivation, bytes] = Lru(ROW_KEYS_KEPT)
         self._is_initializing = False
         self._is_removed = False
@@ -124,12 +127,13 @@ class Seal:
         self.file_failure = ""  # why the file of `unseal=` does not open the secrets
         self.file_warning = ""  # why that file would fail at the next start
         self.on_unsealed: list[Callable[[], object]] = []  # called after each unseal
-        self._offered_root = b""  # of the set to which the last share belonged
+        self._offered_root = b""  # identifies the set to which the last submitted share belonged
 
     @property
     def is_open(self) -> bool:
-        """Whether this node is unsealed. False during an init: nothing may be stored before somebody has the
-        shares.
+        """Whether this node is unsealed.
+
+        It is False during an init, since nothing may be stored before somebody has the shares.
         """
         return self.keys.term != 0 and not self._is_initializing
 
@@ -139,12 +143,15 @@ class Seal:
         return self.sets.config if self.is_open or not init_state.is_vacant(self._store) else None
 
     def needed(self) -> SealConfig:
+        """Returns the stored seal configuration. Raises InvalidArgument if there is none."""
         return self.sets.needed()
 
     def refusal(self) -> errors.Sealed:
         """Returns the Sealed error to raise, with the advice to unseal or to initialize."""
-        if self._is_removed or self.is_outdated:
-            return errors.Sealed(_REMOVED if self._is_removed else _OUTDATED)
+        if self._is_removed:
+            return errors.Sealed(_REMOVED)
+        if self.is_outdated:
+            return errors.Sealed(_OUTDATED)
         return errors.Sealed() if self.config is not None else errors.Sealed(NO_SECRETS)
 
     # --- making the secrets ---
@@ -179,10 +186,11 @@ class Seal:
         is_made = False
         self._is_initializing = True
         try:
-            if self.keys.term:
+            if self.keys.term:  # with `again`, it may have the keys of the secrets that are replaced
                 await self.seal()
-            parts, root, keyring = await self.keys.ask("found", shares, threshold)
-            await self._found(conditions, realm, ShareSet(shares, threshold, root), keyring, init_state.BEGUN)
+            new_shares, root, keyring = await self.keys.ask("found", shares, threshold)  # founds new keys
+            share_set = ShareSet(shares, threshold, root)
+            await self._store_new_keys(conditions, realm, share_set, keyring, init_state.BEGUN)
             token = await write_first_rows()
             try:
                 await self._finish_init()
@@ -190,7 +198,7 @@ class Seal:
             except (errors.ClusterError, errors.NoSpace):  # the next request repeats this step
                 is_confirmed = False
             is_made = True
-            return InitResult(list(parts), token, is_confirmed)
+            return InitResult(list(new_shares), token, is_confirmed)
         except errors.Sealed:
             if (config := self.sets.config) is not None and config.realm != realm:
                 raise init_state.already_initialized() from None  # by another node, meanwhile
@@ -208,7 +216,7 @@ class Seal:
         self._is_initializing = True
         try:
             (_, root, keyring), others = await self.keys.ask("found_by_file", path)
-            await self._found(conditions, realm, ShareSet(1, 1, root), keyring, init_state.DONE)
+            await self._store_new_keys(conditions, realm, ShareSet(1, 1, root), keyring, init_state.DONE)
             is_made = True
         finally:
             self._is_initializing = False
@@ -217,9 +225,10 @@ class Seal:
         other_parts: Mapping[str, Any] = others
         return other_parts
 
-    async def _found(
+    async def _store_new_keys(
         self, conditions: Sequence[Compare], realm: bytes, first: ShareSet, keyring: bytes, state: bytes
     ) -> None:
+        """Commits the keys of an init with its marker `state`, and deletes all rows of any earlier init."""
         config = SealConfig(realm, first.shares, first.threshold, first.root, self._clock.time_ns(), {})
         rows = put_config(config), put(KEYRING, keyring), put(init_state.INIT, state)
         result = await self._store.txn(conditions, [delete_range(ENTRIES, ENTRIES_END), delete(SPARE), *rows])
@@ -229,24 +238,27 @@ class Seal:
         await self._load_keyring()
 
     async def _finish_init(self) -> None:
-        """Marks the init as done if it is not yet. Raises Sealed if another init has replaced these
-        secrets.
+        """Marks the init as done if it is not yet.
+
+        Raises Sealed if another init has replaced these secrets.
         """
         store = self._store
         await self.refresh()
         while init_state.is_begun(store):
             conditions = unchanged(store, init_state.INIT), *self.guards
             result = await store.txn(conditions, [put(init_state.INIT, init_state.DONE)])
-            await (store.committed(result.revision) if result.succeeded else store.barrier())
+            if result.succeeded:
+                await store.committed(result.revision)
+            else:  # the marker or the keyring has changed meanwhile
+                await store.barrier()
             await self.refresh()
 
     # --- opening and closing ---
 
     async def prepare(self) -> None:
-        """Prepares for a request: loads the newest keyring, and ensures that no init can replace what the
-        request stores.
+        """Loads the newest keyring before a request. Raises Sealed if the node is sealed.
 
-        Raises Sealed if the node is sealed.
+        It also finishes a begun init, so that no other init can replace what the request stores.
         """
         if not self.is_open:
             raise self.refusal()
@@ -261,7 +273,8 @@ class Seal:
         if self.keys.term:
             return
         self._offered_root = chosen.root
-        if await self.keys.ask("offer_share", share, chosen.threshold, chosen.root, ring.value) == 0:
+        progress = await self.keys.ask("offer_share", share, chosen.threshold, chosen.root, ring.value)
+        if progress == 0:  # the threshold is reached
             await self._load_keyring()
             self.sets.note_shown(chosen.root)
 
@@ -285,8 +298,9 @@ class Seal:
         await self.keys.ask(method, path, config.root, list(config.wraps.values()), ring.value)
 
     async def _load_keyring(self) -> None:
-        """Reloads the keyring after an unseal, since the key process may have been unsealed already with an
-        older one.
+        """Completes an unseal: reloads the keyring, notes that the node is open, and calls `on_unsealed`.
+
+        The key process may have been unsealed already, with an older keyring.
         """
         if self._is_removed:  # since the unseal began
             await self.seal(by_request=True)
@@ -306,9 +320,7 @@ class Seal:
             raise self.refusal()
 
     async def add_opener(self, name: str, recipient: str) -> None:
-        """Stores the root key encrypted for an age recipient, whose identity can then unseal any node without
-        shares.
-        """
+        """Stores the root key encrypted for an age recipient, whose identity can then unseal any node."""
         before = last_replacement(self._store)
         await self.refresh()
         wrapped = await self.keys.ask("wrap_root", recipient)
@@ -318,11 +330,12 @@ class Seal:
 
     async def remove_opener(self, name: str) -> None:
         """Removes an opener. Its identity can still unseal older backups."""
-        await self.sets.change(
-            lambda config: config._replace(
-                wraps={key: config.wraps[key] for key in config.wraps if key != name}
-            )
-        )
+
+        def without_opener(config: SealConfig) -> SealConfig:
+            others = {opener: wrapped for opener, wrapped in config.wraps.items() if opener != name}
+            return config._replace(wraps=others)
+
+        await self.sets.change(without_opener)
 
     async def seal(self, *, by_request: bool = False) -> None:
         """Discards the keys. After a seal `by_request`, no successor of this daemon unseals by itself."""
@@ -331,13 +344,15 @@ class Seal:
         await self.keys.end()
 
     async def notice_loss(self) -> bool:
-        """Returns whether the key process has died with the keys, once for each time, and drops the keys that
-        were derived from them.
+        """Returns whether the key process has died with the keys. It reports each loss only once.
+
+        It then drops the row keys that were derived from them.
         """
         if self.keys.has_exited:
             with suppress(errors.Sealed):
-                await self.keys.ask("terms")
-        if is_lost := bool(self.was_open and self._keyring_at and not self.keys.term):
+                await self.keys.ask("terms")  # any call makes the client notice the exit
+        is_lost = bool(self.was_open and self._keyring_at and not self.keys.term)
+        if is_lost:
             self._forget_keys()
         return is_lost
 
@@ -389,9 +404,11 @@ class Seal:
 
     @property
     def guards(self) -> Sequence[Compare]:
+        """The compares by which a transaction fails if the keyring has changed since it was loaded."""
         return (compare_mod_revision(KEYRING, EQUAL, self._keyring_at),)
 
     async def refresh(self) -> bool:
+        """Loads the stored keyring if it has changed, and returns whether it had. Raises Sealed."""
         if not self.keys.term:
             raise self.refusal()
         ring = self._store.get(KEYRING)
@@ -416,9 +433,8 @@ class Seal:
             self._row_keys.clear()
             raise errors.Sealed
         cache = self._row_keys
-        keys = {
-            derivation: key for derivation in wanted if (key := cache.get(derivation))
-        }  # others may drop them meanwhile
+        # They are copied, since other requests may evict them from the cache during the await.
+        keys = {derivation: key for derivation in wanted if (key := cache.get(derivation))}
         missing = [derivation for derivation in wanted if derivation not in keys]
         if missing:
             for derivation, key in zip(missing, await self.keys.ask("derive", missing), strict=True):
@@ -431,8 +447,9 @@ class Seal:
     # --- changing keys ---
 
     async def prove(self, purpose: str, share: bytes) -> tuple[int, bytes]:
-        """Submits a share to `KeyHolder.prove`. Returns the number of shares so far (0 when complete) and
-        their set's `root`.
+        """Submits a share to authorize the operation `purpose`, such as a rekey.
+
+        Returns the number of shares so far, which is 0 once they are complete, and their set's `root`.
         """
         chosen = self.sets.set_of(share)
         waiting: int = await self.keys.ask("prove", purpose, share, chosen.threshold, chosen.root)
@@ -490,8 +507,11 @@ class Seal:
     ) -> None:
         """Replaces the root key, the shares and the openers, and adds a term, in one commit with `also`.
 
-        `current` and `new` are shares; `openers` and `members` have age recipients. Raises AccessDenied for
-        wrong current shares, InvalidArgument for wrong new ones, and Conflict if the keys change meanwhile.
+        `current` and `new` are shares. `check` is what `KeyHolder.next_shares` has returned with the new
+        ones. `openers` and `members` have age recipients.
+
+        Raises AccessDenied for wrong current shares, InvalidArgument for wrong new ones, and Conflict if the
+        keys change meanwhile.
         """
         store = self._store
         await self.refresh()
@@ -501,8 +521,11 @@ class Seal:
         (_, root, keyring), wraps, for_members = await self.keys.ask(
             "replaced", new, check, config.root, openers, members
         )
-        also = [*also, *[operation for void in self.voiding for operation in await void()]]
-        config = config.opened_by(ShareSet(check[0], check[1], root))._replace(wraps=wraps)
+        also = list(also)
+        for void in self.voiding:
+            also += await void()
+        share_set = ShareSet(shares=check[0], threshold=check[1], root=root)
+        config = config.opened_by(share_set)._replace(wraps=wraps)
         record = put_replacement(Replacement(self._clock.time_ns(), check, root, for_members))
         result = await store.txn(
             same, [put_config(config), put(KEYRING, keyring), delete(SPARE), record, *also]
@@ -528,17 +551,16 @@ class Seal:
         return row is not None and row.mod_revision > self._keyring_at
 
     async def share_anew(self, shares: int, threshold: int) -> tuple[Sequence[bytes], ShareSet]:
-        """Generates new shares and returns them with their set. They unseal nothing before
-        `ShareSets.replace`.
-        """
-        parts, root, _ = await self.keys.ask("share_anew", shares, threshold)
-        return list(parts), ShareSet(shares, threshold, root, [digest(part) for part in parts])
+        """Returns new shares with their set. They unseal nothing before `ShareSets.replace`."""
+        new_shares, root, _ = await self.keys.ask("share_anew", shares, threshold)
+        return list(new_shares), ShareSet(shares, threshold, root, [digest(share) for share in new_shares])
 
     def status(self) -> Mapping[str, Any]:
         """Returns the fields of Vault's sys/seal-status."""
         config = self.config
         spare = self.sets.next
-        shown = spare if spare is not None and spare.root == self._offered_root else config
+        is_spare_offered = spare is not None and spare.root == self._offered_root
+        shown = spare if is_spare_offered else config  # the set whose numbers are reported
         return {
             "type": "shamir",
             "initialized": config is not None,
