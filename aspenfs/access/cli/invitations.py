@@ -2,7 +2,7 @@
 
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import click
@@ -92,20 +92,21 @@ def invite(
     The link works once, and offers to set up a second factor. The person joins the group `people`, as with
     `aspen account add`.
     """
-    if same_person and (reset or withdraw):
-        raise click.UsageError("--same-person is only for a new person")
-    if links_account and (reset or withdraw):
-        raise click.UsageError("--link-account is only for a new person: use `aspen identity link`")
-    if signs_out and not reset:
-        raise click.UsageError("--sign-out needs --reset")
-    if until and (reset or withdraw):
-        raise click.UsageError("--until is only for a new person: use `aspen identity until`")
+    _check_options_of_mode(
+        is_new=not (reset or withdraw),
+        reset=reset,
+        same_person=same_person,
+        links_account=links_account,
+        signs_out=signs_out,
+        until=until,
+    )
+    changes_groups = groups or admin
     if withdraw:
-        if groups or admin or reset or ttl_s or url:
+        if changes_groups or reset or ttl_s or url:
             raise click.UsageError("--withdraw takes no other option but --json")
         _withdraw(settings, name, as_json)
         return
-    if reset and (groups or admin):
+    if reset and changes_groups:
         raise click.UsageError(
             "--reset changes no groups: use `aspen identity group` or `aspen account admin`"
         )
@@ -114,10 +115,7 @@ def invite(
         _reset(settings, name, address.url, ttl_s, signs_out=signs_out, as_json=as_json)
         return
     if links_account:
-        joined = groups_to_join([*groups, ADMINISTRATORS] if admin else groups)
-        print_link_preview(settings, name, f"unix:{name}", joined, err=True)
-        if sys.stdin.isatty():
-            click.confirm("Link it?", abort=True, err=True)
+        _confirm_link(settings, name, [*groups, ADMINISTRATORS] if admin else groups)
     if admin:
         administrators.create_group(settings)
         groups = (*groups, ADMINISTRATORS)
@@ -126,10 +124,37 @@ def invite(
     if links_account:  # release 0.8.0 refuses the field
         wanted["link_account"] = True
     invitation = {**_send(settings, "identity.invite", **wanted, **dated), **dated}
+    _print_invitation(invitation, name, address, has_own_url=bool(url), as_json=as_json)
+
+
+def _check_options_of_mode(
+    *, is_new: bool, reset: bool, same_person: bool, links_account: bool, signs_out: bool, until: str
+) -> None:
+    """Raises UsageError for an option that needs a new person or --reset, and lacks it."""
+    if same_person and not is_new:
+        raise click.UsageError("--same-person is only for a new person")
+    if links_account and not is_new:
+        raise click.UsageError("--link-account is only for a new person: use `aspen identity link`")
+    if signs_out and not reset:
+        raise click.UsageError("--sign-out needs --reset")
+    if until and not is_new:
+        raise click.UsageError("--until is only for a new person: use `aspen identity until`")
+
+
+def _confirm_link(settings: GlobalOptions, name: str, groups: Sequence[str]) -> None:
+    """Prints the rights that the Unix account `name` would get, and in a terminal asks whether to go on."""
+    print_link_preview(settings, name, f"unix:{name}", groups_to_join(groups), err=True)
+    if sys.stdin.isatty():
+        click.confirm("Link it?", abort=True, err=True)
+
+
+def _print_invitation(
+    invitation: Mapping[str, Any], name: str, address: LoginAddress, *, has_own_url: bool, as_json: bool
+) -> None:
     # Behind --url there may be a proxy with another CA, whose fingerprint is unknown.
-    install = None if url else address.installing_command("--user", name)
+    install = None if has_own_url else address.installing_command("--user", name)
     _print_link(invitation, address.url + invitation["link"], as_json, install=install)
-    if not url and not as_json:
+    if not has_own_url and not as_json:
         click.echo(f"Send this command too, which logs in with the new password:\n  {address.command(name)}")
         offer_installation(address, name)
 

@@ -32,19 +32,35 @@ _PUT: Final = "create update"  # both, since the key may come or go before the p
 
 
 def on_keys(capabilities: str, key: bytes, range_end: bytes = b"") -> Need:
+    """Returns the need for one key, or for the prefix that all keys of a range share.
+
+    The range from app/a to app/c needs the prefix app/. Reading a range needs `list` too.
+    """
     key = key[: KEY_BYTES_MAX + 1]
     if not range_end:
         return Need(capabilities, PATH, b"keys/" + key)
-    size = 0
-    if range_end != b"\0":
-        size = next((at for at, (a, b) in enumerate(zip(key, range_end, strict=False)) if a != b), len(key))
-        if range_end == prefix_end(key[: size + 1]):  # all keys of the range share one more byte
-            size += 1
-    return Need(capabilities.replace("read", "read list"), PREFIX, b"keys/" + key[:size])
+    prefix_size = 0
+    if range_end != b"\0":  # that means up to the last key
+        differences = (at for at, (low, high) in enumerate(zip(key, range_end, strict=False)) if low != high)
+        prefix_size = next(differences, len(key))
+        if range_end == prefix_end(key[: prefix_size + 1]):  # as from app/ to app0, which share one more byte
+            prefix_size += 1
+    return Need(capabilities.replace("read", "read list"), PREFIX, b"keys/" + key[:prefix_size])
 
 
 def _on_contenders(capabilities: str, name: bytes) -> Need:
+    """Returns the need for the keys below NAME/, of which each contender for a lock or election has one."""
     return on_keys(capabilities, name + b"/", name + b"0")
+
+
+def _needs_of_txn(txn: Any) -> Iterator[Need]:
+    for compare in txn.compare:
+        yield on_keys("read", compare.key, compare.range_end)
+    for operation in (*txn.success, *txn.failure):
+        if field := operation.WhichOneof("choice"):
+            # The field request_delete_range, for example, has a request of DeleteRange.
+            method = field.removeprefix("request_").title().replace("_", "")
+            yield from needs(method, getattr(operation, field))
 
 
 def needs(method: str, request: Any) -> Iterator[Need]:
@@ -63,28 +79,28 @@ def needs(method: str, request: Any) -> Iterator[Need]:
         case "DeleteRange":
             yield on_keys("delete read" if request.prev_kv else "delete", request.key, request.range_end)
         case "Txn":
-            yield from (on_keys("read", compare.key, compare.range_end) for compare in request.compare)
-            for operation in (*request.success, *request.failure):
-                if field := operation.WhichOneof("choice"):
-                    # The field request_delete_range, for example, has a request of DeleteRange.
-                    inner = field.removeprefix("request_").title().replace("_", "")
-                    yield from needs(inner, getattr(operation, field))
+            yield from _needs_of_txn(request)
         case "Compact":
             yield Need("update", PATH, b"etcd/compaction")
         case "LeaseGrant" | "LeaseKeepAlive":
             yield _LEASES
         case "LeaseRevoke":
-            yield from (_LEASES, Need("delete", LEASED, request.ID))
+            yield _LEASES
+            yield Need("delete", LEASED, request.ID)
         case "LeaseTimeToLive":
-            yield from (_LEASES, *([Need("read", LEASED, request.ID)] if request.keys else []))
+            yield _LEASES
+            if request.keys:
+                yield Need("read", LEASED, request.ID)
         case "LeaseLeases":
             yield _LEASES._replace(capabilities="read")
         case "Lock" | "Campaign":
-            yield from (_on_contenders(f"{_PUT} delete read", request.name), _LEASES)
+            yield _on_contenders(f"{_PUT} delete read", request.name)
+            yield _LEASES
         case "Unlock":
             yield on_keys("delete", request.key)
         case "Proclaim":
-            yield from (on_keys(f"{_PUT} read", request.leader.key), _LEASES)
+            yield on_keys(f"{_PUT} read", request.leader.key)
+            yield _LEASES
         case "Resign":
             yield on_keys("delete read", request.leader.key)
         case "Leader" | "Observe":
