@@ -21,6 +21,8 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from aspenfs import errors
+from aspenfs.client.key_record import KeyRecord as KeyRecord
+from aspenfs.client.key_record import record_from_wire
 from aspenfs.control import protocol
 from aspenfs.errors import Reason
 from aspenfs.host.paths import StateDirectory
@@ -48,27 +50,6 @@ _RETRY_SECONDS = 0.5
 T = TypeVar("T")
 
 
-class KeyRecord(NamedTuple):
-    """A key with its value and metadata. `value` is None if it was not requested; `size` may then be None
-    too.
-    """
-
-    key: bytes
-    value: bytes | None
-    size: int | None
-    create_revision: int
-    mod_revision: int
-    version: int
-    lease: int
-    attributes: dict[str, Any]
-
-    @property
-    def mtime_ns(self) -> int | None:
-        """The time of the last write in ns since the epoch, or None if the writer did not record it."""
-        mtime = self.attributes.get("mtime")
-        return mtime if isinstance(mtime, int) else None
-
-
 class KeyEvent(NamedTuple):
     """A change of one key."""
 
@@ -93,9 +74,7 @@ class Cancelled(Exception):
     """`ControlClient.cancel` has ended the request."""
 
 
-def record(fields: list[Any]) -> KeyRecord:
-    """Decodes a record from its wire form, ignoring fields that newer daemons may add."""
-    return KeyRecord(*fields[:8])
+record = record_from_wire  # its released name
 
 
 class ControlClient:

@@ -6,31 +6,19 @@
 from base64 import b64decode, b64encode
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import AbstractContextManager
-from typing import Any, Final, Required, TypedDict
+from typing import Any, Final
 
 import click
 
 from aspenfs.access.cli import saved_logins
 from aspenfs.access.cli.requests import post
 from aspenfs.access.cli.saved_logins import SavedLogin
-from aspenfs.client.connection import ControlResponse, KeyRecord
+from aspenfs.client.connection import ControlResponse
+from aspenfs.client.key_record import KeyRecord, record_from_login
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure, flush
 
 _SEARCH_S: Final = 600.0  # for a rollback's search of a folder, during which the member is silent
-
-
-class _Described(TypedDict, total=False):
-    """A key in an answer. One that may be listed but not read has only its name."""
-
-    key: Required[str]
-    value: str | None
-    size: int
-    create_revision: int
-    mod_revision: int
-    version: int
-    lease: int
-    mtime_ns: int | None
 
 
 class LoginKeys(AbstractContextManager["LoginKeys"]):
@@ -45,7 +33,7 @@ class LoginKeys(AbstractContextManager["LoginKeys"]):
 
     def get(self, key: bytes, *, revision: int = 0) -> KeyRecord | None:
         records = self._call("get", {"key": key, "revision": revision}).items
-        return _record(records[0]) if records else None
+        return record_from_login(records[0]) if records else None
 
     def put(self, key: bytes, value: bytes) -> int:
         """Returns the new revision."""
@@ -63,7 +51,7 @@ class LoginKeys(AbstractContextManager["LoginKeys"]):
         left = limit
         while True:
             page = self._call("list", {"key": prefix, "start": start, "limit": left, "values": with_values})
-            yield from map(_record, page.items)
+            yield from map(record_from_login, page.items)
             start = b64decode(page.result["next"])
             if limit:
                 left -= len(page.items)
@@ -78,7 +66,7 @@ class LoginKeys(AbstractContextManager["LoginKeys"]):
             page = self._call("history", {"key": key, "start": start, "prefix": is_prefix})
             for item in page.items:
                 stamps = {name: b64decode(item[name]) for name in ("by", "deleted_by")}
-                yield item | stamps | {"record": _record(item["record"])}
+                yield item | stamps | {"record": record_from_login(item["record"])}
             hidden += page.result["hidden"]
             if not (start := b64decode(page.result["next"])):
                 break
@@ -110,17 +98,3 @@ def _note_hidden(what: str, count: int) -> None:
     if count:
         flush()
         click.echo(f"note: {what} left out: {count}; they need sudo on keys/KEY in a policy", err=True)
-
-
-def _record(found: _Described) -> KeyRecord:
-    value = found.get("value")
-    return KeyRecord(
-        b64decode(found["key"]),
-        None if value is None else b64decode(value),
-        found.get("size"),
-        found.get("create_revision", 0),
-        found.get("mod_revision", 0),
-        found.get("version", 0),
-        found.get("lease", 0),
-        {"mtime": found.get("mtime_ns")},
-    )

@@ -5,7 +5,8 @@ from typing import Any, Final
 
 import click
 
-from aspenfs.client.connection import ControlClient, KeyRecord
+from aspenfs.client.connection import ControlClient
+from aspenfs.client.key_record import WIRE_KEY, record_from_wire, record_json
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import (
     Failure,
@@ -27,7 +28,6 @@ from aspenfs.features.kv.cli.kv import (
     last_values,
     member_only,
     note_end_of_undo,
-    record_json,
 )
 from aspenfs.state_machine.attribution import NOT_RECORDED, label_of, time_of_write, writer_in
 from aspenfs.state_machine.types import prefix_end
@@ -79,7 +79,7 @@ def history(
         else:
             values = client.history(start, is_prefix=prefix)
         lacks_writer = False
-        for name, items in groupby(values, lambda item: item["record"][0]):
+        for name, items in groupby(values, lambda item: item["record"][WIRE_KEY]):
             if not (as_json or count):
                 print_bytes(
                     [_LINE.format("REVISION", "WRITTEN", "STATE", "SIZE", "VALUE", "WRITER").encode()]
@@ -109,7 +109,7 @@ def _not_found(start: bytes, *, prefix: bool) -> Failure:
 
 
 def _print_value(item: dict[str, Any], state: str, *, as_json: bool) -> None:
-    record = KeyRecord(*item["record"][:8])
+    record = record_from_wire(item["record"])
     writer = writer_in(item.get("by", b""))  # a daemon before 0.7.0 sends none
     deleter = writer_in(item.get("deleted_by", b""))
     written_ns = time_of_write(item.get("by", b""), record.mtime_ns or 0)

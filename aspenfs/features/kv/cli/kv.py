@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from aspenfs import errors
-from aspenfs.client.connection import ControlClient, KeyRecord
+from aspenfs.client.connection import ControlClient
+from aspenfs.client.key_record import KeyRecord, record_from_wire, record_json
 from aspenfs.console.options import GlobalOptions, LazyGroup, json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,
@@ -30,7 +31,6 @@ from aspenfs.console.output import (
     local_time,
     print_bytes,
     print_json,
-    utc,
 )
 from aspenfs.console.path_types import Use
 from aspenfs.console.progress import ProgressReporter
@@ -211,27 +211,11 @@ def value_bytes(argument: str | None, file: str | None) -> bytes:
         ) from None
 
 
-def record_json(record: KeyRecord) -> dict[str, Any]:
-    """Returns a record in the form that every `--json` of `aspen kv` prints."""
-    body: dict[str, Any] = json_bytes("key", record.key)
-    if record.value is not None:
-        body |= json_bytes("value", record.value)
-    if record.size is not None:
-        body["size"] = record.size
-    body |= {
-        "create_revision": record.create_revision,
-        "mod_revision": record.mod_revision,
-        "version": record.version,
-        "lease": record.lease,
-    }
-    if record.mtime_ns is not None:
-        body["mtime"] = utc(record.mtime_ns)
-    return body
-
-
 def last_values(client: ControlClient, start: bytes, end: bytes) -> Iterator[tuple[KeyRecord, int]]:
     """Yields the values of the keys in [start, end), each with the revision at which it has ended, or 0."""
-    return ((KeyRecord(*value["record"][:8]), value["ended"]) for value in history_items(client, start, end))
+    return (
+        (record_from_wire(value["record"]), value["ended"]) for value in history_items(client, start, end)
+    )
 
 
 def history_items(client: ControlClient, start: bytes, end: bytes) -> Iterator[dict[str, Any]]:

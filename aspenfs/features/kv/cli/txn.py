@@ -9,6 +9,7 @@ from collections.abc import Sequence
 import click
 
 from aspenfs import errors
+from aspenfs.client.key_record import record_json
 from aspenfs.client.keys import TxnResult, txn_result
 from aspenfs.console.command_context import with_advice
 from aspenfs.console.options import GlobalOptions, json_option
@@ -23,7 +24,6 @@ from aspenfs.console.output import (
 )
 from aspenfs.console.path_types import Use
 from aspenfs.features.kv.cli.completion import KeyParam
-from aspenfs.features.kv.cli.kv import record_json
 from aspenfs.features.kv.cli.txn_parser import Body, parse
 from aspenfs.host import user_files
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX

@@ -1,10 +1,10 @@
 """The methods `kv.*` and `lease.*` of the control socket: checks requests, calls the store, and encodes the
 results.
 
-It defines the wire form of compares, operations and records (`docs/dev/design/control-socket.md`). Clients
-see user keys only; in the store these have the prefix `k/`. Every write waits until it is committed, and
-every read for a barrier. Long results are sent in pages that fit a frame, and other tasks run between two
-pages.
+It defines the wire form of compares and operations (`docs/dev/design/control-socket.md`); that of records is
+in `client/key_record.py`. Clients see user keys only; in the store these have the prefix `k/`. Every write
+waits until it is committed, and every read for a barrier. Long results are sent in pages that fit a frame,
+and other tasks run between two pages.
 """
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 import trio
 
 from aspenfs import errors
+from aspenfs.client.key_record import WIRE_SIZE, WireRecord, wire_record
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.control.command import (
     Call,
@@ -54,8 +55,7 @@ _TARGETS = {
 }
 
 T = TypeVar("T")
-KeyRecord = tuple[bytes, Record | None]
-WireRecord = list[Any]
+StoredKey = tuple[bytes, Record | None]  # a key with its prefix `k/`, and its row if it exists
 
 
 def _spans_several_keys(params: Mapping[str, object]) -> bool:
@@ -183,29 +183,6 @@ def dedup_of(params: Mapping[str, Any], client: bytes) -> Dedup | None:
 # --- answers ---
 
 
-def _wire(key: bytes, record: Record | None, *, keys_only: bool = False) -> WireRecord:
-    """Encodes a record for the wire: [key] if the key is absent, else this list, which later versions may
-    extend:
-
-        [key, value or nil, size or nil, create revision, mod revision, version, lease, attributes]
-    """
-    user_key = key[_PREFIX_BYTES:]
-    if record is None:
-        return [user_key]
-    value = None if keys_only else record.value
-    size = None if keys_only else len(record.value)
-    return [
-        user_key,
-        value,
-        size,
-        record.create_revision,
-        record.mod_revision,
-        record.version,
-        record.lease,
-        dict(record.attributes),
-    ]
-
-
 def _count(response: Any) -> dict[str, int] | None:
     """Encodes the response of a writing operation as {count}, or None if it has none."""
     return None if response is None else {"count": int(response)}
@@ -215,14 +192,14 @@ def _txn_result(result: TxnResult, responses: list[dict[str, int] | None]) -> di
     return {"revision": result.revision, "succeeded": result.succeeded, "responses": responses}
 
 
-def pages(found: Iterable[KeyRecord], *, keys_only: bool = False) -> Iterator[list[WireRecord]]:
+def pages(found: Iterable[StoredKey], *, keys_only: bool = False) -> Iterator[list[WireRecord]]:
     """Yields records in their wire form, in lists that fit a frame. It reads no further than the page that it
     yields.
     """
     page: list[WireRecord] = []
     size = 0
     for key, record in found:
-        page.append(_wire(key, record, keys_only=keys_only))
+        page.append(wire_record(key[_PREFIX_BYTES:], record, keys_only=keys_only))
         size += len(key) + (0 if record is None or keys_only else len(record.value))
         if len(page) == CONTROL_PAGE_KEYS or size >= CONTROL_PAGE_BYTES:
             yield page
@@ -274,10 +251,10 @@ class KeyMethods:
                 is_one_revision = False
                 continue
             count += len(rows)
-            page = [_wire(key, record, keys_only=is_bare) for key, record, _ in rows]
+            page = [wire_record(key[_PREFIX_BYTES:], record, keys_only=is_bare) for key, record, _ in rows]
             if sizes_only and not keys_only:
-                for wire, row in zip(page, rows, strict=True):
-                    wire[2] = row[2]
+                for wire, (_, _, size) in zip(page, rows, strict=True):
+                    wire[WIRE_SIZE] = size
             if page:
                 await call.item({"revision": revision, "records": page})
             del rows, page  # the wait for the next one may be long
@@ -325,7 +302,7 @@ class KeyMethods:
         call.accepted()
         await self._store.committed(result.revision)
         responses: list[dict[str, int] | None] = []
-        read: dict[int, list[KeyRecord]] = {}
+        read: dict[int, list[StoredKey]] = {}
         for number, (operation, response) in enumerate(zip(ran, result.responses, strict=True)):
             if operation[0] in _READS:
                 read[number] = _found(operation, response)
@@ -520,7 +497,7 @@ class KeyChanges:
         return pages((event.key, event.record) for event in events)
 
 
-def _found(operation: Operation, response: Any) -> list[KeyRecord]:
+def _found(operation: Operation, response: Any) -> list[StoredKey]:
     if operation[0] == types.GET:
         return [] if response is None else [(operation[1], response)]
     return list(response)

@@ -17,6 +17,7 @@ import trio
 from aspenfs import errors
 from aspenfs.access.core.decision import UNRESTRICTED, decide
 from aspenfs.access.core.request import SecretsOperation
+from aspenfs.client.key_record import WIRE_ATTRIBUTES, WIRE_KEY, WIRE_MOD_REVISION
 from aspenfs.control.command import Call, Command, Cursor, Handler, ItemSubscription
 from aspenfs.control.protocol import CLIENT_ID_BYTES
 from aspenfs.events.core.envelope import StreamEvent
@@ -158,7 +159,11 @@ class _UserKeys:
             await self._check_past(access(), revision)
             judge = access()  # a new one, since modes may have changed during that wait
             shown = [
-                wire for wire in item["records"] if judge.reads_at(wire[0], wire[7], max(revision, wire[4]))
+                wire
+                for wire in item["records"]
+                if judge.reads_at(
+                    wire[WIRE_KEY], wire[WIRE_ATTRIBUTES], max(revision, wire[WIRE_MOD_REVISION])
+                )
             ]
             page = shown[: limit - result["count"]] if limit else shown
             result.update(revision=revision, count=result["count"] + len(page))

@@ -18,6 +18,7 @@ from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer
 from aspenfs.access.core.writers import token_writer
 from aspenfs.access.web.token_api import ApiExchange, check_fields, encode
+from aspenfs.client.key_record import describe_key, login_record
 from aspenfs.errors import Reason
 from aspenfs.features.kv.api import UNREADABLE, Gate, KeyRollback, KVTree, Report, no_gate, value_at
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue
@@ -335,14 +336,4 @@ def _base64(data: bytes) -> str:
 
 
 def _described(key: bytes, record: Record, *, with_value: bool) -> Fields:
-    mtime = record.attributes.get("mtime")
-    return {
-        "key": _base64(key),
-        "value": _base64(record.value) if with_value else None,
-        "size": len(record.value),
-        "create_revision": record.create_revision,
-        "mod_revision": record.mod_revision,
-        "version": record.version,
-        "lease": record.lease,
-        "mtime_ns": mtime if isinstance(mtime, int) else None,
-    }
+    return login_record(describe_key(key, record, with_value=with_value))

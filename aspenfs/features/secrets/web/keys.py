@@ -12,6 +12,7 @@ from starlette.responses import Response
 
 from aspenfs import errors
 from aspenfs.access.core.request import SecretsOperation
+from aspenfs.client.key_record import describe_key
 from aspenfs.features.kv.api import KeyRollback, KVTree, all_values, no_gate
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue
 from aspenfs.features.secrets.tree.key_names import as_bytes
@@ -78,7 +79,7 @@ class KeyPage:
             rows = [self._row(value) if self._may_read(value) else None for value in past]
             return WebPage("key_history.html", values | {"rows": rows})
         values |= {
-            "now": now and _shown(now, written_ns(now)),
+            "now": now and _shown(self._name, now, written_ns(now)),
             "is_link": now is not None and now.attributes.get(TYPE) == SYMLINK,
             "seen": revision if is_overtaken else form.get("seen", revision),
             "may_delete": self._who.may(SecretsOperation.DELETE, self._path),
@@ -91,7 +92,7 @@ class KeyPage:
         stamp = value.stamp(self._key)
         writer = writer_in(stamp)
         deleter = writer_in(value.ending.by) if value.ending else None
-        return _shown(value.record, time_of_write(stamp, value.since_ns)) | {
+        return _shown(self._name, value.record, time_of_write(stamp, value.since_ns)) | {
             "writer": label_of(writer),
             "deleter": label_of(deleter),
         }
@@ -132,14 +133,15 @@ class KeyPage:
         return "narrowed" if outcome.note and outcome.reopen else done
 
 
-def _shown(record: Record, time_ns: int) -> dict[str, Any]:
-    """`text` is None for a value that is only downloaded."""
+def _shown(name: str, row: Record, time_ns: int) -> dict[str, Any]:
+    """Returns one value of a key for a template. `text` is None for a value that is only downloaded."""
     text = None
-    value = record.value
+    value = row.value
     if len(value) <= EDITED_BYTES_MAX and not _BINARY.search(value):
         with suppress(UnicodeDecodeError):
             text = value.decode()
-    return {"revision": record.mod_revision, "time": time_ns / 1e9, "size": len(value), "text": text}
+    record = describe_key(as_bytes(name), row, with_value=False)
+    return {"record": record, "time": time_ns / 1e9, "text": text}
 
 
 def with_line_ends(typed: bytes, former: bytes) -> bytes:

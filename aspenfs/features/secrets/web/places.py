@@ -12,6 +12,7 @@ from aspenfs.access.core.decision import decide
 from aspenfs.access.core.request import JSON, ExactPath, SecretsEngine, SecretsOperation
 from aspenfs.access.core.router import Authorizer
 from aspenfs.access.core.writers import token_writer
+from aspenfs.client.key_record import describe_key
 from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.kv.rows import METADATA, RAW, SecretValue, check_path
 from aspenfs.features.secrets.core.kv.unversioned import UnversionedEngine
@@ -20,6 +21,7 @@ from aspenfs.features.secrets.core.plain_keys import PlainKeys
 from aspenfs.features.secrets.service.changes import may_find
 from aspenfs.features.secrets.tree.key_names import as_bytes, as_text
 from aspenfs.features.secrets.web.addresses import address_of
+from aspenfs.features.secrets.web.entry_facts import EntryFacts
 from aspenfs.features.site.api import Visit, no_page
 from aspenfs.limits import KEY_BYTES_MAX, KIB
 from aspenfs.state_machine.attribution import WritingAs
@@ -96,17 +98,17 @@ class SecretPlace:
         start = METADATA + self.name
         return (row[len(start) :] for row in self.versions.storage.walk(start, after=after and start + after))
 
-    async def described(self, names: Sequence[str]) -> dict[str, tuple[str, float]]:
+    async def described(self, names: Sequence[str]) -> dict[str, EntryFacts]:
         """Returns a remark and the time of the last write for secrets of this folder."""
         await self.versions.load(self.name[:-1], names)
-        remarks = {}
+        facts = {}
         for name in names:
             metadata = await self.versions.metadata(self.name + name)
             if metadata and (newest := metadata.versions.get(metadata.current)):
                 remark = f"version {metadata.current}" if self.has_versions else ""
                 is_live = newest.is_readable(self.versions.clock.time_ns())
-                remarks[name] = remark if is_live else "deleted", newest.created_ns / 1e9
-        return remarks
+                facts[name] = EntryFacts(newest.created_ns / 1e9, remark if is_live else "deleted")
+        return facts
 
 
 class KeyPlace:
@@ -141,13 +143,14 @@ class KeyPlace:
     def walk(self, after: str) -> Iterator[str]:
         return map(as_text, self._keys.walk(as_bytes(self.name), as_bytes(after)))
 
-    async def described(self, names: Sequence[str]) -> dict[str, tuple[str, float]]:
-        remarks = {}
+    async def described(self, names: Sequence[str]) -> dict[str, EntryFacts]:
+        facts = {}
         for name in names:
             await trio.lowlevel.checkpoint()  # each value may have a megabyte
-            if record := self._keys.get(self.name + name):
-                remarks[name] = f"{len(record.value):,} B", written_ns(record) / 1e9
-        return remarks
+            if row := self._keys.get(self.name + name):
+                record = describe_key(as_bytes(self.name + name), row, with_value=False)
+                facts[name] = EntryFacts(written_ns(row) / 1e9, record=record)
+        return facts
 
     def may_read(self, name: str, value: PastValue) -> bool:
         """Judges a value of a key that the visitor may read. An earlier one needs `sudo`, unless etcd's API
