@@ -81,7 +81,7 @@ def likely_meaning(tree: str, name: str, mountpoints: Iterable[str] = ()) -> Pla
 def repository_url(url: str) -> RepositoryUrl | None:
     """Parses a URL from which git clones. It drops the user and the password."""
     forms = (
-        r"(https?)://(?:[^/]*@)?([^/]+)/forge/(.+)",
+        r"(https?)://(?:[^/]*@)?([^/]+)/(?:forge/)?(.+)",
         r"(aspen)://(?:([^/]*:[^/]*)/)?(.+)",
         r"(ssh)://(?:[^/]*@)?([^/]+)/(.+)",
         r"()(?:[^/:]*@)?([^/:]+):([^/].*)",

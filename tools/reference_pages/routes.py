@@ -7,6 +7,7 @@ from aspenfs.access.core import routes as access
 from aspenfs.access.core.schema import ANY, ApiRoute, Fields
 from aspenfs.features.etcd.core.messages import METHODS
 from aspenfs.features.etcd.service.gateway import _PATHS as ETCD_PATHS
+from aspenfs.features.forge.core.short_urls import OWN_SEGMENTS
 from aspenfs.features.forge.service import self_service, tracker_rpc
 from aspenfs.features.forge.web.pages.section import _PAGES as FORGE_PAGES
 from aspenfs.features.secrets.core import plain_keys
@@ -65,6 +66,8 @@ def blocks() -> Iterator[str]:
         ("method", "path", "purpose"),
         ((verbs, f"`/forge/{{repo}}.git/{path}`", text) for verbs, path, text in _GIT),
     )
+    yield prose(f"""These paths also work without `/forge`, as [short URLs](forge.md#short-urls), unless the
+        repository's name begins with one of the site's own segments: {names(sorted(OWN_SEGMENTS))}.""")
     yield "[Pijul](../pijul.md) sends GET and POST to `/forge/{repo}/.pijul`."
     yield "## Web interface"
     pages = names(page.decode() for page in FORGE_PAGES if page)

@@ -103,7 +103,7 @@ def _labels(key: tuple[str, str, str]) -> tuple[str, str]:
 def _api_of(path: str) -> str:
     if path.startswith(("/v1/", "/api/")):
         return "vault" if path.startswith("/v1/") else "api"
-    return "git" if path.endswith(_GIT_PATHS) or ".git/info/lfs/" in path else "pages"
+    return "git" if path.endswith(_GIT_PATHS) or "/info/lfs/" in path else "pages"
 
 
 class RequestMonitor:

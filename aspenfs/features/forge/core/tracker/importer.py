@@ -651,6 +651,14 @@ class Importer(IssueStore):
         return int(number)
 
 
+def local_number(repository: Repository, source_number: int) -> int:
+    """Returns the number that an import gave to the source's item, or the same number if none did."""
+    if source_number >= NUMBER_MAX:
+        return source_number
+    row = repository.store.get(rows.IMPORT + repository.id + _ITEM + source_number.to_bytes(4))
+    return source_number if row is None else _Recorded(*unpack(row.value)).number
+
+
 def _digest(text: str) -> bytes:
     return sha256(text.encode()).digest()[:16]
 

@@ -1,6 +1,7 @@
 """Identifies the visitor and routes the requests for pages below /forge; also lists the repositories.
 
-A URL path is /forge/REPOSITORY/-/PAGE/REST. No part of a repository's name can be `-`.
+A URL path is /forge/REPOSITORY/-/PAGE/REST. No part of a repository's name can be `-`. Paths that belong to
+no section are taken for short URLs, which lack /forge.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -15,9 +16,10 @@ from starlette.responses import RedirectResponse, Response
 
 from aspenfs import errors
 from aspenfs.access.core.router import Authorizer
-from aspenfs.features.forge.core.names import HEADS, TAGS, check_repository
+from aspenfs.features.forge.core.names import HEADS, SUFFIX, TAGS, check_repository
 from aspenfs.features.forge.core.policy import PIJUL
 from aspenfs.features.forge.core.ports import ANONYMOUS
+from aspenfs.features.forge.core.short_urls import may_be_short_url
 from aspenfs.features.forge.core.tracker.items import ISSUE, PATCH
 from aspenfs.features.forge.pijul import page as pijul_page
 from aspenfs.features.forge.service.context import ForgeService
@@ -27,6 +29,7 @@ from aspenfs.features.forge.web.pages import (
     archives,
     commits,
     files,
+    gitea_links,
     items,
     search,
     settings,
@@ -52,6 +55,7 @@ _PAGES: Final[Mapping[bytes, Callable[[RepositoryVisit], Awaitable[WebPage | Res
     b"settings": settings.answer,
     b"issues": partial(items.answer, ISSUE),
     b"patches": partial(items.answer, PATCH),
+    b"imported": gitea_links.imported_item,
 }
 
 
@@ -66,6 +70,7 @@ def add_to(site: Site, service: ForgeService) -> None:
         SiteSection("waiting", "For me", package, for_me, shows=lambda who: who.may_reach("forge"), rank=20)
     )
     site.add(SiteSection("account", "", package, partial(_account, service)))
+    site.other_pages = partial(_answer_short_url, service)
 
 
 def _is_of_use(service: ForgeService, who: Authorizer) -> bool:
@@ -134,14 +139,35 @@ async def _answer(service: ForgeService, visit: Visit) -> WebPage | Response:
     return await handler(RepositoryVisit(visit, visitor, repository, rest))
 
 
-def _go_import(visit: Visit, visitor: authentication.Visitor, path: str) -> WebPage:
+async def _answer_short_url(service: ForgeService, visit: Visit) -> WebPage | Response:
+    path = visit.path.decode(errors="replace")
+    if visit.is_post or not may_be_short_url(path):
+        raise no_page()
+    if visit.query.get("go-get") == "1" and "/-/" not in path:
+        # A redirect would not do: Go refuses an answer whose prefix is not that of its import path.
+        return _go_import(visit, await _identify(service, visit), path, is_short=True)
+    return gitea_links.redirect_to_forge(visit)
+
+
+def _go_import(
+    visit: Visit, visitor: authentication.Visitor, path: str, *, is_short: bool = False
+) -> WebPage:
     """Tells `go get` which repository has the package at `path` (https://go.dev/ref/mod#vcs-find)."""
     name = path
     for prefix in accumulate(path[:NAME_BYTES_MAX].split("/"), "{}/{}".format):
         with suppress(errors.NotFound):
             if visitor.may_read(visitor.service.forge.follow(prefix)):
                 name = prefix  # the longest, since a former name may be a folder by now
-    return WebPage("go_import.html", {"name": name, "repository": visitor.find(name).settings.name})
+    present_name = visitor.find(name).settings.name
+    if is_short:
+        # The clone URL is Gitea's too, since git's `insteadOf` and credentials may be set up for that one.
+        import_path = name
+        clone_path = name.removesuffix(SUFFIX)
+    else:
+        import_path = f"forge/{name}"
+        clone_path = f"forge/{present_name}"
+    values = {"import_path": import_path, "clone_path": clone_path, "repository": present_name}
+    return WebPage("go_import.html", values)
 
 
 def _to_new_name(visit: Visit, name: str, below: bytes) -> Response:

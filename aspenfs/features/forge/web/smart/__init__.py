@@ -1,4 +1,4 @@
-"""Git's smart protocol over HTTP, below /forge/NAME.git/.
+"""Git's smart protocol over HTTP, below /forge/NAME.git/ and /NAME.git/.
 
 It serves clones, fetches and pushes, and takes check results from CI systems. Start with `router.py`.
 """

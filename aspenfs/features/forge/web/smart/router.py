@@ -1,4 +1,7 @@
-"""The routes of git and Pijul below /forge/. They authenticate, find the repository, and map errors."""
+"""The routes of git and Pijul below /forge/. They authenticate, find the repository, and map errors.
+
+The same routes answer the short URLs, which lack /forge/, so both spellings share all checks and limits.
+"""
 
 import json
 from collections.abc import Awaitable, Callable
@@ -12,6 +15,7 @@ from aspenfs.access.web.envelope import status_of
 from aspenfs.features.forge.core.names import check_repository
 from aspenfs.features.forge.core.policy import GIT, PIJUL
 from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.short_urls import may_be_short_url
 from aspenfs.features.forge.service.context import ForgeService
 from aspenfs.features.forge.web import authentication
 from aspenfs.features.forge.web.smart import checks, lfs, receive_pack, upload_pack
@@ -63,18 +67,23 @@ def routes(service: ForgeService) -> list[BaseRoute]:
             )
             for name, server in servers.items()
         ),
-        _Route(_BASE + ".git/info/lfs/{rest:path}", _Endpoint(service, lfs.answer)),
+        _Route(_BASE + "/info/lfs/{rest:path}", _Endpoint(service, lfs.answer)),
         _Route(_BASE + ".git/checks/{commit}", _Endpoint(service, checks.answer), methods=["GET", "POST"]),
     ]
 
 
 class _Route(Route):
-    """A route that never matches a path with /-/, so a file named like a git endpoint still gets its web
-    page.
-    """
+    """A route below /forge/ that also matches the short URL of its path."""
 
     def matches(self, scope: Scope) -> tuple[Match, Scope]:
-        return (Match.NONE, {}) if "/-/" in scope["path"] else super().matches(scope)
+        path = scope["path"]
+        if "/-/" in path:  # a file that is named like a git endpoint still gets its web page
+            return Match.NONE, {}
+        if may_be_short_url(path.removeprefix("/")):
+            # Only a copy changes. The links in an answer of Git LFS keep the client's spelling, for which
+            # it has its credentials.
+            scope = {**scope, "path": f"/forge{path}"}
+        return super().matches(scope)
 
 
 class _Endpoint:
