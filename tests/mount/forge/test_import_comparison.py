@@ -79,6 +79,33 @@ def test_hidden_issues_fail_the_import_and_each_other_loss_is_named(mount, gitea
     assert "comments of #1 that it does not list (1)" in said
 
 
+def test_events_behind_an_empty_page_of_the_timeline_arrive(mount, gitea):
+    aspen, source = Aspen(mount.state), gitea.root / "ann/app.git"
+    base = git(source, "rev-parse", "HEAD")
+    git(source, "update-ref", "refs/pull/1/head", commit(source, "f", "new\n"))
+    pull = {"state": "closed", "merged": False, "merge_base": base, "base": {"ref": "main"}, "head": {}}
+    dismissal = written(8, "cy", "It breaks the backups", 2, type="dismiss_review", review_id=1)
+    gitea.answers |= {
+        "/issues": [issue(1, "Pull", pull_request={"merged": False}, state="closed")],
+        "/issues/1/timeline": [None, None, dismissal, written(9, "dee", "", 3, type="close")],
+        "/pulls/1": pull,
+        "/pulls/1/reviews": [written(1, "bob", "", state="APPROVED", dismissed=True, comments_count=2)],
+        "/pulls/1/reviews/1/comments": [written(at, "bob", "Here", path="f", position=1) for at in (2, 3)],
+    }
+    aspen(f"forge import {gitea.url} paged --gitea")
+    shown = aspen("patch show paged 1 --json")
+    assert "It breaks the backups" in shown
+    assert "gitea:dee" in shown
+
+
+def test_an_import_warns_of_a_name_that_the_sites_own_routes_hide(mount, gitea):
+    aspen, warning = Aspen(mount.state), "note: URLs of keys/{} without /forge/ do not work here"
+    assert warning.format("app") in aspen(f"forge import {gitea.url} keys/app.git --gitea")
+    assert warning.format("plain") in aspen(f"forge import {gitea.root}/ann/app.git keys/plain")
+    assert "URLs" not in aspen(f"forge import {gitea.url} keyring/app --gitea")
+    assert "URLs" not in aspen(f"forge import {gitea.root}/ann/app.git keyring/plain")
+
+
 def test_review_comments_are_compared_until_all_have_arrived(mount, gitea):
     aspen, source = Aspen(mount.state), gitea.root / "ann/app.git"
     base = git(source, "rev-parse", "HEAD")

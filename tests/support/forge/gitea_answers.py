@@ -94,8 +94,9 @@ class _Handler(BaseHTTPRequestHandler):
             self._git(path, query)
         elif (server.needs_sign_in and not secret) or key not in server.answers:
             self._send({"message": "not found"}, 404)
-        elif isinstance(found := server.answers[key], list) and "page" in query:
-            start = (int(dict(parse_qsl(query))["page"]) - 1) * PAGE
+        elif isinstance(found := server.answers[key], list) and ("page" in query or "timeline" in key):
+            # Releases after 1.25 answer a timeline without `page` with its first one.
+            start = (int(dict(parse_qsl(query)).get("page", 1)) - 1) * PAGE
             self._send([*filter(None, found[start : start + PAGE])], 200, {"X-Total-Count": len(found)})
         else:
             self._send(found)

@@ -75,7 +75,8 @@ class Source:
         origin = f"{url.scheme}://{url.netloc}"
         root = "".join(f"/{part}" for part in prefix if part)
         self.name = name
-        self.address = f"{origin}{root}/{owner}/{name}.git"
+        self.url_path = f"{root}/{owner}/{name}".removeprefix("/")
+        self.address = f"{origin}/{self.url_path}.git"
         self._api = f"{root}/api/v1"
         self._attachments = f"{root}/attachments"
         self._repository = f"/repos/{owner}/{name}"
@@ -165,9 +166,25 @@ class Source:
             if (total is not None and len(seen) >= total) or (not new and is_behind_last):
                 return
 
-    def timeline(self, number: int, **query: str) -> list[Any]:
-        """Returns an item's events in one answer: with pages, Gitea gives a page's length as the total."""
-        return self.get(f"/issues/{number}/timeline?{urlencode(query)}") or []
+    def timeline(self, number: int, line_comment_count: int = 0, **query: str) -> Iterator[Any]:
+        """Yields each event of an issue or pull request once, and asks for a page only when it is needed.
+
+        Gitea cuts a page, drops the comments on lines from it, and reports what is left as the total. So
+        neither that total nor an empty page shows the end. The timeline has ended when more pages were empty
+        than the item's comments on lines can fill.
+        """
+        seen_ids: set[int] = set()
+        empty_pages_left = line_comment_count // self._page_size
+        for page_number in count(1):
+            page_query = urlencode({**query, "limit": self._page_size, "page": page_number})
+            page = self.get(f"/issues/{number}/timeline?{page_query}") or ()
+            new_events = [event for event in page if event["id"] not in seen_ids]
+            seen_ids.update(event["id"] for event in new_events)
+            yield from new_events
+            if not new_events:
+                if not empty_pages_left:
+                    return
+                empty_pages_left -= 1
 
     def download(self, uuid: str, receive: Receiver) -> None:
         """Streams an attachment to `receive`, as `HttpClient.request` does. Raises NotSupplied or Failure.

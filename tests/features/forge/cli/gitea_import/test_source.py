@@ -25,6 +25,25 @@ def test_a_list_is_read_past_empty_pages_and_repeated_entries(gitea):
     assert [one["id"] for one, _ in Source(gitea.url, None, print).listing("/list")] == [1, 2, 3, 4]
 
 
+@pytest.mark.parametrize(
+    ("events", "line_comment_count", "request_count"),
+    [
+        ([], 0, 1),
+        ([1, 2, 3], 0, 3),
+        ([1, None, None, None, 2], 3, 4),
+        ([None, None, None, None, 1, 2, None, None, 3], 6, 6),
+        ([None, 1, None, None, 2], 2, 4),  # the first is hidden for another reason, as a private reference is
+    ],
+)
+def test_a_timeline_is_read_past_as_many_empty_pages_as_its_comments_on_lines_fill(
+    gitea, events, line_comment_count, request_count
+):
+    gitea.answers["/issues/1/timeline"] = [number and {"id": number} for number in events]
+    timeline = Source(gitea.url, None, print).timeline(1, line_comment_count)
+    assert [event["id"] for event in timeline] == [number for number in events if number]
+    assert gitea.asked.count("/issues/1/timeline") == request_count
+
+
 def test_an_import_waits_as_long_as_retry_after_says(gitea, monkeypatch):
     slept, said = [], []
     monkeypatch.setattr("time.sleep", slept.append)
