@@ -1,8 +1,9 @@
 """`aspen forge import --gitea` from a real Gitea with issues, pull requests, reviews and a file in Git LFS.
 
 The first import is killed, and the second one must end with all that Gitea's API shows. Then both sides
-change and it is repeated. Last, releases and attachments are saved. It needs FUSE, git-lfs, the object store
-that `tools/test` installs, and `gitea` or `micromamba` on the PATH.
+change and it is repeated. Then releases and attachments are saved. Last, aspenfs takes over the address of
+another Gitea, and an old release must build there. It needs FUSE, git-lfs, the object store that `tools/test`
+installs, and `gitea` and `go`, or `micromamba`, on the PATH.
 """
 
 import base64
@@ -18,7 +19,7 @@ from tests.support.forge.gits import run as run_program
 from tests.support.mount.mounting import BIN
 from tests.support.waiting import wait_for
 from tools.harness.fixtures import new_mount, scratch
-from tools.stress_runs import gitea_attachments
+from tools.stress_runs import gitea_address, gitea_attachments
 from tools.stress_runs.gitea_server import Gitea
 
 # Pages of five entries, and a migration from this Gitea into itself.
@@ -32,7 +33,7 @@ LINES = [f"line {number}\n" for number in range(1, 31)]
 
 
 def add_arguments(parser):
-    pass
+    parser.add_argument("--address-only", action="store_true", help="only take over Gitea's address")
 
 
 def fill(gitea, work):
@@ -121,6 +122,13 @@ def differences(gitea, aspen, numbers):
 
 
 def run(arguments):
+    if not arguments.address_only:
+        check_import()
+    gitea_address.check()
+    print("findings: 0")
+
+
+def check_import():
     gitea, work, mount = Gitea(SETTINGS), make(scratch() / "work"), new_mount().start()
     fill(gitea, work)
     token, path = gitea.tokens["ann"], mount.mountpoint / "forge/app.git"
@@ -198,4 +206,3 @@ def run(arguments):
     mount.stop()
     secrets = ("-e", token, "-e", base64.b64encode(f"aspen:{token}".encode()).decode())
     assert run_program(mount.state, "grep", "-rlF", "-D", "skip", *secrets, ".").returncode == 1
-    print("findings: 0")

@@ -155,10 +155,13 @@ class Gitea:
         options = ("--username", user, "--token-name", secrets.token_hex(4), "--scopes", scopes, "--raw")
         return self._run("admin", "user", "generate-access-token", *options).split()[-1]
 
+    def connect(self):
+        return http.client.HTTPConnection("127.0.0.1", self.port, timeout=120)
+
     def send(self, method, path, body=None, user="ann", kind="application/json"):
         """Status and body of the answer to a request below /api/v1."""
         headers = {"Authorization": f"token {self.tokens[user]}", "Content-Type": kind}
-        with closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=120)) as connection:
+        with closing(self.connect()) as connection:
             connection.request(method, f"/api/v1{path}", body, headers)
             answer = connection.getresponse()
             return answer.status, answer.read()
