@@ -45,7 +45,7 @@ class RequestingContext:
         context.set_cipher_list(_CIPHERS)  # those of Python's `ssl`
         context.set_alpn_select_callback(
             lambda _, offered: next(
-                (one for one in protocols if one in offered), SSL.NO_OVERLAPPING_PROTOCOLS
+                (protocol for protocol in protocols if protocol in offered), SSL.NO_OVERLAPPING_PROTOCOLS
             )
         )
         # A resumed session would lack the client's intermediate certificates.
@@ -57,8 +57,8 @@ class RequestingContext:
         if for_browsers:
             context.add_client_ca(_absent_authority())
         try:
-            own, *signers = x509.load_pem_x509_certificates(chain_pem)
-            context.use_certificate(own)
+            leaf, *signers = x509.load_pem_x509_certificates(chain_pem)
+            context.use_certificate(leaf)
             for signer in signers:
                 context.add_extra_chain_cert(signer)
             context.use_privatekey(load_pem_private_key(key_pem, None))  # type: ignore[arg-type]
@@ -98,9 +98,9 @@ class RequestingSession:
         It has the name of the method of `ssl`, because trio passes on only such names.
         """
         with suppress(ValueError, x509.InvalidVersion):
-            if own := self._connection.get_peer_certificate(as_cryptography=True):
+            if leaf := self._connection.get_peer_certificate(as_cryptography=True):
                 signers = self._connection.get_peer_cert_chain(as_cryptography=True) or ()
-                return tuple(one.public_bytes(Encoding.DER) for one in (own, *signers))
+                return tuple(certificate.public_bytes(Encoding.DER) for certificate in (leaf, *signers))
         return ()
 
     def version(self) -> str:

@@ -94,7 +94,9 @@ class ConnectionLimiter:
         self.is_draining = True
         while True:
             await trio.sleep(_DRAIN_POLL_S)  # a connection may just have been accepted
-            if self._requests.value == HTTP_REQUESTS_MAX and not any(one.is_new for one in self._clients):
+            if self._requests.value == HTTP_REQUESTS_MAX and not any(
+                client.is_new for client in self._clients
+            ):
                 return
 
     def _make_room(self) -> float | None:

@@ -45,7 +45,7 @@ class BodyReader:
         a client that is still sending does not read the response.
         """
         parts: list[bytes] = []
-        size = taken = 0
+        size = reserved_bytes = 0
         refusal: AspenError | None = None
         try:
             with trio.move_on_after(HTTP_JSON_S):
@@ -55,20 +55,20 @@ class BodyReader:
                     if refusal is None:
                         parts.append(part)
                         if size > HTTP_SMALL_BODY_BYTES:
-                            taken += len(part)
+                            reserved_bytes += len(part)
                             self._room -= len(part)
                             refusal = self._refusal(size)
                         if refusal is not None:
                             parts.clear()
-                            self._room += taken
-                            taken = 0
+                            self._room += reserved_bytes
+                            reserved_bytes = 0
                     is_last = not message.get("more_body", False)
                     if refusal is not None and (is_last or size > HTTP_DROPPED_BYTES_MAX):
                         raise refusal
                     if is_last:
                         return b"".join(parts)
         finally:
-            self._room += taken
+            self._room += reserved_bytes
         raise HTTPException(408, "the body of the request did not come in time")
 
     def _refusal(self, size: int) -> AspenError | None:

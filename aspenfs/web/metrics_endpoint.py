@@ -53,11 +53,11 @@ async def serve(
     async def probe(request: Request) -> Response:
         checks = PROBES[request.scope["path"]]
         excluded = request.query_params.getlist("exclude")
-        found = figures() if checks else {}
+        current_figures = figures() if checks else {}
         failed = [
             f"[-]{name} failed\n"
             for name, (figure, wanted) in checks.items()
-            if name not in excluded and bool(found.get(figure)) != wanted
+            if name not in excluded and bool(current_figures.get(figure)) != wanted
         ]
         return PlainTextResponse("".join(failed) or "ok\n", 503 if failed else 200)
 

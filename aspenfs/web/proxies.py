@@ -16,7 +16,7 @@ _WITH_PORT: Final = re.compile(r"\[(.+)\](?::\d+)?|([\d.]+):\d+")  # as some loa
 
 class TrustedProxies:
     def __init__(self, ranges: Sequence[str]) -> None:
-        self._ranges = [ip_network(one) for one in ranges]
+        self._ranges = [ip_network(cidr) for cidr in ranges]
 
     def caller(self, peer: HttpPeer, headers: Iterable[tuple[bytes, bytes]]) -> HttpPeer:
         """Returns who has sent a request through the connection of `peer`. A proxy's certificate is not its
@@ -24,13 +24,13 @@ class TrustedProxies:
         """
         lines = [value.decode("latin-1") for name, value in headers if name == b"x-forwarded-for"]
         entries = [entry.strip() for line in lines for entry in line.split(",")]
-        while entries and peer.remote and any(_address(peer.remote) in one for one in self._ranges):
+        while entries and peer.remote and any(_address(peer.remote) in network for network in self._ranges):
             peer = HttpPeer(remote=str(_address(entries.pop())))
         return peer
 
 
 def _address(text: str) -> IPv4Address | IPv6Address:
-    if found := _WITH_PORT.fullmatch(text):
-        text = found[1] or found[2]
+    if matched := _WITH_PORT.fullmatch(text):
+        text = matched[1] or matched[2]
     address = ip_address(text.partition("%")[0])
     return getattr(address, "ipv4_mapped", None) or address

@@ -131,14 +131,14 @@ class HttpServer:
         assert certificate is not None or address.is_loopback or name == "metrics"  # which takes no token
         ports = ports or Ports()
         try:
-            found = await trio.socket.getaddrinfo(
+            resolved = await trio.socket.getaddrinfo(
                 address.host or None, address.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
             )
             service = name or ("http" if certificate is None else "https")
-            bound = ports.bind(((one[0], one[4]) for one in found), service=service)
+            bound = ports.bind(((info[0], info[4]) for info in resolved), service=service)
         except OSError as error:
             raise Busy(f"cannot serve {name or 'HTTP'} on {where}: {error.strerror or error}") from error
-        listeners = [trio.SocketListener(trio.socket.from_stdlib_socket(one)) for one in bound]
+        listeners = [trio.SocketListener(trio.socket.from_stdlib_socket(sock)) for sock in bound]
         task_status.started(listeners[0].socket.getsockname()[1])
         async with trio.open_nursery() as nursery:
             if certificate is not None:
@@ -157,7 +157,7 @@ class HttpServer:
         """Returns (cause, advice) for `aspen status` for each address at which clients recently had
         to wait.
         """
-        found = []
+        findings = []
         for address in self._addresses:
             if address.was_crowded:
                 advice = "spread the clients over more nodes, or find those that transfer slowly"
@@ -166,12 +166,12 @@ class HttpServer:
                         f"the limit on open files allows only {address.limit} connections: raise it "
                         "(ulimit -Hn, LimitNOFILE=) and mount again"
                     )
-                found.append(
+                findings.append(
                     conditions.HTTP_CROWDED(
                         f"HTTP clients have had to wait at the {address.name} address", advice
                     )
                 )
-        return found
+        return findings
 
     async def _serve(
         self,
@@ -257,8 +257,8 @@ async def _next_client(
 
 
 def _local_peer(stream: trio.SocketStream) -> HttpPeer:
-    found = stream.socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    pid, uid, gid = _CREDENTIALS.unpack(found)
+    credentials = stream.socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    pid, uid, gid = _CREDENTIALS.unpack(credentials)
     if uid not in (0, os.geteuid()):  # should be impossible, because the socket's mode is 0600
         raise trio.ClosedResourceError
     return HttpPeer(uid=uid, gid=gid, pid=pid)

@@ -134,22 +134,22 @@ def _call_for_completion(context: click.Context, method: str, **params: Any) -> 
 
 def complete_repository(context: click.Context, param: click.Parameter, typed: str) -> list[str]:
     return [
-        one["name"]
-        for one in _call_for_completion(context, "forge.list").result
-        if one["name"].startswith(typed)
+        repository["name"]
+        for repository in _call_for_completion(context, "forge.list").result
+        if repository["name"].startswith(typed)
     ]
 
 
 def _complete_number(context: click.Context, param: click.Parameter, typed: str) -> list[CompletionItem]:
     is_closed = context.command.name == "reopen" and "thread" not in {
-        one.name for one in context.command.params
+        option.name for option in context.command.params
     }
     state = "closed" if is_closed else "open"
     if context.command.name == "revert":
         state = "merged"
     name = context.params.get("repo")
-    found = _call_for_completion(
+    listed = _call_for_completion(
         context, "tracker.list", name=name, kind=_kind(context), state=state, limit=500
     ).items
-    offers = [CompletionItem(str(one["number"]), help=safe(one["title"])) for one in found]
+    offers = [CompletionItem(str(entry["number"]), help=safe(entry["title"])) for entry in listed]
     return [offer for offer in offers if offer.value.startswith(typed)]

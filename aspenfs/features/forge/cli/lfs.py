@@ -37,7 +37,7 @@ def copy_objects(
         return output
 
     def lacking(wanted: Sequence[Pointer]) -> list[Pointer]:
-        return [one for one in wanted if not _is_object(Path(path), one)]
+        return [pointer for pointer in wanted if not _is_object(Path(path), pointer)]
 
     def copy(address: str, variables: Mapping[str, str]) -> None:
         for group in copying.groups(wanted):

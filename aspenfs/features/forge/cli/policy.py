@@ -29,16 +29,16 @@ def policy(asking: TrackerClient, file: IO[bytes] | None) -> None:
     A rule has refs (a pattern), and any of: who, fast_forward, approvals, reviewers, checks.
     """
     text = None if file is None else read_text(file)
-    found = _ask_policy(asking, None)
+    current = _ask_policy(asking, None)
     if text is not None:
-        before = found["policy"]
-        found = _ask_policy(asking, text)
-        print_policy_removals(before, found["policy"])
-        print_removed_rules(asking.name, before, found["policy"])
+        before = current["policy"]
+        current = _ask_policy(asking, text)
+        print_policy_removals(before, current["policy"])
+        print_removed_rules(asking.name, before, current["policy"])
     if asking.as_json:
-        print_json(found["policy"])
+        print_json(current["policy"])
     else:
-        click.echo(found["text"], nl=False, color=True)
+        click.echo(current["text"], nl=False, color=True)
 
 
 def _ask_policy(asking: TrackerClient, text: str | None) -> Any:
@@ -67,11 +67,11 @@ def check(asking: TrackerClient, /, commit: str, **report: Any) -> None:
     """
     if report["state"] is None and any(report.values()):
         raise click.UsageError("a report needs CHECK and one of pending, success, failure, error")
-    found = asking.ask("checks", commit=commit, **report).result
+    checks = asking.ask("checks", commit=commit, **report).result
     if asking.as_json:
-        print_json(found)
+        print_json(checks)
         return
-    rows = [[safe(one[name]) for name in ("name", "state", "author", "url", "description")] for one in found]
+    rows = [[safe(row[name]) for name in ("name", "state", "author", "url", "description")] for row in checks]
     print_table(["CHECK", "STATE", "BY", "URL", "DESCRIPTION"], rows, empty="no results")
 
 
@@ -97,23 +97,23 @@ def reflog(asking: TrackerClient, ref: str, limit: int) -> None:
     Readers see branches and tags. Root on a member sees all refs, and the accessors of tokens.
     """
     if asking.settings.has_node or uses_own_node(asking.settings):  # it comes before $ASPEN_ADDRESS
-        found = replace(asking, is_local=True).ask("reflog", ref=os.fsencode(ref), limit=limit).items
+        changes = replace(asking, is_local=True).ask("reflog", ref=os.fsencode(ref), limit=limit).items
     else:
-        found = asking.ask("reflog", ref=ref, limit=limit).items
+        changes = asking.ask("reflog", ref=ref, limit=limit).items
     if asking.as_json:
-        print_json(found)
+        print_json(changes)
         return
     rows = [
         [
-            local_time(one["time_ns"]),
-            one["user"],
-            one["host"] or "-",
-            one["ref"],
-            _value(one["old"]),
-            _value(one["new"]),
-            one["token"] or "-",
+            local_time(change["time_ns"]),
+            change["user"],
+            change["host"] or "-",
+            change["ref"],
+            _value(change["old"]),
+            _value(change["new"]),
+            change["token"] or "-",
         ]
-        for one in found
+        for change in changes
     ]
     head = ["WHEN", "USER", "HOST", "REF", "OLD", "NEW", "ACCESSOR"]
     print_table(head, [list(map(safe, row)) for row in rows], empty="no changes")

@@ -52,10 +52,10 @@ def _from_origin(context: click.Context, following: str) -> str:
     import subprocess  # imported late, like the others below: a plain name needs none of them
 
     try:
-        found = subprocess.run(["git", "remote", "get-url", "origin"], capture_output=True, check=True)
+        remote = subprocess.run(["git", "remote", "get-url", "origin"], capture_output=True, check=True)
     except (OSError, subprocess.CalledProcessError):
         raise click.UsageError(f"{_MISSING} This directory is in no clone with an origin.", context) from None
-    name = _name_at(context.obj, os.fsdecode(found.stdout).strip())
+    name = _name_at(context.obj, os.fsdecode(remote.stdout).strip())
     if not name:
         cause = "This clone's origin is not known to be in the cluster that the command addresses."
         raise click.UsageError(f"{_MISSING} {cause}", context)
@@ -81,7 +81,7 @@ def _name_at(settings: GlobalOptions, address: str) -> str:
             of_git = find_node(os.environ, os.geteuid(), None)
             is_ours = login_in_use(settings) is None and of_git.path == settings.directory.path
         elif url.scheme == "ssh":
-            hosts = {urlsplit(one).hostname for one in addressed.urls(settings)}
+            hosts = {urlsplit(member_url).hostname for member_url in addressed.urls(settings)}
             is_ours = url.server.partition(":")[0].lower() in hosts
         else:
             origin = saved_logins.origin(f"{'http' if url.scheme == 'http' else 'https'}://{url.server}")

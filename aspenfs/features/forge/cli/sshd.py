@@ -79,7 +79,7 @@ def sshd(settings: GlobalOptions, account: str, authority: str, host: str, url: 
     relay = f"{python} -I -m aspenfs.cli.git_shell {served['socket']} {served['uid']}"
     click.echo(_LINES.format(account=account, relay=relay))
     for place in (Path(python).parent, Path(__file__).parent):
-        if closed := [one for one in (place, *place.parents) if _is_closed(one, user)]:
+        if closed := [folder for folder in (place, *place.parents) if _is_closed(folder, user)]:
             click.echo(
                 f"aspen: {account} may be unable to run aspenfs: it cannot enter {closed[-1]}", err=True
             )
@@ -101,7 +101,7 @@ def _account(name: str) -> pwd.struct_passwd:
 
 
 def _is_closed(directory: Path, user: pwd.struct_passwd) -> bool:
-    found = directory.stat()
-    return not found.st_mode & (
-        0o100 if found.st_uid == user.pw_uid else 0o010 if found.st_gid == user.pw_gid else 1
+    status = directory.stat()
+    return not status.st_mode & (
+        0o100 if status.st_uid == user.pw_uid else 0o010 if status.st_gid == user.pw_gid else 1
     )

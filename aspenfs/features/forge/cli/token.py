@@ -56,16 +56,16 @@ def token(
         raise click.BadParameter(HOLDER_RULE, param_hint="NAME")
     with failures():
         wanted = NamedToken(name, reads, writes, checks, ttl)
-        made = None
+        created = None
     with unless_older(*LACKS_METHOD), failures(), settings.client() as client:
-        made = client.call_once(
+        created = client.call_once(
             "forge.token", name=name, read=reads, write=writes, checks=checks, ttl=ttl
         ).result
-        for warning in made["warnings"]:
+        for warning in created["warnings"]:
             click.echo(f"aspen: {warning}", err=True)
-    if made is None:
-        *_, made = [ask(settings, "update", path, data) for path, data in wanted.requests.items()]
-    auth = made["auth"]
+    if created is None:
+        *_, created = [ask(settings, "update", path, data) for path, data in wanted.requests.items()]
+    auth = created["auth"]
     policy = wanted.policy
     secret = auth["client_token"]
     accessor = auth["accessor"]

@@ -17,10 +17,10 @@ from aspenfs.features.forge.service.context import ForgeService
 
 
 async def _begin(importer: Importer, call: Call) -> dict[str, Any]:
-    given = call.params
-    await importer.begin(given["identity"], given["address"], given["last_number"], adopt=given["adopt"])
+    params = call.params
+    await importer.begin(params["identity"], params["address"], params["last_number"], adopt=params["adopt"])
     former = importer.people()
-    for login, name in given["people"].items():
+    for login, name in params["people"].items():
         if former.get(login) != name:
             await importer.remember(login, name)
     for page in importer.stamps():
@@ -42,8 +42,8 @@ async def _item(importer: Importer, call: Call) -> dict[str, Any]:
 async def _entries(importer: Importer, call: Call) -> dict[str, Any]:
     for entry in call.params["entries"]:
         await importer.import_entry(call.params["number"], SourceEntry(*entry))
-    if "is_draft" in (given := call.params):
-        await importer.import_review_state(given["number"], bool(given["is_draft"]), given["reviewers"])
+    if "is_draft" in (params := call.params):
+        await importer.import_review_state(params["number"], bool(params["is_draft"]), params["reviewers"])
     return {}
 
 
@@ -57,8 +57,10 @@ async def _stored(importer: Importer, call: Call) -> dict[str, Any]:
 
 
 async def _deleted(importer: Importer, call: Call) -> dict[str, Any]:
-    given = call.params
-    return {"comments": await importer.deleted_comments(given["number"], given["keys"], prune=given["prune"])}
+    params = call.params
+    return {
+        "comments": await importer.deleted_comments(params["number"], params["keys"], prune=params["prune"])
+    }
 
 
 async def _prune(importer: Importer, call: Call) -> dict[str, Any]:
@@ -71,7 +73,7 @@ async def _prune(importer: Importer, call: Call) -> dict[str, Any]:
 
 async def _settings(service: ForgeService, importer: Importer, call: Call) -> dict[str, Any]:
     repository = importer.repository
-    given = call.params
+    params = call.params
 
     def local(name: str) -> str:
         if name == "branch":
@@ -81,18 +83,18 @@ async def _settings(service: ForgeService, importer: Importer, call: Call) -> di
         return " ".join(repository.settings.readers) if name == "readers" else repository.settings.description
 
     async def change(name: str) -> None:
-        if name == "readers" and given[name]:  # an import closes a repository, and never opens one
+        if name == "readers" and params[name]:  # an import closes a repository, and never opens one
             return
         try:
-            await service.forge.change(given["name"], service.people.who(call.uid), **{name: given[name]})
+            await service.forge.change(params["name"], service.people.who(call.uid), **{name: params[name]})
         except (errors.NotPermitted, errors.InvalidArgument) as error:
             importer.notes.append(f"the new {name} of the repository: {error}")
         else:
             followed.append(name)
 
     followed: list[str] = []
-    for name in sorted(given.keys() & {"readers", "description", "branch"}):
-        value = " ".join(given[name]) if name == "readers" else given[name]
+    for name in sorted(params.keys() & {"readers", "description", "branch"}):
+        value = " ".join(params[name]) if name == "readers" else params[name]
         await importer.import_setting(name, value, partial(local, name), partial(change, name))
     return {"followed": followed}
 

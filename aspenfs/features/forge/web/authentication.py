@@ -322,7 +322,7 @@ async def admitted(service: ForgeService, authorizer: Authorizer, accessor: str)
         return Visitor(
             service, ROOT_USER._replace(host=host, token=accessor, subject=authorizer.subject), authorizer
         )
-    own = await _holder(service, identity)
+    holder = await _holder(service, identity)
     person = identity.person
     policies = (*identity.policies, *person.policies)
     groups = [POLICY_GROUP + policy for policy in policies]
@@ -330,9 +330,9 @@ async def admitted(service: ForgeService, authorizer: Authorizer, accessor: str)
         rules = await service.secrets.opened().policies.rules_of(ADMINISTRATORS)
         if makes_administrators(rules):
             groups.append(ADMINISTRATOR)
-    who = own._replace(
+    who = holder._replace(
         uid=NO_UID,
-        names=own.names.union(["*"], groups),
+        names=holder.names.union(["*"], groups),
         host=host,
         token=accessor,
         former_names=service.people.former_names,

@@ -36,13 +36,13 @@ async def _answer(site: Site, visit: Visit) -> WebPage:
         )
     except (errors.NotFound, errors.InvalidArgument) as error:
         return WebPage("audit.html", {"result": None}).refused(error)
-    found = [json.loads(text) for page in items for text in page]
-    found.sort(key=lambda one: (one["time"], one["record"]), reverse=True)
-    after = found[ROWS - 1]["time"] if len(found) > ROWS else ""
-    accounts = await site.account_names(found)
+    records = [json.loads(text) for page in items for text in page]
+    records.sort(key=lambda record: (record["time"], record["record"]), reverse=True)
+    after = records[ROWS - 1]["time"] if len(records) > ROWS else ""
+    accounts = await site.account_names(records)
     labels = people_labels(result)
     opened = site.opened()
-    shown = [record for record in found if record["time"] >= after]
+    shown = [record for record in records if record["time"] >= after]
     rows = []
     for row in rows_of(shown, site.act_wordings, opened.identities.index.name_of, list(opened.mounts.known)):
         last = row.records[0]

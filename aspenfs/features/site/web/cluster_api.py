@@ -28,9 +28,9 @@ def route(resources: Resources) -> Route:
 def shown_conditions(conditions: Iterable[Condition], caller: Authorizer | None) -> list[dict[str, object]]:
     """Returns the fields of each condition, with its details only if the caller may read its subject."""
     shown = []
-    for one in conditions:
-        may_read = one.subject and caller and caller.may(SecretsOperation.READ, one.subject)
-        shown.append((one if may_read else one.public()).fields())
+    for condition in conditions:
+        may_read = condition.subject and caller and caller.may(SecretsOperation.READ, condition.subject)
+        shown.append((condition if may_read else condition.public()).fields())
     return shown
 
 

@@ -45,7 +45,7 @@ def breakable(path: bytes) -> Markup:
 def ticked(message: str) -> Markup:
     """Formats a command's message: what stands between backticks becomes code."""
     parts = enumerate(re.split("`([^`]+)`", message))  # a single one may belong to a user's text
-    return Markup().join(Markup("<code>{}</code>").format(one) if at % 2 else one for at, one in parts)
+    return Markup().join(Markup("<code>{}</code>").format(part) if at % 2 else part for at, part in parts)
 
 
 def changed(query: Mapping[str, str], **fields: object) -> str:
@@ -63,7 +63,7 @@ def person(names: object) -> Markup:
     """Marks each generated name in a list of people, for `person_labels.py`. It is not for attributes."""
     marked = Markup('<bdi class="person">{}</bdi>')
     return Markup(", ").join(
-        marked.format(one) if one.startswith("entity_") else one for one in str(names).split(", ")
+        marked.format(name) if name.startswith("entity_") else name for name in str(names).split(", ")
     )
 
 

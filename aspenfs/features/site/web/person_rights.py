@@ -19,7 +19,7 @@ async def explained(opened: UnsealedCore, shown: JSON) -> JSON:
 
     A share has the `name` of a secret or folder, whether it `writes`, and `through` whom the person has it.
     """
-    held = {name for one in shown["credentials"] for name in one["policies"]} - {"default"}
+    held = {name for credential in shown["credentials"] for name in credential["policies"]} - {"default"}
     of_unix = {rule.name for rule in await opened.users.all() if rule.name.startswith(_OF_UNIX)}
     written = []
     shares: list[JSON] = []
@@ -31,7 +31,7 @@ async def explained(opened: UnsealedCore, shown: JSON) -> JSON:
             shares += await _shares_in(opened, policy, "their Unix account")
         elif not OF_ONE_TOKEN.fullmatch(policy):  # that token is among the credentials
             written.append(policy)
-    return {"policies": written, "shares": sorted(shares, key=lambda one: one["name"])}
+    return {"policies": written, "shares": sorted(shares, key=lambda share: share["name"])}
 
 
 async def _shares_in(opened: UnsealedCore, policy: str, through: str) -> list[JSON]:
@@ -45,8 +45,8 @@ async def _shares_in(opened: UnsealedCore, policy: str, through: str) -> list[JS
 
 async def _name_at(mounts: MountTable, path: str) -> str:
     """Returns secret/app/ for the path secret/data/app/* of a policy, and for its path below metadata/."""
-    if found := await mounts.find(path):
-        mount, below = found
+    if located := await mounts.find(path):
+        mount, below = located
         part, _, name = below.partition("/")
         is_versioned = mount.type == "kv" and mount.options.get("version") != "1"
         if is_versioned and part in ("data", "metadata", "undelete"):

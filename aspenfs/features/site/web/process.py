@@ -32,7 +32,7 @@ class _TemplateLoader(jinja2.PackageLoader):
 
 
 def environment(packages: Sequence[str]) -> jinja2.Environment:
-    made = jinja2.Environment(
+    templates = jinja2.Environment(
         loader=jinja2.ChoiceLoader([_TemplateLoader(package) for package in packages]),
         autoescape=True,
         undefined=jinja2.StrictUndefined,
@@ -41,8 +41,8 @@ def environment(packages: Sequence[str]) -> jinja2.Environment:
         lstrip_blocks=True,
     )
     for package in packages:
-        made.filters.update(importlib.import_module(f"{package}.filters").FILTERS)
-    return made
+        templates.filters.update(importlib.import_module(f"{package}.filters").FILTERS)
+    return templates
 
 
 def main() -> None:

@@ -69,7 +69,7 @@ class ConcealedTexts:
         if not self._texts:
             return page
         first, *rest = page.split(self._mark.encode())
-        parts = (one.partition(b".") for one in rest)
+        parts = (piece.partition(b".") for piece in rest)
         return first + b"".join(self._texts[int(index)] + after for index, _, after in parts)
 
 
@@ -154,10 +154,10 @@ class Visit:
     @property
     def page_number(self) -> int:
         """The query parameter `page`, counted from 1. Raises InvalidArgument if it is out of range."""
-        found = number(self.query, "page", 1)
-        if not 1 <= found <= PAGES_MAX:
+        page = number(self.query, "page", 1)
+        if not 1 <= page <= PAGES_MAX:
             raise errors.InvalidArgument(f"page: a number from 1 to {PAGES_MAX}")
-        return found
+        return page
 
     def paged(self, rows: Sequence[Any]) -> dict[str, Any]:
         """Returns this page's `rows` of a list, with `page` and `has_more` for the macro `pager`."""

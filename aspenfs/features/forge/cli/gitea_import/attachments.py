@@ -82,7 +82,7 @@ class AttachmentSaver:
         texts = self._save_releases(about)
         for number, issue in sorted(issues.items()):
             texts.append(_text(f"#{number}", _folder_in(issue, "description"), issue, issue.get("assets")))
-            texts += (_comment(issue, one, one.get("assets")) for one in comments[number])
+            texts += (_comment(issue, comment, comment.get("assets")) for comment in comments[number])
         pulls = [issue for _, issue in sorted(issues.items()) if issue.get("pull_request")]
         texts += self._review_texts(pulls, must_read_reviews)
         self._save_listed(texts)
@@ -97,7 +97,7 @@ class AttachmentSaver:
             releases = [release for release, _ in self._source.listing("/releases")]
         except Refused:  # they are switched off, or hidden from this account
             releases = []
-        published = sum(not one["draft"] for one in releases)
+        published = sum(not release["draft"] for release in releases)
         unlisted = max(0, about.get("release_counter", 0) - published)
         self._comparison.count("releases", 0, len(releases) + unlisted)
         if unlisted:
@@ -107,13 +107,16 @@ class AttachmentSaver:
             )
         if published == len(releases):
             self._notes.append(_HIDDEN_DRAFTS)
-        return [self._save_release(name, one) for name, one in _by_unique_name(releases, "tag_name").items()]
+        return [
+            self._save_release(name, release)
+            for name, release in _by_unique_name(releases, "tag_name").items()
+        ]
 
     def _save_release(self, name: str, release: Json) -> _Text:
         assets = release.get("assets") or ()
         # Forgejo lets a release have links to other sites among its files.
-        external = [one for one in assets if one.get("type") == "external"]
-        files = [one for one in assets if one not in external]
+        external = [asset for asset in assets if asset.get("type") == "external"]
+        files = [asset for asset in assets if asset not in external]
         text = _text(f"the release {release['tag_name']}", ("releases", name), release, files)
         self._folder.update((*text.folder, _NOTES), _release_notes(release, _names(text), external))
         self._counts["releases"] += 1
@@ -141,14 +144,14 @@ class AttachmentSaver:
             self._progress.say("listing the attachments of reviews", done, len(pulls))
             key = f"{pull['id']} {pull['updated_at']}"
             if key in former and not must_read(pull):
-                found, is_whole = former[key], True
+                pull_texts, is_whole = former[key], True
             else:
-                found, is_whole = self._read_reviews(pull)
-            texts += found
+                pull_texts, is_whole = self._read_reviews(pull)
+            texts += pull_texts
             if not is_whole:
                 refused.append(pull["number"])
             elif pull["state"] != "open":
-                cache[key] = found
+                cache[key] = pull_texts
         if cache:
             self._folder.update(_CACHE, json.dumps(cache).encode())
         if refused:
@@ -158,7 +161,7 @@ class AttachmentSaver:
     def _read_cache(self) -> dict[str, list[_Text]]:
         with suppress(ValueError, TypeError, AttributeError):  # somebody has edited it
             cache = json.loads(self._folder.read(_CACHE) or b"{}")
-            return {key: [_Text(*one) for one in texts] for key, texts in cache.items()}
+            return {key: [_Text(*fields) for fields in texts] for key, texts in cache.items()}
         return {}
 
     def _read_reviews(self, pull: Json) -> tuple[list[_Text], bool]:
@@ -172,14 +175,14 @@ class AttachmentSaver:
                 assets = []
                 is_whole = False
             texts.append(_comment(pull, comment, assets))
-        return [one for one in texts if one.assets or one.links], is_whole
+        return [text for text in texts if text.assets or text.links], is_whole
 
     def _review_comments(self, number: int) -> Iterator[Json]:
         """Yields each review as the comment in which Gitea keeps its text, and then its comments on lines."""
         path = f"/pulls/{number}/reviews"
-        for review in submitted([one for one, _ in self._source.listing(path)]):
-            if found := _COMMENT_OF_REVIEW.search(review.get("html_url") or ""):
-                yield {**review, "id": int(found[1]), "created_at": review["submitted_at"]}
+        for review in submitted([review for review, _ in self._source.listing(path)]):
+            if matched := _COMMENT_OF_REVIEW.search(review.get("html_url") or ""):
+                yield {**review, "id": int(matched[1]), "created_at": review["submitted_at"]}
             if review["comments_count"]:
                 yield from self._source.get(f"{path}/{review['id']}/comments") or ()
 
@@ -267,7 +270,7 @@ def _names(text: _Text) -> dict[str, Json]:
 def _by_unique_name(answers: Iterable[Json], field: str, reserved: str = "") -> dict[str, Json]:
     """Names each answer by a field. If several have one name, the later ones get 2-NAME, 3-NAME and so on."""
     named: dict[str, Json] = {}
-    for answer in sorted(answers, key=lambda one: one["id"]):
+    for answer in sorted(answers, key=lambda entry: entry["id"]):
         name = file_name(answer[field])
         number = 1
         while name in named or name == reserved:
@@ -287,9 +290,9 @@ def _release_notes(release: Json, files: Mapping[str, Json], external: Sequence[
         "prerelease": release["prerelease"],
         "author": _login(release.get("author")),
         "date": release["published_at"],
-        "files": {name: f"/attachments/{one['uuid']}" for name, one in files.items()},
+        "files": {name: f"/attachments/{asset['uuid']}" for name, asset in files.items()},
         "external": {
-            name: one["browser_download_url"] for name, one in _by_unique_name(external, "name").items()
+            name: asset["browser_download_url"] for name, asset in _by_unique_name(external, "name").items()
         },
     }
     lines = [f"{name}: {json.dumps(value, ensure_ascii=False)}" for name, value in fields.items()]

@@ -58,8 +58,8 @@ class Comparison:
         if gaps := [number for number in range(1, max(issues, default=0)) if number not in issues]:
             self.notes.append(f"Gitea lists no {numbered(gaps)}: deleted there, or hidden")
         for kind, (type_, switch, counter) in _KINDS.items():
-            states = [one["state"] for one in issues.values() if _kind(one) == kind]
-            unlisted = max(0, min(one.get(counter, 0) for one in abouts) - states.count("open"))
+            states = [issue["state"] for issue in issues.values() if _kind(issue) == kind]
+            unlisted = max(0, min(about.get(counter, 0) for about in abouts) - states.count("open"))
             self.count(kind, 0, unlisted)
             text = f"Gitea counts {unlisted} open {kind} that it does not list"
             if not abouts[0][switch] or (kind == "issues" and abouts[0].get("external_tracker")):

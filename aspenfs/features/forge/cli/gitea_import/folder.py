@@ -82,8 +82,8 @@ class Folder:
     def sizes(self, parts: Parts) -> dict[str, int]:
         """Returns the size of each regular file in a folder by its name. A missing folder has none."""
         with _failures(self._path_of(parts)), suppress(FileNotFoundError), self._opened(parts) as folder:
-            found = {name: os.lstat(name, dir_fd=folder) for name in sorted(os.listdir(folder))}
-            return {name: one.st_size for name, one in found.items() if stat.S_ISREG(one.st_mode)}
+            statuses = {name: os.lstat(name, dir_fd=folder) for name in sorted(os.listdir(folder))}
+            return {name: status.st_size for name, status in statuses.items() if stat.S_ISREG(status.st_mode)}
         return {}
 
     def read(self, parts: Parts) -> bytes | None:

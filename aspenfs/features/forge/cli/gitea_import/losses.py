@@ -57,9 +57,9 @@ _NEVER: Final = (
 
 def some(names: Iterable[str]) -> str:
     """Returns the first names with commas between them, and the number of the others."""
-    found = list(names)
-    more = len(found) - _NAMES_SHOWN
-    return ", ".join(found[:_NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "")
+    all_names = list(names)
+    more = len(all_names) - _NAMES_SHOWN
+    return ", ".join(all_names[:_NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "")
 
 
 def numbered(numbers: Iterable[int]) -> str:
@@ -72,7 +72,9 @@ def _is_known(kind: str, field: str) -> bool:
 
 
 def _other_fields(kind: str, answers: Iterable[Json]) -> list[str]:
-    return sorted({name for one in answers for name in one if one[name] and not _is_known(kind, name)})
+    return sorted(
+        {name for answer in answers for name in answer if answer[name] and not _is_known(kind, name)}
+    )
 
 
 class Losses:
@@ -86,9 +88,9 @@ class Losses:
 
     def add_fields(self, kind: str, number: int, *answers: Json) -> bool:
         """Adds the fields of these answers that are set and not imported. Returns whether there are any."""
-        for field in (found := _other_fields(kind, answers)):
+        for field in (fields := _other_fields(kind, answers)):
             self.add(_WORDS.get(field, f"the field {field} of {kind}s"), number)
-        return bool(found)
+        return bool(fields)
 
     def lines(self, source: Source, about: Json, *, saves_releases: bool = False) -> Iterator[str]:
         """Yields what was collected, and the losses of the repository, whose answer is `about`."""

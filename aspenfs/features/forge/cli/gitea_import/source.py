@@ -104,7 +104,7 @@ class Source:
             pulls = [pull for pull, _ in self.listing("/pulls", state="all")]
         except Refused:
             return
-        heads = (one["head"] for one in pulls if one["head"].get("repo_id") != one["base"].get("repo_id"))
+        heads = (pull["head"] for pull in pulls if pull["head"].get("repo_id") != pull["base"].get("repo_id"))
         for name in dict.fromkeys(head["repo"]["full_name"] for head in heads if head.get("repo")):
             if re.fullmatch(r"\w[\w.-]*/[\w.-]+", name):
                 yield (address := f"{self._root}/{name}.git"), self._environment(address)
@@ -116,10 +116,10 @@ class Source:
         if self._client.proxy_url:
             settings.append((f"http.{address}.proxy", self._client.proxy_url))
         first = int(os.environ.get("GIT_CONFIG_COUNT") or 0)
-        found = {"GIT_CONFIG_COUNT": str(first + len(settings)), "GIT_TERMINAL_PROMPT": "0"}
+        variables = {"GIT_CONFIG_COUNT": str(first + len(settings)), "GIT_TERMINAL_PROMPT": "0"}
         for place, (key, value) in enumerate(settings, first):
-            found |= {f"GIT_CONFIG_KEY_{place}": key, f"GIT_CONFIG_VALUE_{place}": value}
-        return found
+            variables |= {f"GIT_CONFIG_KEY_{place}": key, f"GIT_CONFIG_VALUE_{place}": value}
+        return variables
 
     def get(self, path: str = "") -> Any:
         """Returns the JSON at `path` below the repository. Raises Refused for 403 and 404, else Failure."""
@@ -159,9 +159,9 @@ class Source:
         for number in count(1):
             wanted = urlencode({**query, "limit": self._page_size, "page": number})
             page, total = self._get(f"{self._repository}{path}?{wanted}")
-            new = [one for one in page or () if one["id"] not in seen]
-            seen.update(one["id"] for one in new)
-            yield from ((one, total) for one in new)
+            new = [entry for entry in page or () if entry["id"] not in seen]
+            seen.update(entry["id"] for entry in new)
+            yield from ((entry, total) for entry in new)
             is_behind_last = total is None or (number - 1) * self._page_size >= total
             if (total is not None and len(seen) >= total) or (not new and is_behind_last):
                 return
@@ -294,11 +294,13 @@ def _credentials(address: str, token_file: str | None) -> tuple[str, str]:
     that comes with a token.
     """
     if token_file is None and not os.environ.get(TOKEN_VARIABLE, "").strip():
-        asked = os.fsencode(f"url={address}\n\n")
+        question = os.fsencode(f"url={address}\n\n")
         never_prompt = {"GIT_TERMINAL_PROMPT": "0"}
-        lines = run_git("/", "credential", "fill", stdin=asked, environment=never_prompt, quiet=True) or b""
-        found = dict(os.fsdecode(line).partition("=")[::2] for line in lines.splitlines())
-        return found.get("username", ""), found.get("password", "")
+        lines = (
+            run_git("/", "credential", "fill", stdin=question, environment=never_prompt, quiet=True) or b""
+        )
+        credential = dict(os.fsdecode(line).partition("=")[::2] for line in lines.splitlines())
+        return credential.get("username", ""), credential.get("password", "")
     return "aspen", read_server_token(token_file, TOKEN_VARIABLE)
 
 

@@ -211,8 +211,8 @@ class Importer(IssueStore):
     def people(self) -> Mapping[str, str]:
         """Returns the names that `remember` has stored, by login."""
         start = self._start + _PERSON
-        found = self.store.range(start, kv.prefix_end(start))
-        return {key.removeprefix(start).decode(): unpack(row.value) for key, row in found}
+        people_rows = self.store.range(start, kv.prefix_end(start))
+        return {key.removeprefix(start).decode(): unpack(row.value) for key, row in people_rows}
 
     def stamps(self) -> Iterator[list[tuple[int, bytes]]]:
         """Yields pages of the source's numbers, each with the stamp that `finish` has stored."""
@@ -288,14 +288,14 @@ class Importer(IssueStore):
         async def build(plan: TxnBuilder) -> None:
             nonlocal number, is_new
             held = [await self._hold(commit) for commit, _ in source.versions]
-            found = self._read(plan, key)
-            if is_new := found is None:
+            stored = self._read(plan, key)
+            if is_new := stored is None:
                 if self.store.get(self.key(rows.ITEM, number)) is not None:
                     number = await self.take_number()
                 self._create(plan, key, source, number)
             else:
-                number = found[0]
-                self._update(plan, key, source, _Recorded(*found))
+                number = stored[0]
+                self._update(plan, key, source, _Recorded(*stored))
             plan.compares += dict.fromkeys(held)
 
         await self._commit(build)
@@ -337,7 +337,7 @@ class Importer(IssueStore):
     def _revised(self, plan: TxnBuilder, patch: TrackerItem, source: SourceItem) -> TrackerItem:
         """Returns the patch with the source's new versions, and adds the operations for its refs."""
         revisions = list(patch.revisions)
-        known = {one.commit for one in patch.revisions}
+        known = {revision.commit for revision in patch.revisions}
         for commit, time_ns in source.versions:
             if commit not in known or commit == source.versions[-1][0]:
                 revisions.append(
@@ -351,7 +351,7 @@ class Importer(IssueStore):
             if before.get(name) != commit
         ]
         plan.operations += [
-            kv.put(rows.REF + self.repository.id + one.name, one.new or b"") for one in changes
+            kv.put(rows.REF + self.repository.id + change.name, change.new or b"") for change in changes
         ]
         plan.operations += reflog.record(self.repository, changes, self._who, self._now_ns)
         return revised
@@ -415,27 +415,36 @@ class Importer(IssueStore):
         async def build(plan: TxnBuilder) -> None:
             former = self.item(self._recorded(plan, source_number)[1].number)
             key = _entry_key(source_number, "review state")
-            was_draft, asked = self._read(plan, key) or (False, ())
-            if (was_draft, {*asked}) == (is_draft, theirs) or former.state != OPEN or not former.revisions:
+            was_draft, recorded_reviewers = self._read(plan, key) or (False, ())
+            if (
+                (was_draft, {*recorded_reviewers}) == (is_draft, source_reviewers)
+                or former.state != OPEN
+                or not former.revisions
+            ):
                 return
             if self.store.level < levels.DRAFTS:
                 await self.store.require_level(levels.DRAFTS)
             local = {*former.requested_reviewers}
-            added = theirs - {*asked} - local
-            removed = ({*asked} - theirs) & local
+            added = source_reviewers - {*recorded_reviewers} - local
+            removed = ({*recorded_reviewers} - source_reviewers) & local
             item = former.with_requested_reviewers((local | added) - removed)
             if len(item.requested_reviewers) > LABELS_MAX:
                 raise errors.TooLarge(f"it would have over {LABELS_MAX} reviewers")
             changes = {"review-requested": added, "review-unrequested": removed}
-            done = {name: {"reviewers": ", ".join(sorted(some))} for name, some in changes.items() if some}
+            details_by_action = {
+                name: {"reviewers": ", ".join(sorted(names))} for name, names in changes.items() if names
+            }
             if is_draft not in (was_draft, former.is_draft):
                 item = item.with_draft(is_draft)
-                done["drafted" if is_draft else "ready"] = {}
-            if events := [ItemEvent(name, self._who.name, self._now_ns, more) for name, more in done.items()]:
+                details_by_action["drafted" if is_draft else "ready"] = {}
+            if events := [
+                ItemEvent(name, self._who.name, self._now_ns, more)
+                for name, more in details_by_action.items()
+            ]:
                 self.write(plan, former, item, events)
-            self._record(plan, key, (is_draft, sorted(theirs)))
+            self._record(plan, key, (is_draft, sorted(source_reviewers)))
 
-        theirs = {check_label("reviewer", one) for one in reviewers}
+        source_reviewers = {check_label("reviewer", name) for name in reviewers}
         try:
             await self._commit(build)
         except (errors.UpgradeNeeded, errors.TooLarge) as error:
@@ -453,9 +462,9 @@ class Importer(IssueStore):
 
     def _recorded(self, plan: TxnBuilder, source_number: int) -> tuple[bytes, _Recorded]:
         key = _ITEM + _check_number(source_number).to_bytes(4)
-        if (found := self._read(plan, key)) is None:
+        if (stored := self._read(plan, key)) is None:
             raise errors.NotFound(f"#{source_number} has not been imported")
-        return key, _Recorded(*found)
+        return key, _Recorded(*stored)
 
     # --- what the source has deleted ---
 
@@ -507,14 +516,14 @@ class Importer(IssueStore):
 
         def find() -> list[tuple[bytes, ItemComment, bool]]:
             return [
-                one
-                for one in self._imported_comments(source_number, number)
-                if one[1].text and one[0] not in kept
+                imported
+                for imported in self._imported_comments(source_number, number)
+                if imported[1].text and imported[0] not in listed_keys
             ]
 
         self.repository.settings.check_admin(self._who, "import into it")
         number = self._recorded(TxnBuilder([]), source_number)[1].number
-        kept = {_entry_key(source_number, key) for key in keys}
+        listed_keys = {_entry_key(source_number, key) for key in keys}
         for key, comment, is_unchanged in find() if prune else ():
             if is_unchanged:
                 await self._commit(partial(empty, key, comment))
@@ -638,7 +647,10 @@ class Importer(IssueStore):
             event = ItemEvent(f"thread-{action}", author, self._now_ns, {"thread": str(number)})
         else:
             number = self.thread_count(item.number) + 1
-            revision = max((one.number for one in item.revisions if one.commit == entry.commit), default=0)
+            revision = max(
+                (candidate.number for candidate in item.revisions if candidate.commit == entry.commit),
+                default=0,
+            )
             anchor = entry.anchor._replace(revision=revision)
             thread = ReviewThread(number, anchor, entry.author, entry.created_ns)
             place = {"path": printable_ref(anchor.path), "side": anchor.side, "line": str(anchor.line)}
@@ -690,8 +702,8 @@ def _checked_item(source: SourceItem) -> SourceItem:
         title=check_line("title", source.title),
         body=check_text("body", source.body),
         author=check_line("author", source.author),
-        labels=tuple(sorted({check_label("label", one) for one in source.labels})),
-        assignees=tuple(sorted({check_label("assignee", one) for one in source.assignees})),
+        labels=tuple(sorted({check_label("label", label) for label in source.labels})),
+        assignees=tuple(sorted({check_label("assignee", name) for name in source.assignees})),
     )
 
 

@@ -84,19 +84,19 @@ def pusher(visitor: Visitor, repository: Repository) -> Principal:
 
 
 async def _batch(exchange: HttpExchange, visitor: Visitor, repository: Repository) -> Json:
-    given = await _body(exchange)
-    operation = given.get("operation")
-    objects = given.get("objects")
-    transfers = given.get("transfers")
+    batch = await _body(exchange)
+    operation = batch.get("operation")
+    objects = batch.get("objects")
+    transfers = batch.get("transfers")
     if operation not in ("upload", "download"):
         raise errors.InvalidArgument("operation: must be upload or download")
-    if not isinstance(objects, list) or not all(isinstance(one, dict) for one in objects):
+    if not isinstance(objects, list) or not all(isinstance(entry, dict) for entry in objects):
         raise errors.InvalidArgument("objects: must be a list, each with oid and size")
     if len(objects) > BATCH_OBJECTS_MAX:
         raise errors.TooLarge(f"a batch may have {BATCH_OBJECTS_MAX} objects: lower lfs.transfer.batchSize")
     if transfers and not (isinstance(transfers, list) and "basic" in transfers):
         raise errors.InvalidArgument("transfers: only basic is supported")
-    if given.get("hash_algo") not in (None, "", "sha256"):
+    if batch.get("hash_algo") not in (None, "", "sha256"):
         raise errors.Conflict("hash_algo: only sha256 is supported")
     if operation == "upload":
         pusher(visitor, repository)
@@ -106,17 +106,17 @@ async def _batch(exchange: HttpExchange, visitor: Visitor, repository: Repositor
     # Behind a proxy that ends TLS. The header changes only the answer to the client that has sent it.
     scheme = "https" if request.headers.get("x-forwarded-proto") == "https" else request.scope["scheme"]
     base = f"{scheme}://{request.headers.get('host', '')[:300]}{quote(request.scope['path'])}"
-    for one in objects:
-        found: dict[str, Any] = {"oid": one.get("oid"), "size": one.get("size")}
+    for pointer in objects:
+        outcome: dict[str, Any] = {"oid": pointer.get("oid"), "size": pointer.get("size")}
         try:
-            if await needs_transfer(repository, operation, one):
-                found["actions"] = {operation: {"href": base.removesuffix("batch") + one["oid"]}}
+            if await needs_transfer(repository, operation, pointer):
+                outcome["actions"] = {operation: {"href": base.removesuffix("batch") + pointer["oid"]}}
         except (errors.InvalidArgument, errors.TooLarge, errors.NotFound) as error:
-            found["error"] = {
+            outcome["error"] = {
                 "code": 404 if isinstance(error, errors.NotFound) else 422,
                 "message": str(error),
             }
-        answers.append(found)
+        answers.append(outcome)
     return {"transfer": "basic", "objects": answers, "hash_algo": "sha256"}
 
 
@@ -203,24 +203,24 @@ def _page(given: Json, repository: Repository) -> tuple[list[locks.LfsLock], Jso
     limit = str(given.get("limit") or 0)
     if not limit.isdecimal():
         raise errors.InvalidArgument("limit: must be a number")
-    found, cursor = locks.page(repository, str(given.get("cursor") or ""), int(limit[:9]))
-    return found, {"next_cursor": cursor} if cursor else {}
+    page_locks, cursor = locks.page(repository, str(given.get("cursor") or ""), int(limit[:9]))
+    return page_locks, {"next_cursor": cursor} if cursor else {}
 
 
 def list_locks(given: Json, repository: Repository) -> Json:
     path = given.get("path")
     identity = given.get("id")
     if not path and not identity:
-        found, more = _page(given, repository)
-        return {"locks": list(map(describe_lock, found)), **more}
+        page_locks, more = _page(given, repository)
+        return {"locks": list(map(describe_lock, page_locks)), **more}
     lock = locks.of_path(repository, path) if path else locks.of_id(repository, str(identity))
     return {"locks": [describe_lock(lock)] if lock is not None and identity in (None, "", lock.id) else []}
 
 
 def _verify_locks(given: Json, who: Principal, repository: Repository) -> Json:
-    found, more = _page(given, repository)
+    page_locks, more = _page(given, repository)
     return {
-        "ours": [describe_lock(lock) for lock in found if locks.is_held_by(lock, who)],
-        "theirs": [describe_lock(lock) for lock in found if not locks.is_held_by(lock, who)],
+        "ours": [describe_lock(lock) for lock in page_locks if locks.is_held_by(lock, who)],
+        "theirs": [describe_lock(lock) for lock in page_locks if not locks.is_held_by(lock, who)],
         **more,
     }

@@ -70,7 +70,7 @@ class _Transfer:
             command, *arguments = await self._read_lines() or [""]
             verb, _, word = command.partition(" ")
             try:
-                answer = await self._answer(verb, word, dict(one.partition("=")[::2] for one in arguments))
+                answer = await self._answer(verb, word, dict(pair.partition("=")[::2] for pair in arguments))
             except (errors.Closed, errors.ProtocolError):
                 raise
             except errors.AspenError as error:
@@ -169,16 +169,18 @@ class _Transfer:
         return pkt_line.FLUSH
 
     def _list_locks(self, visitor: Visitor, given: Mapping[str, str]) -> bytes:
-        found = lfs.list_locks(given, self._repository)
+        listing = lfs.list_locks(given, self._repository)
         lines = []
         who = visitor.who
-        for lock in found["locks"]:
+        for lock in listing["locks"]:
             fields = _fields(lock)
             held = locks.of_id(self._repository, identity := fields.pop("id"))
             is_own = held is not None and locks.is_held_by(held, who)
             lines += [f"lock {identity}", *(f"{name} {identity} {value}" for name, value in fields.items())]
             lines.append(f"owner {identity} {'ours' if is_own else 'theirs'}")
-        return _message(200, {"next-cursor": found["next_cursor"]} if "next_cursor" in found else {}, lines)
+        return _message(
+            200, {"next-cursor": listing["next_cursor"]} if "next_cursor" in listing else {}, lines
+        )
 
     # --- reading a request; ProtocolError ends the session ---
 
