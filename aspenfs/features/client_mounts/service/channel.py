@@ -81,8 +81,8 @@ class ClientChannel(PeerChannel):
         self.since_ns = session.member.clock.time_ns()
         self.call_count = 0
         self.is_idle = trio.Event()
-        self.is_leaving = False
-        self.has_detached = False
+        self.is_leaving = False  # no further call begins
+        self.has_detached = False  # the session ends with this connection, instead of waiting for the next
         self._tasks = tasks
         self._ended = ended
         self._queue: deque[WireCall] = deque()
@@ -93,21 +93,24 @@ class ClientChannel(PeerChannel):
         # Maps a call's number to its `protocol.weight`, or to None if it waits for a lock. An entry lasts
         # from the call's arrival until its answer.
         self._weights: dict[int, int | None] = {}
-        self._weight = self._lock_waits = self._signals = 0
+        self._weight = 0  # this is the sum of `_weights`
+        self._lock_waits = 0  # this many of `_weights` wait for a lock
+        self._signals = 0  # this many pings and cancellations have come in this ping interval
         # Maps a call's number to its cancel scope, while it runs. A wait for a lock that is cancelled in the
         # queue gets its entry early.
         self._running: dict[int, trio.CancelScope] = {}
         # These running calls are cut short when the connection ends (`_is_slow`).
         self._slow: set[trio.CancelScope] = set()
         self._changed = trio.Event()  # it wakes the dispatcher when the queue or the running calls change
-        self._alive_at = trio.current_time()
+        self._alive_at = trio.current_time()  # the timer for pings has last run then, so the loop was running
         self._throttle = Throttle()
         # The client's clock is ahead by at least this much. It is None until a ping has brought that clock.
         self.clock_ahead_s: float | None = None
         # This has the token that must be replaced, and the time at which calls stop waiting for that.
         self._login_due: tuple[str | None, float] = None, 0.0
         self._is_confirmed = False  # a confirmation was sent in this ping interval
-        self._has_given_up = self._is_keeping = False
+        self._has_given_up = False  # the calls were cancelled, and get no answers
+        self._is_keeping = False  # `keep_unnamed` is running, or must not run
         self._write_refusal = ""  # this cause was last sent to the client
         session.slots = None  # the recovery of this connection takes the table over
 
@@ -121,7 +124,8 @@ class ClientChannel(PeerChannel):
 
     def end(self, cause: str, farewell: errors.AspenError | None = None) -> None:
         self._stop_calls()
-        if trio.current_time() - min(self.heard_at, self._alive_at) > _STALL_S:
+        silent_s = trio.current_time() - min(self.heard_at, self._alive_at)
+        if silent_s > _STALL_S:
             self._abandon()
         super().end(cause, farewell)
 
@@ -188,6 +192,7 @@ class ClientChannel(PeerChannel):
             self._take_ping(*protocol.check_ping(frames.unpack_greeting(payload)))
             return
         (number,) = frames.decode_numbers(payload, 1)
+        # Only a wait for a lock can be cancelled, and its weight is None.
         if kind == PeerFrameType.CANCEL and self._weights.get(number, 0) is None and not self.is_leaving:
             self._running.setdefault(number, trio.CancelScope()).cancel()
 
@@ -198,15 +203,14 @@ class ClientChannel(PeerChannel):
             self._tasks.start_soon(self.session.close, self.session.take_readers(closed))
 
     def _take_call(self, call: WireCall, frame_bytes: int) -> None:
+        """Queues a call. Raises ProtocolError if it exceeds the limits that a client must keep."""
         if call.name == protocol.LOCK_WAIT:
             weight = None
             is_allowed = self._lock_waits < protocol.LOCK_WAITS_MAX
         else:
             weight = protocol.weight(call.name, call.arguments, frame_bytes)
-            count = len(self._weights)
-            is_allowed = (
-                count - self._lock_waits < protocol.CALLS_MAX and self._weight < protocol.CALL_BYTES_MAX
-            )
+            count = len(self._weights) - self._lock_waits
+            is_allowed = count < protocol.CALLS_MAX and self._weight < protocol.CALL_BYTES_MAX
         if not is_allowed or call.number in self._weights:
             raise errors.ProtocolError("more calls under way than a client may have")
         self._weights[call.number] = weight
@@ -275,6 +279,7 @@ class ClientChannel(PeerChannel):
     # --- running ---
 
     async def _dispatch(self) -> None:
+        """Begins the queued calls in their order, until the connection and all its calls have ended."""
         while not (self.is_leaving and not self._running and self.over.is_set()):
             if not self._queue or self.queued_bytes > _UNREAD_BYTES_MAX:
                 await self._wait()
@@ -292,7 +297,7 @@ class ClientChannel(PeerChannel):
             written = self._marks.begin(self.session, self.notify, call)
             slot = self.session.slot_for(call)
             if call.name in protocol.ORDERED or (slot is not None and slot.is_of_handle):
-                await self._run(call, scope, written, slot)
+                await self._run(call, scope, written, slot)  # no later call may begin before it has ended
             else:
                 self._tasks.start_soon(self._run, call, scope, written, slot)
             if self._queue:
@@ -304,6 +309,7 @@ class ClientChannel(PeerChannel):
         self.is_idle.set()
 
     async def _dispatch_overtaking(self) -> None:
+        """Begins the reads that need not wait for the writes before them, until none is left."""
         while True:
             await self._rest()
             call, ahead = self._overtaking.popleft()
@@ -317,12 +323,14 @@ class ClientChannel(PeerChannel):
             await trio.lowlevel.checkpoint()
 
     async def _rest(self) -> None:
+        """Pauses for as long as the throttle demands, or until the connection ends."""
         if rest_s := self._throttle.rest_s:
             with trio.move_on_after(rest_s):
                 await self.over.wait()
             self._throttle.rest_s = max(0.0, self._throttle.rest_s - rest_s)
 
     async def _wait(self) -> None:
+        """Waits until the dispatcher may have something to do."""
         if self.is_leaving and not self._running:
             await self.over.wait()
         elif self._queue:
@@ -435,6 +443,7 @@ class ClientChannel(PeerChannel):
         self.session.note_outcome(wire.number, failure, result)
 
     def _is_slow(self, wire: WireCall) -> bool:
+        """Whether a call may wait for long, and can be cut short when the connection ends."""
         if wire.name == "lock":  # a grant waits for this member's kernel, and for ever after the unmount
             return True
         if wire.name in ("flush", "fsync"):

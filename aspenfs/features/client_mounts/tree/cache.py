@@ -129,7 +129,11 @@ class ReadCache:
         self.confirm(-math.inf, True)
 
     def confirm(self, time_s: float, is_all_committed: bool) -> None:
-        """Without `is_all_committed`, a member with `nowsync` may have changes that no notice has told."""
+        """Records that the member has sent the notices of all changes before `time_s`.
+
+        Without `is_all_committed`, a member with `nowsync` may have changes in files/ that have no notice
+        yet.
+        """
         self.confirmed_s = time_s
         if is_all_committed:
             self._files_confirmed_s = time_s
@@ -180,11 +184,11 @@ class ReadCache:
         return self._allows_stale and self.is_read_only(inode)
 
     def keeps(self, inode: RemoteInode) -> bool:
-        """Whether more than its names and attributes is kept of an inode."""
+        """Whether the export lets this cache keep more of an inode than its names and attributes."""
         return inode.ticket[:PATH_ID_BYTES] in self._outage_paths or self.may_be_stale(inode)
 
     def needs(self, inode: RemoteInode) -> bool:
-        """Whether an inode must stay for an outage, though the kernel has forgotten it."""
+        """Whether an inode must stay for an outage, even after the kernel has forgotten it."""
         return bool(self._outage_paths) and (attr := self.last(inode, GETATTR)) is not None and attr.nlink > 0
 
     @property
@@ -201,8 +205,11 @@ class ReadCache:
         return max(0.0, time_s + SHARED_TIMEOUT_S - self.now_s())
 
     def is_valid(self, answer: Answer) -> bool:
-        """Whether an answer holds, as far as notices have told. Each change of secrets supersedes them all,
-        so their attributes decide: only the public files of a CA have no time of their own.
+        """Whether an answer still holds, as far as the notices show.
+
+        Any change of a secret supersedes the answers about all secrets. So the content of one counts as valid
+        while its attributes are the same. The public files of a CA are excepted, since they have no time of
+        their own.
         """
         inode = answer.inode
         value = answer.value
@@ -212,6 +219,7 @@ class ReadCache:
         return not (answer.is_void or answer.is_superseded)
 
     def _is_current(self, answer: Answer) -> bool:
+        """Whether `cached_reads` lets an answer be used without a call."""
         inode = answer.inode
         value = answer.value
         if isinstance(value, Content):
@@ -319,7 +327,10 @@ class ReadCache:
             self._inherit(former, child)
 
     def _inherit(self, former: RemoteInode, inode: RemoteInode) -> None:
-        """Has the questions about an inode asked about the one that has taken its name."""
+        """Copies the questions about `former` to the inode that has taken its name, as in a deploy.
+
+        The new answers are void, so `outage_reads.py` fetches them before the next outage.
+        """
         is_gone = not self.needs(former)
         for question, old in list(self._by_inode.get(former, {}).items()):
             new = self._answer(inode, question)
@@ -330,6 +341,7 @@ class ReadCache:
                 self.drop(old)
 
     def _answer(self, inode: RemoteInode, question: Question) -> Answer:
+        """Returns the answer to a question. If there is none, it adds a void one."""
         answers = self._by_inode.setdefault(inode, {})
         if (answer := answers.get(question)) is None:
             answer = answers[question] = Answer(inode, question)

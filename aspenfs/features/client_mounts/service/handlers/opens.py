@@ -26,7 +26,8 @@ from aspenfs.vfs.permissions import O_EXEC
 from aspenfs.vfs.tree import OpenFile, must_append_whole
 from aspenfs.vfs.values.files import O_DRAFT, O_RESUMED, KeyFile
 
-# Direct I/O, keeps pages, needs FLUSH, and the whole content or a draft.
+# The answer to an open has the file's `direct_io`, `keep_cache` and `needs_flush`. Its last item is a small
+# file's whole content, a secret's draft, or None.
 OpenResult = tuple[bool, bool, bool, bytes | DraftCopy | None]
 OPEN_FLAGS: Final = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | os.O_EXCL | os.O_SYNC | O_DRAFT
 
@@ -34,26 +35,30 @@ OPEN_FLAGS: Final = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | os.O_EXCL | os.O_S
 async def open(
     call: ClientCall, reference: Reference, handle: int, flags: int, wants_content: bool
 ) -> OpenResult:
+    """Opens an existing file. The answer has the content of a small one, which saves the client a read."""
     flags &= OPEN_FLAGS & ~os.O_EXCL | O_EXEC
     known = await call.find(reference, changes=bool(access_of(flags) & WRITE))
     await check_path(call, known)
     await effects.check_store(call, known.path.tree, flags)
     target = await open_known(call, known, handle, flags)
-    changes = known.changes
+    changes = known.changes  # if this count rises before the answer, the client gets another notice
     content = None
     with suppress(errors.AspenError):  # the file is open, and a read reports the error
         attr = await call.attr(known)
-        is_read = flags & os.O_ACCMODE == os.O_RDONLY and (wants_content or target.direct_io)
-        if is_read and isinstance(target, KeyFile):  # the client takes the mtime for the content's origin
-            is_read = (await target.load()).origin == attr.mtime_ns
-        if is_read and attr.size <= protocol.CONTENT_BYTES_MAX:
+        sends_content = flags & os.O_ACCMODE == os.O_RDONLY and (wants_content or target.direct_io)
+        if sends_content and isinstance(target, KeyFile):
+            # The client takes the mtime for the content's origin.
+            sends_content = (await target.load()).origin == attr.mtime_ns
+        if sends_content and attr.size <= protocol.CONTENT_BYTES_MAX:
             content = await target.read(0, protocol.CONTENT_BYTES_MAX + 1)
-            content = content if len(content) <= protocol.CONTENT_BYTES_MAX else None
+            if len(content) > protocol.CONTENT_BYTES_MAX:  # it has grown since `attr`
+                content = None
         call.entries.append((known, changes, attr))
     return target.direct_io, target.keep_cache, target.needs_flush, draft_of(call, target) or content
 
 
 def draft_of(call: ClientCall, target: OpenFile) -> DraftCopy | None:
+    """Returns a copy of an open secret's draft, if the client can keep one for its next member."""
     if call.session.keeps_drafts and isinstance(target, SecretWriter):
         return target.for_client()
     return None
@@ -62,12 +67,17 @@ def draft_of(call: ClientCall, target: OpenFile) -> DraftCopy | None:
 async def open_known(
     call: ClientCall, known: Known, handle: int, flags: int, *, is_again: bool = False
 ) -> OpenFile:
+    """Checks the caller's rights on a regular file, opens it, and adds it to the session as `handle`.
+
+    `is_again` means that the client has had it open at an earlier member.
+    """
     tree = known.scope.tree
     await call.coherence.before_read(tree, known.ino)
     attr = await call.existing(known)
     check_regular(attr)
     if known.has_left:  # it is refused even if another handle has it open
         raise errors.Stale("this key is no longer inside the export")
+    # An owner's file may be open with more rights than its mode gives, as after a creation with mode 0444.
     if not (is_again and call.user.owns(attr)):
         try:
             await call.check(known, attr, access_of(flags))
@@ -92,6 +102,9 @@ async def open_known(
 async def _add(
     call: ClientCall, known: Known, handle: int, flags: int, target: OpenFile, *, is_changed: bool
 ) -> None:
+    """Adds an open file to the session. With `is_changed` the open has created or truncated it, and this
+    waits for that commit wherever the client could not make up for its loss.
+    """
     target.direct_io = target.direct_io or must_append_whole(flags, alone=False)
     call.cache.keep(known.path, known.ino)  # it may have been dropped while the call waited
     opened = Opened(known.path, known.number, flags, target, is_changed=is_changed)
@@ -112,16 +125,19 @@ async def _add(
 
 
 async def reopen(call: ClientCall, reference: Reference, handle: int, flags: int) -> tuple[int, bytes] | None:
-    """Goes on with a file that was opened in an earlier connection, which may have been to another
-    member. If the session has kept it, the result is its inode's number and ticket, which a rename may
-    have changed. A secret is never read twice for one open file.
+    """Opens a file again that the client has opened in an earlier connection, perhaps to another member.
+
+    If the session has kept it, the result is its inode's number and ticket, which a rename may have changed.
+    A secret is never read twice for one open file.
     """
     if (opened := call.session.handles.get(handle)) is not None:
         opened.is_resumed = True
-        if not (opened.fh or call.session.locks_secrets):
+        is_secret = not opened.fh
+        if is_secret and not call.session.locks_secrets:
             return None
         cached = call.cache.keep(opened.path, opened.ino)
         return cached.number, cached.ticket
+    # A file from O_TMPFILE can get a name later, unless O_EXCL has forbidden that.
     is_unnamed = flags & (os.O_TMPFILE | os.O_EXCL) == os.O_TMPFILE and flags & os.O_ACCMODE
     flags &= OPEN_FLAGS & ~(os.O_EXCL | os.O_TRUNC) | O_EXEC
     known = await call.find(reference, changes=bool(flags & os.O_ACCMODE))
@@ -135,6 +151,7 @@ async def reopen(call: ClientCall, reference: Reference, handle: int, flags: int
 
 
 async def _reopen_secret(call: ClientCall, known: Known, handle: int, flags: int) -> None:
+    """Gives an open secret a handle without a value, through which the client reclaims its locks."""
     if not (call.session.locks_secrets and isinstance(known.scope, SecretsScope) and known.is_inside()):
         raise errors.Lost("this open secret was in the memory of another daemon")
     with call.session.opening():
@@ -143,11 +160,11 @@ async def _reopen_secret(call: ClientCall, known: Known, handle: int, flags: int
 
 
 async def restore_draft(call: ClientCall, reference: Reference, handle: int, flags: int, copy: Any) -> None:
-    """Takes the place of `reopen` for a secret that is open for writing. It stores nothing."""
+    """Reopens a secret for writing, with the client's `copy` of its draft. It stores nothing."""
     known = await call.find(reference, changes=True)
     if not (isinstance(known.scope, SecretsScope) and known.is_inside()):
         raise errors.Stale("not a secret of this export")
-    is_removed = flags & os.O_TMPFILE == os.O_TMPFILE
+    is_removed = flags & os.O_TMPFILE == os.O_TMPFILE  # so the client marks a secret that has lost its name
     with call.session.opening():
         target = await known.scope.tree.files.restore_draft(
             known.ino, DraftCopy(*copy), is_removed=is_removed
