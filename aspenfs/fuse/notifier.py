@@ -40,7 +40,7 @@ _HARMLESS = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ENODEV, errno.ENOTCONN
 WORKERS: Final = 4  # one of these threads never waits for a name
 NAMES_A_STEP: Final = 64
 INODES_A_STEP: Final = 16  # this bounds what waits behind an inode that the kernel holds up
-_EVERYTHING: Final = -1  # in `_noted`, this stands for the invalidation of all inodes
+_EVERYTHING: Final = -1  # in `_period_of`, this stands for the invalidation of all inodes
 AGAIN_S: Final = 0.02  # after this time, an answer that was on its way has arrived
 
 
@@ -65,14 +65,12 @@ class NotifierStatistics(NamedTuple):
 
 
 class _Work(NamedTuple):
-    """One thread's batch of invalidations: either `names` of one directory (True: invalidate, False: only
-    expire), or `inodes` (True: pages too). `again` lists the inodes that are sent for the second time.
-    """
+    """One thread's batch of invalidations: names of one directory, or some inodes, or all inodes."""
 
     directory: int = 0
-    names: Mapping[bytes, bool] = {}
-    inodes: Mapping[int, bool] = {}
-    again: Set[int] = frozenset()
+    names: Mapping[bytes, bool] = {}  # True invalidates a name, and False only expires it
+    inodes: Mapping[int, bool] = {}  # True drops the pages too
+    again: Set[int] = frozenset()  # these of `inodes` are sent for the second time
     everything: bool = False
     periods: Sequence[int] = ()  # the invalidations were queued in these periods
 
@@ -117,25 +115,25 @@ class Notifier:
         # Maps a directory and a queued name to True for an invalidation and False for an expiry, until a
         # thread takes it.
         self._entries: dict[int, dict[bytes, bool]] = {}
-        self._names = 0  # this counts the names in `_entries`
+        self._name_count = 0  # this counts the names in `_entries`
         # Each pair has a time, and the inode to invalidate again then.
         self._again: deque[tuple[float, int]] = deque()
-        self._everything = False
-        # These count each inode's invalidations that are queued or in progress, and those that include its
-        # pages. They are read without the lock: one dictionary lookup is atomic.
-        # An entry goes when its count reaches 0.
-        self._untold: dict[int, int] = {}
-        self._old_pages: dict[int, int] = {}
-        self._all_untold = 0
-        # `_left` counts the unfinished invalidations of each period. Each call of `mark` ends a period.
+        self._everything = False  # the invalidation of all inodes is queued
+        # Maps an inode to the count of its invalidations that are queued or in progress, while it has any.
+        # This and the next are read without the lock: one dictionary lookup is atomic.
+        self._unfinished: dict[int, int] = {}
+        self._old_pages: dict[int, int] = {}  # this counts those of them that include the pages
+        self._all_unfinished = 0  # this counts the unfinished invalidations of all inodes
+        # Each call of `mark` ends a period, so that `is_finished` can ignore what was queued later.
         self._period = 0
-        self._left: dict[int, int] = {}  # a period has an entry only while its count is above 0
+        # Maps a period to the count of its unfinished invalidations, while it has any.
+        self._unfinished_by_period: dict[int, int] = {}
         # Maps an inode, or a directory and a name, to the period in which it was queued, until a thread takes
         # it.
-        self._noted: dict[int | tuple[int, bytes], int] = {}
+        self._period_of: dict[int | tuple[int, bytes], int] = {}
         self._busy: set[int] = set()  # a thread is working on each of these inodes
         self._waiting_for_names = 0  # this many threads are working on names
-        self._idle = 0
+        self._idle = 0  # this many threads wait for work
         self._stopping = False
         # Write-backs get threads of their own, since the writes for which they wait need threads, too.
         self._write_backs = trio.CapacityLimiter(4)
@@ -143,7 +141,7 @@ class Notifier:
         self._threads: list[threading.Thread] = []
         # Maps a thread's id to the start of its call to the kernel, while that runs.
         self._began_s: dict[int, float] = {}
-        self._kernel_calls = self._unknown = self._overflows = 0
+        self._kernel_calls = self._unknown = self._overflows = 0  # `NotifierStatistics` describes these
         self._warned: set[int | None] = set()  # these errnos have been logged
 
     @classmethod
@@ -189,7 +187,7 @@ class Notifier:
             thread.join(max(0.0, deadline_s - monotonic()))
         return not any(thread.is_alive() for thread in self._threads)
 
-    # --- noting ---
+    # --- queuing ---
 
     def mark(self) -> int:
         """Returns a token for all invalidations queued so far, to pass to `is_finished`."""
@@ -202,7 +200,7 @@ class Notifier:
         Never after `stop`, which drops invalidations.
         """
         with self._changed:
-            return min(self._left, default=self._period) > mark and not self._stopping
+            return min(self._unfinished_by_period, default=self._period) > mark and not self._stopping
 
     def invalidate_inode(self, inode: int, data: bool) -> None:
         """Queues the invalidation of an inode's attributes; with `data` also of its pages or directory
@@ -210,16 +208,16 @@ class Notifier:
         """
         with self._changed:
             inodes = self._inodes
-            noted = inodes.get(inode)
-            if noted is None and not self._admit():
-                return
-            if noted is None:
-                _count_up(self._untold, inode)
+            has_pages = inodes.get(inode)  # it is None unless the inode is queued already
+            if has_pages is None:
+                if not self._admit():
+                    return
+                _count_up(self._unfinished, inode)
                 self._note(inode)
-                self._wake()  # a further thread would find no work
-            if data and not noted:
+                self._wake()  # for an inode that is queued already, a further thread would find no work
+            if data and not has_pages:
                 _count_up(self._old_pages, inode)
-            inodes[inode] = data or bool(noted)
+            inodes[inode] = data or bool(has_pages)
 
     def invalidate_entry(self, parent_inode: int, name: bytes) -> None:
         """Queues the invalidation of a name that was created, removed, or now leads to another inode."""
@@ -234,14 +232,14 @@ class Notifier:
     def _note_name(self, parent_inode: int, name: bytes, *, changed: bool) -> None:
         with self._changed:
             names = self._entries.get(parent_inode, {})
-            noted = names.get(name)
-            if noted is None:
-                if self._stopping or self._names >= self._pending_max:
+            was_changed = names.get(name)  # it is None unless the name is queued already
+            if was_changed is None:
+                if self._stopping or self._name_count >= self._pending_max:
                     return
                 self._entries[parent_inode] = names
-                self._names += 1
+                self._name_count += 1
                 self._note((parent_inode, name))
-            names[name] = changed or bool(noted)
+            names[name] = changed or bool(was_changed)
             self._wake()
 
     @property
@@ -249,7 +247,7 @@ class Notifier:
         """Whether the queue of names is less than half full, which leaves room for names that change
         meanwhile.
         """
-        return self._names < self._pending_max // 2
+        return self._name_count < self._pending_max // 2
 
     def invalidate_all(self) -> None:
         """Queues the invalidation of the attributes and pages of all inodes that the kernel knows."""
@@ -260,11 +258,11 @@ class Notifier:
 
     def is_pending(self, inode: int) -> bool:
         """Whether an invalidation of `inode` is queued or in progress."""
-        return inode in self._untold or bool(self._all_untold)
+        return inode in self._unfinished or bool(self._all_unfinished)
 
     def holds_old_pages(self, inode: int) -> bool:
         """Whether an invalidation of the inode's pages is queued or in progress."""
-        return inode in self._old_pages or bool(self._all_untold)
+        return inode in self._old_pages or bool(self._all_unfinished)
 
     def drop_attributes(self, inode: int) -> bool:
         """Drops an inode's cached attributes synchronously, in the caller's thread. The kernel never blocks
@@ -302,7 +300,7 @@ class Notifier:
                 self._waiting_write_backs.remove(waiting)
 
     def abandon_write_backs(self) -> None:
-        """Makes `write_back` return too early, when no request is read or answered any more."""
+        """Ends the waits in `write_back` unfinished. Call it when no request is read or answered any more."""
         for waiting in self._waiting_write_backs:
             waiting.cancel()
 
@@ -310,7 +308,7 @@ class Notifier:
         with self._changed:
             now_s = monotonic()
             return NotifierStatistics(
-                pending=len(self._inodes) + self._names,
+                pending=len(self._inodes) + self._name_count,
                 calls=self._kernel_calls,
                 unknown=self._unknown,
                 overflows=self._overflows,
@@ -320,8 +318,9 @@ class Notifier:
     # --- under the lock ---
 
     def _note(self, what: int | tuple[int, bytes], period: int | None = None) -> None:
-        self._noted[what] = period = self._period if period is None else period
-        _count_up(self._left, period)
+        """Counts a newly queued inode or name for a period, by default the present one."""
+        self._period_of[what] = period = self._period if period is None else period
+        _count_up(self._unfinished_by_period, period)
 
     def _wake(self) -> None:
         if self._idle:
@@ -338,20 +337,21 @@ class Notifier:
         return False
 
     def _note_everything(self) -> None:
+        """Queues the invalidation of all inodes, which replaces those of single inodes in the queue."""
         if not self._everything:
             self._everything = True
-            self._all_untold += 1
-            # It stands for all inodes that are noted, from the first on.
-            periods = [self._noted.pop(inode) for inode in self._inodes]
+            self._all_unfinished += 1
+            # It takes the earliest period of those that it replaces, so that their marks wait for it.
+            periods = [self._period_of.pop(inode) for inode in self._inodes]
             for period in periods:
-                _count_down(self._left, period)
+                _count_down(self._unfinished_by_period, period)
             self._note(_EVERYTHING, min(periods, default=self._period))
         self._count_done(self._inodes)
         self._inodes.clear()
 
     def _count_done(self, inodes: Mapping[int, bool]) -> None:
         for inode, data in inodes.items():
-            _count_down(self._untold, inode)
+            _count_down(self._unfinished, inode)
             if data:
                 _count_down(self._old_pages, inode)
 
@@ -362,35 +362,43 @@ class Notifier:
         """
         if self._everything:
             self._everything = False
-            return _Work(everything=True, periods=[self._noted.pop(_EVERYTHING)])
+            return _Work(everything=True, periods=[self._period_of.pop(_EVERYTHING)])
         if self._waiting_for_names < max(1, self._workers - 1):
-            for directory, names in self._entries.items():
+            for directory in self._entries:
                 if directory not in self._busy:
-                    batch = dict(islice(names.items(), NAMES_A_STEP))
-                    for name in batch:
-                        del names[name]
-                    if not names:
-                        del self._entries[directory]
-                    self._names -= len(batch)
-                    self._busy.add(directory)
-                    self._waiting_for_names += 1
-                    periods = [self._noted.pop((directory, name)) for name in batch]
-                    return _Work(directory, batch, periods=periods)
+                    return self._take_names(directory)
+        return self._take_inodes()
+
+    def _take_names(self, directory: int) -> _Work:
+        names = self._entries[directory]
+        batch = dict(islice(names.items(), NAMES_A_STEP))
+        for name in batch:
+            del names[name]
+        if not names:
+            del self._entries[directory]
+        self._name_count -= len(batch)
+        self._busy.add(directory)
+        self._waiting_for_names += 1
+        periods = [self._period_of.pop((directory, name)) for name in batch]
+        return _Work(directory, batch, periods=periods)
+
+    def _take_inodes(self) -> _Work | None:
+        """Takes some queued inodes on which no thread works, and the repetitions that are due."""
         free = ((inode, data) for inode, data in self._inodes.items() if inode not in self._busy)
         due = dict(islice(free, INODES_A_STEP))
         again = set()
         while self._again and (self._again[0][0] <= monotonic() or self._stopping):
             _, inode = self._again.popleft()
-            if inode not in self._inodes and inode not in self._busy:  # else it is told all the same
+            if inode not in self._inodes and inode not in self._busy:  # else it is invalidated anyway
                 again.add(inode)
                 due[inode] = False
-                _count_up(self._untold, inode)
+                _count_up(self._unfinished, inode)
         if not due:
             return None
         for inode in due:
             self._inodes.pop(inode, None)
         self._busy.update(due)
-        periods = [self._noted.pop(inode) for inode in due if inode in self._noted]
+        periods = [self._period_of.pop(inode) for inode in due if inode in self._period_of]
         return _Work(inodes=due, again=again, periods=periods)
 
     def _finished(self, work: _Work) -> None:
@@ -400,9 +408,9 @@ class Notifier:
         self._busy.difference_update(work.inodes)
         self._count_done(work.inodes)
         for period in work.periods:
-            _count_down(self._left, period)
+            _count_down(self._unfinished_by_period, period)
         if work.everything:
-            self._all_untold -= 1
+            self._all_unfinished -= 1
         if self._stopping:
             self._changed.notify_all()
         elif self._idle and (self._inodes or self._entries):

@@ -24,6 +24,8 @@ _CONDENSED_EVENTS_MIN: Final = 256  # a revision with fewer events is not worth 
 
 
 class MountChanges:
+    """Invalidates the caches of one mount. A *front* is one of their owners: the kernel, or a client."""
+
     def __init__(self, inodes: MountInodes, paths: PathTracker) -> None:
         self.inodes = inodes
         self.paths = paths
@@ -56,6 +58,7 @@ class MountChanges:
         self.fronts.invalidate(tree, invalidation, by)
 
     def announce_inode(self, inode: int, data: bool, *, permissions: bool = False) -> None:
+        """Tells the clients that the kernel has changed an inode; with `data` also its bytes."""
         if self.fronts.holders:
             tree, ino = self.inodes.locate(inode)
             self.announce(tree, Invalidation(ino, data, permissions=permissions), None)
@@ -65,7 +68,7 @@ class MountChanges:
         if (handle := self.handles.get(fh)) is None:
             return
         if handle.target.direct_io and handle.tree.checks_paths and not handle.tree.has_values:
-            self._changed.bypassed.add(handle.inode)
+            self._changed.bypassed.add(handle.inode)  # the next open drops the pages, which lack this write
         if self.fronts.are_used:
             self.announce_inode(handle.inode, True)
             target = handle.target
@@ -127,27 +130,31 @@ class MountChanges:
         if not own:
             for tree in self.inodes.trees:
                 tree.before_changes(events)
-            for tree in self.inodes.trees if len(events) > _CONDENSED_EVENTS_MIN else ():
-                events = tree.condensed(events)
-        held = self.fronts.holders
+            if len(events) > _CONDENSED_EVENTS_MIN:
+                for tree in self.inodes.trees:
+                    events = tree.condensed(events)
+        client_inodes = self.fronts.holders
         # All keys of a deleted range may name one entry, and each repetition would wake the notifier.
-        last: tuple[Tree, Invalidation] | None = None
+        previous: tuple[Tree, Invalidation] | None = None
         for event in events:
-            for tree in self.concerned.get(event[0][:2], ()):
+            key = event[0]
+            for tree in self.concerned.get(key[:2], ()):
                 tree.on_change(event, own)
                 if own:
                     continue
-                ino = tree.inode_of_key(event[0])
-                if ino is None or self.inodes.knows(self.inodes.inode_of(tree, ino)) or (tree, ino) in held:
-                    for invalidation in tree.invalidations(event):
-                        if invalidation.ino is not None and tree.changes_permissions(event):
-                            invalidation = invalidation._replace(permissions=True)
-                        if last == (tree, invalidation):
-                            continue
-                        last = tree, invalidation
-                        self.invalidate(tree, invalidation)
-                        if held:
-                            self.fronts.invalidate(tree, invalidation)
+                ino = tree.inode_of_key(key)
+                may_be_in_kernel = ino is None or self.inodes.knows(self.inodes.inode_of(tree, ino))
+                if not may_be_in_kernel and (tree, ino) not in client_inodes:
+                    continue
+                for invalidation in tree.invalidations(event):
+                    if invalidation.ino is not None and tree.changes_permissions(event):
+                        invalidation = invalidation._replace(permissions=True)
+                    if previous == (tree, invalidation):
+                        continue
+                    previous = tree, invalidation
+                    self.invalidate(tree, invalidation)
+                    if client_inodes:
+                        self.fronts.invalidate(tree, invalidation)
         if deletes_cached_key:
             self.coherence.deleted_keys.note_queued()
 
@@ -169,12 +176,10 @@ class MountChanges:
         if parent is not None:
             above = self.inodes.inode_of(tree, parent)
             if self.inodes.knows(above):  # else the kernel caches none of its names
-                known = (
-                    None
-                    if child is None
-                    else bool(child) and self.inodes.knows(self.inodes.inode_of(tree, child))
-                )
-                self.names.invalidate((above, name), known)
+                knows_child = None
+                if child is not None:  # 0 means that the name was absent
+                    knows_child = bool(child) and self.inodes.knows(self.inodes.inode_of(tree, child))
+                self.names.invalidate((above, name), knows_child)
                 self.names.changed((above, name))
 
     def refresh_membership(self) -> bool:

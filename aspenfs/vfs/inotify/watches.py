@@ -100,14 +100,7 @@ class Watches:
         inos = set(map(self.ino, watched))
         new = watched - self._shown.keys()
         fetched = await self.source.fetch(inos, set(map(self.ino, new)), since_s)
-        for inode in watched ^ self._watched:
-            self.source.count_watch(self.ino(inode), 1 if inode in watched else -1)
-        self._watched = watched
-        for inode in self._shown.keys() - watched:
-            for name in list(self._shown[inode]):
-                self._keep((inode, name), None)
-            del self._shown[inode]
-        self._doubted &= watched
+        self._set_watched(watched)
         if not watched:
             return
         keyspaces = {event.key[:2] for batch in batches for event in batch.events}
@@ -127,11 +120,27 @@ class Watches:
                 await self._step()
         await self._compare()
         if len(self.pending) > _UNMERGED_MAX:
-            last_at = {
-                place: at for at, event in enumerate(self.pending) for place in (event.place, event.target)
-            }
-            latest = set(last_at.values())
-            self.pending = deque(event for at, event in enumerate(self.pending) if at in latest)
+            self._merge_pending()
+
+    def _set_watched(self, watched: Set[int]) -> None:
+        """Tells the source which watches have begun or ended, and drops the entries of the latter."""
+        for inode in watched ^ self._watched:
+            self.source.count_watch(self.ino(inode), 1 if inode in watched else -1)
+        self._watched = watched
+        for inode in self._shown.keys() - watched:
+            for name in list(self._shown[inode]):
+                self._keep((inode, name), None)
+            del self._shown[inode]
+        self._doubted &= watched
+
+    def _merge_pending(self) -> None:
+        """Keeps only the pending events that are the last for one of their places."""
+        last_at = {}
+        for at, event in enumerate(self.pending):
+            last_at[event.place] = at
+            last_at[event.target] = at
+        latest = set(last_at.values())
+        self.pending = deque(event for at, event in enumerate(self.pending) if at in latest)
 
     async def finish(self, edited: Iterable[tuple[int, bool]], now_s: float) -> None:
         """Adds the events for contents, attributes and removed inodes, after `update`. `edited` are the
@@ -140,19 +149,29 @@ class Watches:
         for ino, is_written in edited:
             for place in ((ino, ITSELF), *self.source.places_of(ino)):
                 self._edit(self._place(*place), {"modify", "close_write"} if is_written else {"attrib"})
-        edits, self._edits = self._edits, {}
-        for place in sorted(edits, key=lambda place: place[1] == ITSELF):
-            if (entry := self._shown.get(place[0], {}).get(place[1])) is not None:
-                kinds: set[Kind] = edits[place] if stat.S_ISREG(entry.mode) else {"attrib"}
-                self.pending += (
-                    InotifyEvent(kind, place, entry.mode) for kind in sorted(kinds - {"close_write"})
-                )
-                if "close_write" in kinds:
-                    self.unclosed[place] = now_s
+        self._queue_edits(now_s)
         for place in [place for place in self.unclosed if place[0] not in self._watched]:
             del self.unclosed[place]
-        has_removals, self._has_removals = self._has_removals, False
-        for count, inode in enumerate(self._watched - self._doubted if has_removals else (), 1):
+        if self._has_removals:
+            self._has_removals = False
+            await self._queue_removed_inodes()
+
+    def _queue_edits(self, now_s: float) -> None:
+        """Turns `_edits` into events, those of names first. CLOSE_WRITE waits in `unclosed`."""
+        edits, self._edits = self._edits, {}
+        for place in sorted(edits, key=lambda place: place[1] == ITSELF):
+            inode, name = place
+            if (entry := self._shown.get(inode, {}).get(name)) is None:
+                continue
+            kinds: set[Kind] = edits[place] if stat.S_ISREG(entry.mode) else {"attrib"}
+            for kind in sorted(kinds - {"close_write"}):
+                self.pending.append(InotifyEvent(kind, place, entry.mode))
+            if "close_write" in kinds:
+                self.unclosed[place] = now_s
+
+    async def _queue_removed_inodes(self) -> None:
+        """Adds a deletion for each watched inode that is gone for good."""
+        for count, inode in enumerate(self._watched - self._doubted, 1):
             ino = self.ino(inode)
             entry = self._shown.get(inode, {}).get(ITSELF)
             with suppress(errors.AccessDenied):
@@ -165,6 +184,7 @@ class Watches:
                 await self._step()
 
     def record(self) -> None:
+        """Brings the ledger's copy of the entries up to date."""
         while self._unrecorded:
             inode, name = place = self._unrecorded.pop()
             if (entry := self._shown.get(inode, {}).get(name)) is None:
@@ -205,11 +225,12 @@ class Watches:
                 self._edit((inode, name), {"modify", "close_write"})
 
     async def _compare(self) -> None:
+        """Finds the changes of the doubted inodes by comparing their kept entries with the tree's."""
         changes: list[Change] = []
         for inode in list(self._doubted):
-            if (now := await self._read(inode)) is not None:
+            if (entries := await self._read(inode)) is not None:
                 self._doubted.discard(inode)
-                changes += differences(self.ino(inode), self._shown[inode], now)
+                changes += differences(self.ino(inode), self._shown[inode], entries)
         self._apply(changes, is_own=False)
 
     # --- changes ---
@@ -240,11 +261,10 @@ class Watches:
     def _pair_moves(self, changes: Sequence[Change], *, is_own: bool) -> tuple[set[Change], set[Change]]:
         """Handles each file that has left one name and got another. Returns the sources and the targets."""
         key = self.source.rename_key
-        departed = {
-            key(change.old): change
-            for change in changes
-            if change.name and change.old and not _stays(change.old, change.new)
-        }
+        departed = {}  # this maps each file that has left a name to that change
+        for change in changes:
+            if change.name and change.old and not _stays(change.old, change.new):
+                departed[key(change.old)] = change
         departed.pop(None, None)  # the renames of such files cannot be recognised
         sources: set[Change] = set()
         targets: set[Change] = set()
@@ -281,19 +301,24 @@ class Watches:
             self._edit(new, {"close_write"})
 
     def _replace(self, place: Place, old: Entry | None, new: Entry | None) -> None:
+        """Adds the events for a name that leads to another inode or to none. One file moves over another."""
         if old and new and not (stat.S_ISDIR(old.mode) or stat.S_ISDIR(new.mode)):
             self.pending.append(InotifyEvent("move", NOWHERE, new.mode, place))
         else:
-            self.pending += [InotifyEvent("delete", place, old.mode)] if old else []
-            self.pending += [InotifyEvent("create", place, new.mode)] if new else []
+            if old:
+                self.pending.append(InotifyEvent("delete", place, old.mode))
+            if new:
+                self.pending.append(InotifyEvent("create", place, new.mode))
         if new and stat.S_ISREG(new.mode):
             self._edit(place, {"modify", "close_write"})
 
     def _edit(self, place: Place, kinds: set[Kind]) -> None:
-        for watched_place in self._watched_places(place) if kinds else ():
-            self._edits.setdefault(watched_place, set()).update(kinds)
+        if kinds:
+            for watched_place in self._watched_places(place):
+                self._edits.setdefault(watched_place, set()).update(kinds)
 
     def _watched_places(self, place: Place) -> list[Place]:
+        """Returns the places at which a watcher sees a change of `place`, which include a file's links."""
         links = self._links.get(self.ino(place[0]), ()) if place[1] == ITSELF else ()
         return [place, *links] if place[0] in self._watched else [*links]
 
@@ -313,6 +338,7 @@ class Watches:
 
 
 def _stays(old: Entry, new: Entry | None) -> bool:
+    """Whether a name still leads to the same inode."""
     return new is not None and old.number == new.number and not stat.S_IFMT(old.mode ^ new.mode)
 
 
