@@ -56,17 +56,20 @@ _OPTIONS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Mirror:
+    """The settings of a repository's mirror, and the result of its last update."""
+
     address: str
-    node: int
-    every_s: int = 3600  # 0: only on request
-    push: bool = False
-    prune: bool = True
+    node: int  # the node that runs the mirror
+    every_s: int = 3600  # 0 means only on request
+    push: bool = False  # whether it pushes to the address, instead of fetching from it
+    prune: bool = True  # whether it deletes the refs that the source lacks
     tried_ns: int = 0
     succeeded_ns: int = 0
-    changed: int = 0  # refs, by the last success
-    error: str = ""  # of the last try
-    has_copied_lfs: bool = False  # the objects of all earlier commits, so that only new ones need a search
-    since_ns: int = 0  # no update drops what was pushed here after that
+    changed: int = 0  # the number of refs that the last successful update changed
+    error: str = ""  # why the last update failed, or empty
+    # Whether the LFS objects of all mirrored commits are copied, so that only new commits need a search.
+    has_copied_lfs: bool = False
+    since_ns: int = 0  # no update drops commits that were pushed to this repository after this time
 
 
 def find(repository: Repository) -> Mirror | None:
@@ -81,27 +84,24 @@ def all_mirrors(forge: Forge) -> dict[bytes, Mirror]:
 
 
 def task_part(identity: bytes) -> str:
+    """Returns the name under which the status of recurring tasks lists a repository's mirror."""
     return f"repository {identity.hex()}"
 
 
 def due_mirrors(forge: Forge) -> list[bytes]:
-    """Returns the ids of the repositories whose mirror this node has to update now, the longest waiting
-    first.
-    """
+    """Returns the repository ids of the mirrors that this node must update now, the longest waiting first."""
     now_ns = forge.clock.time_ns()
     due = []
     for identity, mirror in all_mirrors(forge).items():
-        if mirror.node == forge.store.node_id and 0 < mirror.every_s * SECOND_NS <= abs(
-            now_ns - mirror.tried_ns
-        ):
+        is_scheduled_here = mirror.node == forge.store.node_id and mirror.every_s > 0
+        waited_ns = abs(now_ns - mirror.tried_ns)  # a clock that is set back must not stop the mirror
+        if is_scheduled_here and waited_ns >= mirror.every_s * SECOND_NS:
             due.append((mirror.tried_ns, identity))
     return [identity for _, identity in sorted(due)]
 
 
 async def save(repository: Repository, mirror: Mirror | None) -> None:
-    """Writes a repository's mirror row, or deletes it for None. Raises Stale if the repository was
-    deleted.
-    """
+    """Writes a repository's mirror row, or deletes it for None. Raises Stale if the repository is gone."""
     key = MIRROR + repository.id
     row = delete(key) if mirror is None else put(key, msgpack.packb(asdict(mirror)))
     if not (await repository.store.txn([exists(rows.SETTINGS + repository.id)], [row])).succeeded:
@@ -114,7 +114,10 @@ async def update(forge: Forge, host: GitHost, repository: Repository) -> None:
     async with host.mirroring.setdefault(repository.id, trio.Lock()):
         await forge.store.barrier()
         record = forge.store.get(key)
-        if record is None or (mirror := _read(record.value)).node != forge.store.node_id:
+        if record is None:
+            return
+        mirror = _read(record.value)
+        if mirror.node != forge.store.node_id:
             return
         attempt = _Update(forge, host, repository, mirror)
         mirror = replace(mirror, since_ns=attempt.since_ns)
@@ -125,19 +128,26 @@ async def update(forge: Forge, host: GitHost, repository: Repository) -> None:
             mirror = replace(mirror, succeeded_ns=forge.clock.time_ns(), changed=changed, error="")
             recurring.MIRRORS.succeeded(task_part(repository.id))
         except (errors.AspenError, OSError) as error:
-            cause = " ".join(remotes.without_credentials(str(error)).split())[:ERROR_CHARS_MAX]
-            cause = "".join(char if char.isprintable() else "?" for char in cause)  # a remote wrote it
+            cause = _printable_cause(error)
             if cause != mirror.error:
                 log.warning("mirror failed repository=%s: %s", repository.settings.name, cause)
             mirror = replace(mirror, error=cause)
             recurring.MIRRORS.failed(cause, task_part(repository.id), has_condition=True)
-        result = msgpack.packb(
-            asdict(replace(mirror, tried_ns=forge.clock.time_ns(), has_copied_lfs=attempt.has_copied_lfs))
-        )
-        await forge.store.txn([compare_mod_revision(key, EQUAL, record.mod_revision)], [put(key, result)])
+        mirror = replace(mirror, tried_ns=forge.clock.time_ns(), has_copied_lfs=attempt.has_copied_lfs)
+        # If the mirror was changed or stopped meanwhile, the result must not undo that.
+        is_unchanged = compare_mod_revision(key, EQUAL, record.mod_revision)
+        await forge.store.txn([is_unchanged], [put(key, msgpack.packb(asdict(mirror)))])
+
+
+def _printable_cause(error: Exception) -> str:
+    """Returns an error's text as one line without credentials or control characters. A remote wrote it."""
+    line = " ".join(remotes.without_credentials(str(error)).split())[:ERROR_CHARS_MAX]
+    return "".join(char if char.isprintable() else "?" for char in line)
 
 
 class _Update:
+    """One update of a mirror. `update` stores its public fields afterwards, even if `run` has raised."""
+
     def __init__(self, forge: Forge, host: GitHost, repository: Repository, mirror: Mirror) -> None:
         self._forge = forge
         self._host = host
@@ -145,55 +155,73 @@ class _Update:
         self._mirror = mirror
         self._transfer = ("--quiet", "--prune" if mirror.prune else "--no-prune", "--", mirror.address)
         self._lfs = LfsMirror(repository, mirror.address, host.directory, _git)
+        # False while LFS objects are being copied, so that the update after a failure searches all commits.
         self.has_copied_lfs = mirror.has_copied_lfs
-        self.not_copied = ""
+        self.not_copied = ""  # describes the LFS objects that could not be copied
         self.since_ns = mirror.since_ns or mirror.tried_ns or forge.clock.time_ns()
 
     async def run(self) -> int:
         """Fetches or pushes once, and returns the number of refs that changed.
 
-        Both sides' refs are compared first, so that nothing is copied without need. After a fetch the refs
-        change in batches, and HEAD last. A ref that somebody has pushed here after `since_ns` only moves
-        forward, or those commits would be lost. If refs were refused, it raises NotPermitted after changing
-        the others.
+        Both sides' refs are compared first, so that nothing is copied without need.
         """
-        repository = self._repository
-        mirror = self._mirror
         async with scratch_in(self._host.directory) as empty:
-            theirs = await _list(empty.path, mirror.address)
-        ours = {
+            remote = await _list(empty.path, self._mirror.address)
+        local_refs = {
             name: value
-            for name, value in repository.refs.known.items()
+            for name, value in self._repository.refs.known.items()
             if name.startswith(remotes.NAMESPACES)
         }
-        if mirror.push:
-            changes = self._differences(theirs.refs, ours)
-            if changes or not mirror.has_copied_lfs:
-                async with self._host.git.of(repository) as path:
-                    await self._push(path, ours, theirs.refs)
-            return len(changes)
-        is_due = self._differences(ours, theirs.refs) or not mirror.has_copied_lfs
-        changes = self._differences(ours, await self._fetch(ours, theirs)) if is_due else []
-        pushed = await pushed_since(
-            repository, [change.name for change in changes if change.old], self.since_ns
-        )
-        diverged_refs = {
-            change.name
-            for change in changes
-            if change.name in pushed and not await self._is_fast_forward(change)
-        }
+        if self._mirror.push:
+            return await self._update_remote(local_refs, remote.refs)
+        return await self._update_repository(local_refs, remote)
+
+    async def _update_remote(self, local_refs: dict[bytes, bytes], remote_refs: dict[bytes, bytes]) -> int:
+        changes = self._differences(remote_refs, local_refs)
+        if changes or not self._mirror.has_copied_lfs:
+            async with self._host.git.of(self._repository) as path:
+                await self._push(path, local_refs, remote_refs)
+        return len(changes)
+
+    async def _update_repository(self, local_refs: dict[bytes, bytes], remote: remotes.RemoteRefs) -> int:
+        """Fetches the objects, and then changes the refs in batches, HEAD last.
+
+        If some refs are refused, it changes the others and then raises NotPermitted.
+        """
+        repository = self._repository
+        changes: list[RefChange] = []
+        if self._differences(local_refs, remote.refs) or not self._mirror.has_copied_lfs:
+            fetched_refs = await self._fetch(local_refs, remote)
+            changes = self._differences(local_refs, fetched_refs)
+
+        diverged_refs = await self._diverged_refs(changes)
         refusals = [f"{printable_ref(name)} {_PUSHED_HERE}" for name in sorted(diverged_refs)]
         allowed = [change for change in changes if change.name not in diverged_refs]
         former_head = repository.refs.get(b"HEAD")
         for start in range(0, len(allowed), _BATCH):
             refusals += await self._change(allowed[start : start + _BATCH])
-        head = repository.refs.get(b"HEAD")  # only now: the first branch may have moved it
-        if theirs.head is not None and head != SYMBOLIC + theirs.head:
-            refusals += await self._change([RefChange(b"HEAD", head, SYMBOLIC + theirs.head)])
-        count = len(changes) + (theirs.head is not None and former_head != SYMBOLIC + theirs.head)
+
+        count = len(changes)
+        if remote.head is not None:
+            wanted_head = SYMBOLIC + remote.head
+            head = repository.refs.get(b"HEAD")  # read again, since the first branch may have moved it
+            if head != wanted_head:
+                refusals += await self._change([RefChange(b"HEAD", head, wanted_head)])
+            if former_head != wanted_head:
+                count += 1
         if refusals:
             raise errors.NotPermitted(f"{len(refusals)} of {count} refs did not change: {refusals[0]}")
         return count
+
+    async def _diverged_refs(self, changes: list[RefChange]) -> set[bytes]:
+        """Returns the refs whose change would drop commits that somebody pushed here after `since_ns`."""
+        existing_refs = [change.name for change in changes if change.old]
+        locally_pushed_refs = await pushed_since(self._repository, existing_refs, self.since_ns)
+        diverged_refs = set()
+        for change in changes:
+            if change.name in locally_pushed_refs and not await self._is_fast_forward(change):
+                diverged_refs.add(change.name)
+        return diverged_refs
 
     async def _is_fast_forward(self, change: RefChange) -> bool:
         name, old, new = change
@@ -210,60 +238,60 @@ class _Update:
         gone = [name for name in target if name not in source] if self._mirror.prune else []
         if gone and not source:
             raise errors.NotPermitted("the source has no refs at all, so nothing was pruned")
-        other = [name for name, value in source.items() if target.get(name) != value]
-        return [RefChange(name, target.get(name), source.get(name)) for name in gone + other]
+        differing = [name for name, value in source.items() if target.get(name) != value]
+        return [RefChange(name, target.get(name), source.get(name)) for name in gone + differing]
 
     async def _new_pointers(
         self, path: Path, source: dict[bytes, bytes], target: dict[bytes, bytes]
     ) -> set[Pointer]:
         """Returns the LFS pointers in the history of the refs `source` whose objects the target may lack."""
         known = target.values() if self._mirror.has_copied_lfs else ()
-        others = (b"^" + value for value in known if not value.startswith(SYMBOLIC))
-        return await lfs.find_pointers(path, [*source.values(), *others])
+        excluded = (b"^" + value for value in known if not value.startswith(SYMBOLIC))  # for `git rev-list`
+        return await lfs.find_pointers(path, [*source.values(), *excluded])
 
-    async def _push(self, path: Path, ours: dict[bytes, bytes], theirs: dict[bytes, bytes]) -> None:
+    async def _push(
+        self, path: Path, local_refs: dict[bytes, bytes], remote_refs: dict[bytes, bytes]
+    ) -> None:
         """Pushes the LFS objects, which some servers demand first, and then the refs in any case."""
         self.has_copied_lfs = False
         try:
-            self.not_copied = await self._lfs.push(
-                await self._new_pointers(path, (await _list(path, ".")).refs, theirs)
-            )
+            copy = await _list(path, ".")
+            pointers = await self._new_pointers(path, copy.refs, remote_refs)
+            self.not_copied = await self._lfs.push(pointers)
             self.has_copied_lfs = True
         except (errors.Unavailable, errors.NoSpace) as error:
             self.not_copied = f"the content of Git LFS files: {error}"
-        if not self._differences(theirs, ours):
+        if not self._differences(remote_refs, local_refs):
             return
         try:
             await _git(path, "push", *self._transfer, *remotes.REFSPECS)
         except errors.Unavailable as error:
             # An empty target shows no ids, and git before 2.41 calls its other format a protocol error.
-            if not theirs and self._repository.object_format is SHA256:
+            if not remote_refs and self._repository.object_format is SHA256:
                 raise errors.Unavailable(f"check that the target uses SHA-256 too; {error}") from None
             raise
 
-    async def _fetch(self, ours: dict[bytes, bytes], theirs: remotes.RemoteRefs) -> dict[bytes, bytes]:
+    async def _fetch(self, local_refs: dict[bytes, bytes], remote: remotes.RemoteRefs) -> dict[bytes, bytes]:
         """Fetches and stores the remote's new objects. Returns the refs that the repository should have."""
         copied_ns = self._forge.clock.time_ns()
-        arriving = theirs.object_format if theirs.refs else self._repository.object_format
+        arriving = remote.object_format if remote.refs else self._repository.object_format
         async with self._host.git.receiving(self._repository, arriving) as path:
-            known = set((path / "objects/pack").glob("*.pack"))
+            former_packs = set((path / "objects/pack").glob("*.pack"))
             fetch = ("fetch", "--no-tags", "--update-shallow", *self._transfer, *remotes.REFSPECS)
             await while_room_lasts(path, lambda: _git(path, *fetch))
             if (path / "shallow").exists():
                 raise errors.NotSupported(remotes.SHALLOW)
-            for pack in set((path / "objects/pack").glob("*.pack")) - known:
+            for pack in set((path / "objects/pack").glob("*.pack")) - former_packs:
                 await self._host.take_pack(self._repository, pack, copied_ns, arriving)
             wanted = (await _list(path, ".")).refs
             self.has_copied_lfs = False
-            named = await self._new_pointers(path, wanted, ours)
-        self.not_copied = await self._lfs.fetch(named, self._forge.clock)
+            pointers = await self._new_pointers(path, wanted, local_refs)
+        self.not_copied = await self._lfs.fetch(pointers, self._forge.clock)
         self.has_copied_lfs = not self.not_copied
         return wanted
 
     async def _change(self, changes: list[RefChange]) -> list[str]:
-        """Applies ref changes, and returns the reason for each refused one. One refusal does not block the
-        rest.
-        """
+        """Applies ref changes, and returns the reason for each refused one."""
         await trio.lowlevel.checkpoint()
         if find(self._repository) != self._mirror:
             raise errors.Stale("the mirror was changed or stopped meanwhile")
@@ -275,6 +303,7 @@ class _Update:
         except errors.AspenError as error:
             if len(changes) == 1:
                 return [str(error)]
+            # A batch fails as a whole. One by one, a refused ref does not block the others.
             return [reason for change in changes for reason in await self._change([change])]
         return []
 
@@ -290,9 +319,7 @@ async def _list(path: Path, address: str) -> remotes.RemoteRefs:
 
 
 async def _git(path: Path, *arguments: str, timeout_s: int = LONG_S, home: str = "") -> bytes:
-    """Runs git with the configuration of the daemon's user, and returns stdout. Raises Unavailable on
-    failure.
-    """
+    """Runs git with the daemon's user's configuration, and returns stdout. Raises Unavailable on failure."""
     home = home or os.path.expanduser("~")  # noqa: ASYNC240 – reads the environment
     environment = {
         "HOME": home,

@@ -6,10 +6,10 @@ the values that it was based on, so it overwrites no change that another host ha
 """
 
 import posixpath
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, TypedDict, TypeVar, cast
 
 from aspenfs import errors
 from aspenfs.features.forge.core.ports import RefChange
@@ -23,25 +23,73 @@ from aspenfs.features.forge.tree.browse.editable_directory import EditorDraftFil
 from aspenfs.features.forge.tree.browse.workspace import EditorDraft, EditWorkspace
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository
 from aspenfs.features.forge.tree.nodes import ForgeNode
-from aspenfs.features.forge.tree.records import UnfinishedRecord, UpdateHookRecord
+from aspenfs.features.forge.tree.records import (
+    CreationRecord,
+    EditorDraftRecord,
+    LocalFileRecord,
+    UnfinishedRecord,
+    UpdateHookRecord,
+)
 from aspenfs.features.forge.tree.takeover import Opener
 from aspenfs.vfs.records import decode
 from aspenfs.vfs.tree import OpenFile
 
+_File = TypeVar("_File", LocalFile, EditorDraft)
+
+# These records are the format of the handover, which daemons of other releases read and write too. A file
+# may have several names and inodes, so it is described once, and they refer to it by its index.
+
 
 class _Inode(NamedTuple):
-    """`detail` is the index of a file or draft, or the uid and content of a user's config."""
+    """An inode that the kernel knows. `detail` is a file's or draft's index, or a config's uid and text."""
 
     area_id: bytes
     kind: Literal["file", "draft", "config", "hook"]
-    detail: int | tuple[int, bytes] | None
+    detail: Any
 
 
 class _LocalName(NamedTuple):
+    """The name of a lock or temporary file."""
+
     path: bytes
     file_index: int
     is_open: bool
-    is_copy: bool  # it is stored when its writer sets its times
+    is_copy: bool  # a clone has copied it, and it is stored when the clone sets its times
+
+
+class _WorkName(NamedTuple):
+    """The name of a user's own file, such as `index`."""
+
+    path: bytes
+    file_index: int
+
+
+class _DraftName(NamedTuple):
+    place: Hashable  # the directory's key, and a name in it
+    draft_index: int
+
+
+# What one repository has on this host. `MountedRepository` explains the fields.
+_Area = TypedDict(
+    "_Area",
+    {
+        "local": list[_LocalName],
+        "work": list[_WorkName],
+        "accepted": Sequence[tuple[Hashable, RefChange]],
+        "deletions": list[tuple[tuple[int, int], list[RefChange]]],
+        "pack names": Sequence[tuple[Hashable, bytes]],
+        "creation": CreationRecord,
+    },
+)
+
+
+class _Handover(TypedDict):
+    inodes: dict[int, _Inode]  # by inode number
+    areas: dict[bytes, _Area]  # by repository id
+    places: list[_DraftName]
+    drafts: list[EditorDraftRecord]
+    files: list[LocalFileRecord]
+    contents: Any  # the contents of `files`, from `ForgeHost.leave_spools`
 
 
 def describe(
@@ -50,41 +98,47 @@ def describe(
     nodes: Mapping[int, ForgeNode],
     host: ForgeHost,
 ) -> dict[str, Any]:
-    """Describes each file once. Names and inodes refer to it by its index, since it may have several."""
+    """Returns a description of all unfinished files, for `resume` in the successor."""
+    # Each maps to the index in the description. `_index_in` adds a file or draft when it is first named.
     files = dict[LocalFile, int]()
     drafts = dict[EditorDraft, int]()
     inodes: dict[int, _Inode] = {}
     for ino, node in nodes.items():
         match node:
             case LocalFileNode():
-                inodes[ino] = _Inode(node.area.id, "file", files.setdefault(node.local, len(files)))
+                inodes[ino] = _Inode(node.area.id, "file", _index_in(files, node.local))
             case EditorDraftFile():
-                inodes[ino] = _Inode(node.view.area.id, "draft", drafts.setdefault(node.draft, len(drafts)))
+                inodes[ino] = _Inode(node.view.area.id, "draft", _index_in(drafts, node.draft))
             case OwnConfigFile(is_stored=False):
                 inodes[ino] = _Inode(node.area.id, "config", (node.uid, node.content))
             case UpdateHookFile():
                 inodes[ino] = _Inode(node.area.id, "hook", None)
-    return {
-        "inodes": inodes,
-        "areas": {area.id: _describe_area(area, files) for area in areas},
-        "places": [(place, drafts.setdefault(draft, len(drafts))) for place, draft in workspace.drafts()],
-        "drafts": [draft.describe() for draft in drafts],
-        "files": [file.describe() for file in files],
-        "contents": host.leave_spools([file.spool for file in files]),
-    }
+    area_descriptions = {area.id: _describe_area(area, files) for area in areas}
+    places = [_DraftName(place, _index_in(drafts, draft)) for place, draft in workspace.drafts()]
+    handover = _Handover(
+        inodes=inodes,
+        areas=area_descriptions,
+        places=places,
+        drafts=[draft.describe() for draft in drafts],
+        files=[file.describe() for file in files],
+        contents=host.leave_spools([file.spool for file in files]),
+    )
+    return dict(handover)
 
 
-def _describe_area(area: MountedRepository, files: dict[LocalFile, int]) -> dict[str, Any]:
-    local = area.local.files()
-    work = area.work.table.files()
+def _index_in(indexes: dict[_File, int], file: _File) -> int:
+    return indexes.setdefault(file, len(indexes))
+
+
+def _describe_area(area: MountedRepository, files: dict[LocalFile, int]) -> _Area:
+    local_names = [
+        _LocalName(path, _index_in(files, file), is_open=bool(file.open), is_copy=bool(file.at_utime))
+        for path, file in area.local.files().items()
+    ]
+    work_names = [_WorkName(path, _index_in(files, file)) for path, file in area.work.table.files().items()]
     return {
-        "local": [
-            _LocalName(
-                path, files.setdefault(file, len(files)), is_open=bool(file.open), is_copy=bool(file.at_utime)
-            )
-            for path, file in local.items()
-        ],
-        "work": [(path, files.setdefault(file, len(files))) for path, file in work.items()],
+        "local": local_names,
+        "work": work_names,
         "accepted": area.accepted.items(),
         "deletions": list(area.push_deletions.items()),
         "pack names": area.pack_names.items(),
@@ -98,56 +152,69 @@ def resume(
     workspace: EditWorkspace,
     host: ForgeHost,
 ) -> dict[int, ForgeNode]:
-    """Puts the files in place of the ledger's lost ones, and returns their nodes by inode number."""
-    nodes: dict[int, ForgeNode] = {}
-    if (spools := host.take_spools(description["contents"])) is None:
-        return nodes
-    files = list(map(LocalFile.resumed, spools, description["files"]))
-    drafts = list(map(EditorDraft.resumed, description["drafts"]))
-    for place, index in description["places"]:
-        workspace.keep_draft(place, drafts[index])
-    for identity, area_description in description["areas"].items():
+    """Restores the files of `describe`, and returns their nodes by inode number.
+
+    They replace the files that the ledger lists as lost. If their contents have not arrived, those stay lost.
+    """
+    handover = cast(_Handover, description)  # its records have arrived as plain tuples
+    spools = host.take_spools(handover["contents"])
+    if spools is None:
+        return {}
+    files = list(map(LocalFile.resumed, spools, handover["files"]))
+    drafts = list(map(EditorDraft.resumed, handover["drafts"]))
+    for place, draft_index in handover["places"]:
+        workspace.keep_draft(place, drafts[draft_index])
+    for area_id, area_description in handover["areas"].items():
         with suppress(errors.Stale):  # the repository was deleted during the pause
-            _resume_area(area_of(identity), area_description, files)
-    for ino, (identity, kind, detail) in description["inodes"].items():
+            _resume_area(area_of(area_id), area_description, files)
+
+    nodes: dict[int, ForgeNode] = {}
+    for ino, (area_id, kind, detail) in handover["inodes"].items():
         with suppress(errors.Stale):
-            area = area_of(identity)
+            area = area_of(area_id)
             match kind:
                 case "file":
                     nodes[ino] = LocalFileNode(area, files[detail])
                 case "draft":
                     nodes[ino] = EditorDraftFile(BrowseContext(area), drafts[detail])
                 case "config":
-                    nodes[ino] = OwnConfigFile(area, *detail, is_stored=False)
+                    uid, content = detail
+                    nodes[ino] = OwnConfigFile(area, uid, content, is_stored=False)
                 case "hook":
                     nodes[ino] = UpdateHookFile(area)
-    for file in {*files} - {node.local for node in nodes.values() if isinstance(node, LocalFileNode)}:
+
+    # A file with an inode may still be reopened. Any other is freed unless it has got a name again.
+    files_with_inode = {node.local for node in nodes.values() if isinstance(node, LocalFileNode)}
+    for file in set(files) - files_with_inode:
         file.settle()
     return nodes
 
 
-def _resume_area(area: MountedRepository, described: Mapping[str, Any], files: Sequence[LocalFile]) -> None:
-    for path, index, is_open, is_copy in described["local"]:
-        if QUARANTINE.fullmatch(above := posixpath.dirname(path)) and area.local.get(above) is None:
-            continue  # its push has exited
-        area.local.add(path, file := files[index])
+def _resume_area(area: MountedRepository, description: _Area, files: Sequence[LocalFile]) -> None:
+    for path, file_index, is_open, is_copy in description["local"]:
+        directory = posixpath.dirname(path)
+        if QUARANTINE.fullmatch(directory) and area.local.get(directory) is None:
+            continue  # the push that owned this directory has exited
+        file = files[file_index]
+        area.local.add(path, file)
         if not is_open and not file.is_lost:
-            file.changed()
+            file.changed()  # the ledger has the content of a ref's lock once that is closed
         if is_copy:
             file.at_utime = partial(_store_copy, area, path)
-    for path, index in described["work"]:
-        area.work.table.add(path, files[index])
-    for key, change in described["accepted"]:
-        area.accepted.keep(key, RefChange(*change), len(change[0]))
-    for push, changes in described["deletions"]:
-        area.push_deletions[push] = [RefChange(*change) for change in changes]
-    for pushed_name, stored in described["pack names"]:
-        area.pack_names.keep(pushed_name, stored, len(stored))
-    area.creation.resume(described["creation"])
+    for path, file_index in description["work"]:
+        area.work.table.add(path, files[file_index])
+    for key, fields in description["accepted"]:
+        change = RefChange(*fields)
+        area.accepted.keep(key, change, len(change.name))
+    for push, deletions in description["deletions"]:
+        area.push_deletions[push] = [RefChange(*fields) for fields in deletions]
+    for pushed_name, stored_name in description["pack names"]:
+        area.pack_names.keep(pushed_name, stored_name, len(stored_name))
+    area.creation.resume(description["creation"])
 
 
 def reopen(node: ForgeNode, description: Sequence[Any]) -> OpenFile:
-    """Opens a node of `resume` again, by its open file's description. Raises Lost for others."""
+    """Reopens a file that was open at the restart. Raises Lost unless `resume` has restored its node."""
     match node:
         case LocalFileNode():
             needs_flush = decode(UnfinishedRecord, description).needs_flush

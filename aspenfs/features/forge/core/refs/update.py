@@ -70,13 +70,11 @@ _REFLOG_OPERATIONS: Final = 4
 
 
 class RefUpdateResult(NamedTuple):
-    """The result of a ref update: the store's revision, the patches that it opened, updated or merged, and
-    the numbers of the issues that it closed.
-    """
+    """The result of a ref update."""
 
-    revision: int
-    patches: tuple[PatchPushResult, ...] = ()
-    closed: tuple[int, ...] = ()
+    revision: int  # of the store
+    patches: tuple[PatchPushResult, ...] = ()  # those that it opened, updated or merged
+    closed: tuple[int, ...] = ()  # the numbers of the issues that it closed
 
 
 async def change_refs(
@@ -93,15 +91,15 @@ async def change_refs(
     confirm: Callable[[], Awaitable[Principal]] | None = None,
     verified: Mapping[bytes, bytes | None] = {},
 ) -> RefUpdateResult:
-    """Updates all of the given refs or none. Returns once the store has accepted the transaction
-    (`Store.txn`).
+    """Updates all of the given refs or none, and returns once the store has accepted that (`Store.txn`).
 
-    `options` are git's push options, used for refs/for/. Only `Tracker.merge` passes `merging`: the patch
-    from whose head it made the new commit. With `closes`, commits that are merged or reach the default branch
-    close the issues that they name; copies of a history, such as mirrors, leave it out. `source` is as for
-    `PatchPush`. `confirm` identifies the user anew before the commit, and raises if its access has ended.
-    An admin's `settings` for `change_settings` are part of the transaction, and so is the condition that the
-    `verified` refs have these values.
+    - `options` are git's push options, used for refs/for/. `source` is as for `PatchPush`.
+    - `merging` is the patch from whose head `Tracker.merge` has made the new commit.
+    - With `closes`, commits that are merged or reach the default branch close the issues that they name.
+      Copies of a history, such as mirrors, leave it out.
+    - `settings` are an admin's changes for `change_settings`, which become part of the transaction.
+    - `confirm` identifies the user anew before the commit, and raises if the user's access has ended.
+    - `verified` has the values that further refs must have for the transaction to succeed.
 
     Raises Stale if a ref's value is not `old`, NotPermitted if the policy forbids the update, InvalidArgument
     for an invalid name or an incomplete history, AlreadyExists if a name conflicts with another ref, and
@@ -122,22 +120,25 @@ async def change_refs(
             plan = await attempt.plan(
                 changes, proposals, merging, follows=True, closes=closes, settings=settings
             )
-            present = await confirm() if confirm else who
-            if (present.names, present.ids) != (who.names, who.ids):  # other rules may apply
-                who = present
+            who_now = await confirm() if confirm else who
+            if (who_now.names, who_now.ids) != (who.names, who.ids):
+                # The user's groups may have changed while the history was checked, so other rules may apply.
+                who = who_now
                 continue
             result = await repository.chunks.txn(plan.compares, plan.operations, {})
             if result.succeeded:
                 break
-    # The refs have changed, whatever happens now. A patch that stays open is settled by merging it.
+    # The refs have changed, so a failure of the following steps must not fail the update. If a patch stays
+    # open though its branch contains it, merging it marks it as merged.
     with suppress(errors.AspenError):
         for number, commit in attempt.closing.items():
             if await _close_issue(repository, number, commit, who, now_ns):
                 attempt.closed.append(number)
         for change in attempt.with_patches:
             attempt.patches += await _mark_contained_patches_merged(repository, change, who, now_ns)
-        for deletion in (change for change in changes if change.new is None):
-            await follow_deletion(IssueStore(repository), deletion, who, now_ns)
+        for change in changes:
+            if change.new is None:
+                await follow_deletion(IssueStore(repository), change, who, now_ns)
     return RefUpdateResult(result.revision, tuple(attempt.patches), tuple(attempt.closed))
 
 
@@ -148,7 +149,7 @@ async def check_refs(
     now_ns: int,
     pending: PendingChangeLookup,
 ) -> None:
-    """Dry run of `change_refs`: raises what it would raise if the `pending` changes were made first."""
+    """Raises what `change_refs` would raise after the `pending` changes, but changes nothing."""
     attempt = _Attempt(repository, who, now_ns, _values_after(changes))
     proposals = {
         change.name: PatchPush(repository, change, who, (), trial=pending)
@@ -169,6 +170,7 @@ def is_kept_patch_ref(repository: Repository, change: RefChange) -> bool:
 
 
 def _values_after(changes: Sequence[RefChange]) -> dict[bytes, bytes | None]:
+    """Returns the new value of each changed ref. Raises for too many refs, or a bad or repeated name."""
     if len(changes) > CHANGES_MAX:
         raise errors.TxnTooLarge(f"{len(changes)} refs cannot change as one; the limit is {CHANGES_MAX}")
     after = {check_ref(change.name): change.new for change in changes}
@@ -192,15 +194,18 @@ class _Attempt:
         self._settings.check_exists()
         self._plan.compares.append(unchanged(repository.store, rows.MIRROR + repository.id))
         self._issues = IssueStore(repository)
-        self._all_refs_same = unchanged(repository.store, rows.CHANGES + repository.id)
+        # The transaction has either one compare for each ref that it relies on, or the one for all refs.
         self._refs_same: list[Compare] = []
-        self._written: list[RefChange] = []
+        self._all_refs_same = unchanged(repository.store, rows.CHANGES + repository.id)
+        self._written: list[RefChange] = []  # includes the refs of patches, and a HEAD that follows
         self.patches: list[PatchPushResult] = []
-        self.with_patches: list[RefChange] = []  # of branches that have open patches
-        self.closed: list[int] = []
-        self.closing: dict[int, str] = {}  # issues for which the transaction has no room, with their commits
+        self.with_patches: list[RefChange] = []  # the changes of branches that have open patches
+        self.closed: list[int] = []  # the issues that the transaction closes
+        # The issues for which the transaction has no room, with the commit that closes each.
+        self.closing: dict[int, str] = {}
 
     def verify(self, values: Mapping[bytes, bytes | None]) -> None:
+        """Makes the transaction require these values, for the refs that it does not change."""
         for name in values.keys() - self._after.keys():
             self._expect(name, values[name])
 
@@ -209,8 +214,9 @@ class _Attempt:
         value_now = self._repository.refs.get(name)
         key = rows.REF + self._repository.id + name
         if value_now != old:
-            now, expected = (printable_ref(value or b"absent") for value in (value_now, old))
-            raise errors.Stale(f"{self._settings.name}: {printable_ref(name)} is {now}, not {expected}")
+            actual = printable_ref(value_now or b"absent")
+            expected = printable_ref(old or b"absent")
+            raise errors.Stale(f"{self._settings.name}: {printable_ref(name)} is {actual}, not {expected}")
         self._refs_same.append(absent(key) if old is None else compare_value(key, EQUAL, old))
 
     async def plan(
@@ -223,6 +229,11 @@ class _Attempt:
         closes: bool = False,
         settings: Mapping[str, Any] | None = None,
     ) -> TxnBuilder:
+        """Checks the changes, and returns their transaction.
+
+        `proposals` has the pushes to refs/for/, by ref name. With `follows`, a patch that follows a changed
+        branch gets a new revision. The other arguments are those of `change_refs`.
+        """
         for count, change in enumerate(changes, 1):
             if not count % 16:
                 await self._repository.chunks.yield_to_loop()
@@ -230,19 +241,21 @@ class _Attempt:
                 await self._propose(change, proposals[change.name])
             else:
                 await self._change(change, merging)
-        await check_complete(
-            self._repository, (change.new for change in changes), (change.old for change in changes)
-        )
+        new_values = (change.new for change in changes)
+        old_values = (change.old for change in changes)
+        await check_complete(self._repository, new_values, old_values)
         branches = [
             change
             for change in changes
             if change.name.startswith(HEADS) and OBJECT_ID.fullmatch(change.new or b"")
         ]
-        for change in branches if follows else ():
-            await self._follow(change)
+        if follows:
+            for change in branches:
+                await self._follow(change)
         self._settle_settings(settings)
-        for change in branches if closes else ():
-            await self._close_issues(change)
+        if closes:
+            for change in branches:
+                await self._close_issues(change)
         return self._finish()
 
     async def _follow(self, change: RefChange) -> None:
@@ -252,7 +265,8 @@ class _Attempt:
         if change.old == change.new:
             return
         numbers = issues.following(source)
-        # No patch may be opened from the branch meanwhile. That changes refs, so `_all_refs_same` covers it.
+        # A patch that is opened from the branch meanwhile would miss this revision, so these compares rule
+        # that out. Opening a patch changes refs, so `_all_refs_same` can replace them.
         if numbers:
             self._refs_same.append(unchanged(issues.store, rows.COUNTS + self._repository.id))
         elif change.old is not None:
@@ -271,11 +285,15 @@ class _Attempt:
         """Closes the issues that a merged patch or the new commits of the default branch name."""
         issues = self._issues
         name = change.name
-        merged = [patch.number for patch in self.patches if (patch.ref, patch.action) == (name, "merged")]
-        is_default = change.old != change.new and name == symbolic_ref_chain(self._repository, b"HEAD")[-1]
-        if not (merged or is_default) or not OBJECT_ID.fullmatch(change.old or b""):
+        merged = [patch.number for patch in self.patches if patch.ref == name and patch.action == "merged"]
+        has_moved = change.old != change.new
+        moves_default_branch = has_moved and name == symbolic_ref_chain(self._repository, b"HEAD")[-1]
+        if not (merged or moves_default_branch):
             return
-        closing_commits = await find_closed(issues, change, issues.item(merged[0]) if merged else None)
+        if not OBJECT_ID.fullmatch(change.old or b""):
+            return  # the branch is new or was symbolic, so there is no range of new commits
+        merged_patch = issues.item(merged[0]) if merged else None
+        closing_commits = await find_closed(issues, change, merged_patch)
         for number, commit in closing_commits.items():
             used = max(len(self._plan.operations) + len(self._written), len(self._plan.compares))
             if number in self.closed:
@@ -286,6 +304,7 @@ class _Attempt:
                 self.closed.append(number)
 
     async def _propose(self, change: RefChange, proposal: PatchPush) -> None:
+        """Plans a push to refs/for/, which opens or updates a patch."""
         if not self._settings.may_push(self._who):
             raise self._refusal(change, f"{self._who.name} is neither a writer nor a contributor")
         if not self._who.is_named:
@@ -296,6 +315,7 @@ class _Attempt:
         self.patches.append(pushed)
 
     async def _change(self, change: RefChange, merging: TrackerItem | None) -> None:
+        """Checks the change of one ref against the policy and the history, and adds it to the plan."""
         repository = self._repository
         settings = self._settings
         name, old, new = change
@@ -325,19 +345,22 @@ class _Attempt:
             self._written.append(change)
 
     def _check_patch_ref(self, change: RefChange) -> None:
-        """Allows only one direct change below refs/patches/: an admin deletes a ref of a patch that is not
-        open.
+        """Refuses a change below refs/patches/, unless an admin deletes a ref of a patch that is not open.
 
-        Without that, a secret or a broken history that anybody pushed would stay for ever.
+        Without that exception, a secret or a broken history that anybody pushed would stay for ever.
         """
         if change.new is not None or change.name not in self._repository.refs.known:
             raise self._refusal(change, "it belongs to a patch: push to refs/for/<branch>")
-        patch = self._issues.item(int(change.name.split(b"/")[2]))
+        number = int(change.name.split(b"/")[2])  # the name begins with refs/patches/NUMBER/
+        patch = self._issues.item(number)
         if patch.state == OPEN or not self._settings.may_administer(self._who):
             raise self._refusal(change, "it belongs to a patch: an admin can delete it once that is closed")
         self._plan.compares.append(self._issues.same(patch))
 
     async def _check_value(self, change: RefChange) -> None:
+        """Raises if the ref cannot have its new value. An object that it names must still exist at the
+        commit.
+        """
         repository = self._repository
         name, _, new = change
         if new is None:
@@ -374,6 +397,7 @@ class _Attempt:
         if name.startswith(TAGS):
             raise self._refusal(change, "a protected tag cannot move")
         if old.startswith(SYMBOLIC):
+            # The history to keep is that of the ref to which it leads, so no ref may change meanwhile.
             self._plan.compares.append(self._all_refs_same)
             old = repository.refs.get(symbolic_ref_chain(repository, name)[-1]) or old
         if not old.startswith(SYMBOLIC) and not await is_ancestor(repository, old, new):
@@ -382,34 +406,47 @@ class _Attempt:
     def _admit(
         self, change: RefChange, commit: str, rules: Sequence[RefRule], merging: TrackerItem | None
     ) -> None:
-        """Checks the required approvals and check results, and marks the commit's patch as merged, if it has
-        one.
-        """
-        ledger = self._issues
-        settings = self._settings
-        patches: list[TrackerItem] = []
-        if change.name.startswith(HEADS) and ledger.marked(change.name, limit=1):
+        """Checks the required approvals and checks, and marks the commit's patch, if any, as merged."""
+        issues = self._issues
+        patches: list[TrackerItem] = []  # the open patches that this change would merge
+        if change.name.startswith(HEADS) and issues.marked(change.name, limit=1):
             self.with_patches.append(change)
-            patches = [ledger.item(number) for number in ledger.marked(change.name, head_mark(commit))]
+            patches = [issues.item(number) for number in issues.marked(change.name, head_mark(commit))]
         if merging is not None:
-            patches = [ledger.item(merging.number)]
-            now = patches[0].state, patches[0].head, patches[0].branch, patches[0].is_draft
-            if now != (OPEN, merging.head, merging.branch, merging.is_draft):
+            patch = issues.item(merging.number)
+            expected = OPEN, merging.head, merging.branch, merging.is_draft
+            if (patch.state, patch.head, patch.branch, patch.is_draft) != expected:
                 raise errors.Stale(f"patch {merging.number} has changed meanwhile")
-        # No patch can be opened for a branch that does not exist: an admin makes the beginning.
-        exempt = change.old == change.new or (change.old is None and settings.may_administer(self._who))
-        if not exempt and any(rule.approvals or rule.checks for rule in rules):
-            if change.old is None and any(rule.approvals for rule in rules):
-                raise self._refusal(change, "it requires approvals, so only an admin may create it")
+            patches = [patch]
+        # No patch can be opened for a branch that does not exist, so an admin may create it without one.
+        is_exempt = change.old == change.new or (
+            change.old is None and self._settings.may_administer(self._who)
+        )
+        if not is_exempt and any(rule.approvals or rule.checks for rule in rules):
             checked = merging.head if merging else commit
-            checks = read_checks(self._repository, checked)
-            self._plan.compares.append(unchanged(ledger.store, checks_key(self._repository, checked)))
-            names = self._repository.former_names
-            patches.sort(key=lambda patch: len(unmet_requirements(settings, rules, patch, checks, names)))
-            if reasons := unmet_requirements(settings, rules, patches[0] if patches else None, checks, names):
-                raise self._refusal(change, "; ".join(reasons))
+            self._check_requirements(change, checked, rules, patches)
         if patches:
-            self.patches.append(_plan_merged(ledger, self._plan, patches[0], change, self._who, self._now_ns))
+            self.patches.append(_plan_merged(issues, self._plan, patches[0], change, self._who, self._now_ns))
+
+    def _check_requirements(
+        self, change: RefChange, commit: str, rules: Sequence[RefRule], patches: list[TrackerItem]
+    ) -> None:
+        """Raises NotPermitted unless `commit` has the approvals and check results that the rules require.
+
+        Several patches may have this commit as their head. The one that lacks least counts, and is sorted to
+        the front of `patches`.
+        """
+        if change.old is None and any(rule.approvals for rule in rules):
+            raise self._refusal(change, "it requires approvals, so only an admin may create it")
+        checks = read_checks(self._repository, commit)
+        self._plan.compares.append(unchanged(self._issues.store, checks_key(self._repository, commit)))
+
+        def unmet(patch: TrackerItem | None) -> Sequence[str]:
+            return unmet_requirements(self._settings, rules, patch, checks, self._repository.former_names)
+
+        patches.sort(key=lambda patch: len(unmet(patch)))
+        if reasons := unmet(patches[0] if patches else None):
+            raise self._refusal(change, "; ".join(reasons))
 
     def _settle_settings(self, wanted: Mapping[str, Any] | None) -> None:
         """Plans the default branch and the `wanted` settings, which share a row."""
@@ -429,6 +466,7 @@ class _Attempt:
             self._plan.operations.append(put(rows.SETTINGS + repository.id, pack_settings(settings)))
 
     def _finish(self) -> TxnBuilder:
+        """Adds the refs, their reflog and their compares to the plan. Raises TxnTooLarge."""
         start = rows.REF + self._repository.id
         operations = self._plan.operations
         if len({pushed.number for pushed in self.patches}) < len(self.patches):
@@ -453,18 +491,20 @@ class _Attempt:
 
 
 def _plan_merged(
-    ledger: IssueStore, plan: TxnBuilder, patch: TrackerItem, change: RefChange, who: Principal, now_ns: int
+    issues: IssueStore, plan: TxnBuilder, patch: TrackerItem, change: RefChange, who: Principal, now_ns: int
 ) -> PatchPushResult:
-    onto, commit = ((value or b"").decode(errors="replace") for value in (change.old, change.new))
-    merged = patch._replace(state=MERGED, merged_as=commit).with_mark(
-        ONTO_MARK, onto if onto != commit else ""
-    )
+    """Adds to `plan` that a change of its branch has merged a patch."""
+    onto = (change.old or b"").decode(errors="replace")
+    commit = (change.new or b"").decode(errors="replace")
+    merged = patch._replace(state=MERGED, merged_as=commit)
+    merged = merged.with_mark(ONTO_MARK, onto if onto != commit else "")
     event = ItemEvent("merged", who.name, now_ns, {"commit": commit})
-    ledger.write(plan, patch, merged, [event])
+    issues.write(plan, patch, merged, [event])
     return PatchPushResult(patch.ref, patch.number, len(patch.revisions), "merged")
 
 
 async def _close_issue(repository: Repository, number: int, commit: str, who: Principal, now_ns: int) -> bool:
+    """Closes an issue in a transaction of its own. Returns whether it was open."""
     retry = retry_of("an issue")
     while retry.attempt():
         repository.settings.check_exists()
@@ -478,10 +518,8 @@ async def _close_issue(repository: Repository, number: int, commit: str, who: Pr
 async def _mark_contained_patches_merged(
     repository: Repository, change: RefChange, who: Principal, now_ns: int
 ) -> list[PatchPushResult]:
-    """Marks open patches as merged if the update has brought their heads into the branch, below its
-    new tip.
-    """
-    ledger = IssueStore(repository)
+    """Marks open patches as merged if the update has brought their heads into the branch, below its tip."""
+    issues = IssueStore(repository)
     settled = []
     name, old, new = change
     if old is None or new is None or old.startswith(SYMBOLIC):
@@ -489,12 +527,12 @@ async def _mark_contained_patches_merged(
     for commit in await commits_between(repository, old, new, SEARCHED_COMMITS_MAX):
         retry = retry_of("a patch")
         while retry.attempt():
-            numbers = ledger.marked(name, head_mark(commit.decode()), limit=1)
+            numbers = issues.marked(name, head_mark(commit.decode()), limit=1)
             if not numbers:
                 break
             repository.settings.check_exists()
             plan = TxnBuilder([repository.same_settings()])
-            pushed = _plan_merged(ledger, plan, ledger.item(numbers[0]), change, who, now_ns)
+            pushed = _plan_merged(issues, plan, issues.item(numbers[0]), change, who, now_ns)
             if (await repository.store.txn(plan.compares, plan.operations)).succeeded:
                 settled.append(pushed)
     return settled
@@ -510,13 +548,16 @@ def _name_conflict_compares(
     refs = repository.refs
     start = rows.REF + repository.id
     parts = name.split(b"/")
+    # For refs/heads/a/b/c, these are refs/heads/a and refs/heads/a/b.
     above = [b"/".join(parts[:count]) for count in range(3, len(parts))]
-    below = [ref for ref in refs.below(name + b"/") if after.get(ref, b"") is not None]
-    in_way = [ref for ref in above if (after[ref] if ref in after else refs.get(ref)) is not None] + below
-    in_way += [ref for ref, new in after.items() if new is not None and ref.startswith(name + b"/")]
+    in_way = [ref for ref in above if after.get(ref, refs.get(ref)) is not None]
+    deleted = {ref for ref, new in after.items() if new is None}
+    in_way += [ref for ref in refs.below(name + b"/") if ref not in deleted]
+    changed_below = [ref for ref in after if ref.startswith(name + b"/")]
+    in_way += [ref for ref in changed_below if ref not in deleted]
     if in_way:
         raise errors.AlreadyExists(f"{printable_ref(in_way[0])} is in the way of {printable_ref(name)}")
     compares = [absent(start + ref) for ref in above if ref not in after]
-    if not any(ref.startswith(name + b"/") for ref in after):
+    if not changed_below:
         compares.append(range_empty(start + name + b"/", prefix_end(start + name + b"/")))
     return compares
