@@ -1,7 +1,10 @@
 """Restores a path of files/ from a snapshot: decides what becomes of each name. `changes.py` does it.
 
-A unit (`files/core/units.py`) returns whole or not at all. A dry run first shows whether the options allow
-all its changes. Then it is made in a stage, and takes its place in one transaction.
+A *unit*, such as a git repository or a database with its journal (`files/core/units.py`), is restored whole
+or not at all. A dry run first shows whether the options allow all its changes. Then it is made in a *stage*,
+a temporary directory, and takes its place in one transaction.
+
+A *source* is an entry of the snapshot, and a *target* one of the live tree. An absent entry has the inode 0.
 """
 
 import stat
@@ -10,7 +13,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout, units
@@ -30,14 +33,20 @@ _ONLY_WHOLE: Final = (
 )
 _NOT_LINKED: Final = "it is there as a separate file, because its hard link would cross the border of a quota"
 
-_Member = tuple[bytes, Entry, Entry]  # of a unit: its name, its source and its target
+
+class _Member(NamedTuple):
+    """One name to restore."""
+
+    name: bytes
+    source: Entry
+    target: Entry
 
 
 class _Pass:
     """Restores name by name, without regard to units.
 
-    A dry run collects in `kept` the live inodes that equal their sources. A pass that fills a stage links
-    those files there, so that they need no room in a quota.
+    A dry run fills `unchanged` with the live inode of each source that it equals. A pass that fills a stage
+    links those files there, so that they need no room in a quota.
     """
 
     def __init__(
@@ -46,21 +55,21 @@ class _Pass:
         old: OldFiles,
         tree: FilesTree,
         filesystem: FileSystem,
-        kept: dict[int, int] | None = None,
+        unchanged: dict[int, int] | None = None,
     ) -> None:
         self._job = job
         self._report = job.report
         self._old = old
-        self._kept = kept
+        self._unchanged = unchanged
         self._tree = tree
         self._filesystem = filesystem
         self._changes = FileChanges(job, old, tree, filesystem)
         self._live = FilesReader(tree.volume)
         self._rows = PresentRows(tree.store)
         self._directories: list[tuple[Entry, Entry]] = []  # whose entries are still to restore
-        # The copies of the snapshot's inodes with several names: one, unless quotas separate the names.
+        # The live copies of each source inode that has several names: one, unless quotas separate the names.
         self.copies = ChainMap[int, tuple[int, ...]]()
-        self.sources = ChainMap[int, int]()  # of those copies
+        self.sources = ChainMap[int, int]()  # the source inode of each of those copies
         self.separate: list[bytes] = []  # the paths that a quota has kept from being hard links
         self.parted: set[int] = set()  # the live inodes that a quota has kept out of a stage
 
@@ -77,21 +86,22 @@ class _Pass:
     async def _fill(self, source: Entry, target: Entry) -> None:
         """Restores the entries of a directory, and then its times."""
         job = self._job
-        mark = len(self._directories)
-        done = self._done()
-        journals: set[bytes] = set()
+        queued_before = len(self._directories)
+        changes_before = self._change_count()
+        handled_names: set[bytes] = set()  # of units, such as a database with its journals
         await self._changes.clean(target.ino)
         async for name, old, live in paired_entries(job.old, source, self._rows, target, self._report):
-            if name in journals:
+            if name in handled_names:
                 continue
-            if unit_names := await self._restore_unit(source.ino, name, target.ino, (name, old, live)):
-                journals.update(unit_names)
+            if unit_names := await self._restore_unit(source.ino, name, target.ino, _Member(name, old, live)):
+                handled_names.update(unit_names)
             elif old.ino and name != TEMPORARY + b"%d" % old.ino:
                 await self._restore(target.ino, name, old, live)
             elif live.ino and job.deletes:
                 await self._changes.delete(target.ino, name, live, self._report)
-        self._directories[mark:] = reversed(self._directories[mark:])
-        if done != self._done() or source.ino != target.ino or job.overwrites:
+        # The list is a stack, so this makes the subdirectories follow in the order of their names.
+        self._directories[queued_before:] = reversed(self._directories[queued_before:])
+        if changes_before != self._change_count() or source.ino != target.ino or job.overwrites:
             await self._changes.set_times(source.ino, target.ino)
 
     async def _restore_unit(
@@ -100,7 +110,7 @@ class _Pass:
         """Restores or skips the unit of this name, if there is one. Returns the names of its members."""
         return []
 
-    def _done(self) -> int:
+    def _change_count(self) -> int:
         counts = self._report.counts
         return counts[RESTORED] + counts[OVERWRITTEN] + counts[DELETED]
 
@@ -108,21 +118,20 @@ class _Pass:
         """Restores one name that the snapshot has, and reports the outcome.
 
         A missing target is made, an equal one stays, and another one needs --overwrite. The entries of a
-        directory are queued for later. The copy of a file with several names is remembered, so that its other
-        names become hard links to it.
+        directory are queued for later. The copy of a file with several names is remembered.
         """
         job = self._job
         ino = target.ino
         details = {}
         copies = self.copies.get(source.ino, ())
-        linked = ino if ino in copies else self._linkable(copies, parent)
+        linked = ino if ino in copies else self._linkable(copies, parent)  # the copy to link to, or 0
         if not target.ino:
             action = RESTORED
             ino = await self._make(parent, name, source, target, linked)
         elif await self._can_stay(source.ino, ino, linked):
             action = UNCHANGED
-            if self._kept is not None and not source.is_directory:
-                self._kept[source.ino] = ino
+            if self._unchanged is not None and not source.is_directory:
+                self._unchanged[source.ino] = ino
         elif not job.overwrites:
             action = SKIPPED
             details = {"reason": DIFFERS}
@@ -139,37 +148,48 @@ class _Pass:
             action = OVERWRITTEN
             ino = await self._make(parent, name, source, target, linked)
         if source.is_directory:
-            # Otherwise a file that was skipped has the name, and nothing can be restored below it.
+            # If a skipped file has the name, nothing can be restored below it.
             if target.is_directory or not target.ino:
                 self._directories.append((source, source._replace(ino=ino)))
-        elif ino and not linked and action != SKIPPED and self._old.inode(source.ino).nlink > 1:
-            self.copies[source.ino], self.sources[ino] = (*copies, ino), source.ino
-            # An earlier copy exists, but a quota has prevented the link to it.
-            if copies and (action != UNCHANGED or ino in self.parted):
-                self.separate.append(source.path)
+        elif ino and not linked and action != SKIPPED:
+            self._remember_copy(source, ino, copies, action)
         path = source.path + b"/" if source.is_directory else source.path
         await self._report.note(action, path, **details)
 
+    def _remember_copy(self, source: Entry, ino: int, earlier_copies: tuple[int, ...], action: str) -> None:
+        """Records the copy of a file if the file has several names, so that the others become hard links."""
+        if self._old.inode(source.ino).nlink <= 1:
+            return
+        self.copies[source.ino] = (*earlier_copies, ino)
+        self.sources[ino] = source.ino
+        # If there is an earlier copy, a quota has prevented the link to it.
+        if earlier_copies and (action != UNCHANGED or ino in self.parted):
+            self.separate.append(source.path)
+
     def _linkable(self, inodes: Sequence[int], parent: int) -> int:
+        """Returns the first of the inodes that may get a name in `parent`, or 0."""
         return next((ino for ino in inodes if self._changes.can_link(ino, parent)), 0)
 
     async def _can_stay(self, source: int, ino: int, linked: int) -> bool:
         """Whether an inode equals its source. With --overwrite, hard links count too."""
         sides = self._old, source, self._live, ino
-        if self._job.overwrites and linked != ino and (linked or ino in self.sources or is_joined(*sides)):
-            return False
+        if self._job.overwrites and linked != ino:
+            # It should be a link to another copy, is the copy of another source, or has gained other names.
+            has_wrong_links = linked or ino in self.sources or is_joined(*sides)
+            if has_wrong_links:
+                return False
         return await is_same(*sides, self._report)
 
     async def _make(self, parent: int, name: bytes, source: Entry, target: Entry, linked: int) -> int:
-        if self._kept and source.ino in self._kept and not linked:
-            linked = self._linkable([self._kept[source.ino]], parent)
+        if self._unchanged and source.ino in self._unchanged and not linked:
+            linked = self._linkable([self._unchanged[source.ino]], parent)
             if not linked:
-                self.parted.add(self._kept[source.ino])
+                self.parted.add(self._unchanged[source.ino])
         return await self._changes.make(parent, name, source, target, linked)
 
 
 class FilesRestore(_Pass):
-    """One restore."""
+    """One restore of a path. Unlike a `_Pass`, it restores each unit as a whole."""
 
     async def run(self) -> None:
         job = self._job
@@ -187,9 +207,10 @@ class FilesRestore(_Pass):
                 f"{shown(KIND, job.to)} is a directory: give --to the file's new name, such as "
                 f"{shown(KIND, (*job.to, job.names[-1]))}"
             )
-        member = (job.to[-1] if job.to else b"", source, target)
+        member = _Member(job.to[-1] if job.to else b"", source, target)
         above = self._old.walk(job.names[:-1])
-        if not (job.names and job.to and await self._restore_unit(above, job.names[-1], parent, member)):
+        involves_root = not job.names or not job.to  # files/ itself is no unit
+        if involves_root or not await self._restore_unit(above, job.names[-1], parent, member):
             await self.restore_all(parent, [member])
         await self._changes.sync()
         for path in self.separate:
@@ -205,15 +226,17 @@ class FilesRestore(_Pass):
         return errors.NotFound(f"the snapshot {self._job.snapshot.name} has no {shown(KIND, names)}{cause}")
 
     async def _parent(self) -> int:
-        """Returns the target's directory; 0 in a dry run that would make it. In the source's own place,
-        missing directories are made as the snapshot has them.
+        """Returns the target's directory, or 0 in a dry run that would make it.
+
+        Missing directories on the source's own path are made as the snapshot has them.
         """
         job = self._job
         parent = layout.ROOT
         for count, name in enumerate(job.to[:-1], 1):
             path = b"/".join((KIND, *job.to[:count]))
             entry = entry_at(self._live, self._live.child(parent, name), path)
-            if not entry.ino and job.to[:count] == job.names[:count] and count < len(job.names):
+            is_above_source = count < len(job.names) and job.to[:count] == job.names[:count]
+            if not entry.ino and is_above_source:
                 source = entry_at(self._old, self._old.walk(job.names[:count]), path)
                 entry = source._replace(ino=await self._changes.make(parent, name, source, entry))
                 await self._report.note(RESTORED, path + b"/")
@@ -227,8 +250,9 @@ class FilesRestore(_Pass):
     # --- units ---
 
     async def _refuse_part_of_unit(self, source: Entry) -> None:
-        """Raises InvalidArgument if the target is a database's journal, or a directory within a unit. A
-        single file in it, such as .git/config, is what its user asks for.
+        """Raises InvalidArgument if the target is a database's journal, or a directory within a unit.
+
+        A single file of a repository, such as .git/config, may be restored alone.
         """
         live = self._live
         to = self._job.to
@@ -257,29 +281,30 @@ class FilesRestore(_Pass):
     async def _restore_database(
         self, old_parent: int, old_name: bytes, parent: int, name: bytes, source: Entry
     ) -> list[bytes]:
-        """If the name is that of a database with a journal on either side, restores all of these files or
-        none, and returns their names. SQLite destroys a database beside a journal of another time.
+        """Restores a database together with its journals, or not at all, and returns their names.
 
-        A dry run over the files decides whether they are skipped, are left as they are, or are replaced.
+        SQLite destroys a database beside a journal of another time. The result is empty unless the name is
+        that of a database with a journal on either side. A dry run over the files decides whether they are
+        skipped, are left as they are, or are replaced.
         """
         job = self._job
         files = self._with_journals(old_parent, old_name, parent, name, source)
         if not await self._is_database(files):
             return []
         unchanged: dict[int, int] = {}
-        plan, planned = await self._pass(parent, files, unchanged, is_dry_run=True)
-        counts = planned.counts
+        dry_run, dry_report = await self._pass(parent, files, unchanged, is_dry_run=True)
+        counts = dry_report.counts
         if not source.ino and not job.deletes:
             pass  # the database is newer than the snapshot, and keeps its journals
         elif counts[SKIPPED] or (counts[DELETED] and source.ino and not job.overwrites):
             # The removal of a newer journal changes the database too, so it needs --overwrite.
             await self._report.note(SKIPPED, source.path, reason=DIFFERS)
         elif job.is_dry_run or counts[UNCHANGED] == len(files):
-            await self._accept(plan, planned)
+            await self._accept(dry_run, dry_report)
         else:
             copy = await self._replace_together(parent, files, unchanged)
-            await self._accept(copy, planned)
-        return [file_name for file_name, _, _ in files]
+            await self._accept(copy, dry_report)
+        return [file.name for file in files]
 
     def _with_journals(
         self, old_parent: int, old_name: bytes, parent: int, name: bytes, source: Entry
@@ -287,13 +312,13 @@ class FilesRestore(_Pass):
         """Returns the journals that a name has on either side, and then its file; nothing if it has none."""
         files: list[_Member] = []
         for suffix in (*units.JOURNALS, b""):
-            if suffix or files:
-                old = entry_at(
-                    self._old, self._old.child(old_parent, old_name + suffix), source.path + suffix
-                )
-                live = entry_at(self._live, self._live.child(parent, name + suffix), old.path)
-                if old.ino or live.ino:
-                    files.append((name + suffix, old, live))
+            if not suffix and not files:
+                break  # there is no journal
+            old_ino = self._old.child(old_parent, old_name + suffix)
+            old = entry_at(self._old, old_ino, source.path + suffix)
+            live = entry_at(self._live, self._live.child(parent, name + suffix), old.path)
+            if old.ino or live.ino:
+                files.append(_Member(name + suffix, old, live))
         return files
 
     async def _is_database(self, files: Sequence[_Member]) -> bool:
@@ -306,12 +331,14 @@ class FilesRestore(_Pass):
         ]
         return any(headers)
 
-    async def _replace_together(self, parent: int, files: Sequence[_Member], kept: dict[int, int]) -> _Pass:
+    async def _replace_together(
+        self, parent: int, files: Sequence[_Member], unchanged: dict[int, int]
+    ) -> _Pass:
         """Restores files into a stage, and publishes those that differ. Returns the pass that made them."""
-        changed = [(name, old, live) for name, old, live in files if kept.get(old.ino) != live.ino]
-        async with self._changes.stage(parent, files[-1][2]) as stage:
-            to_stage = [(name, old, old._replace(ino=0)) for name, old, _ in files if old.ino]
-            copy, _ = await self._pass(stage, to_stage, kept)
+        changed = [(name, old, live) for name, old, live in files if unchanged.get(old.ino) != live.ino]
+        async with self._changes.stage(parent, files[-1].target) as stage:
+            to_stage = [_Member(name, old, old._replace(ino=0)) for name, old, _ in files if old.ino]
+            copy, _ = await self._pass(stage, to_stage, unchanged)
             moved = [name for name, old, _ in changed if old.ino]
             replaced = [name for name, _, live in changed if live.ino]
             await self._changes.publish_files(stage, parent, moved, replaced)
@@ -324,28 +351,32 @@ class FilesRestore(_Pass):
         unchanged = dict[int, int]()
         if not (is_present or _is_unit(self._old, source.ino)):
             return False
-        plan, planned = await self._pass(parent, [(name, source, target)], unchanged, is_dry_run=True)
-        counts = planned.counts
+        dry_run, dry_report = await self._pass(
+            parent, [_Member(name, source, target)], unchanged, is_dry_run=True
+        )
+        counts = dry_report.counts
         if counts[SKIPPED] or (counts[DELETED] and target.is_directory and not job.deletes):
             await self._report.note(SKIPPED, source.path + b"/", reason=_ONLY_WHOLE)
         elif job.is_dry_run:
-            await self._accept(plan, planned)
+            await self._accept(dry_run, dry_report)
         elif is_present and not counts[OVERWRITTEN] + counts[DELETED]:
-            return False  # it has nothing of another time, and a program may be using it
+            return False  # files are only missing, so it is filled in place: a program may be using it
         else:
             async with self._changes.stage(parent, target) as stage:
-                copy, _ = await self._pass(stage, [(STAGED, source, source._replace(ino=0))], unchanged)
+                copy, _ = await self._pass(
+                    stage, [_Member(STAGED, source, source._replace(ino=0))], unchanged
+                )
                 await self._changes.publish_directory(stage, parent, name, target)
-            await self._accept(copy, planned)
+            await self._accept(copy, dry_report)
         return True
 
     async def _pass(
-        self, parent: int, members: Sequence[_Member], kept: dict[int, int], *, is_dry_run: bool = False
+        self, parent: int, members: Sequence[_Member], unchanged: dict[int, int], *, is_dry_run: bool = False
     ) -> tuple[_Pass, HeldReport]:
         """Runs a pass over a unit. Its hard links and its report count only after `_accept`."""
         report = HeldReport(self._report.pause)
         job = replace(self._job, deletes=True, is_dry_run=is_dry_run, report=report)
-        inner = _Pass(job, self._old, self._tree, self._filesystem, kept)
+        inner = _Pass(job, self._old, self._tree, self._filesystem, unchanged)
         inner.copies.maps.append(self.copies)
         inner.sources.maps.append(self.sources)
         if not is_dry_run:
@@ -369,9 +400,8 @@ def _is_unit(files: FilesReader, directory: int) -> bool:
 async def _has_header(files: FilesReader, ino: int) -> bool:
     """Whether a file begins as a database or its journal does."""
     # A present file that is unreadable is a reason for a restore, and must not prevent it.
-    with suppress(
-        *() if isinstance(files, OldFiles) else (errors.Corrupt, errors.Unavailable, errors.NotFound)
-    ):
+    unreadable = () if isinstance(files, OldFiles) else (errors.Corrupt, errors.Unavailable, errors.NotFound)
+    with suppress(*unreadable):
         if ino and stat.S_ISREG((inode := files.inode(ino)).mode):
             return bool(units.HEADER.match(bytes(await files.read(ino, 0, units.HEADER_BYTES, inode.size))))
     return False
