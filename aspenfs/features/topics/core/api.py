@@ -37,10 +37,13 @@ from aspenfs.state_machine.types import EQUAL, compare_mod_revision, put
 LEVEL: Final = 2  # release 0.1.0 has no sequencer, and does not know that these rows name chunks
 _UPLOAD_MS: Final = 3_600_000  # an upload that no message names is kept for so long
 _PRODUCER_BYTES_MAX: Final = 256
-_ID: Final = re.compile("([0-9]{1,3})-([0-9]{1,18})-([0-9]{1,18})")
+_RECEIPT_BYTES: Final = 24  # what one receipt adds to the size of a request
+_ID: Final = re.compile("([0-9]{1,3})-([0-9]{1,18})-([0-9]{1,18})")  # of a delivery: lane, offset and token
 
 
 class Topics(TopicCatalog):
+    """Changes topics and groups, publishes and consumes. The reading methods are those of `TopicCatalog`."""
+
     def __init__(
         self, store: Store, chunks: RefcountedChunks, clock: Clock, entropy: Entropy, host: TopicHost
     ) -> None:
@@ -51,17 +54,19 @@ class Topics(TopicCatalog):
         self.sequencer = Sequencer(store, chunks, clock, host)
         self.batching_client = BatchingClient(store.node_id, self.sequencer, clock, entropy, host)
         self._consumers = LongPolls(self, self.batching_client, self.sequencer.waitlist, clock)
-        self._idle_producers: list[tuple[bytes, int]] = []
+        self._idle_producers: list[tuple[bytes, int]] = []  # returned ones, each with its next number
 
     async def _require(self, topic: str) -> None:
-        """Raises NotFound if the topic does not exist. It writes nothing, so a cluster without topics gets no
-        topic rows.
+        """Raises NotFound if the topic does not exist.
+
+        The sequencer would refuse too, but it stores each result, so a cluster without topics would get rows.
         """
         if self.store.get(rows.topic_key(topic)) is None:
             await self.store.barrier()
             self.topic(topic)
 
     async def _ask(self, request: str, topic: str, *arguments: Any, size: int = 0) -> Any:
+        """Has the leader evaluate a function of `requests.py`, and returns its committed result."""
         await self._require(topic)
         return await self.batching_client.ask(request, topic, *arguments, size=size)
 
@@ -126,8 +131,9 @@ class Topics(TopicCatalog):
     async def publish(
         self, topic: str, messages: Sequence[TopicMessage], producer: bytes = b"", sequence: int = 0
     ) -> Sequence[tuple[int, int] | None]:
-        """Appends all of the messages or none. Returns the (partition, offset) of each. `model.batches`
-        splits longer lists.
+        """Appends all of the messages or none, and returns the (partition, offset) of each.
+
+        `model.batches` splits a list that is too long for one call.
 
         The messages of a `producer` are numbered from `sequence`. One whose number is not above the
         producer's last is a duplicate, and is not appended again. Its result is its original place if it was
@@ -176,6 +182,7 @@ class Topics(TopicCatalog):
         return True
 
     def _numbering(self, producer: bytes, sequence: int, caller: bytes | None) -> tuple[Any, ...]:
+        """Returns the last arguments of a publish request. `caller` is left out for older members."""
         if not producer or caller is None:
             return producer, sequence
         is_understood = self.store.level >= levels.FINGERPRINTS or self.store.is_only_member
@@ -190,13 +197,13 @@ class Topics(TopicCatalog):
         self._idle_producers.append((producer, sequence))
 
     async def _by_chunk(self, topic: str, message: TopicMessage) -> TopicMessage:
+        """Uploads a large payload, and returns the message with the upload's id in its place."""
         if len(message.payload) <= model.INLINE_BYTES_MAX:
             return message
         upload = b""
         for offset in range(0, len(message.payload), CHUNK_BYTES_MAX):
-            upload = await self.upload(
-                topic, message.payload[offset : offset + CHUNK_BYTES_MAX], upload, offset
-            )
+            part = message.payload[offset : offset + CHUNK_BYTES_MAX]
+            upload = await self.upload(topic, part, upload, offset)
         return message._replace(payload=b"", upload=upload)
 
     async def upload(self, topic: str, data: bytes, upload: bytes = b"", offset: int = 0) -> bytes:
@@ -215,22 +222,23 @@ class Topics(TopicCatalog):
         upload = upload or self._entropy.random_bytes(16)
         key = rows.UPLOAD + upload
         digest = self._chunks.put(data)
+        # An upload's row has the number of messages that name it, its size, and the digests of its parts.
         head = rows.UPLOAD_HEAD.pack(0, offset + len(data))
         try:
             while True:
                 await self.store.barrier()
                 row = self.store.get(key)
                 value = row.value if row else rows.UPLOAD_HEAD.pack(0, 0)
-                if value.startswith(head) and value.endswith(digest):
+                has_this_part = value.startswith(head) and value.endswith(digest)
+                if has_this_part:  # by the previous round of this loop, or by an earlier call
                     await self.store.committed(self.store.revision)
                     return upload
                 if rows.UPLOAD_HEAD.unpack_from(value) != (0, offset):
                     raise errors.NotFound("no upload ends at that offset: publish the message again")
                 same = compare_mod_revision(key, EQUAL, row.mod_revision if row else 0)
-                mark = put(rows.UNUSED + upload, rows.pack(self.sequencer.time.now_ms() + _UPLOAD_MS))
-                await self._chunks.txn(
-                    [same], [put(key, head + value[len(head) :] + digest), mark], {digest: 1}
-                )
+                extended = put(key, head + value[len(head) :] + digest)
+                expiry = put(rows.UNUSED + upload, rows.pack(self.sequencer.time.now_ms() + _UPLOAD_MS))
+                await self._chunks.txn([same], [extended, expiry], {digest: 1})
         finally:
             self._chunks.release([digest])
 
@@ -244,25 +252,19 @@ class Topics(TopicCatalog):
             yield await self._chunks.read(digest, 0, min(CHUNK_BYTES_MAX, size - index * CHUNK_BYTES_MAX))
 
     async def payload(self, message: StoredMessage) -> bytes:
-        return (
-            b"".join([part async for part in self.parts(message.upload)])
-            if message.upload
-            else message.inline
-        )
+        if not message.upload:
+            return message.inline
+        return b"".join([part async for part in self.parts(message.upload)])
 
     # --- consuming ---
 
     async def join(self, topic: str, group: str, name: str) -> int:
-        """Adds a member to a partitioned group. Returns its number, for `receive`, `heartbeat` and
-        `leave`.
-        """
+        """Adds a member to a partitioned group. Returns its number, by which further calls name it."""
         model.check_name("member", name)
         return int(await self._ask_group("join", topic, group, name))
 
     async def heartbeat(self, topic: str, group: str, member: int) -> int:
-        """Renews a member's session, and returns the group's generation. Raises Stale if the member is
-        fenced.
-        """
+        """Renews a member's session, and returns the group's generation. Raises Stale if it is fenced."""
         check_number("member", member)
         return int(await self._ask_group("heartbeat", topic, group, member))
 
@@ -312,16 +314,14 @@ class Topics(TopicCatalog):
     async def _receive_partitioned(
         self, topic: str, group: str, limit: int, member: int, deadline_ns: int
     ) -> list[MessageDelivery] | None:
-        """Makes one attempt to receive from a partitioned group. Returns None if the caller should
-        try again.
-        """
+        """Makes one attempt to receive from a partitioned group. None means to try again."""
         if not member:
             raise errors.InvalidArgument(
                 f"group {group} is partitioned: join it, as `aspen topic consume` does"
             )
         state, lanes = self.group(topic, group)
-        state.member(member)
-        if state.owed(member):
+        state.member(member)  # raises if it is fenced
+        if state.owed(member):  # a rebalance has given some of its lanes to others
             await self._ask("release", topic, group, member)
             await self.store.barrier()
             return None
@@ -332,31 +332,31 @@ class Topics(TopicCatalog):
             return deliveries
         return None if await self._wait(topic, group, deadline_ns) else []
 
-    def _hold(self, topic: str, group: str, member: int, found: Sequence[MessageDelivery]) -> None:
+    def _hold(self, topic: str, group: str, member: int, deliveries: Sequence[MessageDelivery]) -> None:
         """Records what a member has received, so that its death counts as a failure of those messages.
 
         The member does not wait for this commit, which precedes that of its verdict. If the request fails,
         one delivery is not counted.
         """
-        lasts = {delivery.id.partition("-")[0]: delivery.id for delivery in found}
+        lasts = {delivery.id.partition("-")[0]: delivery.id for delivery in deliveries}  # by lane
         request = "hold", topic, group, member, list(map(_receipt, lasts.values()))
         with suppress(errors.Overloaded):
-            self.batching_client.post(request, 24 * len(lasts), lambda _: None)
+            self.batching_client.post(request, _RECEIPT_BYTES * len(lasts), lambda _: None)
 
     def _owned(
         self, state: ConsumerGroup, spans: Sequence[rows.MessageSpan], member: int, limit: int
     ) -> list[MessageDelivery]:
-        """Returns the next messages of a member's lanes, from the lanes with the oldest messages first, so
-        that none starves.
+        """Returns the next messages of a member's lanes.
 
-        A message that has failed before is returned alone, so that no other is blamed if the member dies.
+        The lanes with the oldest messages come first, so that none starves. A message that has failed before
+        is returned alone, so that no other is blamed if the member dies.
         """
-        heads = [
-            (head.log_ms, head.offset, index)
-            for index, lane in enumerate(state.lanes)
-            if lane.owner == member and not lane.due_ms
-            for head in page(rows.messages(self.store, spans[index], lane.next), 1)
-        ]
+        heads = []  # the time and offset of each lane's next message, and the lane's index
+        for index, lane in enumerate(state.lanes):
+            if lane.owner == member and not lane.due_ms:
+                head = next(rows.messages(self.store, spans[index], lane.next), None)
+                if head is not None:
+                    heads.append((head.log_ms, head.offset, index))
         deliveries: list[MessageDelivery] = []
         size = 0
         for _, offset, index in sorted(heads)[:limit]:
@@ -365,9 +365,8 @@ class Topics(TopicCatalog):
                 break
             for message in page(rows.messages(self.store, spans[index], offset), limit - len(deliveries)):
                 failures = lane.failures if message.offset == lane.next else 0
-                deliveries.append(
-                    _delivery(Receipt(index, message.offset, lane.token), failures + 1, message)
-                )
+                receipt = Receipt(index, message.offset, lane.token)
+                deliveries.append(_delivery(receipt, failures + 1, message))
                 size += model.weight(message)
                 if failures or size > model.BATCH_BYTES_MAX:
                     return deliveries
@@ -381,12 +380,9 @@ class Topics(TopicCatalog):
         deadline_ns: int,
         confirm: Callable[[], Awaitable[None]] | None,
     ) -> list[MessageDelivery] | None:
-        """Makes one attempt to receive from a competing group. Returns None if the caller should
-        try again.
-        """
-        waiter = WaitingConsumer(
-            int.from_bytes(self._entropy.random_bytes(8), "big") or 1, topic, group, limit
-        )
+        """Makes one attempt to receive from a competing group. None means to try again."""
+        waiter_id = int.from_bytes(self._entropy.random_bytes(8), "big") or 1  # 0 means no waiter
+        waiter = WaitingConsumer(waiter_id, topic, group, limit)
         try:
             deliveries = await self._await_deliveries(waiter, deadline_ns)
             if deliveries:
@@ -403,8 +399,7 @@ class Topics(TopicCatalog):
     async def _await_deliveries(
         self, waiter: WaitingConsumer, deadline_ns: int
     ) -> list[MessageDelivery] | None:
-        """Waits until messages are in flight for `waiter`, and returns them; after the deadline it returns an
-        empty list.
+        """Waits until messages are in flight for `waiter`, and returns them, or [] after the deadline.
 
         Returns None if the group was replaced by a partitioned one, or if retention has removed those
         messages.
@@ -418,10 +413,11 @@ class Topics(TopicCatalog):
                 return self._read_in_flight(leased, lanes) or None
             if state.can_deliver([lane.end for lane in lanes]):
                 await self._ask("lease", topic, group, limit, waiter.id)
+                # The lease is committed, but this node may not have applied it yet.
                 if not self.group(topic, group)[0].in_flight_for(waiter.id):
                     await self.store.barrier()
                 if self.group(topic, group)[0] != state:
-                    continue
+                    continue  # the lease, or another change, may have brought messages
             self._consumers.enlist(waiter, deadline_ns)
             if not await self._wait(topic, group, deadline_ns):
                 return []
@@ -429,8 +425,10 @@ class Topics(TopicCatalog):
     def _read_in_flight(
         self, leased: Sequence[tuple[Receipt, int]], spans: Sequence[rows.MessageSpan]
     ) -> list[MessageDelivery]:
+        """Reads the leased messages, except those that retention has removed."""
         deliveries = []
-        readers: dict[tuple[int, int], Iterator[StoredMessage]] = {}  # by the place that each reads next
+        # Consecutive messages share a reader. Each is kept under the (lane, offset) that it reads next.
+        readers: dict[tuple[int, int], Iterator[StoredMessage]] = {}
         for receipt, attempt in leased:
             lane, offset, _ = receipt
             if offset >= spans[lane].first:
@@ -442,14 +440,16 @@ class Topics(TopicCatalog):
         return deliveries
 
     async def ack(self, topic: str, group: str, ids: Sequence[str]) -> list[str]:
-        """Acknowledges messages. Returns the ids that were refused: handed out again, fenced, or already
-        acknowledged or rejected.
+        """Acknowledges messages, and returns the ids that were refused.
+
+        An id is refused if its message was delivered again or has had its verdict, or its member is fenced.
         """
         return await self._decide(topic, group, "ack", ids, 0)
 
     async def nack(self, topic: str, group: str, ids: Sequence[str], delay_ms: int = 0) -> list[str]:
-        """Rejects messages, which are delivered again after the delay or become dead letters. Returns the
-        refused ids.
+        """Rejects messages, and returns the ids that were refused.
+
+        The messages are delivered again after the delay, or become dead letters.
         """
         check_number("delay_ms", delay_ms, 0, model.DELAY_MS_MAX)
         return await self._decide(topic, group, "nack", ids, delay_ms)
@@ -464,14 +464,14 @@ class Topics(TopicCatalog):
         if not isinstance(ids, list | tuple) or len(ids) > model.BATCH_MESSAGES_MAX:
             raise errors.InvalidArgument(f"ids is a list of at most {model.BATCH_MESSAGES_MAX}")
         receipts = list(map(_receipt, ids))
-        validity = await self._ask_group(
-            "decide", topic, group, verdict, receipts, delay_ms, size=24 * len(ids)
-        )
+        size = _RECEIPT_BYTES * len(ids)
+        validity = await self._ask_group("decide", topic, group, verdict, receipts, delay_ms, size=size)
         return [text for text, is_valid in zip(ids, validity, strict=True) if not is_valid]
 
     async def report_gap(self, topic: str, group: str) -> int:
-        """Returns the count of `gap` and resets it. The caller must pass it on to its consumer, because no
-        other caller gets it.
+        """Returns the count of `gap`, and resets it.
+
+        The caller must pass it on to its consumer, because no other caller gets it.
         """
         if self.gap(topic, group):
             with suppress(errors.NotSupported):  # by a leader with release 0.2.0; a later one reports the gap

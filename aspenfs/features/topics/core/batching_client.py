@@ -1,5 +1,4 @@
-"""Sends this node's topic requests to the leader's sequencer, in order, and so that each takes effect at most
-once.
+"""Sends this node's topic requests to the leader's sequencer, in order. Each takes effect at most once.
 
 One batch is under way at a time, and the requests that arrive meanwhile share the next one. When the leader
 fails, the same batch goes to the next leader. Each request times out by itself, unless its caller is patient.
@@ -31,7 +30,7 @@ class _QueuedRequest:
     deadline_ns: int
     done: Done
     is_abandoned: bool = False  # its caller has left, or has got the outcome
-    is_patient: bool = False
+    is_patient: bool = False  # its caller waits through outages, so `deadline_ns` does not apply
 
     def finish(self, outcome: Any) -> None:
         if not self.is_abandoned:
@@ -40,6 +39,8 @@ class _QueuedRequest:
 
 
 class BatchingClient:
+    """Queues the requests of one node, and sends them in batches."""
+
     def __init__(
         self, node: int, sequencer: Sequencer, clock: Clock, entropy: Entropy, host: TopicHost
     ) -> None:
@@ -49,52 +50,53 @@ class BatchingClient:
         self._clock = clock
         self._entropy = entropy
         self._queue: deque[_QueuedRequest] = deque()
-        self._queue_bytes = self._serial = self._expected = 0
+        self._queue_bytes = 0
+        self._serial = 0  # of the next batch, as the last reply has given it
+        self._expected = 0  # the length of the queue at which `_gather` stops waiting
         self._gathered = host.event()
-        self._is_running = False
-        self._is_quiet = True  # requests come one at a time
+        self._is_running = False  # a batch is under way, or `_run` is about to send one
+        self._is_quiet = True  # requests have lately come one at a time
 
     async def ask(self, *request: Any, size: int = 0) -> Any:
         """Sends a request of `requests.py`, and returns its result once it is committed.
 
         Raises NoQuorum if no majority confirms it in time; it may still take effect.
         """
-        promise = Promise(signal := self._host.event())
-        letter = self.post(request, size, promise.keep)
+        signal = self._host.event()
+        promise = Promise(signal)
+        queued = self.post(request, size, promise.keep)
         try:
-            letter.is_patient = PATIENCE.get().lasts()
-            while letter.is_patient:
+            queued.is_patient = PATIENCE.get().lasts()
+            while queued.is_patient:
                 await self._host.wait(signal, PROPOSAL_TIMEOUT_MS / 1000)
-                letter.is_patient = not letter.is_abandoned and is_patient()
+                queued.is_patient = not queued.is_abandoned and is_patient()
             return await promise.outcome()
         finally:
-            letter.is_abandoned = True
+            queued.is_abandoned = True
 
     def post(self, request: Sequence[Any], size: int, done: Done) -> _QueuedRequest:
-        """Queues a request like `ask`, but passes the outcome to `done`. Raises Overloaded if the queue is
-        full.
-        """
+        """Queues a request like `ask`, but passes the outcome to `done`. May raise Overloaded."""
         if self._queue_bytes > _QUEUE_BYTES_MAX:
             raise errors.Overloaded("too many requests for topics wait on this node")
         deadline_ns = self._clock.monotonic_ns() + PROPOSAL_TIMEOUT_MS * 1_000_000
-        letter = _QueuedRequest(request, size + _REQUEST_BYTES, deadline_ns, done)
-        if self._is_quiet and not self._is_running and self._start_alone(letter):
-            return letter
-        self._queue.append(letter)
-        self._queue_bytes += letter.size
+        queued = _QueuedRequest(request, size + _REQUEST_BYTES, deadline_ns, done)
+        if self._is_quiet and not self._is_running and self._start_alone(queued):
+            return queued
+        self._queue.append(queued)
+        self._queue_bytes += queued.size
         if len(self._queue) == self._expected:
             self._gathered.set()
         if not self._is_running:
             self._is_running = True
             self._host.spawn(partial(self._run, []))
-        return letter
+        return queued
 
-    def _start_alone(self, letter: _QueuedRequest) -> bool:
+    def _start_alone(self, queued: _QueuedRequest) -> bool:
         """Tries to send a single request at once, which saves a task. Returns whether it was sent.
 
         If the reply has no result, `_run` sends the batch again.
         """
-        envelope = self._envelope([letter])
+        batch = self._batch_of([queued])
         leader = self._host.leader()
 
         def ended(reply: Any) -> None:
@@ -103,58 +105,63 @@ class BatchingClient:
                 outcome = _outcome(*result)
             except (TypeError, ValueError):  # an error, or a reply without a result
                 cause = str(reply) if isinstance(reply, Exception) else ""
-                self._host.spawn(partial(self._run, [letter], envelope, cause))
+                self._host.spawn(partial(self._run, [queued], batch, cause))
                 return
             self._is_running = bool(self._queue)
             if self._is_running:
                 self._host.spawn(partial(self._run, []))
-            letter.finish(outcome)
+            queued.finish(outcome)
 
         self._is_running = True
         if leader == self._node:
-            is_started = self._sequencer.start(envelope, ended)
+            is_started = self._sequencer.start(batch, ended)
         else:
-            is_started = bool(leader) and self._host.start_send(leader, tuple(envelope), ended)
+            is_started = bool(leader) and self._host.start_send(leader, tuple(batch), ended)
         if not is_started:
             self._is_running = False
         return is_started
 
-    def _envelope(self, letters: Sequence[_QueuedRequest]) -> RequestBatch:
-        requests = [letter.request for letter in letters]
+    def _batch_of(self, taken: Sequence[_QueuedRequest]) -> RequestBatch:
+        requests = [queued.request for queued in taken]
         return RequestBatch(self._node, self._serial, self._entropy.random_bytes(12), requests)
 
     def _take(self) -> list[_QueuedRequest]:
-        batch: list[_QueuedRequest] = []
+        """Takes as many requests from the queue as fit into one batch, at least one if there is any."""
+        taken: list[_QueuedRequest] = []
         size = 0
-        while self._queue and (not batch or size + self._queue[0].size <= BATCH_BYTES_MAX):
+        while self._queue and (not taken or size + self._queue[0].size <= BATCH_BYTES_MAX):
             request = self._queue.popleft()
             self._queue_bytes -= request.size
             if not request.is_abandoned:
-                batch.append(request)
+                taken.append(request)
                 size += request.size
-        return batch
+        return taken
 
     async def _run(
-        self, taken: list[_QueuedRequest], envelope: RequestBatch | None = None, cause: str = ""
+        self, taken: list[_QueuedRequest], batch: RequestBatch | None = None, cause: str = ""
     ) -> None:
         """Sends the requests in `taken`, then all queued ones.
 
-        If `envelope` is given, `taken` was already sent in that batch, and failed with the message `cause`.
+        If `batch` is given, `taken` was already sent in it, and that failed with the message `cause`.
         """
         try:
             while taken := taken or self._take():
                 began_ns = self._clock.monotonic_ns()
                 try:
-                    envelope = envelope or self._envelope(taken)
-                    self._serial, results = await self._deliver(envelope, taken, cause)
+                    batch = batch or self._batch_of(taken)
+                    self._serial, results = await self._deliver(batch, taken, cause)
                     outcomes = [_outcome(*result) for result in results]
                 except Exception as error:  # each caller raises it, and logs it if it is a bug
                     outcomes = [error] * len(taken)
-                envelope, cause, self._is_quiet = None, "", len(taken) == 1 and not self._queue
-                for letter, outcome in zip(taken, outcomes, strict=False):
-                    letter.finish(outcome)
+                batch = None
+                cause = ""
+                self._is_quiet = len(taken) == 1 and not self._queue
+                # A reply may answer only the first requests. The others go into the next batch.
+                for queued, outcome in zip(taken, outcomes, strict=False):
+                    queued.finish(outcome)
                 del taken[: len(outcomes)]
-                if not taken and len(outcomes) + len(self._queue) > 2 and self._queue_bytes < BATCH_BYTES_MAX:
+                has_many_callers = len(outcomes) + len(self._queue) > 2
+                if not taken and has_many_callers and self._queue_bytes < BATCH_BYTES_MAX:
                     await self._gather(len(outcomes), self._clock.monotonic_ns() - began_ns)
         finally:
             self._is_running = False
@@ -164,41 +171,39 @@ class BatchingClient:
 
         Otherwise they just miss the next batch, and each of their requests takes two round trips.
         """
-        self._expected, self._gathered = len(self._queue) + answered, self._host.event()
+        self._expected = len(self._queue) + answered
+        self._gathered = self._host.event()
         await self._host.wait(self._gathered, min(round_trip_ns // 2, GATHER_NS_MAX) / 1e9)
 
-    async def _deliver(
-        self, envelope: RequestBatch, letters: Sequence[_QueuedRequest], cause: str
-    ) -> BatchReply:
+    async def _deliver(self, batch: RequestBatch, taken: Sequence[_QueuedRequest], cause: str) -> BatchReply:
+        """Sends a batch to the leader again and again, until it replies or all requests have timed out."""
         host = self._host
         while True:
-            if letters[0].deadline_ns <= self._clock.monotonic_ns():  # the oldest request
-                self._time_out(letters, cause or "there is no leader")
+            if taken[0].deadline_ns <= self._clock.monotonic_ns():  # the oldest request
+                self._time_out(taken, cause or "there is no leader")
             try:
                 if (leader := host.leader()) == self._node:
-                    return await self._sequencer.submit(envelope)
+                    return await self._sequencer.submit(batch)
                 if leader:
-                    return BatchReply(*await host.send(leader, tuple(envelope)))
+                    return BatchReply(*await host.send(leader, tuple(batch)))
             except (errors.ClusterError, errors.Closed) as error:
                 cause = str(error)
             await host.wait(host.event(), _RETRY_S)
 
-    def _time_out(self, batch: Sequence[_QueuedRequest], cause: str) -> None:
+    def _time_out(self, taken: Sequence[_QueuedRequest], cause: str) -> None:
         """Fails the overdue requests, also queued ones. Raises NoQuorum if none of the batch is left."""
         text = f"no quorum confirmed the request in time ({cause}); it may still take effect"
-        for letter in (*batch, *self._queue):
-            if letter.deadline_ns <= self._clock.monotonic_ns() and not letter.is_patient:
-                letter.finish(errors.NoQuorum(text))
-        self._queue = deque(letter for letter in self._queue if not letter.is_abandoned)
-        self._queue_bytes = sum(letter.size for letter in self._queue)
-        if all(letter.is_abandoned for letter in batch):
+        for queued in (*taken, *self._queue):
+            if queued.deadline_ns <= self._clock.monotonic_ns() and not queued.is_patient:
+                queued.finish(errors.NoQuorum(text))
+        self._queue = deque(queued for queued in self._queue if not queued.is_abandoned)
+        self._queue_bytes = sum(queued.size for queued in self._queue)
+        if all(queued.is_abandoned for queued in taken):
             raise errors.NoQuorum(text)
 
 
 def _outcome(error_name: str, value: Any) -> Any:
-    """Decodes a request's result: returns `value`, or, if `error_name` is set, that error with `value` as its
-    message.
-    """
+    """Decodes a request's result: `value`, or the error `error_name` with `value` as its message."""
     if not error_name:
         return value
     kind: type[errors.AspenError] = getattr(errors, error_name, errors.RemoteFailure)

@@ -48,9 +48,9 @@ class Lane:
     next: int
     owner: int = 0  # a member; 0: none
     target: int = 0  # the member that gets the lane when the owner releases it
-    token: int = 0
+    token: int = 0  # part of the ids of its current deliveries
     failures: int = 0  # of the message at `next`
-    due_ms: int = 0  # it is not delivered earlier
+    due_ms: int = 0  # that message is not delivered again before this time
     held: int = 0  # the owner has received the messages below this offset, under `token`
 
 
@@ -62,7 +62,7 @@ class PendingMessage(NamedTuple):
     ignore that field then, and would not accept a further one.
     """
 
-    key: int
+    key: int  # the hash of its key, or 0
     deliveries: int = 0
     token: int = 0
     due_ms: int = 0
@@ -93,9 +93,10 @@ def assign(former: Sequence[int], members: Iterable[int]) -> list[int]:
     ranked = sorted(members, key=lambda member: (-held[member], member))
     if not ranked:
         return [0] * len(former)
-    share, larger = divmod(len(former), len(ranked))
-    room = Counter({member: share + (rank < larger) for rank, member in enumerate(ranked)})
-    staying = []
+    # With 8 partitions and 3 members, each gets 2, and the two that had most before get a third.
+    share, remainder = divmod(len(former), len(ranked))
+    room = Counter({member: share + (rank < remainder) for rank, member in enumerate(ranked)})
+    staying = []  # for each partition its former member, or 0 if it must move
     for member in former:
         staying.append(member if room[member] > 0 else 0)
         room[member] -= 1
@@ -163,7 +164,8 @@ class ConsumerGroup:
         for place, message in list(self.pending.items()):
             if message.token and message.due_ms > now_ms:
                 continue  # its consumer has it, whatever retention did
-            if place[1] < firsts[place[0]]:
+            lane_number, offset = place
+            if offset < firsts[lane_number]:
                 del self.pending[place]
                 self.skipped += 1
             elif 0 < message.due_ms <= now_ms:
@@ -175,25 +177,20 @@ class ConsumerGroup:
         self.leave(*silent)
 
     def missed(self, firsts: Sequence[int]) -> int:
-        """Counts the unacknowledged messages that retention has removed, even if `advance` has not
-        run yet.
-        """
-        unread = sum(max(0, first - lane.next) for lane, first in zip(self.lanes, firsts, strict=True))
-        waiting = sum(
-            offset < firsts[lane] and not message.token for (lane, offset), message in self.pending.items()
-        )
-        return self.skipped + unread + waiting
+        """Counts the unacknowledged messages that retention has removed, even before `advance` has run."""
+        return self.skipped + self._removed_count(firsts)
+
+    def _removed_count(self, firsts: Sequence[int]) -> int:
+        """Counts the messages that retention has removed and `advance` has not skipped yet."""
+        count = sum(max(0, first - lane.next) for lane, first in zip(self.lanes, firsts, strict=True))
+        for (lane_number, offset), message in self.pending.items():
+            if offset < firsts[lane_number] and not message.token:
+                count += 1
+        return count
 
     def due_ms(self, firsts: Sequence[int]) -> int:
         """Returns the log time at which the group next needs `advance`, or has dead letters to move."""
-        if (
-            self.exhausted()
-            or any(lane.next < first for lane, first in zip(self.lanes, firsts, strict=True))
-            or any(
-                offset < firsts[lane] and not message.token
-                for (lane, offset), message in self.pending.items()
-            )
-        ):
+        if self.exhausted() or self._removed_count(firsts):
             return 0
         times = [member.deadline_ms for member in self.members.values()]
         times += [lane.due_ms for lane in self.lanes] + [message.due_ms for message in self.pending.values()]
@@ -202,9 +199,7 @@ class ConsumerGroup:
     # --- members of a partitioned group ---
 
     def join(self, name: str, now_ms: int) -> int:
-        """Adds a member and returns its number. It fences a member of the same name, and inherits that one's
-        lanes.
-        """
+        """Adds a member and returns its number. It replaces a member of the same name, and gets its lanes."""
         if not self.is_partitioned:
             raise errors.InvalidArgument("a competing group has no members: receive without joining")
         former = next((number for number, member in self.members.items() if member.name == name), None)
@@ -232,13 +227,12 @@ class ConsumerGroup:
         self.members[number] = GroupMember(self.member(number).name, now_ms + self.settings.timeout_ms)
 
     def leave(self, *numbers: int) -> None:
-        if [self.members.pop(number) for number in numbers if number in self.members]:
+        departed = [self.members.pop(number) for number in numbers if number in self.members]
+        if departed:
             self._rebalance()
 
     def hold(self, number: int, lasts: Iterable[Receipt]) -> None:
-        """Records the messages that a member has received: in each lane of `lasts`, those up to
-        that receipt.
-        """
+        """Records that a member has received the messages up to the receipts `lasts`, one for each lane."""
         ends = {(last.lane, last.token): last.offset + 1 for last in lasts}
         for index, lane in enumerate(self.lanes):
             if lane.owner == number:
@@ -251,10 +245,8 @@ class ConsumerGroup:
                 self.nack(Receipt(index, lane.next, lane.token), 0)
 
     def owed(self, number: int) -> list[Lane]:
-        """Returns the lanes that a member still owns although a rebalance has assigned them to another
-        member.
-        """
-        return [lane for lane in self.lanes if lane.owner == number != lane.target]
+        """Returns the lanes that a member still owns, though a rebalance has assigned them to another."""
+        return [lane for lane in self.lanes if lane.owner == number and lane.target != number]
 
     def release(self, number: int) -> None:
         """Hands a member's reassigned lanes to their new owners.
@@ -268,6 +260,7 @@ class ConsumerGroup:
     def _rebalance(self) -> None:
         self.generation += 1
         targets = assign([lane.target for lane in self.lanes[:-1]], self.members)
+        # The member that has the first partition also gets the lane of redriven dead letters.
         for lane, target in zip(self.lanes, [*targets, targets[0]], strict=True):
             lane.target = target
             if lane.owner not in self.members:
@@ -276,12 +269,16 @@ class ConsumerGroup:
 
     # --- deliveries in a competing group ---
 
-    def _is_exhausted(self, one: PendingMessage) -> bool:
-        return not one.token and (self.is_partitioned or 0 < self.settings.max_deliveries <= one.deliveries)
+    def _is_exhausted(self, message: PendingMessage) -> bool:
+        if message.token:
+            return False  # it is in flight
+        # A partitioned group has no other pending messages than exhausted ones.
+        return self.is_partitioned or 0 < self.settings.max_deliveries <= message.deliveries
 
     def _ready(self) -> Iterator[tuple[int, int]]:
-        """Yields the (lane, offset) of pending messages that can be delivered now: no earlier one with the
-        same key is pending.
+        """Yields the (lane, offset) of the pending messages that can be delivered now.
+
+        A message waits while an earlier one with the same key is pending.
         """
         seen = set()
         for place, message in self.pending.items():
@@ -311,8 +308,7 @@ class ConsumerGroup:
         return (has_new and len(self.pending) < PENDING_MAX) or any(self._ready())
 
     def lease(self, limit: int, now_ms: int, keys: Keys, waiter: int = 0) -> list[tuple[Receipt, int]]:
-        """Puts up to `limit` messages in flight, pending ones first. Returns the receipt and delivery count
-        of each.
+        """Puts up to `limit` messages in flight, pending ones first. Returns each receipt and attempt.
 
         It stops after reading BATCH_BYTES_MAX, even if all of those messages wait for an earlier one with
         their key.
@@ -321,17 +317,20 @@ class ConsumerGroup:
         seen = {message.key for message in self.pending.values()}
         unread = {number: keys(number, lane.next) for number, lane in enumerate(self.lanes)}
         while unread and len(places) < limit and size <= BATCH_BYTES_MAX and len(self.pending) < PENDING_MAX:
-            number, self.turn = self.turn, (self.turn + 1) % len(self.lanes)
+            number = self.turn
+            self.turn = (number + 1) % len(self.lanes)
             head = next(unread[number], None) if number in unread else None
             if head is None:
                 unread.pop(number, None)
                 continue
             key, weight = head
             size += weight
-            place = number, self.lanes[number].next
+            offset = self.lanes[number].next
+            place = number, offset
             self.lanes[number].next += 1
-            if number == len(self.lanes) - 1 and self.overdue.pop(place[1], None) == 0:
-                continue
+            is_redriven = number == len(self.lanes) - 1
+            if is_redriven and self.overdue.pop(offset, None) == 0:
+                continue  # a late acknowledgement has withdrawn this dead letter
             self.pending[place] = PendingMessage(key)
             if not key or key not in seen:
                 places.append(place)
@@ -354,11 +353,10 @@ class ConsumerGroup:
         ]
 
     def give_back(self, waiter: int) -> None:
-        """Requeues the messages in flight for `waiter`, which never reached the consumer. These deliveries do
-        not count.
-        """
+        """Requeues the messages in flight for a `waiter` that never got them. These attempts do not count."""
         for receipt, deliveries in self.in_flight_for(waiter):
-            self.pending[receipt[:2]] = PendingMessage(self.pending[receipt[:2]].key, deliveries - 1)
+            place = receipt.lane, receipt.offset
+            self.pending[place] = PendingMessage(self.pending[place].key, deliveries - 1)
 
     def can_deliver_ahead(self) -> bool:
         """Returns whether the next deliveries would be first attempts that are not also the last.
@@ -366,9 +364,9 @@ class ConsumerGroup:
         Only those go to a waiting consumer whose node may have failed, so that this failure alone makes no
         dead letter.
         """
-        return self.settings.max_deliveries != 1 and not any(
-            self.pending[place].deliveries for place in self._ready()
-        )
+        if self.settings.max_deliveries == 1:
+            return False
+        return not any(self.pending[place].deliveries for place in self._ready())
 
     # --- verdicts: False, and no change, unless the receipt is valid ---
 
@@ -377,11 +375,12 @@ class ConsumerGroup:
         if self.is_partitioned:
             lane = self.lanes[number]
             return bool(lane.owner) and (lane.next, lane.token) == (offset, token)
-        return (number, offset) in self.pending and self.pending[number, offset].last_token == token != 0
+        message = self.pending.get((number, offset))
+        return message is not None and token != 0 and message.last_token == token
 
     def ack(self, receipt: Receipt) -> bool:
         if not self.is_valid(receipt):
-            return self._withdraw(receipt.token)
+            return self._withdraw(receipt.token)  # it may have become a dead letter meanwhile
         if self.is_partitioned:
             lane = self.lanes[receipt.lane]
             lane.next += 1
@@ -406,16 +405,14 @@ class ConsumerGroup:
         lane.due_ms = due_ms
         self._fence(lane)
         if 0 < self.settings.max_deliveries <= lane.failures:
-            self.pending[place] = PendingMessage(0, lane.failures)
+            self.pending[place] = PendingMessage(0, lane.failures)  # until it becomes a dead letter
             lane.next += 1
             lane.failures = 0
             lane.due_ms = 0
         return True
 
     def extend(self, receipt: Receipt, now_ms: int) -> bool:
-        """Restarts a message's ack deadline, or its owner's session. Returns False if the receipt is not
-        valid.
-        """
+        """Restarts a message's ack deadline, or its owner's session. Returns whether the receipt is valid."""
         if not self.is_valid(receipt):
             return False
         place = receipt[:2]
@@ -435,11 +432,10 @@ class ConsumerGroup:
         lane.failures = 0
         lane.due_ms = 0
         self._fence(lane)
-        self.pending = {
-            place: message
-            for place, message in self.pending.items()
-            if place[0] != number or (place[1] < offset and self._is_exhausted(message))
-        }
+        for (lane_number, pending_offset), message in list(self.pending.items()):
+            becomes_dead_letter = pending_offset < offset and self._is_exhausted(message)
+            if lane_number == number and not becomes_dead_letter:
+                del self.pending[lane_number, pending_offset]
 
     # --- dead letters ---
 
@@ -465,9 +461,11 @@ class ConsumerGroup:
         if token := self.pending[place].last_token:
             overdue[offset] = token
             if len(overdue) > PENDING_MAX:
-                del overdue[next(at for at in overdue if overdue[at])]
+                oldest_with_token = next(at for at in overdue if overdue[at])
+                del overdue[oldest_with_token]
 
     def _withdraw(self, token: int) -> bool:
+        """Withdraws the dead letter whose last delivery had this token. Returns whether there is one."""
         offset = next((at for at, last_token in self.overdue.items() if last_token == token != 0), None)
         if offset is not None:
             self.overdue[offset] = 0
@@ -484,9 +482,7 @@ class ConsumerGroup:
             del self.overdue[oldest]
 
     def redrive(self, first: int, end: int) -> int:
-        """Makes the dead letters in [first, end) deliverable. Returns how many of them were not deliverable
-        before.
-        """
+        """Makes the dead letters in [first, end) deliverable. Returns how many were not so before."""
         first = max(first, self.redriven)
         count = max(0, end - first) - len(withdrawn(self.overdue, first, end))
         self.redriven = max(self.redriven, end)

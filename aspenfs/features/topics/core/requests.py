@@ -1,8 +1,8 @@
-"""Evaluates each kind of request on the pending transaction. A request is the name of one of these functions,
-and its arguments.
+"""Evaluates each kind of request on the pending transaction.
 
-`api.py` has already checked the arguments. A function that raises does so before its first change, so the
-transaction stays consistent. Results are plain data, because they are stored and sent to other nodes.
+A request is the name of one of these functions, and its arguments. `api.py` describes each, and has already
+checked the arguments. A function that raises does so before its first change, so the transaction stays
+consistent. Results are plain data, because they are stored and sent to other nodes.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -41,10 +41,8 @@ def create(draft: PendingTxn, name: str, partitions: int, settings: Mapping[str,
         raise errors.AlreadyExists(f"topic {name} exists: `aspen topic set` changes its settings").because(
             Reason.TOPIC_EXISTS
         )
-    if (
-        sum(not key.endswith(model.DEAD_SUFFIX.encode()) for key in draft.keys(rows.TOPIC))
-        >= model.TOPICS_MAX
-    ):
+    topic_keys = [key for key in draft.keys(rows.TOPIC) if not key.endswith(model.DEAD_SUFFIX.encode())]
+    if len(topic_keys) >= model.TOPICS_MAX:  # those of dead letters do not count
         raise errors.TooLarge(f"a cluster has at most {model.TOPICS_MAX} topics: delete one")
     topic = TopicState(draft.new_token(), TopicSettings(**settings), [Partition() for _ in range(partitions)])
     draft.set(rows.topic_key(name), topic)
@@ -58,6 +56,7 @@ def configure(draft: PendingTxn, name: str, settings: Mapping[str, Any]) -> None
 def delete(draft: PendingTxn, name: str) -> None:
     topic = _topic(draft, name)
     draft.set(rows.topic_key(name), None)
+    # `retention.trim` removes its messages in steps.
     draft.set(rows.DELETED + pack_u64(topic.id), topic)
     for prefix in (rows.group_key(topic.id), rows.notes_key(rows.group_key(topic.id))):
         draft.drop(prefix, prefix_end(prefix))
@@ -71,13 +70,15 @@ def publish(
     sequence: int,
     caller: bytes | None = None,
 ) -> tuple[list[Any], int]:
+    """Appends the messages that are new. Returns the places of all, and how many were repeated."""
     topic = _topic(draft, name)
     draft.published.add(name)
     if not producer:
         return _append(draft, topic, messages), 0
     known = Producer(draft, topic.id, producer, caller)
     places = known.repeated(sequence, messages)
-    if (repeated := len(places)) < len(messages):
+    repeated = len(places)
+    if repeated < len(messages):
         places += _append(draft, topic, messages[repeated:])
         known.record(sequence, messages, places)
     return places, repeated
@@ -94,7 +95,8 @@ def _append(draft: PendingTxn, topic: TopicState, fields: Sequence[Any]) -> list
         if message.key:
             index = crc32(message.key) % count
         else:
-            index, topic.turn = topic.turn, (topic.turn + 1) % count
+            index = topic.turn  # messages without a key go to the partitions in turn
+            topic.turn = (index + 1) % count
         places.append((index, draft.append(topic, index, message)))
     return places
 
@@ -114,10 +116,8 @@ def create_group(
         raise errors.TooLarge(f"a topic has at most {model.GROUPS_MAX} groups: delete one")
     dead = _dead(draft, topic, name)  # of a former group of that name
     redriven = dead.partitions[0].end if dead else 0
-    lanes = [
-        *(Lane(partition.end if from_end else partition.first) for partition in state.partitions),
-        Lane(redriven),
-    ]
+    lanes = [Lane(partition.end if from_end else partition.first) for partition in state.partitions]
+    lanes.append(Lane(redriven))
     group = ConsumerGroup(GroupSettings(**settings), lanes, draft.new_token(), redriven=redriven)
     draft.set(rows.group_key(state.id, name), group)
 
@@ -145,7 +145,7 @@ def configure_group(draft: PendingTxn, topic: str, name: str, settings: Mapping[
 
 
 def delete_group(draft: PendingTxn, topic: str, name: str) -> None:
-    _group(draft, topic, name)
+    _group(draft, topic, name)  # raises NotFound
     draft.set(rows.group_key(_topic(draft, topic).id, name), None)
 
 
@@ -172,16 +172,12 @@ def leave(draft: PendingTxn, topic: str, name: str, member: int) -> None:
 
 
 def lease(draft: PendingTxn, topic: str, name: str, limit: int, waiter: int) -> None:
-    """Puts up to `limit` messages in flight for a waiting consumer, which then finds them in the
-    group's row.
-    """
+    """Puts up to `limit` messages in flight for a waiting consumer, which finds them in the group's row."""
     _lease(draft, *_group(draft, topic, name), limit, waiter)
 
 
 def lease_ahead(draft: PendingTxn, topic: str, name: str, limit: int, waiter: int) -> bool:
-    """Does `lease` for a consumer on the waitlist, which sent no request. Returns whether it has messages in
-    flight now.
-    """
+    """Does `lease` for a consumer on the waitlist, without a request. Returns whether it has messages."""
     group, lanes = _group(draft, topic, name)
     return group.can_deliver_ahead() and _lease(draft, group, lanes, limit, waiter)
 
@@ -193,12 +189,12 @@ def _lease(
         for key, size in draft.message_keys(lanes[lane], offset):
             yield (crc32(key) + 1 if key else 0), size
 
-    if group.is_partitioned or not (
-        group.in_flight_for(waiter) or group.lease(limit, draft.now_ms, keys, waiter)
-    ):
+    if group.is_partitioned:
         return False
-    draft.served.add(waiter)
-    return True
+    has_messages = group.in_flight_for(waiter) or group.lease(limit, draft.now_ms, keys, waiter)
+    if has_messages:
+        draft.served.add(waiter)
+    return bool(has_messages)
 
 
 def give_back(draft: PendingTxn, topic: str, name: str, waiters: Sequence[int]) -> None:
@@ -213,16 +209,17 @@ def decide(
     """Applies a verdict (ack, nack or extend) to each receipt. Returns for each whether it was valid."""
     group, lanes = _group(draft, topic, name)
 
-    def is_taken(receipt: Receipt) -> bool:
+    def apply_verdict(receipt: Receipt) -> bool:
         if receipt.lane >= len(lanes) or receipt.offset >= lanes[receipt.lane].end:
             return False
         if (pending := group.pending.get(receipt[:2])) and pending.token:
             draft.served.add(pending.waiter)  # a former leader may have made the delivery
         if verdict == "nack":
-            return group.nack(receipt, delay_ms and draft.now_ms + delay_ms)
+            due_ms = draft.now_ms + delay_ms if delay_ms else 0
+            return group.nack(receipt, due_ms)
         return group.ack(receipt) if verdict == "ack" else group.extend(receipt, draft.now_ms)
 
-    validity = [is_taken(Receipt(*fields)) for fields in receipts]
+    validity = [apply_verdict(Receipt(*fields)) for fields in receipts]
     if verdict == "nack":
         with suppress(errors.NoSpace):  # maintenance makes the dead letters when there is room
             tend(draft, topic, name)
@@ -230,9 +227,7 @@ def decide(
 
 
 def tend(draft: PendingTxn, topic: str, name: str) -> None:
-    """Expires a group's overdue deadlines and sessions, and moves some exhausted messages to its dead-letter
-    topic.
-    """
+    """Expires a group's deadlines and sessions, and makes dead letters of some exhausted messages."""
     group, lanes = _group(draft, topic, name)
     size = 0
     for lane, offset in group.exhausted()[:_BURIED_MAX]:
@@ -242,13 +237,15 @@ def tend(draft: PendingTxn, topic: str, name: str) -> None:
         draft.require_space()
         size += model.weight(message)
         dead = _dead(draft, topic, name)
-        if dead is None:  # offsets continue after those of a deleted one, so the last lane never goes back
+        if dead is None:
+            # Its offsets continue after those of a deleted one, so the group's last lane never goes back.
             dead = TopicState(draft.new_token(), TopicSettings(), [Partition(group.redriven, group.redriven)])
             draft.set(rows.topic_key(model.dead_topic(topic, name)), dead)
         if draft.notes_overdue:
             group.note_dead_letter((lane, offset), dead.partitions[0].end)
-        headers = {**message.headers, "aspen-deliveries": b"%d" % group.take_dead_letter((lane, offset))}
-        if lane < len(lanes) - 1:
+        deliveries = group.take_dead_letter((lane, offset))
+        headers = {**message.headers, "aspen-deliveries": b"%d" % deliveries}
+        if lane < len(lanes) - 1:  # a redriven message, in the last lane, has its origin already
             headers["aspen-origin"] = f"{topic}/{lane}/{offset}".encode()
         draft.append(dead, 0, TopicMessage(message.inline, message.key, headers, message.upload))
 
@@ -260,10 +257,9 @@ def redrive(draft: PendingTxn, topic: str, name: str) -> int:
 
 
 def seek(draft: PendingTxn, topic: str, name: str, to: int | str, partition: int | None) -> list[Any]:
-    """Moves a group's offsets. Returns for each moved partition its number and the committed offset before
-    and after.
-    """
-    group, (*spans, _) = _group(draft, topic, name)
+    """Moves a group. Returns each moved partition, with its committed offset before and after."""
+    group, lanes = _group(draft, topic, name)
+    spans = lanes[:-1]  # without the lane of redriven dead letters
     if partition is not None:
         if partition >= len(spans):
             raise errors.NotFound(f"topic {topic} has the partitions 0 to {len(spans) - 1}")
@@ -279,7 +275,12 @@ def seek(draft: PendingTxn, topic: str, name: str, to: int | str, partition: int
     former = group.committed()
     moves = []
     for span in spans:
-        offset = to if isinstance(to, int) else span.first if to == model.START else span.end
+        if isinstance(to, int):
+            offset = to
+        elif to == model.START:
+            offset = span.first
+        else:
+            offset = span.end
         group.seek(span.partition, offset)
         moves.append((span.partition, former[span.partition], offset))
     return moves

@@ -25,12 +25,13 @@ from aspenfs.state_machine.watch import Signal
 
 _RETRIES_MAX: Final = 15  # of a transaction whose compare fails
 _SUPERSEDED: Final = "another envelope of that node has arrived"
-GATHER_NS_MAX: Final = 10_000_000  # that a batching client or the sequencer waits for more requests
+GATHER_NS_MAX: Final = 10_000_000  # the longest wait of a batching client or the sequencer for more requests
 
 
 class RequestBatch(NamedTuple):
-    """A batch of one node's requests. It takes effect only if exactly `serial` batches of that node have done
-    so before.
+    """A batch of one node's requests.
+
+    It takes effect only if exactly `serial` batches of that node have done so before.
     """
 
     node: int
@@ -71,20 +72,22 @@ class Promise:
 
 
 class LogTime:
-    """The clock of topics: the time in the clock row, continued by this node's boot clock. It never uses a
-    wall clock.
+    """The clock of topics: the time in the clock row, continued by this node's boot clock.
+
+    It never uses a wall clock.
     """
 
     def __init__(self, state: RowReader, clock: Clock) -> None:
         self._state = state
         self._clock = clock
-        self._ahead_ms = -(clock.monotonic_ns() // 1_000_000)
-        self._written_ms = 0
-        self._ticked_ms = -self._ahead_ms
+        self._ahead_ms = -(clock.monotonic_ns() // 1_000_000)  # log time minus the boot clock
+        self._written_ms = 0  # the row's time at the last `now_ms`
+        self._ticked_ms = -self._ahead_ms  # the boot clock at the last `tick`
 
     def tick(self, *, has_leader: bool) -> None:
-        """Pauses log time while there is no leader, because consumers cannot extend their deadlines then.
-        Call it periodically.
+        """Pauses log time while there is no leader. Call it periodically.
+
+        Consumers cannot extend their deadlines without a leader, so these must not expire.
         """
         boot_ms = self._clock.monotonic_ns() // 1_000_000
         if not has_leader:
@@ -96,29 +99,31 @@ class LogTime:
         return int(rows.unpack(row.value)[0]) if row else 0
 
     def now_ms(self, *, leads: bool = True) -> int:
-        """Returns the current log time. A node that does not lead adopts each new time in the row, even one
-        earlier than its own.
+        """Returns the current log time.
+
+        A node that does not lead adopts each new time in the row, even one earlier than its own.
         """
         boot_ms = self._clock.monotonic_ns() // 1_000_000
         written_ms = self.written_ms()
-        if (
-            not written_ms
-            or written_ms > boot_ms + self._ahead_ms
-            or (written_ms != self._written_ms and not leads)
-        ):
+        is_row_ahead = written_ms > boot_ms + self._ahead_ms
+        has_leader_written = written_ms != self._written_ms and not leads
+        if not written_ms or is_row_ahead or has_leader_written:
             self._ahead_ms = max(written_ms, 1) - boot_ms
         self._written_ms = written_ms
         return boot_ms + self._ahead_ms
 
 
 class Sequencer:
+    """Evaluates the batches that reach this node, and commits their changes."""
+
     def __init__(self, store: Store, chunks: RefcountedChunks, clock: Clock, host: TopicHost) -> None:
         self._store = store
         self._chunks = chunks
         self._clock = clock
         self._host = host
         self.time = LogTime(store, clock)
-        self._waiting: dict[int, tuple[RequestBatch, Done]] = {}  # the newest of each node
+        # By node, its newest batch that is not evaluated yet, and the callback for the reply.
+        self._waiting: dict[int, tuple[RequestBatch, Done]] = {}
         self.waitlist = Waitlist(clock)
         self._is_running = False
         self._expected: set[int] = set()  # busy nodes that have their reply and have sent nothing since
@@ -126,9 +131,7 @@ class Sequencer:
         self.transactions = self.conflicts = 0
 
     async def submit(self, fields: Sequence[Any]) -> BatchReply:
-        """Evaluates a batch, and returns the reply once its changes are committed. After a ClusterError,
-        submit it again.
-        """
+        """Evaluates a batch, and returns the reply after the commit. Repeat it after a ClusterError."""
         promise = Promise(self._host.event())
         self.post(fields, promise.keep)
         reply: BatchReply = await promise.outcome()
@@ -145,7 +148,8 @@ class Sequencer:
         former = self._waiting.get(envelope.node)
         self._waiting[envelope.node] = (envelope, done)
         if former:
-            former[1](errors.OutcomeUnknown(_SUPERSEDED))
+            _, former_done = former
+            former_done(errors.OutcomeUnknown(_SUPERSEDED))
         self._resume()
 
     def _resume(self) -> None:
@@ -154,8 +158,9 @@ class Sequencer:
             self._host.spawn(self._run)
 
     def start(self, envelope: RequestBatch, done: Done) -> bool:
-        """Proposes a batch of one request at once, which saves a task. Returns False, without effect, if that
-        is not possible.
+        """Proposes a batch of one request at once, which saves a task.
+
+        Returns False, without effect, if that is not possible.
         """
 
         def ended(result: Any) -> None:
@@ -185,18 +190,19 @@ class Sequencer:
     async def _run(self) -> None:
         try:
             while self._waiting:
-                batch = list(self._waiting.values())
+                taken = list(self._waiting.values())
                 self._waiting = {}
                 began_ns = self._clock.monotonic_ns()
-                self._expected = {envelope.node for envelope, _ in batch if len(envelope.requests) > 2}
-                while batch:
+                self._expected = {envelope.node for envelope, _ in taken if len(envelope.requests) > 2}
+                while taken:
                     outcomes: Sequence[object]
                     try:
-                        outcomes = await self._commit([envelope for envelope, _ in batch])
+                        outcomes = await self._commit([envelope for envelope, _ in taken])
                     except Exception as error:  # each caller raises it, and logs it if it is a bug
-                        outcomes = [error] * len(batch)
+                        outcomes = [error] * len(taken)
                     for outcome in outcomes:
-                        batch.pop(0)[1](outcome)
+                        _, done = taken.pop(0)
+                        done(outcome)
                 await self._gather(self._clock.monotonic_ns() - began_ns)
         finally:
             self._is_running = False
@@ -211,7 +217,11 @@ class Sequencer:
             await self._host.wait(self._gathered, min(2 * commit_ns, GATHER_NS_MAX) / 1e9)
 
     async def _commit(self, envelopes: Sequence[RequestBatch]) -> list[BatchReply]:
-        """Commits as many of the batches as fit into one transaction. Returns their replies."""
+        """Commits as many of the batches as fit into one transaction. Returns their replies.
+
+        On a full disk it evaluates them again with `no_space`, so that only the requests that need room fail.
+        If the transaction is too large, it tries again with half of the requests.
+        """
         limit = sum(len(envelope.requests) for envelope in envelopes)
         no_space = ""
         leases_ahead = True
@@ -245,9 +255,7 @@ class Sequencer:
     def _draft(
         self, envelopes: Sequence[RequestBatch], limit: int, no_space: str = "", *, leases_ahead: bool = True
     ) -> tuple[PendingTxn, list[BatchReply]]:
-        """Evaluates the first `limit` requests of the batches. Returns the pending transaction and the
-        replies.
-        """
+        """Evaluates the first `limit` requests of the batches. Returns the transaction and the replies."""
         notes_overdue = self._store.level >= levels.LATE_ACKS or self._store.is_only_member
         draft = PendingTxn(
             self._store, self.time.now_ms(), self._clock.time_ns(), no_space, notes_overdue=notes_overdue
@@ -264,9 +272,11 @@ class Sequencer:
 
 def _only_refuses(replies: Sequence[BatchReply], operations: Sequence[Operation]) -> bool:
     """Returns whether a transaction would store nothing but the result NoSpace for each request."""
-    return all({name for name, _ in reply.results} == {errors.NoSpace.__name__} for reply in replies) and all(
-        operation[1].startswith((rows.CLOCK, rows.NODE)) for operation in operations
-    )
+    for reply in replies:
+        error_names = {name for name, _ in reply.results}
+        if error_names != {errors.NoSpace.__name__}:
+            return False
+    return all(operation[1].startswith((rows.CLOCK, rows.NODE)) for operation in operations)
 
 
 def _evaluate_batch(draft: PendingTxn, envelope: RequestBatch, limit: int) -> BatchReply:
@@ -274,6 +284,8 @@ def _evaluate_batch(draft: PendingTxn, envelope: RequestBatch, limit: int) -> Ba
     row = draft.get(key)
     serial, last_id, results = rows.unpack(row) if row else (0, b"", ())
     if envelope.serial != serial:
+        # A repeated batch gets its stored results. Any other, as after the node's restart, gets only the
+        # right serial, with which its requests are sent again.
         return BatchReply(serial, results if envelope.id == last_id else ())
     results = [_evaluate(draft, *request) for request in envelope.requests[:limit]]
     draft.set(key, rows.pack(serial + 1, envelope.id, results))

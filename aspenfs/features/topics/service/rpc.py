@@ -58,6 +58,7 @@ import heapq
 import inspect
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from operator import attrgetter
 from typing import Any
 
 import trio
@@ -74,17 +75,17 @@ from aspenfs.features.topics.core.model import TopicMessage, check_number
 def _command(
     method: Callable[..., Awaitable[Any]], *, lasting: bool = False, slow: bool = False, audited: bool = False
 ) -> Command:
-    """Wraps `method` as a control command. It gets the request's parameters, and the `Call` if it has a
-    parameter `call`.
+    """Wraps `method` as a control command, whose parameters are those of its signature.
+
+    A parameter `call` gets the `Call`, and `**settings` accepts the settings of topics and groups.
     """
     parameters = dict(inspect.signature(method).parameters)
     takes_call = parameters.pop("call", None)
     takes_settings = parameters.pop("settings", None)
     required = {name for name, parameter in parameters.items() if parameter.default is parameter.empty}
-    known = {
-        *parameters,
-        *(model.TopicSettings._fields + model.GroupSettings._fields if takes_settings else ()),
-    }
+    known = set(parameters)
+    if takes_settings:
+        known.update(model.TopicSettings._fields, model.GroupSettings._fields)
 
     async def handle(call: Call) -> Any:
         params = call.params
@@ -132,18 +133,17 @@ class _Methods:
         return _published(await self._topics.publish_counted(topic, batch, producer, sequence, caller))
 
     def start_publish(self, params: Mapping[str, Any], client: bytes, done: Callable[[Any], None]) -> bool:
-        """Starts a publish without a task. Returns False to leave the request to `publish`, which also
-        reports invalid ones.
-        """
+        """Starts a publish without a task. False leaves the request to `publish`, which reports errors."""
 
         def answer(outcome: Any) -> None:
             done(outcome if isinstance(outcome, Exception) else _published(outcome))
 
         try:
             batch = [TopicMessage(**fields) for fields in params["messages"]]
-            return type(params["topic"]) is str and self._topics.start_publish(
-                answer, caller=_caller(params.get("producer"), client), **{**params, "messages": batch}
-            )
+            if type(params["topic"]) is not str:
+                return False
+            caller = _caller(params.get("producer"), client)
+            return self._topics.start_publish(answer, caller=caller, **{**params, "messages": batch})
         except (KeyError, TypeError, errors.AspenError):
             return False
 
@@ -165,9 +165,7 @@ class _Methods:
                 if offset is not None:
                     check_number("an offset", offset)
                     readers.append(rows.messages(self._store, span, offset))
-            messages = page(
-                heapq.merge(*readers, key=lambda message: (message.log_ms, message.offset)), limit
-            )
+            messages = page(heapq.merge(*readers, key=attrgetter("log_ms", "offset")), limit)
             del readers  # they must not walk the state across an await
             left_s = deadline - trio.current_time()
             if messages or left_s <= 0:
@@ -180,14 +178,8 @@ class _Methods:
     ) -> Any:
         check_number("wait_ms", wait_ms, 0, model.WAIT_MS_MAX)
         for delivery in await self._topics.receive(topic, group, limit, wait_ms / 1000, member):
-            await call.item(
-                {
-                    "id": delivery.id,
-                    "attempt": delivery.attempt,
-                    "token": delivery.token,
-                    **_wire(delivery.message),
-                }
-            )
+            fields = {"id": delivery.id, "attempt": delivery.attempt, "token": delivery.token}
+            await call.item(fields | _wire(delivery.message))
         with suppress(errors.NotFound):  # it was deleted meanwhile, which the next request reports
             if gap := self._topics.gap(topic, group):
                 return {"gap": gap}
@@ -206,14 +198,16 @@ class _Methods:
 
 
 def _caller(producer: object, client: bytes) -> bytes | None:
-    """Returns the `caller` of a publish: none if the client's own id is the producer. All sockets are one
-    caller, because the users' socket puts the uid before each name.
+    """Returns the `caller` for `Topics.publish_counted`, or None if the producer is the client's own id.
+
+    All sockets count as one caller, because the users' socket puts the uid before each producer's name.
     """
     return None if isinstance(producer, bytes) and producer.endswith(client) else b""
 
 
 def _published(result: tuple[Any, int]) -> dict[str, Any]:
-    return {"places": result[0], "repeated": result[1]}
+    places, repeated = result
+    return {"places": places, "repeated": repeated}
 
 
 def _wire(message: model.StoredMessage) -> dict[str, Any]:

@@ -58,8 +58,8 @@ class LineFile(LineWriter):
         self.needs_space = not place.group
         directory = f"{place.topic}/groups/{place.group}" if place.group else place.topic
         self.label = f"{directory}/{place.kind.name.lower().replace('_', '-')}"
-        self._unfinished = budget.new_buffer()
-        # The lines of `publish` may begin with any bytes.
+        self._unfinished = budget.new_buffer()  # the beginning of a line whose newline has not come
+        # Whether the next write may begin with a byte order mark. For `publish`, such bytes are payload.
         self._may_be_marked = place.kind is not TopicPathKind.PUBLISH and not is_begun
         self._recoder: text_encoding.Recoder | None = None
         self._changed = changed
@@ -85,6 +85,7 @@ class LineFile(LineWriter):
         self._recoder = text_encoding.Recoder(*recoder) if recoder else None
 
     def _opening(self) -> tuple[Any, bool] | None:
+        """Returns the opener's ids, and whether the text has begun. None if the file cannot be resumed."""
         if self._is_writing or not self._unfinished.is_whole:
             return None
         pid = self.opening_thread
@@ -113,7 +114,7 @@ class LineFile(LineWriter):
 
     async def _add(self, data: bytes, ending: bytes = b"") -> None:
         self._unfinished.check()
-        is_whole = not self._unfinished and data.endswith(b"\n")
+        has_only_whole_lines = not self._unfinished and data.endswith(b"\n")
         self._is_writing = True  # it stays so if the write is cancelled
         if not self._is_written:
             self._is_written = True
@@ -124,7 +125,8 @@ class LineFile(LineWriter):
                 await (self._decide(lines) if self._place.group else self._publish(lines))
         except errors.AspenError as error:
             self._is_writing = False
-            if not is_whole:  # the rest of a line would pass for a line
+            if not has_only_whole_lines:
+                # The next write would bring the rest of a lost line, which would pass for a whole one.
                 self._unfinished.refuse(error)
             raise
         self._is_writing = False
@@ -142,8 +144,11 @@ class LineFile(LineWriter):
         return data
 
     def _split(self, data: bytes) -> list[bytes]:
-        *lines, rest = parts = data.split(b"\n")
-        if max(len(self._unfinished) + len(parts[0]), max(map(len, parts))) > LINE_BYTES_MAX:
+        """Returns the lines that `data` completes, and keeps what follows its last newline."""
+        parts = data.split(b"\n")
+        *lines, rest = parts
+        first_length = len(self._unfinished) + len(parts[0])
+        if first_length > LINE_BYTES_MAX or max(map(len, parts)) > LINE_BYTES_MAX:
             raise errors.TooLarge(f"a line has at most {LINE_BYTES_MAX} bytes: publish by tmp/ and new/")
         if lines:
             self.line_number += 1
@@ -160,6 +165,7 @@ class LineFile(LineWriter):
         await self._publisher.publish(topics, place.topic, messages, lambda: place.find(topics))
 
     async def _decide(self, lines: Sequence[bytes]) -> None:
+        """Applies each line as a verdict. Raises Stale, after all of them, if some were refused."""
         topics = self._topics
         place = self._place
         refused = []
@@ -177,13 +183,14 @@ class LineFile(LineWriter):
             raise errors.Stale(f"the message of {refused[0]} was handed out again, or has had its verdict")
 
     def _verdict(self, line: bytes) -> tuple[str, int]:
+        """Returns a line's delivery id, and its delay in ms."""
         matched = _VERDICT.fullmatch(line.removeprefix(codecs.BOM_UTF8).strip())
         if matched is None or (matched[2] and self._place.kind is not TopicPathKind.NACK):
             raise errors.InvalidArgument("each line is the id of a delivery; nack takes seconds after it")
         return matched[1].decode(), round(float(matched[2] or 0) * 1000)
 
     async def sync(self, data_only: bool) -> None:
-        """Raises the error that has cost the beginning of a line."""
+        """Raises the error by which the beginning of a line was lost, if there was one."""
         self._unfinished.check()
 
     async def release(self) -> None:
@@ -191,9 +198,7 @@ class LineFile(LineWriter):
 
 
 def _keyed(lines: Sequence[bytes]) -> list[model.TopicMessage]:
-    """Parses lines of the form KEY, tab, PAYLOAD into messages, skipping blank lines. Raises
-    InvalidArgument.
-    """
+    """Parses lines of key, tab and payload into messages, skipping blank ones. Raises InvalidArgument."""
     with suppress(ValueError):
         pairs = [pair for line in lines if (pair := text_encoding.keyed(line, b"\t"))]
         if all(0 < len(key) <= model.KEY_BYTES_MAX for key, _ in pairs):
