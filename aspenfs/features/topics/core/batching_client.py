@@ -121,47 +121,47 @@ class BatchingClient:
             self._is_running = False
         return is_started
 
-    def _batch_of(self, taken: Sequence[_QueuedRequest]) -> RequestBatch:
-        requests = [queued.request for queued in taken]
+    def _batch_of(self, queued_requests: Sequence[_QueuedRequest]) -> RequestBatch:
+        requests = [queued.request for queued in queued_requests]
         return RequestBatch(self._node, self._serial, self._entropy.random_bytes(12), requests)
 
     def _take(self) -> list[_QueuedRequest]:
         """Takes as many requests from the queue as fit into one batch, at least one if there is any."""
-        taken: list[_QueuedRequest] = []
+        requests: list[_QueuedRequest] = []
         size = 0
-        while self._queue and (not taken or size + self._queue[0].size <= BATCH_BYTES_MAX):
+        while self._queue and (not requests or size + self._queue[0].size <= BATCH_BYTES_MAX):
             request = self._queue.popleft()
             self._queue_bytes -= request.size
             if not request.is_abandoned:
-                taken.append(request)
+                requests.append(request)
                 size += request.size
-        return taken
+        return requests
 
     async def _run(
-        self, taken: list[_QueuedRequest], batch: RequestBatch | None = None, cause: str = ""
+        self, requests: list[_QueuedRequest], batch: RequestBatch | None = None, cause: str = ""
     ) -> None:
-        """Sends the requests in `taken`, then all queued ones.
+        """Sends the requests in `requests`, then all queued ones.
 
-        If `batch` is given, `taken` was already sent in it, and that failed with the message `cause`.
+        If `batch` is given, `requests` was already sent in it, and that failed with the message `cause`.
         """
         try:
-            while taken := taken or self._take():
+            while requests := requests or self._take():
                 began_ns = self._clock.monotonic_ns()
                 try:
-                    batch = batch or self._batch_of(taken)
-                    self._serial, results = await self._deliver(batch, taken, cause)
+                    batch = batch or self._batch_of(requests)
+                    self._serial, results = await self._deliver(batch, requests, cause)
                     outcomes = [_outcome(*result) for result in results]
                 except Exception as error:  # each caller raises it, and logs it if it is a bug
-                    outcomes = [error] * len(taken)
+                    outcomes = [error] * len(requests)
                 batch = None
                 cause = ""
-                self._is_quiet = len(taken) == 1 and not self._queue
+                self._is_quiet = len(requests) == 1 and not self._queue
                 # A reply may answer only the first requests. The others go into the next batch.
-                for queued, outcome in zip(taken, outcomes, strict=False):
+                for queued, outcome in zip(requests, outcomes, strict=False):
                     queued.finish(outcome)
-                del taken[: len(outcomes)]
+                del requests[: len(outcomes)]
                 has_many_callers = len(outcomes) + len(self._queue) > 2
-                if not taken and has_many_callers and self._queue_bytes < BATCH_BYTES_MAX:
+                if not requests and has_many_callers and self._queue_bytes < BATCH_BYTES_MAX:
                     await self._gather(len(outcomes), self._clock.monotonic_ns() - began_ns)
         finally:
             self._is_running = False
@@ -175,12 +175,14 @@ class BatchingClient:
         self._gathered = self._host.event()
         await self._host.wait(self._gathered, min(round_trip_ns // 2, GATHER_NS_MAX) / 1e9)
 
-    async def _deliver(self, batch: RequestBatch, taken: Sequence[_QueuedRequest], cause: str) -> BatchReply:
+    async def _deliver(
+        self, batch: RequestBatch, requests: Sequence[_QueuedRequest], cause: str
+    ) -> BatchReply:
         """Sends a batch to the leader again and again, until it replies or all requests have timed out."""
         host = self._host
         while True:
-            if taken[0].deadline_ns <= self._clock.monotonic_ns():  # the oldest request
-                self._time_out(taken, cause or "there is no leader")
+            if requests[0].deadline_ns <= self._clock.monotonic_ns():  # the oldest request
+                self._time_out(requests, cause or "there is no leader")
             try:
                 if (leader := host.leader()) == self._node:
                     return await self._sequencer.submit(batch)
@@ -190,15 +192,15 @@ class BatchingClient:
                 cause = str(error)
             await host.wait(host.event(), _RETRY_S)
 
-    def _time_out(self, taken: Sequence[_QueuedRequest], cause: str) -> None:
+    def _time_out(self, requests: Sequence[_QueuedRequest], cause: str) -> None:
         """Fails the overdue requests, also queued ones. Raises NoQuorum if none of the batch is left."""
         text = f"no quorum confirmed the request in time ({cause}); it may still take effect"
-        for queued in (*taken, *self._queue):
+        for queued in (*requests, *self._queue):
             if queued.deadline_ns <= self._clock.monotonic_ns() and not queued.is_patient:
                 queued.finish(errors.NoQuorum(text))
         self._queue = deque(queued for queued in self._queue if not queued.is_abandoned)
         self._queue_bytes = sum(queued.size for queued in self._queue)
-        if all(queued.is_abandoned for queued in taken):
+        if all(queued.is_abandoned for queued in requests):
             raise errors.NoQuorum(text)
 
 

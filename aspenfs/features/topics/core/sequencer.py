@@ -44,7 +44,7 @@ class BatchReply(NamedTuple):
     """The sequencer's reply to a batch. `serial` is the number for the node's next batch.
 
     `results` has ("", value) or (error name, message) for the first requests, perhaps for none. The remaining
-    requests have not taken effect.
+    requests have not waiting effect.
     """
 
     serial: int
@@ -190,18 +190,18 @@ class Sequencer:
     async def _run(self) -> None:
         try:
             while self._waiting:
-                taken = list(self._waiting.values())
+                waiting = list(self._waiting.values())
                 self._waiting = {}
                 began_ns = self._clock.monotonic_ns()
-                self._expected = {envelope.node for envelope, _ in taken if len(envelope.requests) > 2}
-                while taken:
+                self._expected = {envelope.node for envelope, _ in waiting if len(envelope.requests) > 2}
+                while waiting:
                     outcomes: Sequence[object]
                     try:
-                        outcomes = await self._commit([envelope for envelope, _ in taken])
+                        outcomes = await self._commit([envelope for envelope, _ in waiting])
                     except Exception as error:  # each caller raises it, and logs it if it is a bug
-                        outcomes = [error] * len(taken)
+                        outcomes = [error] * len(waiting)
                     for outcome in outcomes:
-                        _, done = taken.pop(0)
+                        _, done = waiting.pop(0)
                         done(outcome)
                 await self._gather(self._clock.monotonic_ns() - began_ns)
         finally:

@@ -69,14 +69,15 @@ class TopicsTree(Tree):
         self._budget = UnpublishedBudget()
         self._streams = TopicStreamFiles(topics)
         self._drafts = MessageDrafts(self._budget, resources.clock, resources.mount.table("topics drafts"))
-        self._leasing: set[Signal] = set()
+        self._leasing: set[Signal] = set()  # one for each open file that waits for a message
         self._mounted_ns = resources.clock.time_ns()
 
     # --- names and attributes ---
 
     def _below(self, above: TopicPath, name: bytes, pid: int = 0) -> TopicPath:
-        """Resolves `name` in the directory `above`, or raises NotFound. Whether a group or message exists is
-        left to `_attr`.
+        """Resolves `name` in the directory `above`, or raises NotFound.
+
+        Whether a group or message exists is left to `_attr`.
         """
         if kind := FIXED.get(above.kind, {}).get(name):
             return above._replace(kind=kind, number=pid if kind is TopicPathKind.STREAM else 0)
@@ -86,26 +87,25 @@ class TopicsTree(Tree):
                 return TopicPath(TopicPathKind.TOPIC, text, self.topics.topic(text).id)
             case TopicPathKind.GROUPS:
                 return above._replace(kind=TopicPathKind.GROUP, group=text)
-            case TopicPathKind.TOPIC if _NUMBER.fullmatch(name) and int(name) < len(
-                above.find(self.topics).partitions
-            ):
-                return above._replace(kind=TopicPathKind.PARTITION, partition=int(name))
+            case TopicPathKind.TOPIC if _NUMBER.fullmatch(name):
+                if int(name) < len(above.find(self.topics).partitions):
+                    return above._replace(kind=TopicPathKind.PARTITION, partition=int(name))
             case TopicPathKind.PARTITION if _NUMBER.fullmatch(name):
                 return above._replace(kind=TopicPathKind.MESSAGE, number=int(name))
             case TopicPathKind.GROUP if matched := _RECEIVE.fullmatch(name):
                 if (wait_s := int(matched[1] or _RECEIVE_S)) <= _RECEIVE_S_MAX:
                     return above._replace(kind=TopicPathKind.RECEIVE, number=wait_s * 1000)
             case TopicPathKind.TMP:
-                return above._replace(
-                    kind=TopicPathKind.DRAFT, number=self._drafts.named(above.topic_id, name).serial
-                )
+                draft = self._drafts.named(above.topic_id, name)
+                return above._replace(kind=TopicPathKind.DRAFT, number=draft.serial)
         raise errors.NotFound(name)
 
     def _mode(self, place: TopicPath) -> int:
         mode, shared, act = ACCESS[place.kind]
         if place.topic:
             settings = place.find(self.topics).settings
-            if settings.publishers if act == "publish" else settings.consumers:
+            listed_users = settings.publishers if act == "publish" else settings.consumers
+            if listed_users:  # the mode lets everybody try, and open(2) checks the list
                 mode |= shared
         return mode
 
@@ -115,7 +115,7 @@ class TopicsTree(Tree):
         size = 0
         time_ns = self._mounted_ns
         if place.group:
-            self.topics.group(place.topic, place.group)
+            self.topics.group(place.topic, place.group)  # raises NotFound
         match place.kind:
             case TopicPathKind.MESSAGE:
                 message = self._message(place)
@@ -130,7 +130,8 @@ class TopicsTree(Tree):
                 size = self._streams.size(place)
             case TopicPathKind.INFO | TopicPathKind.LAG | TopicPathKind.SKIPPED:
                 size = len(self._text(place))
-        return Attr(self._inodes.number(place), mode, 1, *owner, 0, size, -(-size // 512), *(time_ns,) * 3)
+        blocks = -(-size // 512)
+        return Attr(self._inodes.number(place), mode, 1, *owner, 0, size, blocks, time_ns, time_ns, time_ns)
 
     def _message(self, place: TopicPath) -> StoredMessage:
         messages = self.topics.read(place.topic, place.partition, place.number)
@@ -139,10 +140,11 @@ class TopicsTree(Tree):
         return messages[0]
 
     def _text(self, place: TopicPath) -> bytes:
-        topics = self.topics
-        facts = (
-            topics.describe_group(place.topic, place.group) if place.group else topics.describe(place.topic)
-        )
+        """Returns the content of `info`, `lag` or `skipped`."""
+        if place.group:
+            facts = self.topics.describe_group(place.topic, place.group)
+        else:
+            facts = self.topics.describe(place.topic)
         shown = facts if place.kind is TopicPathKind.INFO else facts[place.kind.name.lower()]
         return json.dumps(shown).encode() + b"\n"
 
@@ -180,13 +182,10 @@ class TopicsTree(Tree):
                 return [b"%d" % offset for offset in offsets[-LISTED_MESSAGES_MAX:]]
             case TopicPathKind.GROUPS:
                 return [name.encode() for name in self.topics.group_names(place.topic)]
-            # `grep -r` and backups would take a message from `next`, or wait for one.
             case TopicPathKind.GROUP:
-                return [
-                    name
-                    for name, kind in FIXED[TopicPathKind.GROUP].items()
-                    if kind is not TopicPathKind.NEXT
-                ]
+                # `next` is not listed: `grep -r` and backups would take a message from it, or wait for one.
+                files = FIXED[TopicPathKind.GROUP]
+                return [name for name, kind in files.items() if kind is not TopicPathKind.NEXT]
             case TopicPathKind.TMP:
                 return self._drafts.names(place.topic_id)
         return []
@@ -212,16 +211,17 @@ class TopicsTree(Tree):
         """Raises AccessDenied if the uid and gid that opened a file have since been disabled or denied."""
         if opener:
             act = ACCESS[place.kind].act
-            decide(
-                self._subjects(*opener), *policy_request(place.topic, act, place.group, _verb(place))
-            ).require()
+            operation, path = policy_request(place.topic, act, place.group, _verb(place))
+            decide(self._subjects(*opener), operation, path).require()
 
     def _require(self, place: TopicPath, uid: int, gid: int, is_member: Callable[[int], bool]) -> None:
+        """Raises AccessDenied unless a user may open this file, and NotFound if its topic is gone."""
         place.find(self.topics)
-        if (act := ACCESS[place.kind].act) is not None and uid not in (0, self._resources.uid):
-            self.decide(
-                self._subjects(uid, gid), place.topic, act, is_member, place.group, _verb(place)
-            ).require()
+        act = ACCESS[place.kind].act
+        if act is None or uid in (0, self._resources.uid):
+            return
+        subject = self._subjects(uid, gid)
+        self.decide(subject, place.topic, act, is_member, place.group, _verb(place)).require()
 
     def decide(
         self,
@@ -232,7 +232,7 @@ class TopicsTree(Tree):
         group: str = "",
         verb: str = "receive",
     ) -> Decision:
-        """Decides for a local user, whose gids `is_member` knows."""
+        """Decides whether a local user may publish or consume. `is_member` tests the user's gids."""
         uid = subject.identity.uid
         role = "publisher" if act == "publish" else "consumer"
         assert uid is not None
@@ -246,8 +246,10 @@ class TopicsTree(Tree):
         return decide(subject, *policy_request(topic, act, group, verb), listed)
 
     def require_open(self, user: LocalUser, topic: str, kind: TopicPathKind, group: str = "") -> None:
-        """Raises AccessDenied unless a local user could open a topic's file of this kind, or list topics/ if
-        `topic` is empty. Raises NotFound if there is no such topic.
+        """Raises AccessDenied unless a local user could open a topic's file of this kind.
+
+        With an empty `topic` the user must be able to list topics/. Raises NotFound if there is no such
+        topic.
         """
         view = self._resources.users
         owner = (self._resources.uid, self._resources.gid)
@@ -305,15 +307,10 @@ class TopicsTree(Tree):
         )
 
     async def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
-        """Truncates a draft. Its mode, owner and times, which `cp -p` and `mv` set, are ignored: a message
-        has none.
-        """
+        """Truncates a draft. It ignores the mode, owner and times that `cp -p` and `mv` set on one."""
         place = self._inodes.item(ino)
-        if place.kind is not TopicPathKind.DRAFT and (wanted.mode, wanted.uid, wanted.gid) != (
-            None,
-            None,
-            None,
-        ):
+        changes_access = any(value is not None for value in (wanted.mode, wanted.uid, wanted.gid))
+        if changes_access and place.kind is not TopicPathKind.DRAFT:
             raise errors.NotPermitted("`aspen topic set` changes who may publish and consume")
         if wanted.size is not None:
             _check_writable(place)
@@ -436,7 +433,7 @@ class TopicsTree(Tree):
                 reader = self._open_next(place, description["opener"])
                 reader.resume(description)
                 return reader
-        ids, is_begun, *private = description
+        ids, is_begun, *private = description  # from `LineFile.describe` or `describe_privately`
         pid, *opener = [ids] if isinstance(ids, int) else ids
         writer = self._open_lines(place, pid, opener, is_begun=is_begun)
         if private:
@@ -450,8 +447,11 @@ def _verb(place: TopicPath) -> str:
 
 def policy_request(topic: str, act: str | None, group: str, verb: str) -> tuple[SecretsOperation, str]:
     """Returns the capability and the path that policies have for an act: those of the HTTP API."""
-    below = act if act == "publish" else f"groups/{group}/{verb}" if group else "stream"
-    return SecretsOperation.READ if below == "stream" else SecretsOperation.UPDATE, f"topics/{topic}/{below}"
+    if act == "publish":
+        return SecretsOperation.UPDATE, f"topics/{topic}/publish"
+    if group:
+        return SecretsOperation.UPDATE, f"topics/{topic}/groups/{group}/{verb}"
+    return SecretsOperation.READ, f"topics/{topic}/stream"
 
 
 def _check_writable(place: TopicPath) -> None:
