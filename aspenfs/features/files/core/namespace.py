@@ -130,9 +130,7 @@ class Namespace:
         return DIRENT.unpack(record.value)
 
     def entries(self, parent: int, after: bytes | None, limit: int) -> list[DirectoryEntry]:
-        """Returns up to `limit` entries in byte order of their names, following `after` (None: from the
-        start).
-        """
+        """Returns up to `limit` entries in the byte order of their names, after the name `after`, if any."""
         prefix = DIRENT_PREFIX + pack_u64(parent)
         start = prefix if after is None else prefix + after + b"\0"
         dirents = self.store.range(start, prefix_end(prefix), limit=limit)
@@ -140,18 +138,20 @@ class Namespace:
         return [DirectoryEntry(key[11:], *unpack(record[0])) for key, record in dirents]
 
     async def refresh(self, parent: int, name: bytes | None = None) -> None:
-        """Fetches the uncommitted changes that `nowsync` holders have made to `parent`, and to its
-        subdirectory `name`, which must be empty for the coming change.
+        """Fetches the uncommitted changes that `nowsync` holders have made to the directory `parent`.
 
         Call it before changing a name. An operation that fails early proposes no transaction, so no compare
-        would detect that it has read outdated rows.
+        would detect that it has read outdated rows. `name` is a subdirectory that must be empty for the
+        coming change, and is fetched too.
         """
         delegations = self.volume.delegations
         if delegations.has_nowsync_peers():
             await delegations.ask((parent,))
             record = None if name is None else self.store.get(dirent_key(parent, name[:NAME_BYTES_MAX]))
-            if record is not None and DIRENT.unpack(record.value)[1] == DIRECTORY:
-                await delegations.ask(DIRENT.unpack(record.value)[:1])
+            if record is not None:
+                child, kind = DIRENT.unpack(record.value)
+                if kind == DIRECTORY:
+                    await delegations.ask((child,))
 
     # --- making ---
 
@@ -167,12 +167,13 @@ class Namespace:
         ino: int = 0,
         maker: bytes = b"",
     ) -> tuple[int, Inode]:
-        """Creates an inode of any type under a new name, and returns its number and fields. Raises
-        AlreadyExists if the name is taken.
+        """Creates an inode of any type under a new name, and returns its number and fields.
 
         `mode` includes the type bits. `ino` is a never used inode number, or 0 to allocate one. In a
         set-group-ID directory the inode gets the directory's group, and a subdirectory also gets the bit
         (mkdir(2), inode(7)). `maker` is the value of the extended attribute MAKER, if it gets one.
+
+        Raises AlreadyExists if the name is taken.
         """
         ino = ino or await self.volume.new_id()
         await self.refresh(parent)
@@ -201,20 +202,21 @@ class Namespace:
             raise errors.NameTooLong(f"a symbolic link's target has at most {SYMLINK_BYTES_MAX} bytes")
         name_key = dirent_key(parent, name)
         parent_key = inode_key(parent)
-        compares, mode_now, gid_now, quota, inherited = self.inheritance(parent, ino, mode, gid, maker)
+        compares, new_mode, new_gid, quota, inherited = self.inheritance(parent, ino, mode, gid, maker)
         if self.store.get(name_key) is not None:
             raise errors.AlreadyExists(name)
         now = self.volume.now()
         kind = mode >> 12
-        # The fields that a type does not use hold the time of birth and the quota.
+        # `counts` are nlink, size, allocated and entries. The fields that a type does not use hold its time
+        # of birth and its quota.
         if kind == DIRECTORY:
             counts = (2, now, quota, 0)
-            up = parent
+            parent_or_quota = parent
         else:
             counts = (1, len(target), 0, now)
-            up = quota
+            parent_or_quota = quota
         flags = HAS_XATTRS if inherited else 0
-        fields = (*counts, now, now, now, mode_now, uid, gid_now, rdev, up, FORMAT, flags)
+        fields = (*counts, now, now, now, new_mode, uid, new_gid, rdev, parent_or_quota, FORMAT, flags)
         operations = (
             put(name_key, DIRENT.pack(ino, kind)),
             put(inode_key(ino), INODE.pack(*fields) + target),
@@ -228,8 +230,10 @@ class Namespace:
     def inheritance(
         self, parent: int, ino: int, mode: int, gid: int, maker: bytes = b""
     ) -> tuple[list[Compare], int, int, int, list[Operation]]:
-        """Computes what a new inode inherits from `parent`. Returns the compares that keep the result valid,
-        the mode, the group, the quota, and the operations that store its ACLs and its `maker`.
+        """Computes what a new inode inherits from `parent`.
+
+        Returns the compares that keep the result valid, the mode, the group, the quota, and the operations
+        that store its ACLs and its `maker`.
         """
         key = inode_key(parent)
         above = self.volume.directory(parent)
@@ -267,29 +271,30 @@ class Namespace:
     async def make_unnamed(
         self, parent: int, mode: int, uid: int, gid: int, ino: int, maker: bytes = b""
     ) -> Inode:
-        """Creates a regular file without a name, for O_TMPFILE. It starts as an orphan that the caller has
-        open, and inherits group and ACL from `parent`. Raises NotFound if `parent` is gone.
+        """Creates a regular file without a name, for O_TMPFILE. Raises NotFound if `parent` is gone.
+
+        It starts as an orphan that the caller has open, and inherits group and ACL from `parent`.
         """
         retry = Retry()
         while retry.attempt():
-            compares, mode_now, gid_now, quota, inherited = self.inheritance(parent, ino, mode, gid, maker)
+            compares, new_mode, new_gid, quota, inherited = self.inheritance(parent, ino, mode, gid, maker)
             now = self.volume.now()
             flags = HAS_XATTRS if inherited else 0
-            inode = Inode(0, 0, 0, now, now, now, now, mode_now, uid, gid_now, 0, quota, FORMAT, flags)
+            inode = Inode(0, 0, 0, now, now, now, now, new_mode, uid, new_gid, 0, quota, FORMAT, flags)
             operations = (
                 put(inode_key(ino), INODE.pack(*inode)),
                 put(orphan_key(ino), ORPHAN_LIVE),
                 merge(USAGE_KEY, add(0, 1)),
                 *inherited,
             )
-            if (
-                await self.volume.txn(compares, operations, charges=quota_rows.creation_charges(inode))
-            ).succeeded:
+            result = await self.volume.txn(compares, operations, charges=quota_rows.creation_charges(inode))
+            if result.succeeded:
                 return inode
 
     async def link(self, ino: int, parent: int, name: bytes, *, first: bool = False) -> Inode:
-        """Adds a hard link to a non-directory and returns the updated inode. `first` allows a file that has
-        never had a name. Raises NotPermitted, TooManyLinks or AlreadyExists.
+        """Adds a hard link to a non-directory, and returns the updated inode.
+
+        `first` allows a file that has never had a name. Raises NotPermitted, TooManyLinks or AlreadyExists.
         """
         check_name_length(name)
         key = inode_key(ino)
@@ -315,8 +320,9 @@ class Namespace:
     def add_name(
         self, change: Transaction, parent: int, name: bytes, ino: int, inode: Inode, now: int
     ) -> None:
-        """Adds a hard link for an existing file to the transaction `change`. Raises TooManyLinks,
-        AlreadyExists, or CrossTree if the link would cross a quota's border.
+        """Adds a hard link for an existing file to the transaction `change`.
+
+        Raises TooManyLinks, AlreadyExists, or CrossTree if the link would cross a quota's border.
         """
         key = inode_key(ino)
         name_key = dirent_key(parent, name)
@@ -422,33 +428,38 @@ class Namespace:
             change.then.append(merge(key, add(NLINK, -1), patch(CTIME, I64(now))))
             return UnlinkedInode(ino, inode._replace(nlink=inode.nlink - 1, ctime=now), False)
         after = inode._replace(nlink=0, ctime=now)
-        released = None
-        if self.store.alone and not (
+        is_unused = self.store.alone and not (
             keep or self.in_use(ino) or self.is_known(ino) or self.volume.is_held(ino)
-        ):
-            released = (
-                self.content.release_operations(ino, inode.size) if inode.allocated else ([], References())
-            )
-        if released is None:
+        )
+        if not is_unused:
+            release = None
+        elif inode.allocated:
+            release = self.content.release_operations(ino, inode.size)  # None if it needs several steps
+        else:
+            release = [], References()
+        if release is None:
             change.then += (
                 merge(key, add(NLINK, -1), patch(CTIME, I64(now))),
                 put(orphan_key(ino), b""),
             )
             return UnlinkedInode(ino, after, False)
-        change.destroy(ino, inode, released[0])
+        operations, references = release
+        change.destroy(ino, inode, operations)
         change.count(-1)
-        change.references.append(released[1])
+        change.references.append(references)
         change.deleting = ino
         return UnlinkedInode(ino, after, True)
 
     async def apply(self, change: Transaction) -> bool:
-        """Runs `Transaction.apply` under the locks that guard the call, and lists the inode that it deletes
-        in `deleting` while it is in flight.
+        """Runs `Transaction.apply` under the locks that guard the call.
+
+        While it is in flight, `deleting` lists the inode that it deletes.
         """
         change.then += slots.outcome()
         self.deleting.add(change.deleting)
         try:
-            if not (is_applied := await change.apply(self.volume, LOCK_CHECK.get()())):
+            is_applied = await change.apply(self.volume, LOCK_CHECK.get()())
+            if not is_applied:
                 await self.volume.fences.wait_for_reclaims()
             return is_applied
         finally:
@@ -466,17 +477,15 @@ class Namespace:
 
 
 def _same(key: bytes, inode: Inode, offset: int) -> Compare:
-    """Returns a compare that the eight bytes at `offset` of an inode's row (one field, or two adjacent ones)
-    are unchanged.
-    """
-    return compare_field(
-        key, offset, EQUAL, int.from_bytes(INODE.pack(*inode)[offset : offset + 8], "little", signed=True)
-    )
+    """Returns a compare that eight bytes of an inode's row, which are one or two fields, are unchanged."""
+    field = INODE.pack(*inode)[offset : offset + 8]
+    return compare_field(key, offset, EQUAL, int.from_bytes(field, "little", signed=True))
 
 
 def parent_edits(entries: int, directories: int, now: int) -> list[Edit]:
-    """Returns the edits of a directory's row when it gains `entries` entries, of which `directories` are
-    subdirectories. Both are negative for a loss.
+    """Returns the edits of a directory's row when it gains `entries` entries, or loses them if negative.
+
+    `directories` of those are subdirectories.
     """
     edits: list[Edit] = [patch(MTIME, TIMES2(now, now))]
     if entries:

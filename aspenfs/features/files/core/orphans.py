@@ -91,15 +91,17 @@ class Orphans:
         self.is_open = is_open
         self.is_known = is_known
         self.session = MountSession(volume)
-        self.openable: dict[int, int] = {}  # orphans that this node may still open -> revision of the unlink
-        self.held: set[int] = set()  # of those, the ones that a row of ours holds
+        # The orphans that this node may still open, each with the revision of its unlink.
+        self.openable: dict[int, int] = {}
+        self.held: set[int] = set()  # those of them for which this node has a hold row
         self.to_delete: dict[int, None] = {}  # orphans that this node deletes, in this order
         self._letting_go: set[int] = set()  # orphans whose hold rows this node must delete
         self._marks: deque[int] = deque(maxlen=GRACE_ROUNDS)  # the revision at each of the last rounds
         self._rounds = 0
         self._is_clustered = False  # as of the last round
-        self._decided = self._acknowledged = 0  # revisions: decided on this node, and noted in its session
-        self._cared_for = 0  # the revision at the last search for abandoned orphans
+        self._decided = 0  # up to this revision, this node opens no orphan that it does not hold
+        self._acknowledged = 0  # the revision that its session's row has
+        self._last_search_revision = 0  # at the last search for abandoned orphans
 
     def _is_used(self, ino: int) -> bool:
         return self.is_open(ino) or self.is_known(ino)
@@ -139,9 +141,7 @@ class Orphans:
             self.to_delete[ino] = None
 
     def unused(self, ino: int) -> None:
-        """Handles an inode whose last handle is released and which the kernel has forgotten: on a single
-        node, schedules the deletion if it is an orphan.
-        """
+        """Schedules the deletion of an orphan that is no longer open or known, on a single node."""
         if self.store.alone and ino in self.openable:
             self._schedule_deletion(ino)
 
@@ -158,8 +158,9 @@ class Orphans:
         self.to_delete[ino] = None
 
     def recover(self) -> int:
-        """Schedules the previous daemon's orphans for deletion when a single node starts, and returns their
-        number. In a cluster `_adopt_abandoned` finds them instead.
+        """Schedules the previous daemon's orphans for deletion on a single node, and returns their number.
+
+        In a cluster `_adopt_abandoned` finds them instead.
         """
         leftovers = [ino for ino, _ in self._rows() if ino not in self.openable] if self.store.alone else []
         self.to_delete.update(dict.fromkeys(leftovers))
@@ -173,23 +174,30 @@ class Orphans:
         if row is not None and self.session.created:
             self._decided = self._acknowledged = int.from_bytes(row.value[:8], "little", signed=True)
             holds = set(self.session.held())
-            self.held, self._letting_go = holds & orphans.keys(), holds - orphans.keys()
+            self.held = holds & orphans.keys()
+            self._letting_go = holds - orphans.keys()
         if self.store.alone:
-            self.openable = {ino: at for ino, at in orphans.items() if is_open(ino) or self.is_known(ino)}
+            self.openable = {
+                ino: revision for ino, revision in orphans.items() if is_open(ino) or self.is_known(ino)
+            }
             self._letting_go |= self.held - self.openable.keys()
             self.held &= self.openable.keys()
         else:
-            seen = self._decided
+            decided = self._decided
             self.openable = {
-                ino: at for ino, at in orphans.items() if at > seen or ino in self.held or is_open(ino)
+                ino: revision
+                for ino, revision in orphans.items()
+                if revision > decided or ino in self.held or is_open(ino)
             }
 
     def state_replaced(self) -> None:
         """Reads the orphans again after the state was replaced as a whole."""
         orphans = {ino: row.create_revision for ino, row in self._rows()}
-        seen = self._decided
+        decided = self._decided
         self.held &= orphans.keys()
-        self.openable = {ino: at for ino, at in orphans.items() if at > seen or ino in self.openable}
+        self.openable = {
+            ino: revision for ino, revision in orphans.items() if revision > decided or ino in self.openable
+        }
         row = self.store.get(self.session.key)
         if row is None or row.create_revision != self.session.created:
             self.session.created = 0
@@ -235,16 +243,21 @@ class Orphans:
                 self.held.add(ino)
                 self.to_delete.pop(ino, None)
         finally:  # the row may exist, whatever the outcome
-            (self._letting_go.discard if ino in self.held else self._letting_go.add)(ino)
+            if ino in self.held:
+                self._letting_go.discard(ino)
+            else:
+                self._letting_go.add(ino)
 
     # --- maintenance ---
 
     async def round(self) -> None:
-        """Renews the session and acknowledges the orphans of GRACE_ROUNDS rounds ago. Call it periodically.
-        If it raises NoQuorum, the next round catches up.
+        """Renews the session and acknowledges the orphans of GRACE_ROUNDS rounds ago.
+
+        Call it periodically. If it raises NoQuorum, the next round catches up.
         """
-        if self._is_clustered is self.store.alone:
-            self._changed()
+        is_clustered = not self.store.alone
+        if is_clustered != self._is_clustered:
+            self._switch_mode()
         if not self.session.created:
             self.held.clear()
             self._letting_go.clear()
@@ -260,10 +273,8 @@ class Orphans:
         if self._rounds % ADOPTION_ROUNDS == 0:
             await self._adopt_abandoned()
 
-    def _changed(self) -> None:
-        """Handles the switch between single node and cluster. A node that is left alone schedules all unused
-        orphans for deletion.
-        """
+    def _switch_mode(self) -> None:
+        """Handles the switch between single node and cluster. A node left alone deletes unused orphans."""
         self._is_clustered = not self.store.alone
         self._marks.clear()
         if not self._is_clustered:
@@ -293,13 +304,18 @@ class Orphans:
             self._acknowledged = max(self._acknowledged, self._decided)
 
     def _is_going(self, ino: int) -> bool:
-        """Whether the orphan's deletion began while this node had no session. A hold would then keep an
-        emptied file.
+        """Whether an orphan's deletion has begun, so that a hold would keep an emptied file.
+
+        That can happen while this node has no session.
         """
         row = self.store.get(orphan_key(ino))
         return row is not None and row.value == ORPHAN_GOING
 
     async def _hold(self, inos: list[int], upto: int | None) -> bool:
+        """Writes hold rows for `inos`, deletes some of `_letting_go`, and acknowledges `upto`, if given.
+
+        Returns whether the transaction succeeded.
+        """
         session = self.session
         change = Transaction()
         change.compares.append(session.is_ours)
@@ -315,30 +331,32 @@ class Orphans:
             return False  # the next round holds those that still exist, in a new session if this one ended
         self._letting_go.difference_update(gone)
         for ino in inos:
-            # One that got a name meanwhile needs no row, which would keep it when it loses that name.
-            (self.held if ino in self.openable else self._letting_go).add(ino)
+            if ino in self.openable:
+                self.held.add(ino)
+            else:  # it has got a name meanwhile, and the row would keep it after it loses that name
+                self._letting_go.add(ino)
         return True
 
     @property
     def runs_maintenance(self) -> bool:
-        """Whether this node has the oldest session, and therefore runs the maintenance that only one node
-        needs to run.
-        """
+        """Whether this node has the oldest session, and so runs the maintenance that one node must run."""
         return self.store.alone or all(
             other.created > self.session.created for other in self.session.others()
         )
 
     async def _adopt_abandoned(self) -> None:
-        """Repairs other nodes' sessions and, on the node with the oldest session, schedules old orphans for
-        deletion, since the node that created them may have died.
+        """Repairs other nodes' sessions, and schedules old orphans for deletion if it `runs_maintenance`.
+
+        The node that made such an orphan may have died.
         """
-        cared_for, self._cared_for = self._cared_for, self.store.revision
+        last_search_revision = self._last_search_revision
+        self._last_search_revision = self.store.revision
         await self.session.repair_peer_sessions()
         if self.store.alone:
             return  # a node alone has already recorded every orphan
         if self.runs_maintenance:
-            left = [ino for ino, row in self._rows() if row.create_revision <= cared_for]
-            self.to_delete.update(dict.fromkeys(ino for ino in left if not self._has_live_holder(ino)))
+            old = [ino for ino, row in self._rows() if row.create_revision <= last_search_revision]
+            self.to_delete.update(dict.fromkeys(ino for ino in old if not self._has_live_holder(ino)))
 
     def _has_live_holder(self, ino: int) -> bool:
         """Whether the inode is delegated to another node with a session, which will delete it itself."""
@@ -362,22 +380,23 @@ class Orphans:
                     self.to_delete[ino] = self.to_delete.pop(ino)
         while ready:
             change, batch = self._batch(ready, others)
-            if batch:
-                if not change.then or await change.apply(self.volume, is_maintenance=True):
-                    ended += len(batch)
-                    for ino in batch:
-                        self.to_delete.pop(ino, None)
-            else:
+            if not batch:  # the first orphan is too large for one transaction
                 ended += await self._empty(ready.pop(0), others)
+            elif not change.then or await change.apply(self.volume, is_maintenance=True):
+                ended += len(batch)
+                for ino in batch:
+                    self.to_delete.pop(ino, None)
         return ended
 
     def _is_free(self, ino: int, others: list[PeerSession], held: set[int]) -> bool:
         """Whether no node holds the orphan according to the local state. The transaction checks it again."""
         row = self.store.get(orphan_key(ino))
-        if row is None or row.create_revision >= PROVISIONAL or self.is_open(ino) or ino in self.openable:
-            return row is None
-        at = row.create_revision
-        return ino not in held and all(other.acknowledged >= at or other.created > at for other in others)
+        if row is None:
+            return True  # another node has deleted it
+        revision = row.create_revision
+        if revision >= PROVISIONAL or self.is_open(ino) or ino in self.openable or ino in held:
+            return False
+        return all(other.acknowledged >= revision or other.created > revision for other in others)
 
     @property
     def has_deletions(self) -> bool:
@@ -385,8 +404,9 @@ class Orphans:
         return not all(map(self.volume.is_held, self.to_delete))
 
     def _batch(self, ready: list[int], others: list[PeerSession]) -> tuple[Transaction, list[int]]:
-        """Pops as many orphans from `ready` as one transaction can delete. Returns the transaction and those
-        orphans; none if the first is too large for one transaction.
+        """Pops as many orphans from `ready` as one transaction can delete, and returns it and them.
+
+        It pops none if the first is too large for one transaction.
         """
         change = Transaction()
         batch = list[int]()
@@ -403,18 +423,24 @@ class Orphans:
                 batch.append(ready.pop(0))
                 continue
             inode = unpack_inode(record.value)
-            stays = inode.flags & IN_TRASH
-            released = ([], References()) if stays else self.content.release_operations(ino, inode.size)
+            is_in_trash = inode.flags & IN_TRASH
+            if not is_in_trash:
+                released = self.content.release_operations(ino, inode.size)
+            else:  # it keeps its inode and content, and only stops being an orphan
+                released = [], References()
             if released is None:
                 break
             operations, references = released
             extents += references.extents
             inline_bytes += references.inline_bytes
-            full = extents > EXTENTS_A_STEP or inline_bytes > INLINE_BYTES_A_STEP
-            if batch and (full or len(change.then) + len(change.charges) + len(operations) + 3 > OPS_ROOM):
+            operation_count = len(change.then) + len(change.charges) + len(operations) + 3
+            is_full = (
+                extents > EXTENTS_A_STEP or inline_bytes > INLINE_BYTES_A_STEP or operation_count > OPS_ROOM
+            )
+            if batch and is_full:
                 break
             change.compares.append(compare_mod_revision(inode_key(ino), EQUAL, record.mod_revision))
-            if stays:  # nobody can write to it any more, so it leaves its quota
+            if is_in_trash:  # nobody can write to it any more, so it leaves its quota
                 change.then.append(quota_rows.set_tag(ino, inode, 0))
                 change.charge(inode.quota, quota_rows.weight(inode), -1)
             else:
@@ -427,14 +453,16 @@ class Orphans:
             change.count(-len(change.references))
         if revision:
             change.compares += self._not_held(batch)
-        _acknowledged(change, others, revision)
+        _require_acknowledged(change, others, revision)
         return change, batch
 
     def _not_held(self, inos: list[int]) -> list[Compare]:
-        """Returns compares that these orphans have no hold rows: a single range compare, unless an inode
-        between them is held.
+        """Returns compares that these orphans have no hold rows.
+
+        One compare covers their whole range, unless an inode between them is held.
         """
-        start, end = hold_prefix(min(inos)), hold_prefix(max(inos) + 1)
+        start = hold_prefix(min(inos))
+        end = hold_prefix(max(inos) + 1)
         if not self.store.range(start, end, limit=1):
             return [range_empty(start, end)]
         return [range_empty(hold_prefix(ino), hold_prefix(ino + 1)) for ino in inos]
@@ -452,7 +480,7 @@ class Orphans:
                 compare_value(orphan_key(ino), EQUAL, ORPHAN_LIVE),
                 *self._not_held([ino]),
             )
-            _acknowledged(change, others, row.create_revision)
+            _require_acknowledged(change, others, row.create_revision)
             change.then.append(put(orphan_key(ino), ORPHAN_GOING))
             if not await change.apply(self.volume):
                 return 0
@@ -464,9 +492,10 @@ class Orphans:
         return 1
 
 
-def _acknowledged(change: Transaction, others: list[PeerSession], revision: int) -> None:
-    """Adds compares that every session older than `revision` has acknowledged it. Younger sessions could
-    never open these orphans.
+def _require_acknowledged(change: Transaction, others: list[PeerSession], revision: int) -> None:
+    """Adds compares that every session older than `revision` has acknowledged it.
+
+    Younger sessions could never open these orphans.
     """
     change.compares += [
         compare_field(other.key, 0, GREATER, revision - 1) for other in others if other.created < revision

@@ -2,7 +2,8 @@
 
 Programs delete journals and lock files all the time, and restoring one does harm: SQLite rolls a committed
 transaction back, and git refuses to work. So these are left out. `vfs/removers.py` identifies
-the removing process; `restore.py` restores.
+the removing process; `restore.py` restores. A remover is a *command* such as `rm`, a *writer* if it had
+itself written the file, another program, or unknown (id 0).
 
 An item is *cleanup* if a writer removed it, and either its name is that of a journal or lock file, or that
 process removed the name three times or more. The exception is `NAME-wal` where `NAME` was removed with it and
@@ -48,12 +49,10 @@ _DEPENDENCY_LIST: Final = re.compile(rb"(Cargo|Gemfile|Pipfile|composer|flake|po
 
 
 class RestorableItem(NamedTuple):
-    """A trash item that can be restored. `parent` is its directory's current inode number, which changes each
-    time that directory is restored.
-    """
+    """A trash item that can be restored."""
 
     item: TrashItem
-    parent: int
+    parent: int  # its directory's current inode number, which changes each time that is restored
     born_ns: int
     modified_ns: int
 
@@ -63,9 +62,7 @@ class RestorableItem(NamedTuple):
 
 
 class Removals:
-    """Selects what to restore among the trash items below one path. A query may return several items of the
-    same name.
-    """
+    """Selects what to restore among the trash items below one path. It may select a name more than once."""
 
     def __init__(self, yield_to_loop: Callable[[], Awaitable[None]]) -> None:
         self._yield_to_loop = yield_to_loop
@@ -85,69 +82,63 @@ class Removals:
         A unit at `top` itself that is still there is what the user asks for. One that was removed matters
         only if the choice `is_by_time`, which spans several removals. `paths` has those of the directories.
         """
+        # By path, the removers of each item whose name can make a unit, such as HEAD.
         removers: dict[bytes, set[int]] = {}
         async for entry in self._each(self._all):
             if entry.item.name in units.NAMES:
-                removers.setdefault(paths[entry.parent] + b"/" + entry.item.name, set()).add(
-                    entry.item.remover.id
-                )
+                path = paths[entry.parent] + b"/" + entry.item.name
+                removers.setdefault(path, set()).add(entry.item.remover.id)
 
         exists = cache(exists)
 
         @cache
-        def is_work(remover: int, path: bytes) -> bool:
-            def was_left(name: bytes) -> bool:
-                by = removers.get(entry := path + b"/" + name, set())
-                return remover not in by and (exists(entry) or (is_by_time and bool(by)))
+        def has_left_unit(remover: int, directory: bytes) -> bool:
+            """Whether the directory is a unit by the names that this remover did not remove."""
 
-            if path == top and units.is_unit(lambda name: exists(top + b"/" + name)):
+            def was_left(name: bytes) -> bool:
+                path = directory + b"/" + name
+                removed_by = removers.get(path, set())
+                if remover in removed_by:
+                    return False
+                return exists(path) or (is_by_time and bool(removed_by))
+
+            if directory == top and units.is_unit(lambda name: exists(top + b"/" + name)):
                 return False
             return units.is_unit(was_left)
 
-        self._all = [
-            entry
-            async for entry in self._each(self._all)
-            if entry.item.remover.is_command
-            or not entry.item.remover.id
-            or not any(is_work(entry.item.remover.id, path) for path in _up_to(top, paths[entry.parent]))
-        ]
+        def is_work_in_unit(entry: RestorableItem) -> bool:
+            if not _is_by_known_program(entry.item):
+                return False
+            directories = _up_to(top, paths[entry.parent])
+            return any(has_left_unit(entry.item.remover.id, directory) for directory in directories)
+
+        self._all = [entry async for entry in self._each(self._all) if not is_work_in_unit(entry)]
 
     async def since(self, since_ns: int) -> list[RestorableItem]:
-        """Returns the items removed by any process since `since_ns`, without programs' journals and lock
-        files.
-        """
+        """Returns the items removed by any process since `since_ns`, without cleanup."""
         return await self._without_cleanup(await self._where(lambda item: item.removed_ns >= since_ns))
 
     async def last_item(self, directories: Collection[int]) -> TrashItem | None:
         """Returns an item of the last removal from these directories; None if programs only cleaned up."""
-        candidates = [
-            entry
-            async for entry in self._each(self._all)
-            if entry.parent in directories
-            and not _is_journal_or_lock(entry.item)
-            and not self._is_cleanup(entry)
-        ]
-        # A program that goes on making and deleting files must not hide the accident before it.
-        foreign_ns = max(
-            (entry.item.removed_ns for entry in candidates if not entry.item.remover.is_writer), default=0
-        )
-        items = (entry.item for entry in candidates if not 0 < foreign_ns < entry.born_ns)
+        candidates = []
+        async for entry in self._each(self._all):
+            if entry.parent not in directories:
+                continue
+            if not _is_journal_or_lock(entry.item) and not self._is_cleanup(entry):
+                candidates.append(entry)
+        # A program that goes on making and deleting files must not hide the accident before it. So a file
+        # does not count if it was made after the last removal by somebody else than a writer.
+        not_by_writers = (entry.item for entry in candidates if not entry.item.remover.is_writer)
+        accident_ns = max((item.removed_ns for item in not_by_writers), default=0)
+        items = (entry.item for entry in candidates if not 0 < accident_ns < entry.born_ns)
         return max(items, key=lambda item: item.removed_ns, default=None)
 
     async def around(self, last: TrashItem, existing: Collection[int]) -> list[RestorableItem]:
-        """Returns all items of the removal that `last` belongs to. `existing` lists the directories that are
-        not in the trash.
-        """
+        """Returns all items of the removal of `last`. `existing` has the directories outside the trash."""
         run = await self._where(lambda item: item.remover.id == last.remover.id)
         run = await self._without_cleanup(_without_pause(run, last))
-        made_ns = max(
-            (
-                entry.born_ns
-                for entry in run
-                if entry.item.remover.is_writer and entry.born_ns < last.removed_ns
-            ),
-            default=0,
-        )
+        own_files = (entry for entry in run if entry.item.remover.is_writer)
+        made_ns = max((entry.born_ns for entry in own_files if entry.born_ns < last.removed_ns), default=0)
         # What a process deleted of its own files while it was still making others was part of its work.
         run = [entry for entry in run if not entry.item.remover.is_writer or entry.item.removed_ns >= made_ns]
         if not last.remover.id:
@@ -157,10 +148,8 @@ class Removals:
     async def _of_other_removers(
         self, run: list[RestorableItem], last: TrashItem, existing: Collection[int]
     ) -> list[RestorableItem]:
-        """Returns the items that other processes deleted from the removed directories as part of the same
-        removal.
-        """
-        others: dict[int, list[RestorableItem]] = {}
+        """Returns the items that other processes deleted from the removed directories at that time."""
+        others: dict[int, list[RestorableItem]] = {}  # by remover
         async for entry in self._each(self._all):
             remover = entry.item.remover
             if remover.id != last.remover.id and not remover.is_writer and entry.parent not in existing:
@@ -186,21 +175,28 @@ class Removals:
         return item.remover.is_writer and (_is_journal_or_lock(item) or repeats >= _REPEATS_MIN)
 
     async def _without_cleanup(self, candidates: list[RestorableItem]) -> list[RestorableItem]:
-        """Filters out the journals and lock files that their own writers deleted. A write-ahead log is kept
-        if its database was removed unchanged, because it may hold commits.
+        """Filters out the journals and lock files that their own writers deleted.
+
+        A write-ahead log is kept if its database was removed unchanged, because it may hold commits.
         """
+        # The mtime of each file, under the name that its log would have.
         modified_ns = {(entry.parent, entry.item.name + b"-wal"): entry.modified_ns for entry in candidates}
+
+        def may_hold_commits(entry: RestorableItem) -> bool:
+            database_ns = modified_ns.get((entry.parent, entry.item.name), 0)
+            return 0 < database_ns <= entry.item.removed_ns
+
         return [
             entry
             async for entry in self._each(candidates)
-            if not self._is_cleanup(entry)
-            or 0 < modified_ns.get((entry.parent, entry.item.name), 0) <= entry.item.removed_ns
+            if not self._is_cleanup(entry) or may_hold_commits(entry)
         ]
 
     async def _where(self, is_wanted: Callable[[TrashItem], bool]) -> list[RestorableItem]:
         return [entry async for entry in self._each(self._all) if is_wanted(entry.item)]
 
     async def _each(self, candidates: Iterable[RestorableItem]) -> AsyncIterator[RestorableItem]:
+        """Yields the candidates, and lets other tasks run in between."""
         for count, candidate in enumerate(candidates, 1):
             yield candidate
             if count % _ITEMS_A_STEP == 0:
@@ -208,8 +204,9 @@ class Removals:
 
 
 def doubtful(chosen: Collection[RestorableItem]) -> set[TrashItem]:
-    """Returns the items of unknown removers that a program may have deleted before the removal: journals,
-    lock files, and those that were gone when the last of the others was made or written.
+    """Returns the items of unknown removers that a program may have deleted before the removal.
+
+    Those are journals, lock files, and items that were gone when the last of the others was made or written.
     """
     files = (entry for entry in chosen if not entry.item.directory_row)
     written = (entry.modified_ns for entry in files if entry.modified_ns < entry.item.removed_ns)
@@ -218,7 +215,12 @@ def doubtful(chosen: Collection[RestorableItem]) -> set[TrashItem]:
     return {item for item in unknown if item.removed_ns < worked_ns or _is_journal_or_lock(item)}
 
 
+def _is_by_known_program(item: TrashItem) -> bool:
+    return bool(item.remover.id) and not item.remover.is_command
+
+
 def _up_to(top: bytes, path: bytes) -> Iterator[bytes]:
+    """Yields `path` and the directories above it, up to `top`."""
     while len(path) >= len(top):
         yield path
         path = path.rpartition(b"/")[0]
@@ -231,9 +233,7 @@ def _is_journal_or_lock(item: TrashItem) -> bool:
 
 
 def _unless_only_locks(candidates: list[RestorableItem]) -> list[RestorableItem]:
-    """Returns the candidates, or none if all are journals or lock files: a script releases its lock with a
-    separate `rm`.
-    """
+    """Returns the candidates, or none if all are journals or locks, as when a script's `rm` unlocks."""
     return [] if all(_is_journal_or_lock(entry.item) for entry in candidates) else candidates
 
 
@@ -242,15 +242,14 @@ def _without_earlier_work(candidates: list[RestorableItem], first: TrashItem) ->
     return [
         entry
         for entry in candidates
-        if entry.item.remover.is_command
-        or not entry.item.remover.id
-        or entry.item.removed_ns > first.removed_ns
+        if not _is_by_known_program(entry.item) or entry.item.removed_ns > first.removed_ns
     ]
 
 
 def _without_lone_locks(candidates: list[RestorableItem], existing: Collection[int]) -> list[RestorableItem]:
-    """Filters out journals and lock files of existing directories, unless their database is among the
-    candidates. Used when the remover is unknown.
+    """Filters out the journals and lock files of existing directories, for an unknown remover.
+
+    A journal stays if its database is among the candidates.
     """
     names = {(entry.parent, entry.item.name) for entry in candidates}
     return [
@@ -265,8 +264,9 @@ def _without_lone_locks(candidates: list[RestorableItem], existing: Collection[i
 def _without_pause(
     candidates: list[RestorableItem], item: TrashItem, pause_s: int = 0
 ) -> list[RestorableItem]:
-    """Returns the candidates removed in the same burst as `item`, with no gap longer than `pause_s`. By
-    default the gap depends on the item's remover.
+    """Returns the candidates that no pause longer than `pause_s` separates from the removal of `item`.
+
+    By default the pause depends on the item's remover.
     """
     pause_s = pause_s or (COMMAND_PAUSE_S if item.remover.is_command else TRASH_PAUSE_S)
     seconds = {entry.item.removed_ns // _NS_PER_S for entry in candidates}
