@@ -79,6 +79,7 @@ def test_the_tour_is_true(tmp_path: Path) -> None:
             "/etc/": f"{tmp_path}/",
             "https://example.org/lib.git": f"{tmp_path}/lib",
             " bob": " nobody",
+            "@bob": "@nobody",
         }
         for name, node in zip("abc", cluster, strict=True):
             places = {"/mnt/aspen": str(node.mountpoint), "/var/lib/aspenfs": str(node.state)}

@@ -462,6 +462,47 @@ def test_a_patch_shows_what_blocks_it_until_it_is_merged(site: Site) -> None:
     assert git(work, "log", "-1", "--format=%s", "origin/main") == "Squashed"
 
 
+def test_a_rebase_over_http_keeps_the_approval_and_a_mention_waits(site: Site) -> None:
+    address, work = site.create(files={"app.py": b"a = 1\n"})
+    ann, bob, name = site.ann, site.bob, work.name
+    remote = site.url.replace("//", f"//ann:{site.token}@") + f"{address}.git"
+    says(site.mount, f"forge set {name} --writer ann --writer bob")
+    git(work, "switch", "-c", "topic")
+    commit(work, "feature", "1")
+    commit(work, "feature", "typo")
+    git(work, "push", "origin", "topic")
+    form = bob.get(f"{address}/-/patches/new?source=topic")
+    assert form.all("input[@name='title']")[0].attrib["value"] == "feature: 1"
+    here = f"{address}/-/patches/1"
+    bob.submit(form, "Open patch", body="Please look, @ann.")
+    assert f"{name} · patch #1 by bob · bob mentioned you" in ann.get("/waiting").text("#mentioned")
+    ann.submit(ann.get(here), "approve")
+    assert f"{name} · " not in ann.get("/waiting").text("#mentioned")
+
+    git(work, "switch", "main")
+    commit(work, "app.py", "a = 2\n")
+    git(work, "push", "origin", "main")
+    says(site.mount, f"forge set {name} --protect main --approvals 1")
+    git(work, "rebase", "main", "topic")
+    git(work, "push", "--force", remote, "topic")
+    page = ann.get(here)
+    assert "revision 2, which makes the same change" in page.text()
+    assert "Ready to merge into main approved ann before a rebase" in page.text("#merge")
+    shown = json.loads(says(site.mount, f"patch show {name} 1 --json"))
+    assert [revision["rebase"] for revision in shown["revisions"]] == [False, True]
+    assert "ann: approve\n" in says(site.mount, f"patch show {name} 1")
+
+    commit(work, "feature", "by Ann")
+    git(work, "push", remote, "topic")
+    assert "ann does not count: ann has approved an earlier revision" in ann.get(here).text("#merge")
+    assert "ann: approve (outdated)" in says(site.mount, f"patch show {name} 1")
+    page = ann.submit(ann.get(here), "approve")
+    assert "ann counts only for the other authors: ann is an author" in page.text("#merge")
+    assert "bob or root can approve" in alert(ann.submit(page, "merge", 403))
+    assert "(counts only for the other authors)" in says(site.mount, f"patch show {name} 1")
+    bob.submit(bob.submit(bob.get(here), "approve"), "merge")
+
+
 def test_review_and_merge_are_bound_to_the_head_that_was_shown(site: Site) -> None:
     (address, work), ann = site.patch(), site.ann
     conversation, changes = ann.get(address), ann.get(f"{address}/changes")

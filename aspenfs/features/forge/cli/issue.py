@@ -107,10 +107,8 @@ def patch_facts(patch: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         yield "source", patch["source"]
     ref = f"refs/patches/{patch['number']}/head"
     yield "head", f"{patch['head'][:12]} (revision {len(patch['revisions'])}, {ref})"
-    for one in patch["reviews"]:
-        is_outdated = one["verdict"] == "approve" and one["commit"] != patch["head"]
-        note = "" if one["counts"] else " (outdated)" if is_outdated else " (does not count)"
-        yield "review", f"{one['author']}: {one['verdict']}{note}"
+    for review in patch["reviews"]:
+        yield "review", f"{review['author']}: {review['verdict']}{_remark(review, patch['head'])}"
     for name in patch.get("requested_reviewers", ()):
         yield "review", f"{name}: requested"
     for one in patch["checks"]:
@@ -119,6 +117,18 @@ def patch_facts(patch: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         yield "threads", f"{patch['open_threads']} open"
     if patch["state"] == "open":
         yield "merge", "blocked: " + "; ".join(patch["obstacles"]) if patch["obstacles"] else "allowed"
+
+
+def _remark(review: Mapping[str, Any], head: str) -> str:
+    """Returns why a review does not count in full, in brackets, or nothing."""
+    # The answers of release 0.8.0 have neither `outdated` nor `note`.
+    is_of_former_head = review["verdict"] == "approve" and review["commit"] != head
+    if review.get("outdated", is_of_former_head):
+        return " (outdated)"
+    note = review.get("note")
+    if review["counts"]:
+        return " (counts only for the other authors)" if note else ""
+    return f" (does not count: {note})" if note else " (does not count)"
 
 
 def _cell(value: object) -> str:

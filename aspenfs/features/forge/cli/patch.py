@@ -43,8 +43,8 @@ class _PushedBranch(click.types.StringParamType):
 @on_repository
 @click.argument("branch", type=_PushedBranch())
 @click.option("--into", metavar="BRANCH", help="The target.  [default: the default branch]")
-@click.option("--title", metavar="TEXT", help="The title.  [default: from the newest commit]")
-@with_text("The description.  [default: from the newest commit]")
+@click.option("--title", metavar="TEXT", help="The title.  [default: from the first commit]")
+@with_text("The description.  [default: from the first commit]")
 @click.option("--draft", is_flag=True, help="Open it as a draft, which cannot be merged.")
 def create(
     asking: TrackerClient, branch: str, into: str | None, title: str | None, text: str | None, draft: bool
@@ -249,5 +249,6 @@ Try:
 {EXIT_CODES_HELP}""",
 )
 def review() -> None:
-    """Verdicts on patches, and threads on their lines. An approval counts until the next revision, and
-    never if the reviewer has pushed to the patch. A request for changes stands until it is lifted."""
+    """Verdicts on patches, and threads on their lines. Each author of a patch needs the approval of
+    others. An approval lasts until a push changes what the patch does, so it survives a rebase. A request for
+    changes stands until it is lifted."""

@@ -91,7 +91,7 @@ def _lines(thread: Mapping[str, Any]) -> Iterator[str]:
 @json_option
 @click.pass_obj
 def waiting(settings: GlobalOptions, /, user: str | None, as_json: bool) -> None:
-    """List what waits for you in all repositories: patches to review, fix or merge, and what is assigned."""
+    """List what waits for you in all repositories: patches to review, fix or merge, assignments, mentions."""
     found = TrackerClient(settings, "", user, as_json, "").ask("waiting").items
     if as_json:
         print_json(found)

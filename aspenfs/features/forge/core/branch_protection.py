@@ -5,13 +5,14 @@ lacks. `refs/update.py` enforces them, and refuses pushes that are no fast-forwa
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from aspenfs.access.core.identity.former_names import DELETED, FormerNames
+from aspenfs.access.core.identity.former_names import FormerNames
 from aspenfs.features.forge.core import rows
-from aspenfs.features.forge.core.policy import RefRule, RepositorySettings, allows
+from aspenfs.features.forge.core.policy import RefRule, RepositorySettings
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.repository import Repository
+from aspenfs.features.forge.core.tracker.approvals import ReviewTally
 from aspenfs.features.forge.core.tracker.issue_store import unpack
-from aspenfs.features.forge.core.tracker.items import APPROVE, IMPORTED, MIGRATED, Review, TrackerItem
+from aspenfs.features.forge.core.tracker.items import TrackerItem
 
 SUCCESS: Final = "success"
 CHECK_STATES: Final = ("pending", SUCCESS, "failure", "error")
@@ -55,36 +56,11 @@ def rules_of(repository: Repository, settings: RepositorySettings, name: bytes) 
     return [rule for rule in settings.rules if any(map(rule.matches, names))]
 
 
-def counting(
-    settings: RepositorySettings,
-    patch: TrackerItem,
-    reviewers: Sequence[str] = (),
-    names: FormerNames | None = None,
-) -> list[Review]:
-    """Returns the reviews that count: the standing ones by `reviewers`, or by writers if that is empty.
-
-    Approvals by anybody who has pushed a revision do not count, nor do those by the namesake of an
-    imported author, who is probably the same person. With `names`, a renamed reviewer counts once, and a
-    deleted one not at all.
+def reviewer_lists(repository: Repository, settings: RepositorySettings, name: bytes) -> list[Sequence[str]]:
+    """Returns the `reviewers` of each rule of a branch that requires approvals. An empty list stands for the
+    writers, who also review a branch without such a rule.
     """
-    authors = {revision.author for revision in patch.revisions}
-    authors |= {name.partition(":")[2].lower() for name in authors if name.startswith((IMPORTED, MIGRATED))}
-    if names:
-        authors |= {names.follow(revision.author, revision.created_ns) for revision in patch.revisions}
-    latest = {}
-    for review in patch.standing_reviews:
-        author = review.author
-        who = review.who
-        if names:
-            author = names.follow(author, review.created_ns)
-            present = frozenset(names.follow(name, review.created_ns) for name in who.names)
-            who = who._replace(names=present, ids=frozenset(map(names.id_of, present)))
-        is_reviewer = allows(reviewers, who) if reviewers else settings.may_write(who)
-        objects = review.verdict != APPROVE and review.author != patch.author
-        is_independent = objects or authors.isdisjoint((author, review.author))
-        if is_reviewer and is_independent and not author.startswith(DELETED):
-            latest[author] = review
-    return list(latest.values())
+    return [rule.reviewers for rule in rules_of(repository, settings, name) if rule.approvals] or [()]
 
 
 def unmet_requirements(
@@ -95,23 +71,21 @@ def unmet_requirements(
     names: FormerNames | None = None,
 ) -> list[str]:
     """Returns a phrase for each unmet requirement of `rules`. `patch` is the patch with that head, if any."""
-    found = []
+    unmet = []
     states = {check.name: check.state for check in checks}
     for rule in rules:
         if rule.approvals and patch is None:
-            found.append("it takes approved patches only: push to refs/for/<branch>")
+            unmet.append("it takes approved patches only: push to refs/for/<branch>")
         elif rule.approvals and patch is not None:
-            found += [IS_DRAFT] if patch.is_draft else []
-            reviews = counting(settings, patch, rule.reviewers, names)
-            found += [f"{one.author} requests changes" for one in reviews if one.verdict != APPROVE]
-            if (count := sum(one.verdict == APPROVE for one in reviews)) < rule.approvals:
-                by = ", ".join(rule.reviewers) or "writers"
-                found.append(
-                    f"{count} of {rule.approvals} required approvals (by {by}; authors do not count)"
-                )
-        found += [
+            if patch.is_draft:
+                unmet.append(IS_DRAFT)
+            tally = ReviewTally(settings, patch, [rule.reviewers], names)
+            unmet += [f"{review.author} requests changes" for review in tally.objections]
+            if tally.approvals < rule.approvals:
+                unmet.append(tally.shortfall(rule.approvals))
+        unmet += [
             f"check {name}: {states.get(name, 'no result')}"
             for name in rule.checks
             if states.get(name) != SUCCESS
         ]
-    return list(dict.fromkeys(found))
+    return list(dict.fromkeys(unmet))

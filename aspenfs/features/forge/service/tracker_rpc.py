@@ -37,7 +37,7 @@ from aspenfs.features.forge.core.tracker.items import (
     ReviewThread,
     TrackerItem,
 )
-from aspenfs.features.forge.core.tracker.progress import progress_of
+from aspenfs.features.forge.core.tracker.progress import progress_of, tally_of
 from aspenfs.features.forge.core.tracker.revisions import PatchChanges, parse_position
 from aspenfs.features.forge.core.tracker.stacks import stack_warnings
 from aspenfs.features.forge.core.tracker.tracker import LABELS_MAX, Tracker
@@ -169,11 +169,17 @@ async def _details(request: _Request) -> dict[str, Any]:
     item = request.item()
     found = _summary(item) | {"body": tracker.body(item.number)}
     if item.kind == PATCH:
-        counting = tracker.counting(item)
-        found["revisions"] = [revision._asdict() for revision in item.revisions]
+        item = await tracker.checked_against_target(item)
+        tally = tally_of(request.repository, item)
+        counting = tally.counting
+        rebases = item.rebases
+        found["revisions"] = [
+            revision._asdict() | {"rebase": revision.number in rebases} for revision in item.revisions
+        ]
+        standing = item.standing_reviews
         found["reviews"] = [
             {name: getattr(review, name) for name in ("author", "verdict", "commit", "created_ns")}
-            | {"counts": review in counting}
+            | {"counts": review in counting, "outdated": review not in standing, "note": tally.note(review)}
             for review in item.reviews
         ]
         found["checks"] = [check._asdict() for check in tracker.checks(item.head)]

@@ -163,6 +163,22 @@ async def test_a_new_name_gives_no_further_approval():
 
 
 @in_trio
+async def test_a_mention_follows_its_person_through_a_rename():
+    at = await Company().start()
+    team, bob = at.team, await at.person("bob", "1")
+
+    async def is_mentioned(auth):
+        return bool((await team.forge.waiting.of(await at.principal(auth), bool))["mentioned"])
+
+    await team.tracker.open_issue(ROOT_USER, "Question", "For @bob")
+    await at.rename("bob", "robert")
+    namesake = await at.person("bob", "2")
+    assert [await is_mentioned(auth) for auth in (bob, namesake)] == [True, False]
+    await team.tracker.add_comment(1, await at.principal(bob), "Answer")
+    assert not await is_mentioned(bob)
+
+
+@in_trio
 async def test_a_name_stays_literal_while_a_member_has_an_older_release():
     at = await Company().start()
     at.store.is_only_member = False

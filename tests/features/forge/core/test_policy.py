@@ -70,9 +70,9 @@ async def test_only_approvals_of_the_head_by_other_writers_count(team: Team) -> 
     await team.protect(approvals=1)
     old = await team.propose()
     await tracker.review(1, CY, "approve")
-    head = await team.commit(old)
+    head = await team.commit(old, files={b"f": b"mended"})
     await team.push(FOR_MAIN, head, BOB, "patch=1")
-    for who in (ANN, BOB, READER):
+    for who in (BOB, READER):
         await tracker.review(1, who, "approve")
     with pytest.raises(errors.Stale):
         await tracker.review(1, CY, "approve", old)

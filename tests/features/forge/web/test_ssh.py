@@ -34,7 +34,7 @@ from tests.support import history
 from tests.support.forge.gits import commit, git, make, new_key, run
 from tests.support.forge.packs import pack_of
 from tests.support.forge.pijul import ADD, EDIT, ROOT
-from tests.support.forge.teams import ADMIN, MAIN, in_team
+from tests.support.forge.teams import ADMIN, BOB, MAIN, in_team
 from tests.support.mount.releases import RECENT
 from tests.support.secrets.cores import Secrets
 from tests.support.waiting import DEADLINE_S, NEVER_S
@@ -114,6 +114,23 @@ async def serving(team, home):
 def creation(team, ref):
     line = f"{'0' * 40} {team.first} {ref}\0report-status push-options"
     return b"".join(pkt_line.line(one.encode()) + pkt_line.FLUSH for one in (line, "ci.skip")) + pack_of()
+
+
+@in_team
+async def test_a_merge_of_the_target_that_is_pushed_by_ssh_keeps_the_approval(team, tmp_path):
+    async with serving(team, tmp_path) as host:
+        work = tmp_path / "r"
+        await host.git(tmp_path, "clone", "git@host:r.git")
+        commit(work, "f", "ours")
+        await host.git(work, "push", "origin", "main:refs/for/main")
+        await team.tracker.review(1, BOB, "approve")
+        await team.push(MAIN, await team.commit(team.first, files={b"other": b"theirs"}))
+        await team.protect(approvals=1)
+        await host.git(work, "pull", "--no-rebase", "--no-edit")
+        await host.git(work, "push", "origin", "main:refs/for/main")
+        await host.git(work, "push", "origin", "main")
+    patch = team.tracker.item(1)
+    assert (patch.state, patch.rebases) == ("merged", {2})
 
 
 @in_team

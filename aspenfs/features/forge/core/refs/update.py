@@ -48,6 +48,7 @@ from aspenfs.features.forge.core.tracker.patch_push import (
     PendingChangeLookup,
     follow_source,
 )
+from aspenfs.features.forge.core.tracker.rebases import without_lost_rebases
 from aspenfs.features.forge.core.tracker.stacks import follow_deletion
 from aspenfs.features.forge.core.txn_builder import TxnBuilder, retry_of, unchanged
 from aspenfs.limits import TXN_OPS_MAX
@@ -340,7 +341,7 @@ class _Attempt:
         if new is not None and not new.startswith(SYMBOLIC):
             is_protected_tag = rules and name.startswith(TAGS)  # its checks are those of its commit
             commit = await peeled(repository, new.decode()) if is_protected_tag else new.decode()
-            self._admit(change, commit, rules, merging)
+            await self._admit(change, commit, rules, merging)
         if old != new:
             self._written.append(change)
 
@@ -403,7 +404,7 @@ class _Attempt:
         if not old.startswith(SYMBOLIC) and not await is_ancestor(repository, old, new):
             raise self._refusal(change, "it may only be fast-forwarded").because(Reason.FAST_FORWARD_ONLY)
 
-    def _admit(
+    async def _admit(
         self, change: RefChange, commit: str, rules: Sequence[RefRule], merging: TrackerItem | None
     ) -> None:
         """Checks the required approvals and checks, and marks the commit's patch, if any, as merged."""
@@ -423,6 +424,7 @@ class _Attempt:
             change.old is None and self._settings.may_administer(self._who)
         )
         if not is_exempt and any(rule.approvals or rule.checks for rule in rules):
+            patches = [await without_lost_rebases(self._repository, patch, change.old) for patch in patches]
             checked = merging.head if merging else commit
             self._check_requirements(change, checked, rules, patches)
         if patches:

@@ -41,6 +41,7 @@ SOURCE_MARK: Final = "source "  # and the name of the branch that a patch follow
 DRAFT_MARK: Final = "draft "
 REVIEWERS_MARK: Final = "reviewers "  # and the names of those who are asked for a review, with commas
 ONTO_MARK: Final = "onto "  # and the tip of the branch just before the merge
+REBASES_MARK: Final = "rebases "  # and a target branch, a space, and numbers of revisions, with commas
 
 # These precede the names of imported people. No local user's name begins with them.
 IMPORTED: Final = "gitea:"
@@ -58,7 +59,7 @@ class PatchRevision(NamedTuple):
 
 
 class Review(NamedTuple):
-    """A reviewer's latest verdict on a patch. An approval counts only while `commit` is its head.
+    """A reviewer's latest verdict on a patch. See `TrackerItem.standing_reviews` for how long it lasts.
 
     `uid` and `names` are stored so that the policy at the time of the merge can decide whether it counts.
     """
@@ -124,8 +125,36 @@ class TrackerItem(NamedTuple):
 
     @property
     def standing_reviews(self) -> list[Review]:
-        """The approvals of the head, and the requests for changes to any revision."""
-        return [one for one in self.reviews if one.commit == self.head or one.verdict == REQUEST_CHANGES]
+        """The requests for changes to any revision, and the approvals of the head or of a revision that only
+        rebases have followed.
+        """
+        rebases = self.rebases
+        same_change = set()
+        for revision in reversed(self.revisions):
+            same_change.add(revision.commit)
+            if revision.number not in rebases:
+                break
+        return [
+            review
+            for review in self.reviews
+            if review.commit in same_change or review.verdict == REQUEST_CHANGES
+        ]
+
+    @property
+    def rebases(self) -> frozenset[int]:
+        """The numbers of the revisions that make the same change as the one before them (`rebases.py`).
+
+        That holds only for the target at their time. A rebase onto another branch may have brought any of
+        its commits, so after a change of the target there are none.
+        """
+        branch, _, numbers = self.mark(REBASES_MARK).rpartition(" ")
+        return frozenset(map(int, numbers.split(","))) if numbers and branch == self.branch else frozenset()
+
+    @property
+    def authored_revisions(self) -> list[PatchRevision]:
+        """The revisions whose pushers are the authors of the patch: all but the rebases."""
+        rebases = self.rebases
+        return [revision for revision in self.revisions if revision.number not in rebases]
 
     def mark(self, kind: str) -> str:
         return next((one.removeprefix(kind) for one in self.marks if one.startswith(kind)), "")
@@ -137,6 +166,10 @@ class TrackerItem(NamedTuple):
 
     def with_draft(self, is_draft: bool) -> "TrackerItem":
         return self.with_mark(DRAFT_MARK, "yes" if is_draft else "")
+
+    def with_rebases(self, numbers: Iterable[int]) -> "TrackerItem":
+        listed = ",".join(map(str, sorted(numbers)))
+        return self.with_mark(REBASES_MARK, f"{self.branch} {listed}" if listed else "")
 
     def with_requested_reviewers(self, names: Iterable[str]) -> "TrackerItem":
         return self.with_mark(REVIEWERS_MARK, ",".join(sorted(names)))
@@ -220,11 +253,11 @@ class ItemEvent(NamedTuple):
     """One recorded change of an issue or patch. These are the actions, with the keys of their `details`:
 
     opened, closed, reopened, edited (the body); retitled: old, new; labeled, assigned: added, removed (names,
-    separated by ", "); revised: revision, commit; reviewed: verdict, commit; merged: commit;
-    comment-edited: comment; thread-opened: thread, path, side, line; thread-resolved, thread-reopened:
-    thread; linked: source; drafted, ready; retargeted: old, new; review-requested, review-unrequested:
-    reviewers; review-dismissed: reviewer, and verdict if a revocation has withdrawn an approval. If a commit
-    has closed an issue, closed has: commit.
+    separated by ", "); revised: revision, commit, and rebase if it is one; reviewed: verdict, commit;
+    merged: commit; comment-edited: comment; thread-opened: thread, path, side, line; thread-resolved,
+    thread-reopened: thread; linked: source; drafted, ready; retargeted: old, new; review-requested,
+    review-unrequested: reviewers; review-dismissed: reviewer, and verdict if a revocation has withdrawn an
+    approval. If a commit has closed an issue, closed has: commit.
     """
 
     action: str

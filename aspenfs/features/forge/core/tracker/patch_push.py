@@ -7,6 +7,7 @@ together with the patch's own refs.
 
 import re
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Final
@@ -32,6 +33,8 @@ from aspenfs.features.forge.core.tracker.items import (
     PatchRevision,
     TrackerItem,
 )
+from aspenfs.features.forge.core.tracker.own_commits import OwnCommits, first_of
+from aspenfs.features.forge.core.tracker.rebases import note_rebase
 from aspenfs.features.forge.core.txn_builder import TxnBuilder, unchanged
 from aspenfs.features.forge.core.validation import (
     CONTROLS,
@@ -93,7 +96,9 @@ class _PatchUpdate:
         if not self.is_new:
             self.note("linked", source=source)
 
-    def revise(self, commit: str, base: bytes, marks: dict[str, str]) -> list[RefChange]:
+    async def revise(
+        self, repository: Repository, commit: str, base: bytes, marks: dict[str, str]
+    ) -> list[RefChange]:
         """Adds a revision, unless the commit is the head already. Returns the changes of the patch's refs."""
         item = self.item
         if item.head == commit:
@@ -104,7 +109,8 @@ class _PatchUpdate:
         kept = {mark.partition(" ")[0]: mark for mark in (*item.marks, *marks.values())}
         self.item = item._replace(revisions=(*item.revisions, revision), marks=tuple(kept.values()))
         if not self.is_new:
-            self.note("revised", revision=str(revision.number), commit=commit)
+            self.item = await note_rebase(repository, self.item)
+            self.note("revised", **_revision_details(self.item))
         return changes
 
 
@@ -169,16 +175,15 @@ class PatchPush:
         content = await read_commit(repository, self._commit)
         if await is_ancestor(repository, self._commit, base):
             raise errors.InvalidArgument(f"no new commits: {self._branch} contains {commit[:12]} already")
-        subject, description = split_message(parse_commit(self._commit, content).message)
         if self._source:
             marks = {"source": SOURCE_MARK + self._source}
             former = self._find_for_source(plan)
         else:
-            marks = self._marks(content, description)
+            marks = self._marks(content)
             former = await self._find(plan, base, marks)
         if former is None:
             self._number = self._number or await self._issues.take_number()
-            update = self._opened(subject, description, now_ns)
+            update = self._opened(*await default_texts(repository, self._ref, base, self._commit), now_ns)
         else:
             update = self._edited(former, now_ns)
         if draft:
@@ -186,7 +191,7 @@ class PatchPush:
         if self._source and update.item.source != self._source:
             update.follow(self._source, marks)
             self._issues.check_may_follow(plan, update.item)
-        changes = update.revise(commit, base, marks)
+        changes = await update.revise(repository, commit, base, marks)
         item = update.item
         if update.events:
             self._check_may_update(item)
@@ -203,7 +208,7 @@ class PatchPush:
         return base
 
     def _opened(self, subject: str, description: str, now_ns: int) -> _PatchUpdate:
-        """Begins a new patch. The commit's message gives the texts that the push options lack."""
+        """Begins a new patch. The message of its first commit gives the texts that the push options lack."""
         author = self._who.name
         title = self._options.get("title") or subject or self._commit.decode()[:12]
         item = TrackerItem(
@@ -230,12 +235,13 @@ class PatchPush:
         if not is_author and not self._repository.settings.may_write(self._who):
             raise errors.NotPermitted(f"only {item.author} and writers may update patch {item.number}")
 
-    def _marks(self, content: bytes, description: str) -> dict[str, str]:
+    def _marks(self, content: bytes) -> dict[str, str]:
         """Returns the lookup keys that tie this push to a patch, strongest first: topic, Change-Id, amended
         commit.
         """
         found = {}
         author = self._who.name
+        _, description = split_message(parse_commit(self._commit, content).message)
         if self._options["topic"]:
             found["topic"] = f"{author} {self._options['topic']}"
         if ids := _CHANGE_ID.findall(description.rstrip().rpartition("\n\n")[2]):
@@ -334,9 +340,18 @@ async def follow_source(
     if not (is_new and who.is_named and patch.state == OPEN and len(patch.revisions) < REVISIONS_MAX):
         return [], result._replace(action="not updated")
     revision = PatchRevision(len(patch.revisions) + 1, commit, base.decode(), who.name, now_ns)
-    event = ItemEvent("revised", who.name, now_ns, {"revision": str(revision.number), "commit": commit})
-    issues.write(plan, patch, patch._replace(revisions=(*patch.revisions, revision)), [event])
+    revised = await note_rebase(repository, patch._replace(revisions=(*patch.revisions, revision)))
+    issues.write(plan, patch, revised, [ItemEvent("revised", who.name, now_ns, _revision_details(revised))])
     return _refs(patch, revision), result._replace(revision=revision.number, action="updated")
+
+
+def _revision_details(patch: TrackerItem) -> dict[str, str]:
+    """Returns the details of the event for a patch's latest revision."""
+    revision = patch.revisions[-1]
+    details = {"revision": str(revision.number), "commit": revision.commit}
+    if revision.number in patch.rebases:
+        details["rebase"] = "yes"
+    return details
 
 
 def _refs(patch: TrackerItem, revision: PatchRevision) -> list[RefChange]:
@@ -357,6 +372,24 @@ def _branch(repository: Repository, path: str) -> tuple[bytes, str]:
         if ref.startswith(HEADS) and repository.refs.get(ref) is not None:
             return ref, path[end:]
     raise errors.InvalidArgument(f"refs/for/{path}: {repository.settings.name} has no such branch")
+
+
+async def default_texts(repository: Repository, target: bytes, tip: bytes, head: bytes) -> tuple[str, str]:
+    """Returns the title and body for a new patch for the branch `target`, which is at `tip`.
+
+    They come from its first commit, since later ones often only mend that. A patch on top of another open one
+    begins after that one's head.
+    """
+    issues = IssueStore(repository)
+    first = None
+    with suppress(errors.InvalidArgument, errors.TooLarge):  # the head will do for a name
+        commits = (await OwnCommits(repository, tip, head).read()).links
+        lower_heads = [
+            commit for commit in commits if issues.marked(target, head_mark(commit.decode()), limit=1)
+        ]
+        first = first_of(commits, [commit for commit in lower_heads if commit != head])
+    first = first or head
+    return split_message(parse_commit(first, await read_commit(repository, first)).message)
 
 
 def split_message(text: str) -> tuple[str, str]:

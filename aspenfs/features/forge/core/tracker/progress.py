@@ -4,13 +4,14 @@ from typing import NamedTuple
 
 from aspenfs.features.forge.core.branch_protection import (
     SUCCESS,
-    counting,
     read_checks,
+    reviewer_lists,
     rules_of,
     unmet_requirements,
 )
 from aspenfs.features.forge.core.repository import Repository
-from aspenfs.features.forge.core.tracker.items import APPROVE, OPEN, Review, TrackerItem
+from aspenfs.features.forge.core.tracker.approvals import ReviewTally
+from aspenfs.features.forge.core.tracker.items import OPEN, Review, TrackerItem
 
 
 class PatchProgress(NamedTuple):
@@ -18,7 +19,8 @@ class PatchProgress(NamedTuple):
 
     `checks` is failure, pending or success, whichever is the worst, or empty without any check. A required
     one without a result is pending. `is_ready` means that the patch meets its rules, that a reviewer or a
-    check has accepted it, and that none objects or is pending.
+    check has accepted it, and that none objects or is pending. `approvals` are those of the author who has
+    the fewest.
     """
 
     checks: str
@@ -29,13 +31,15 @@ class PatchProgress(NamedTuple):
     is_ready: bool
 
 
-def counting_reviews(repository: Repository, patch: TrackerItem) -> list[Review]:
-    """Returns the reviews that count for an approval rule of the branch; without one, those by writers."""
+def tally_of(repository: Repository, patch: TrackerItem) -> ReviewTally:
+    """Judges the reviews by all approval rules of the branch together, or else as those of writers."""
     settings = repository.settings
-    groups = [rule.reviewers for rule in rules_of(repository, settings, patch.ref) if rule.approvals]
-    names = repository.former_names
-    found = {review for group in groups or [()] for review in counting(settings, patch, group, names)}
-    return [review for review in patch.reviews if review in found]
+    lists = reviewer_lists(repository, settings, patch.ref)
+    return ReviewTally(settings, patch, lists, repository.former_names)
+
+
+def counting_reviews(repository: Repository, patch: TrackerItem) -> list[Review]:
+    return tally_of(repository, patch).counting
 
 
 def progress_of(repository: Repository, patch: TrackerItem) -> PatchProgress:
@@ -47,9 +51,9 @@ def progress_of(repository: Repository, patch: TrackerItem) -> PatchProgress:
     states |= {one.name: "failure" if one.state == "error" else one.state for one in results}
     checks = next((state for state in ("failure", "pending", SUCCESS) if state in states.values()), "")
 
-    verdicts = [review.verdict for review in counting_reviews(repository, patch)]
-    approvals = verdicts.count(APPROVE)
-    has_objection = approvals < len(verdicts)
+    tally = tally_of(repository, patch)
+    approvals = tally.approvals
+    has_objection = bool(tally.objections)
 
     is_accepted = checks == SUCCESS if checks else approvals > 0
     meets_rules = not unmet_requirements(settings, rules, patch, results, repository.former_names)

@@ -1,21 +1,29 @@
-"""What waits for a user in all repositories: patches to review, own ones to mend or merge, assigned items.
+"""What waits for a user in all repositories: patches to review, own ones to mend or merge, assigned items,
+and items that mention the user.
 
 Each node keeps a summary of the open items in memory. The first request builds it, and later ones read only
 the items that have changed since. Nothing is stored, so it also covers what older releases write.
 """
 
-from collections.abc import Awaitable, Callable, Hashable, Iterator
+from collections.abc import Awaitable, Callable, Generator, Hashable, Iterator
 from contextlib import suppress
 from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.features.forge.core import rows
-from aspenfs.features.forge.core.branch_protection import rules_of
+from aspenfs.features.forge.core.branch_protection import reviewer_lists
 from aspenfs.features.forge.core.policy import allows
 from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.tracker.issue_store import IssueStore, listing_of, read_item, read_thread
-from aspenfs.features.forge.core.tracker.items import KINDS, OPEN, PATCH, REQUEST_CHANGES, TrackerItem
+from aspenfs.features.forge.core.tracker.items import KINDS, OPEN, PATCH, REQUEST_CHANGES, Review, TrackerItem
+from aspenfs.features.forge.core.tracker.mentions import (
+    IMPORTED_ITEM,
+    Act,
+    ItemMentions,
+    local_number,
+    read_mentions,
+)
 from aspenfs.features.forge.core.tracker.progress import progress_of
 from aspenfs.lru import Lru
 from aspenfs.state_machine.store import Store
@@ -25,17 +33,23 @@ REVIEW: Final = "review"
 MEND: Final = "mend"
 READY: Final = "ready"
 ASSIGNED: Final = "assigned"
-GROUPS: Final = (REVIEW, MEND, READY, ASSIGNED)
+MENTIONED: Final = "mentioned"
+GROUPS: Final = (REVIEW, MEND, READY, ASSIGNED, MENTIONED)
 COUNTED_MAX: Final = 200  # open items of the cluster; counting among more would slow the pages
 _COUNT_STEPS: Final = 100  # reads by which one count brings the summary up to date
 _COUNTS_KEPT: Final = 256
 CHANGED_MAX: Final = 100_000  # items noted between two requests; beyond that the summary is built again
 _STEP: Final = 200  # index rows or summaries between two yields to the loop
-_ITEM_ID: Final = slice(len(rows.ITEM), len(rows.ITEM) + rows.ID_BYTES + 4)  # the repository's id, a number
+_ID_END: Final = len(rows.ITEM) + rows.ID_BYTES  # in each key of a repository
+_REPOSITORY_ID: Final = slice(len(rows.ITEM), _ID_END)
+_ITEM_ID: Final = slice(len(rows.ITEM), _ID_END + 4)  # the repository's id, a number
 
 
 class WaitingItem(NamedTuple):
-    """An open item that waits for a user. `since_ns` is when it was last revised, or else opened."""
+    """An open item that waits for a user.
+
+    `since_ns` is when it was last revised, or else opened. In MENTIONED it is the time of the mention.
+    """
 
     repository: str
     number: int
@@ -46,12 +60,15 @@ class WaitingItem(NamedTuple):
     changes_requested_by: tuple[str, ...]
     open_threads: int
     failed_checks: tuple[str, ...] = ()  # of the user's own patch
+    mentioned_by: str = ""  # in the group MENTIONED
 
 
 class _Summary(NamedTuple):
     item: TrackerItem  # with its latest revision only
-    authors: frozenset[tuple[str, int]]  # of all revisions, with their times
+    authors: frozenset[tuple[str, int]]  # of all revisions but rebases, with their times
+    current_reviews: tuple[Review, ...]  # those of the head, and the approvals that rebases have kept
     open_threads: int
+    mentions: ItemMentions
 
 
 class _UserView:
@@ -66,19 +83,22 @@ class _UserView:
         self._latest_ns = repository.former_names.latest_ns
         self._reviews: dict[bytes, bool] = {}  # the answers of `_is_reviewer` so far, by branch
 
-    def groups_of(self, summary: _Summary) -> tuple[list[str], tuple[str, ...]]:
-        """Returns the groups in which an item waits, and the failed checks if it is the user's own patch.
+    def entries_of(self, summary: _Summary) -> dict[str, WaitingItem]:
+        """Returns the item as it is shown in each of the groups in which it waits for the user."""
+        groups, failed_checks = self._groups_of(summary)
+        entries = {group: self._shown(summary, failed_checks) for group in groups}
+        if mention := self._mention(summary):
+            shown = self._shown(summary, failed_checks)
+            entries[MENTIONED] = shown._replace(since_ns=mention.time_ns, mentioned_by=mention.author)
+        return entries
 
-        A review is due if it was requested. It is also due for another's patch that is no draft, and whose
-        head the user has not reviewed, if the user has reviewed an earlier revision or reviews its branch.
-        """
+    def _groups_of(self, summary: _Summary) -> tuple[list[str], tuple[str, ...]]:
+        """Returns an item's groups other than MENTIONED, and its failed checks if the user is an author."""
         item = summary.item
-        is_asked = not self._who.names.isdisjoint(self._issues.present_names(item, item.requested_reviewers))
         groups = [ASSIGNED] if self._name in self._issues.assignees(item) else []
-        reviewed = {one.commit for one in item.reviews if self._was(one.author, one.created_ns)}
         failed_checks: tuple[str, ...] = ()
-        is_own = any(self._was(*author) for author in summary.authors)
-        if is_own:
+        is_by_user = [self._was(*author) for author in summary.authors]
+        if any(is_by_user):
             with_all_revisions = self._issues.item(item.number)
             progress = progress_of(self._repository, with_all_revisions)
             failed_checks = progress.failed_checks
@@ -86,18 +106,38 @@ class _UserView:
                 groups.append(MEND)
             elif progress.is_ready:
                 groups.append(READY)
-        elif item.kind == PATCH and item.head not in reviewed and not item.is_draft:
-            is_asked = is_asked or bool(reviewed) or self._is_reviewer(item.ref)
-        if is_asked:
+            # An author's approval serves only the other authors.
+            is_review_useful = not all(is_by_user) and progress.approvals < progress.required_approvals
+        else:
+            is_review_useful = item.kind == PATCH
+        is_asked = not self._who.names.isdisjoint(self._issues.present_names(item, item.requested_reviewers))
+        if is_asked or (is_review_useful and self._is_review_due(summary)):
             groups.append(REVIEW)
         return groups, failed_checks
 
-    def shown(self, summary: _Summary, failed_checks: tuple[str, ...]) -> WaitingItem:
+    def _is_review_due(self, summary: _Summary) -> bool:
+        """Whether a patch lacks the review of a user who has reviewed it before, or reviews its branch."""
+        patch = summary.item
+        if patch.is_draft or any(map(self._is_own, summary.current_reviews)):
+            return False
+        return any(map(self._is_own, patch.reviews)) or self._is_reviewer(patch.ref)
+
+    def _mention(self, summary: _Summary) -> Act | None:
+        def is_user(name: str, time_ns: int) -> bool:
+            # A mention is in lower case, and the name of a host's user need not be.
+            return self._was(self._name if name == self._name.lower() else name, time_ns)
+
+        return summary.mentions.waiting_for(is_user)
+
+    def _shown(self, summary: _Summary, failed_checks: tuple[str, ...]) -> WaitingItem:
         item = summary.item
-        objectors = tuple(one.author for one in item.reviews if one.verdict == REQUEST_CHANGES)
+        objectors = tuple(review.author for review in item.reviews if review.verdict == REQUEST_CHANGES)
         since_ns = item.revisions[-1].created_ns if item.revisions else item.created_ns
         facts = item.number, item.kind, item.title, item.author, since_ns
         return WaitingItem(self._settings.name, *facts, objectors, summary.open_threads, failed_checks)
+
+    def _is_own(self, review: Review) -> bool:
+        return self._was(review.author, review.created_ns)
 
     def _was(self, author: str, time_ns: int) -> bool:
         """Whether the user had this name at that time. After the last change of any name, it is today's."""
@@ -106,21 +146,19 @@ class _UserView:
     def _is_reviewer(self, ref: bytes) -> bool:
         """Whether the user reviews a branch. Writers do, unless each rule with approvals names reviewers."""
         if ref not in self._reviews:
-            rules = rules_of(self._repository, self._settings, ref)
-            lists = [rule.reviewers for rule in rules if rule.approvals]
             self._reviews[ref] = any(
-                allows(some, self._who) if some else self._settings.may_write(self._who)
-                for some in lists or [()]
+                allows(reviewers, self._who) if reviewers else self._settings.may_write(self._who)
+                for reviewers in reviewer_lists(self._repository, self._settings, ref)
             )
         return self._reviews[ref]
 
 
 def _has_objection_to_head(item: TrackerItem) -> bool:
-    return any(one.verdict == REQUEST_CHANGES and one.commit == item.head for one in item.reviews)
+    return any(review.verdict == REQUEST_CHANGES and review.commit == item.head for review in item.reviews)
 
 
 class WaitingIndex:
-    """The summaries of all open patches and assigned open issues.
+    """The summaries of all open patches, and of the open issues that have assignees or mentions.
 
     The owner calls `note` for each changed key of the forge, and `forget` after the state was replaced.
     """
@@ -137,32 +175,42 @@ class WaitingIndex:
         self._is_used = False
         self._summaries: dict[bytes, dict[int, _Summary]] = {}  # by repository and number
         self._unlisted: list[tuple[bytes, bytes]] = []  # ranges of the index of open items
-        self._changed: set[bytes] = set()
+        self._unread_imports: set[tuple[bytes, bytes]] = set()  # ranges of the records of imported items
+        # The number that an item had in another forge, by its _ITEM_ID, if the import has given it another.
+        self._source_numbers: dict[bytes, int] = {}
+        self._changed: set[bytes] = set()  # the _ITEM_ID of each item to read
+        self._reading: Iterator[None] | None = None  # the remaining steps of `_read` for one item
         # The results of `count` by the user's token and names, until anything in the forge changes.
         self._counts: Lru[Hashable, int] | None = None
 
     def note(self, key: bytes) -> None:
         self._counts = None
-        if self._is_used and key.startswith((rows.ITEM, rows.THREAD)):
+        if not self._is_used:
+            return
+        if key.startswith((rows.ITEM, rows.THREAD, rows.COMMENT, rows.EVENT)):
             self._changed.add(key[_ITEM_ID])
-            if len(self._changed) > CHANGED_MAX:
-                self.forget()
+        elif key.startswith(rows.IMPORT) and key.startswith(IMPORTED_ITEM, _ID_END):
+            self._unread_imports.add((key, key + b"\0"))
+        if max(len(self._changed), len(self._unread_imports)) > CHANGED_MAX:
+            self.forget()
 
     async def of(
         self, who: Principal, may_read: Callable[[Repository], bool]
     ) -> dict[str, list[WaitingItem]]:
         """Returns the items of each of `GROUPS` in the repositories that `may_read` admits, newest first."""
-        found: dict[str, list[WaitingItem]] = {group: [] for group in GROUPS}
+        by_group: dict[str, list[WaitingItem]] = {group: [] for group in GROUPS}
         if not who.is_named:
-            return found
+            return by_group
         await self._update()
-        for identity, summaries in list(self._summaries.items()):
+        for repository_id, summaries in list(self._summaries.items()):
             with suppress(errors.Stale, errors.NotFound):  # it was deleted
-                repository = self._by_id(identity)
+                repository = self._by_id(repository_id)
                 if not repository.settings.deleted and may_read(repository):
-                    await self._collect(repository, list(summaries.values()), who, found)
+                    await self._collect(repository, list(summaries.values()), who, by_group)
             await self._pause()
-        return {group: sorted(some, key=lambda one: -one.since_ns) for group, some in found.items()}
+        for entries in by_group.values():
+            entries.sort(key=lambda entry: -entry.since_ns)
+        return by_group
 
     async def count(self, who: Principal, may_read: Callable[[Repository], bool]) -> int | None:
         """Returns how many items wait for a user, or None if that is too much work for each page."""
@@ -170,16 +218,17 @@ class WaitingIndex:
         if self._counts is None:
             self._counts = Lru(_COUNTS_KEPT)
         counts = self._counts  # a change during the awaits below discards it
-        if (known := counts.get(key)) is not None:
-            return known
+        if (cached := counts.get(key)) is not None:
+            return cached
         for _ in range(_COUNT_STEPS):
             if not self._is_outdated:
                 break
             self._read_next()
+            await self._pause()
         if self._is_outdated or sum(map(len, self._summaries.values())) > COUNTED_MAX:
             return None
-        groups = await self.of(who, may_read)
-        total = len({(one.repository, one.number) for some in groups.values() for one in some})
+        by_group = await self.of(who, may_read)
+        total = len({(entry.repository, entry.number) for entries in by_group.values() for entry in entries})
         counts.keep(key, total)
         return total
 
@@ -188,14 +237,13 @@ class WaitingIndex:
         repository: Repository,
         summaries: list[_Summary],
         who: Principal,
-        found: dict[str, list[WaitingItem]],
+        by_group: dict[str, list[WaitingItem]],
     ) -> None:
-        """Adds the items of one repository that wait for a user to their groups in `found`."""
+        """Adds the items of one repository that wait for a user to their groups in `by_group`."""
         view = _UserView(repository, who)
         for count, summary in enumerate(summaries, 1):
-            groups, failed_checks = view.groups_of(summary)
-            for group in groups:
-                found[group].append(view.shown(summary, failed_checks))
+            for group, entry in view.entries_of(summary).items():
+                by_group[group].append(entry)
             if not count % _STEP:
                 await self._pause()
 
@@ -207,42 +255,98 @@ class WaitingIndex:
 
     @property
     def _is_outdated(self) -> bool:
-        return not self._is_used or bool(self._changed or self._unlisted)
+        has_work = self._reading or self._unread_imports or self._changed or self._unlisted
+        return not self._is_used or bool(has_work)
 
     def _read_next(self) -> None:
+        """Takes one step. The records of imports come before items, whose mentions depend on them."""
         if not self._is_used:
-            self._unlisted = list(self._listings())
+            self._list_repositories()
             self._is_used = True
+        elif self._reading is not None:
+            self._continue_reading(self._reading)
+        elif self._unread_imports:
+            self._read_imports()
         elif self._changed:
-            item_id = next(iter(self._changed))
-            self._read(item_id)
-            self._changed.remove(item_id)  # only now: a read may fail
+            self._continue_reading(self._read(self._changed.pop()))
         else:
             start, end = self._unlisted[-1]
             keys = [key for key, _ in self._store.range(start, end, limit=_STEP, keys_only=True)]
-            self._changed |= {key[len(rows.LISTED) :][: rows.ID_BYTES] + key[-4:] for key in keys}
+            self._changed |= {key[_REPOSITORY_ID] + key[-4:] for key in keys}
             self._unlisted[-1:] = [(keys[-1] + b"\0", end)] if len(keys) == _STEP else []
 
-    def _listings(self) -> Iterator[tuple[bytes, bytes]]:
+    def _list_repositories(self) -> None:
+        """Notes the ranges that list the open items and the imported items of each repository."""
+        self._unlisted = []
         for key, _ in self._store.range(rows.SETTINGS, prefix_end(rows.SETTINGS), keys_only=True):
             for kind in KINDS:
-                start = rows.LISTED + key[len(rows.SETTINGS) :] + bytes([listing_of(kind, OPEN)])
-                yield start, prefix_end(start)
+                start = rows.LISTED + key[_REPOSITORY_ID] + bytes([listing_of(kind, OPEN)])
+                self._unlisted.append((start, prefix_end(start)))
+            start = rows.IMPORT + key[_REPOSITORY_ID] + IMPORTED_ITEM
+            if self._store.range(start, prefix_end(start), limit=1, keys_only=True):
+                self._unread_imports.add((start, prefix_end(start)))
 
-    def _read(self, item_id: bytes) -> None:
-        identity = item_id[: rows.ID_BYTES]
+    def _read_imports(self) -> None:
+        """Reads a page of the records of imported items, for their numbers in the source."""
+        start, end = next(iter(self._unread_imports))
+        records = self._store.range(start, end, limit=_STEP)
+        for key, record in records:
+            number = local_number(record.value)
+            source_number = int.from_bytes(key[-4:])
+            item_id = key[_REPOSITORY_ID] + number.to_bytes(4)
+            if number != source_number:
+                self._source_numbers[item_id] = source_number
+            if number in self._summaries.get(key[_REPOSITORY_ID], ()):  # a restore writes the item first
+                self._changed.add(item_id)
+        self._unread_imports.remove((start, end))  # only now: a read may fail
+        if len(records) == _STEP:
+            self._unread_imports.add((records[-1][0] + b"\0", end))
+
+    def _continue_reading(self, steps: Iterator[None]) -> None:
+        self._reading = None
+        with suppress(StopIteration):
+            next(steps)
+            self._reading = steps
+
+    def _read(self, item_id: bytes) -> Iterator[None]:
+        """Brings the summary of one item up to date. An item with many texts takes several steps."""
+        repository_id = item_id[: rows.ID_BYTES]
         number = int.from_bytes(item_id[rows.ID_BYTES :])
-        record = self._store.get(rows.ITEM + item_id)
-        summaries = self._summaries.setdefault(identity, {})
-        item = read_item(record.value) if record else None
-        if item is not None and item.state == OPEN and (item.kind == PATCH or item.assignees):
-            threads = self._store.range(rows.THREAD + item_id, prefix_end(rows.THREAD + item_id))
-            summaries[number] = _Summary(
-                item._replace(revisions=item.revisions[-1:], labels=()),
-                frozenset((one.author, one.created_ns) for one in item.revisions),
-                sum(read_thread(row.value).state == OPEN for _, row in threads),
-            )
+        try:
+            summary = yield from self._summarize(item_id)
+        except errors.AspenError:  # the store cannot be read now, so the next request tries again
+            self._changed.add(item_id)
+            raise
+        summaries = self._summaries.setdefault(repository_id, {})
+        if summary is not None:
+            summaries[number] = summary
         else:
             summaries.pop(number, None)
             if not summaries:
-                del self._summaries[identity]
+                del self._summaries[repository_id]
+
+    def _summarize(self, item_id: bytes) -> Generator[None, None, _Summary | None]:
+        """Returns the summary of an item, or None if it waits for nobody. Its first step reads all rows."""
+        record = self._store.get(rows.ITEM + item_id)
+        item = read_item(record.value) if record else None
+        if item is None or item.state != OPEN:
+            return None
+        threads = self._store.range(rows.THREAD + item_id, prefix_end(rows.THREAD + item_id))
+        open_threads = sum(read_thread(row.value).state == OPEN for _, row in threads)
+        source_number = self._source_numbers.get(item_id, item.number)
+        mentions = yield from read_mentions(self._store, item_id[: rows.ID_BYTES], item, source_number)
+        if item.kind != PATCH and not item.assignees and not mentions.writings:
+            return None
+        # A rebase may be the answer to a request for changes, so it asks that reviewer again.
+        current_reviews = tuple(
+            review
+            for review in item.standing_reviews
+            if review.verdict != REQUEST_CHANGES or review.commit == item.head
+        )
+        return _Summary(
+            item._replace(revisions=item.revisions[-1:], labels=()),
+            frozenset((revision.author, revision.created_ns) for revision in item.authored_revisions),
+            current_reviews,
+            open_threads,
+            mentions,
+        )

@@ -165,7 +165,7 @@ async def test_what_waits_follows_each_change_and_shows_only_what_may_be_read(te
     await tracker.review(1, CONTRIBUTOR, "approve")
     assert [await waiting(who) for who in (ANN, BOB, CONTRIBUTOR)] == [["mend r#1"], [], []]
     await team.protect(approvals=1, reviewers=["bob"])
-    await team.propose(written_s=5)
+    await team.propose(written_s=5, files={b"f": b"mended"})
     assert [await waiting(who) for who in (ANN, CY, CONTRIBUTOR)] == [[], [], ["review r#1"]]
     await tracker.open_thread(1, BOB, ANCHOR, "Why?")
     await team.forge.rename("r", "s", ADMIN)
@@ -201,7 +201,7 @@ async def test_an_author_finds_a_patch_that_is_ready_or_has_a_failed_check(team:
         await team.tracker.report(head, CI, name, state)
         assert await waiting() == expected
     assert await team.forge.waiting.count(READER, bool) == 0
-    await team.tracker.report(await team.propose(written_s=5), CI, "tests", "success")
+    await team.tracker.report(await team.propose(written_s=5, files={b"f": b"new"}), CI, "tests", "success")
     assert await waiting() == []  # the approval was for the former head
     monkeypatch.setattr("aspenfs.features.forge.core.tracker.waiting.COUNTED_MAX", 0)
     assert await team.forge.waiting.count(BOB, bool) is None

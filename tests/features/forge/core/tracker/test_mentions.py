@@ -1,0 +1,142 @@
+"""A mention waits for its person until they answer."""
+
+import pytest
+
+from aspenfs.features.forge.core.ports import Principal
+from aspenfs.features.forge.core.tracker.importer import SourceEntry
+from aspenfs.features.forge.core.tracker.mention_syntax import MENTIONS_MAX, mentioned_names
+from aspenfs.features.forge.core.validation import TEXT_BYTES_MAX
+from tests.features.forge.tracker_samples import ANCHOR, ISSUE, begin
+from tests.support.forge.teams import ADMIN, ANN, BOB, CY, READER, Team, in_team
+
+MENTIONING = [
+    "@bob",
+    "Ask @Bob.",
+    "(@bob), **@bob**",
+    "`code` @bob `code`",
+    "a ` alone, @bob",
+    "\\`@bob`",
+    "`a\n\n@bob`",
+    "- `a\n- @bob`",
+    "# `a\n@bob`",
+    "```\ncode\n```\n@bob",
+    "```a``` @bob",
+    "> ```\n> code\n@bob",
+    "> @bob",
+    "text\n    @bob",
+    "1. item\n\n    @bob",
+    "- a\n    - @bob",
+    "<code>a</code> @bob",
+    "`<code>` @bob",
+    "```\r\ncode\r\n```\r\n@bob",
+]
+SILENT = [
+    "`@bob`",
+    "``a ` @bob``",
+    "`a\\` `@bob`",
+    "`a\n@bob`",
+    "```\n@bob\n```",
+    "```python\n\n@bob",
+    "````\n```\n@bob\n````",
+    "~~~\n```\n@bob\n~~~",
+    "> ```\n> @bob\n> ```",
+    "- ```\n  @bob\n  ```",
+    "1. item\n\n   ```\n\n   @bob\n   ```",
+    "    @bob",
+    "text\n\n\t@bob",
+    "- item\n\n      @bob",
+    "<pre>\n\n@bob\n</pre>",
+    "<!-- @bob -->",
+    "\\@bob",
+    "ann@bob.org",
+    "https://example.org/@bob",
+    "@bob/package",
+    "@ bob",
+]
+
+
+@pytest.mark.parametrize("text", MENTIONING + SILENT)
+def test_a_name_is_mentioned_only_outside_code_and_addresses(text):
+    assert mentioned_names(text) == (["bob"] if text in MENTIONING else [])
+
+
+def test_names_keep_their_inner_punctuation_and_are_bounded():
+    assert mentioned_names("@a.b-c, @ann@example.org. @x/@y") == ["a.b-c", "ann@example.org", "x", "y"]
+    assert len(mentioned_names(" ".join(f"@u{number}" for number in range(99)))) == MENTIONS_MAX
+
+
+@pytest.mark.parametrize("piece", ["`", "` ``", "\\", "> ", "- ", "<code ", "<!--", "@a", "\n", "://", "a"])
+def test_the_longest_text_of_one_repeated_piece_is_read(piece):
+    assert mentioned_names("@bob ` \n\n" + piece * (TEXT_BYTES_MAX // len(piece)))[0] == "bob"
+
+
+async def mentions(team, who):
+    def may_read(repository):
+        return repository.settings.may_read(who)
+
+    count = await team.forge.waiting.count(who, may_read)
+    groups = await team.forge.waiting.of(who, may_read)
+    assert count == len({entry.number for entries in groups.values() for entry in entries})
+    return sorted((entry.number, entry.mentioned_by) for entry in groups["mentioned"])
+
+
+@in_team
+async def test_a_mention_waits_until_its_person_comments_or_the_item_closes(team: Team):
+    tracker = team.tracker
+    assert await mentions(team, BOB) == []
+    await tracker.open_issue(ANN, "Ask @cy", "@bob and @reader, says @ann")
+    assert [await mentions(team, who) for who in (ANN, BOB, CY)] == [[], [(1, "ann")], [(1, "ann")]]
+    await tracker.add_comment(1, BOB, "Yes, says @bob.")
+    await tracker.label(1, CY, ["bug"])
+    assert [await mentions(team, who) for who in (BOB, CY)] == [[], [(1, "ann")]]
+    await tracker.add_comment(1, CY, "Really, @Bob?")
+    team.forge.forget()
+    assert [await mentions(team, who) for who in (BOB, CY)] == [[(1, "cy")], []]
+    assert await mentions(team, Principal(7, frozenset(("*", "Reader")))) == [(1, "ann")]
+    await team.forge.change("r", ADMIN, readers=["ann"])
+    assert await mentions(team, READER) == []
+    await tracker.edit(1, ANN, state="closed")
+    assert await mentions(team, BOB) == []
+    await tracker.edit(1, ANN, state="open")
+    assert await mentions(team, BOB) == []
+
+
+@in_team
+async def test_a_review_answers_a_mention_and_an_edit_makes_or_removes_one(team: Team):
+    tracker = team.tracker
+    await team.propose()
+    await tracker.open_thread(1, ANN, ANCHOR, "@bob?")
+    assert await mentions(team, BOB) == [(1, "ann")]
+    await tracker.review(1, BOB, "approve")
+    assert await mentions(team, BOB) == []
+    await tracker.edit(1, CY, body="For @bob")
+    assert await mentions(team, BOB) == [(1, "cy")]
+    await tracker.review(1, BOB, "withdraw")
+    await tracker.edit(1, BOB, body="For @bob!")
+    assert await mentions(team, BOB) == [(1, "cy")]
+    await tracker.add_comment(1, BOB, "Seen.", thread=1)
+    await tracker.edit(1, ANN, title="Another", body="For @bob!")
+    assert await mentions(team, BOB) == []
+    await tracker.edit_comment(1, 1, ANN, "@bob, again?")
+    assert await mentions(team, BOB) == [(1, "ann")]
+    await tracker.edit_comment(1, 1, ANN, "Never mind.")
+    assert await mentions(team, BOB) == []
+
+
+@pytest.mark.parametrize("is_number_taken", [False, True])
+@in_team
+async def test_imported_texts_mention_nobody(team: Team, is_number_taken):
+    tracker = team.tracker
+    own = [(1, "ann")] if is_number_taken else []
+    if is_number_taken:
+        await tracker.open_issue(ANN, "Ours", "@bob")
+    assert await mentions(team, BOB) == own
+    importer = await begin(team)
+    # As with --user, the authors have local names.
+    number, _ = await importer.import_item(ISSUE._replace(number=1, author="cy", title="@bob", body="@bob"))
+    await importer.import_entry(1, SourceEntry("first", "cy", 11, "@bob"))
+    assert await mentions(team, BOB) == own
+    team.forge.forget()
+    assert await mentions(team, BOB) == own
+    await tracker.add_comment(number, ANN, "@bob")
+    assert await mentions(team, BOB) == [*own, (number, "ann")]
