@@ -47,17 +47,17 @@ def create(asking: TrackerClient, /, text: str | None, **given: Any) -> None:
 @click.option("--limit", type=NUMBER, metavar="N", default=50, show_default=True, help="How many at most.")
 def list_(asking: TrackerClient, /, state: str, before: int | None, limit: int, **given: Any) -> None:
     """List by state, label or person, newest first."""
-    found: list[Any] = []
-    while wanted := min(limit + 1 - len(found), _PAGE_ITEMS):
+    items: list[Any] = []
+    while wanted := min(limit + 1 - len(items), _PAGE_ITEMS):
         page = asking.ask(
             "list", state=None if state == "all" else state, before=before, limit=wanted, **given
         )
-        found += page.items
+        items += page.items
         if len(page.items) < wanted:
             break
-        before = found[-1]["number"]
+        before = items[-1]["number"]
     if asking.as_json:
-        print_json(found[:limit])
+        print_json(items[:limit])
         return
     columns = [
         "number",
@@ -68,12 +68,12 @@ def list_(asking: TrackerClient, /, state: str, before: int | None, limit: int, 
         *(["checks", "approvals"] if asking.kind == "patch" else []),
         "title",
     ]
-    shown = [_as_listed(one) for one in found]
-    rows = [[safe(_cell(one[name])) for name in columns] for one in shown[:limit]]
+    shown = [_as_listed(item) for item in items]
+    rows = [[safe(_cell(item[name])) for name in columns] for item in shown[:limit]]
     empty = f"no {asking.kind} found" if state == "all" else f"no {state} {asking.kind} found"
     print_table([name.upper() for name in columns], rows, empty=empty)
-    if len(found) > limit:
-        click.echo(f"there are more: --before {found[limit - 1]['number']}", err=True)
+    if len(items) > limit:
+        click.echo(f"there are more: --before {items[limit - 1]['number']}", err=True)
 
 
 def _as_listed(item: Mapping[str, Any]) -> dict[str, Any]:
@@ -111,8 +111,8 @@ def patch_facts(patch: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         yield "review", f"{review['author']}: {review['verdict']}{_remark(review, patch['head'])}"
     for name in patch.get("requested_reviewers", ()):
         yield "review", f"{name}: requested"
-    for one in patch["checks"]:
-        yield "check", f"{one['name']}: {one['state']} {one['url']}"
+    for check in patch["checks"]:
+        yield "check", f"{check['name']}: {check['state']} {check['url']}"
     if patch.get("open_threads"):
         yield "threads", f"{patch['open_threads']} open"
     if patch["state"] == "open":
@@ -162,8 +162,8 @@ def comment(asking: TrackerClient, number: int, text: str | None, replace: int |
     """Add a comment."""
     if text is None:
         raise click.UsageError("give the comment with --message or --file")
-    made = asking.ask("comment", number=number, text=text, replace=replace).result
-    asking.print(made, f"{asking.kind} {number}: comment {made['number']}")
+    stored = asking.ask("comment", number=number, text=text, replace=replace).result
+    asking.print(stored, f"{asking.kind} {number}: comment {stored['number']}")
 
 
 @click.command()

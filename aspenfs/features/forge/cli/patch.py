@@ -215,13 +215,13 @@ def list_(asking: TrackerClient, number: int) -> None:
         return
     rows = [
         [
-            safe(one["author"]),
-            one["verdict"],
-            one["commit"][:12],
-            "yes" if one["counts"] else "no",
-            local_time(one["created_ns"]),
+            safe(review["author"]),
+            review["verdict"],
+            review["commit"][:12],
+            "yes" if review["counts"] else "no",
+            local_time(review["created_ns"]),
         ]
-        for one in reviews
+        for review in reviews
     ]
     print_table(["REVIEWER", "VERDICT", "COMMIT", "COUNTS", "WHEN"], rows, empty="no reviews")
 

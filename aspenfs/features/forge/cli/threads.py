@@ -30,9 +30,9 @@ def comment(
     asking: TrackerClient, number: int, position: str, revision: int | None, text: str | None
 ) -> None:
     """Open a thread on a line. PATH:-LINE is a line of the old side."""
-    given = {"position": position, "revision": revision, "text": _required(text)}
-    made = asking.ask("open_thread", wait_s=GIT_S, number=number, **given).result
-    asking.print(made, f"patch {number}: thread {made['thread']}")
+    params = {"position": position, "revision": revision, "text": _required(text)}
+    stored = asking.ask("open_thread", wait_s=GIT_S, number=number, **params).result
+    asking.print(stored, f"patch {number}: thread {stored['thread']}")
 
 
 @click.command()
@@ -41,8 +41,8 @@ def comment(
 @with_text("The answer, in Markdown.")
 def reply(asking: TrackerClient, number: int, thread: int, text: str | None) -> None:
     """Answer in a thread."""
-    made = asking.ask("reply", number=number, thread=thread, text=_required(text)).result
-    asking.print(made, f"patch {number}: comment {made['number']} in thread {thread}")
+    stored = asking.ask("reply", number=number, thread=thread, text=_required(text)).result
+    asking.print(stored, f"patch {number}: comment {stored['number']} in thread {thread}")
 
 
 def _set_state(name: str, state: str, summary: str) -> click.Command:
@@ -64,13 +64,13 @@ def _set_state(name: str, state: str, summary: str) -> click.Command:
 def threads(asking: TrackerClient, number: int, state: str, revision: int | None) -> None:
     """Show the threads of a patch, with the lines that they are on now."""
     wanted = None if state == "all" else state
-    found: list[dict[str, Any]] = []
-    for one in asking.ask("threads", wait_s=GIT_S, number=number, state=wanted, revision=revision).items:
-        if "thread" in one:
-            found[-1]["comments"].append(one)
+    listed: list[dict[str, Any]] = []
+    for entry in asking.ask("threads", wait_s=GIT_S, number=number, state=wanted, revision=revision).items:
+        if "thread" in entry:
+            listed[-1]["comments"].append(entry)
         else:
-            found.append({**one, "comments": []})
-    asking.print(found, "\n\n".join("\n".join(_lines(one)) for one in found) or "no threads")
+            listed.append({**entry, "comments": []})
+    asking.print(listed, "\n\n".join("\n".join(_lines(thread)) for thread in listed) or "no threads")
 
 
 def _lines(thread: Mapping[str, Any]) -> Iterator[str]:
@@ -81,9 +81,9 @@ def _lines(thread: Mapping[str, Any]) -> Iterator[str]:
     line = f"{'-' if place['side'] == 'old' else ''}{place['line']}"
     yield f"thread {thread['number']}: {place['path']}:{line}, {state}{note}".replace("\n", "\\n")
     yield from (f"  | {text}" for text in origin["context"])
-    for one in thread["comments"]:
-        yield f"  {local_time(one['created_ns'])}  {one['author']} wrote comment {one['number']}"
-        yield indent(one["text"].rstrip(), "      ")
+    for entry in thread["comments"]:
+        yield f"  {local_time(entry['created_ns'])}  {entry['author']} wrote comment {entry['number']}"
+        yield indent(entry["text"].rstrip(), "      ")
 
 
 @click.command()
@@ -92,12 +92,12 @@ def _lines(thread: Mapping[str, Any]) -> Iterator[str]:
 @click.pass_obj
 def waiting(settings: GlobalOptions, /, user: str | None, as_json: bool) -> None:
     """List what waits for you in all repositories: patches to review, fix or merge, assignments, mentions."""
-    found = TrackerClient(settings, "", user, as_json, "").ask("waiting").items
+    entries = TrackerClient(settings, "", user, as_json, "").ask("waiting").items
     if as_json:
-        print_json(found)
+        print_json(entries)
         return
     columns = "reason", "repository", "kind", "number", "title"
-    rows = [[safe(str(one[name])) for name in columns] for one in found]
+    rows = [[safe(str(entry[name])) for name in columns] for entry in entries]
     print_table([name.upper() for name in columns], rows, empty="nothing waits for you")
 
 

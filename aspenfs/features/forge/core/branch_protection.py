@@ -37,7 +37,7 @@ def checks_key(repository: Repository, commit: str) -> bytes:
 
 def read_checks(repository: Repository, commit: str) -> list[CheckResult]:
     record = repository.store.get(checks_key(repository, commit))
-    return [CheckResult(*one) for one in unpack(record.value)] if record else []
+    return [CheckResult(*fields) for fields in unpack(record.value)] if record else []
 
 
 def symbolic_ref_chain(repository: Repository, name: bytes) -> list[bytes]:
@@ -52,7 +52,7 @@ def rules_of(repository: Repository, settings: RepositorySettings, name: bytes) 
     """Returns the rules that match a ref, or any symbolic ref that points to it."""
     if not settings.rules:
         return []
-    names = [name, *(one for one in repository.refs.symbolic if name in symbolic_ref_chain(repository, one))]
+    names = [name, *(ref for ref in repository.refs.symbolic if name in symbolic_ref_chain(repository, ref))]
     return [rule for rule in settings.rules if any(map(rule.matches, names))]
 
 

@@ -156,7 +156,7 @@ class GitMerger:
 
 async def _merged_range(git: GitCommand, patch: TrackerItem) -> tuple[str, str]:
     """Returns the two commits of the target branch whose difference is what a merged patch has changed."""
-    parents = [one.decode() for one in (await _read_commit(git, patch.merged_as.encode())).parents]
+    parents = [parent.decode() for parent in (await _read_commit(git, patch.merged_as.encode())).parents]
     if parents[1:] == [patch.head]:
         return parents[0], patch.merged_as
     onto = patch.mark(ONTO_MARK)
@@ -211,7 +211,7 @@ async def _pick(git: GitCommand, commit: Commit, onto: Commit, committer: bytes)
 
 
 def _check_uploaded(repository: Repository, pointers: Sequence[Pointer]) -> None:
-    if count := sum(repository.lfs.open(one) is None for one in pointers):
+    if count := sum(repository.lfs.open(pointer) is None for pointer in pointers):
         raise errors.InvalidArgument(
             f"the forge lacks {count} of the patch's LFS objects: run `git lfs push --all origin`"
         )
@@ -220,13 +220,13 @@ def _check_uploaded(repository: Repository, pointers: Sequence[Pointer]) -> None
 async def _authors(path: Path, tip: str, head: str) -> list[tuple[str, str]]:
     """Returns the name and address of each author and co-author of a patch, from its first commit on."""
     form = "--format=%an <%ae>%n%(trailers:key=Co-authored-by,valueonly,unfold)"
-    found: dict[str, tuple[str, str]] = {}
+    people: dict[str, tuple[str, str]] = {}
     for person in _PERSON.findall(
         await _git(path, "log", "--topo-order", "--reverse", form, head, f"^{tip}")
     ):
         name, email = (CONTROLS.sub("?", part.strip()[:200]) for part in person)
-        found.setdefault(email.lower() or name, (name, email))
-    return list(found.values())
+        people.setdefault(email.lower() or name, (name, email))
+    return list(people.values())
 
 
 def _with_co_authors(message: str, people: Sequence[tuple[str, str]]) -> str:

@@ -84,10 +84,12 @@ class _Request:
     def of_any_kind(self) -> Repository:
         if not self.is_privileged:
             return self.requester.find(self.get("name", ""))
-        found = self.forge.find(self.get("name", ""))
-        if not self.requester.may_read(found):
-            raise errors.NotPermitted(f"{found.settings.name}: {self.requester.who.name} is not a reader")
-        return found
+        repository = self.forge.find(self.get("name", ""))
+        if not self.requester.may_read(repository):
+            raise errors.NotPermitted(
+                f"{repository.settings.name}: {self.requester.who.name} is not a reader"
+            )
+        return repository
 
     @property
     def author(self) -> Principal:
@@ -112,8 +114,8 @@ class _Request:
         return default if value is None else value
 
     def names(self, name: str) -> list[str]:
-        found: list[object] = self.get(name, [])
-        return [str(one) for one in found]
+        values: list[object] = self.get(name, [])
+        return [str(value) for value in values]
 
     def item(self) -> TrackerItem:
         return self.tracker.item(self.get("number", 0), self.optional("kind", str))
@@ -151,41 +153,41 @@ def _uid(user: str) -> int:
 def _summary(item: TrackerItem) -> dict[str, Any]:
     names = ["number", "kind", "title", "state", "author", "labels", "assignees", "comment_count"]
     names += ["branch", "topic", "source", "head", "merged_as"] if item.kind == PATCH else []
-    found = {name: getattr(item, name) for name in (*names, "created_ns", "updated_ns")}
+    summary = {name: getattr(item, name) for name in (*names, "created_ns", "updated_ns")}
     if item.kind == PATCH:
-        found |= {"draft": item.is_draft, "requested_reviewers": item.requested_reviewers}
-    return found
+        summary |= {"draft": item.is_draft, "requested_reviewers": item.requested_reviewers}
+    return summary
 
 
 def _listed(repository: Repository, item: TrackerItem) -> dict[str, Any]:
-    found = _summary(item)
+    summary = _summary(item)
     if item.kind == PATCH:
-        found["progress"] = progress_of(repository, item)._asdict()
-    return found
+        summary["progress"] = progress_of(repository, item)._asdict()
+    return summary
 
 
 async def _details(request: _Request) -> dict[str, Any]:
     tracker = request.tracker
     item = request.item()
-    found = _summary(item) | {"body": tracker.body(item.number)}
+    details = _summary(item) | {"body": tracker.body(item.number)}
     if item.kind == PATCH:
         item = await tracker.checked_against_target(item)
         tally = tally_of(request.repository, item)
         counting = tally.counting
         rebases = item.rebases
-        found["revisions"] = [
+        details["revisions"] = [
             revision._asdict() | {"rebase": revision.number in rebases} for revision in item.revisions
         ]
         standing = item.standing_reviews
-        found["reviews"] = [
+        details["reviews"] = [
             {name: getattr(review, name) for name in ("author", "verdict", "commit", "created_ns")}
             | {"counts": review in counting, "outdated": review not in standing, "note": tally.note(review)}
             for review in item.reviews
         ]
-        found["checks"] = [check._asdict() for check in tracker.checks(item.head)]
-        found["open_threads"] = sum(thread.state == OPEN for thread in tracker.threads(item.number))
-        found["obstacles"] = await tracker.status(item)
-    return found
+        details["checks"] = [check._asdict() for check in tracker.checks(item.head)]
+        details["open_threads"] = sum(thread.state == OPEN for thread in tracker.threads(item.number))
+        details["obstacles"] = await tracker.status(item)
+    return details
 
 
 async def _list(request: _Request) -> None:
@@ -280,7 +282,7 @@ async def _threads(request: _Request) -> None:
     revision = request.revision()
     number = request.item().number
     state = request.optional("state", str)
-    threads = [one for one in request.tracker.threads(number) if state in (None, one.state)]
+    threads = [thread for thread in request.tracker.threads(number) if state in (None, thread.state)]
     comments = request.tracker.thread_comments(number)
     positions = await request.changes.positions_in_diff(threads, revision)
     for thread in threads:
@@ -359,7 +361,7 @@ async def _checks(request: _Request) -> list[dict[str, Any]]:
     if (check := request.optional("check", str)) is not None:
         texts = [request.get(name, "") for name in ("state", "url", "description")]
         await request.tracker.report(commit, request.author, check, *texts)
-    return [{"commit": commit, **one._asdict()} for one in request.tracker.checks(commit)]
+    return [{"commit": commit, **reported._asdict()} for reported in request.tracker.checks(commit)]
 
 
 async def _policy(request: _Request) -> dict[str, Any]:
@@ -377,11 +379,11 @@ async def _reflog(request: _Request) -> None:
     below = (b"",) if request.is_privileged else (HEADS, TAGS)
     limit = max(1, min(request.get("limit", 50), reflog.CHANGES_KEPT))
     for entry in await reflog.read(request.repository, refs, limit, below=below):
-        found = entry._asdict()
+        fields = entry._asdict()
         if not request.is_privileged:
-            found["token"] = ""
-        values = [None if value is None else printable_ref(value) for value in found.pop("change")]
-        await request.send_item(found | dict(zip(("ref", "old", "new"), values, strict=True)))
+            fields["token"] = ""
+        values = [None if value is None else printable_ref(value) for value in fields.pop("change")]
+        await request.send_item(fields | dict(zip(("ref", "old", "new"), values, strict=True)))
 
 
 async def _rollback(request: _Request) -> dict[str, str | None]:
@@ -394,10 +396,10 @@ async def _rollback(request: _Request) -> dict[str, str | None]:
 
 
 async def _waiting(request: _Request) -> None:
-    found = await request.forge.waiting.of(request.requester.who, request.requester.may_read)
-    for reason, some in found.items():
-        shown = some if request.is_privileged else some[:PAGE_ITEMS_MAX]
-        await request.send({"reason": reason, **one._asdict()} for one in shown)
+    by_reason = await request.forge.waiting.of(request.requester.who, request.requester.may_read)
+    for reason, entries in by_reason.items():
+        shown = entries if request.is_privileged else entries[:PAGE_ITEMS_MAX]
+        await request.send({"reason": reason, **entry._asdict()} for entry in shown)
 
 
 _Method = Callable[[_Request], Awaitable[Any]]

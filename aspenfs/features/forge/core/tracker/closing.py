@@ -40,11 +40,11 @@ _UNREADABLE: Final = (errors.InvalidArgument, errors.TooLarge)
 
 def named_issues(text: str, repository: str) -> list[int]:
     """Returns the numbers that a text names after a closing word, as `#3` or `team/app#3`."""
-    found: list[int] = []
+    numbers: list[int] = []
     for matched in _CLOSES.finditer(_REVERT.sub("", text[:TEXT_BYTES_MAX])) if "#" in text else ():
         named = re.findall(r"([\w./-]*)#([0-9]+)", matched[1])
-        found += [int(number) for place, number in named if place in ("", repository)]
-    return list(dict.fromkeys(found))[:NAMED_MAX]
+        numbers += [int(number) for place, number in named if place in ("", repository)]
+    return list(dict.fromkeys(numbers))[:NAMED_MAX]
 
 
 async def find_closed(issues: IssueStore, change: RefChange, merged: TrackerItem | None) -> dict[int, str]:
@@ -57,11 +57,14 @@ async def find_closed(issues: IssueStore, change: RefChange, merged: TrackerItem
     name, old, new = change
     assert old is not None
     assert new is not None
-    found: dict[int, str] = {}
+    closed_by: dict[int, str] = {}
     if not issues.counts(ISSUE)[OPEN]:
-        return found
+        return closed_by
     with suppress(*_UNREADABLE):
-        commits = {one: one for one in await commits_between(repository, old, new, SEARCHED_COMMITS_MAX)}
+        commits = {
+            identity: identity
+            for identity in await commits_between(repository, old, new, SEARCHED_COMMITS_MAX)
+        }
         if merged is not None and (head := merged.head.encode()) not in commits:
             squashed = await commits_between(repository, old, head, SEARCHED_COMMITS_MAX)
             commits = dict.fromkeys((*commits, head, *squashed), new) | commits
@@ -69,13 +72,16 @@ async def find_closed(issues: IssueStore, change: RefChange, merged: TrackerItem
         for identity, recorded in commits.items():
             commit = parse_commit(identity, await read_commit(repository, identity))
             patches = issues.marked(name, head_mark(identity.decode())) if has_patches else []
-            texts = [commit.message, *(f"{issues.item(one).title}\n{issues.body(one)}" for one in patches)]
+            texts = [
+                commit.message,
+                *(f"{issues.item(number).title}\n{issues.body(number)}" for number in patches),
+            ]
             for number in _open_issues(issues, texts):
-                if number not in found and not await _has_closed(issues, commit, number):
-                    found[number] = recorded.decode()
+                if number not in closed_by and not await _has_closed(issues, commit, number):
+                    closed_by[number] = recorded.decode()
                 await repository.chunks.yield_to_loop()
             await repository.chunks.yield_to_loop()
-    return found
+    return closed_by
 
 
 def _open_issues(issues: IssueStore, texts: list[str]) -> Iterator[int]:

@@ -61,8 +61,8 @@ def read_item(value: bytes) -> TrackerItem:
     if item.kind != PATCH:
         return item
     return item._replace(
-        revisions=tuple(PatchRevision(*one) for one in item.revisions),
-        reviews=tuple(Review(*one) for one in item.reviews),
+        revisions=tuple(PatchRevision(*fields) for fields in item.revisions),
+        reviews=tuple(Review(*fields) for fields in item.reviews),
     )
 
 
@@ -97,7 +97,7 @@ def index_keys(identity: bytes, item: TrackerItem) -> set[bytes]:
     """Returns the index keys by which listings and pushes find an issue or patch."""
     starts = [rows.LISTED + identity + bytes([listing_of(item.kind, item.state)])]
     if item.kind == PATCH and item.state == OPEN:
-        marks = [one for one in item.marks if not one.startswith((DRAFT_MARK, REVIEWERS_MARK))]
+        marks = [mark for mark in item.marks if not mark.startswith((DRAFT_MARK, REVIEWERS_MARK))]
         starts += [_mark_prefix(identity, item.ref, mark) for mark in (head_mark(item.head), *marks)]
     return {start + item.number.to_bytes(4) for start in starts}
 
@@ -130,8 +130,8 @@ class IssueStore:
             name = self.repository.settings.name
             raise errors.NotFound(f"{name} has no {kind} {number}: see {item.kind} {number}")
         updated_ns, comment_count, _ = ACTIVITY.unpack_from(self._value(rows.ACTIVITY, number))
-        if item.marks and (asked := item.requested_reviewers):
-            item = item.with_requested_reviewers(self.present_names(item, asked))
+        if item.marks and (requested := item.requested_reviewers):
+            item = item.with_requested_reviewers(self.present_names(item, requested))
         return item._replace(
             comment_count=comment_count, updated_ns=updated_ns, assignees=self.assignees(item)
         )
@@ -171,10 +171,10 @@ class IssueStore:
 
     def thread_comments(self, number: int) -> Mapping[int, list[ItemComment]]:
         """Returns a patch's comments by the number of their thread."""
-        found = defaultdict[int, list[ItemComment]](list)
+        by_thread = defaultdict[int, list[ItemComment]](list)
         for comment in self.comments(number):
-            found[comment.thread].append(comment)
-        return found
+            by_thread[comment.thread].append(comment)
+        return by_thread
 
     def thread_count(self, number: int) -> int:
         start = self.key(rows.THREAD, number)
@@ -194,7 +194,7 @@ class IssueStore:
     def comment_keys(self, number: int) -> list[bytes]:
         ids = comment_ids(self._value(rows.ACTIVITY, number))
         start = self.key(rows.COMMENT, number)
-        return [start + one for one in ids]
+        return [start + comment_id for comment_id in ids]
 
     def comment_key(self, number: int, comment_number: int) -> bytes:
         keys = self.comment_keys(number)
@@ -214,8 +214,8 @@ class IssueStore:
     def _events(self, number: int) -> list[tuple[int, ItemEvent]]:
         self._value(rows.ITEM, number)
         start = self.key(rows.EVENT, number)
-        found = self.store.range(start, prefix_end(start))
-        return [(record.create_revision, ItemEvent(*unpack(record.value))) for _, record in found]
+        event_rows = self.store.range(start, prefix_end(start))
+        return [(record.create_revision, ItemEvent(*unpack(record.value))) for _, record in event_rows]
 
     # --- many ---
 
@@ -228,13 +228,13 @@ class IssueStore:
         """Returns the highest item numbers below `before`, descending. `before` 0 and `state` None
         mean any.
         """
-        found: list[int] = []
+        numbers: list[int] = []
         last = (before if 0 < before < NUMBER_MAX else NUMBER_MAX).to_bytes(4)
-        for one in STATES if state is None else [check_choice("state", state, STATES)]:
-            start = rows.LISTED + self.repository.id + bytes([listing_of(kind, one)])
+        for listed_state in STATES if state is None else [check_choice("state", state, STATES)]:
+            start = rows.LISTED + self.repository.id + bytes([listing_of(kind, listed_state)])
             listed = self.store.range(start, start + last, limit=limit, keys_only=True, reverse=True)
-            found += [int.from_bytes(key[-4:]) for key, _ in listed]
-        return sorted(found, reverse=True)[:limit]
+            numbers += [int.from_bytes(key[-4:]) for key, _ in listed]
+        return sorted(numbers, reverse=True)[:limit]
 
     async def items(
         self,
@@ -252,7 +252,7 @@ class IssueStore:
 
         For the next page, pass the last item's number as `before`.
         """
-        found: list[TrackerItem] = []
+        page: list[TrackerItem] = []
         words = set(search.casefold().split())
         limit = max(1, min(limit, PAGE_ITEMS_MAX))
         while numbers := self.numbers(kind, state, before=before, limit=_STEP):
@@ -263,20 +263,20 @@ class IssueStore:
                     and author in ("", item.author)
                     and all(word in item.title.casefold() for word in words)
                 ):
-                    found.append(item)
-                    if len(found) == limit:
-                        return found
+                    page.append(item)
+                    if len(page) == limit:
+                        return page
             before = numbers[-1]
             await self.repository.chunks.yield_to_loop()
-        return found
+        return page
 
     def marked(self, ref: bytes, mark: str = "", limit: int = _STEP) -> list[int]:
         """Returns the numbers of a branch's open patches that have the lookup key `mark`, or of all if it is
         empty.
         """
         start = _mark_prefix(self.repository.id, ref, mark)
-        found = self.store.range(start, prefix_end(start), limit=limit, keys_only=True)
-        return [int.from_bytes(key[-4:]) for key, _ in found]
+        index_rows = self.store.range(start, prefix_end(start), limit=limit, keys_only=True)
+        return [int.from_bytes(key[-4:]) for key, _ in index_rows]
 
     def following(self, source: str) -> list[int]:
         """Returns the numbers of the open patches that follow the branch `source`."""
@@ -298,7 +298,7 @@ class IssueStore:
         """Returns the patch for another branch, without its approvals: they were given for another diff."""
         if branch == patch.source:
             raise errors.InvalidArgument(f"{branch} is the patch's own branch: choose another target")
-        objections = tuple(one for one in patch.reviews if one.verdict != APPROVE)
+        objections = tuple(review for review in patch.reviews if review.verdict != APPROVE)
         patch = patch._replace(branch=branch, reviews=objections)
         if patch.source:
             self.check_may_follow(plan, patch)
@@ -357,11 +357,11 @@ class IssueStore:
         if body is not None:
             operations.append(kv.put(self.key(rows.BODY, number), body.encode()))
         old, new = index_keys(identity, former) if former else set(), index_keys(identity, item)
-        operations += [kv.delete(one) for one in sorted(old - new)]
-        operations += [kv.put(one, b"") for one in sorted(new - old)]
+        operations += [kv.delete(index_key) for index_key in sorted(old - new)]
+        operations += [kv.put(index_key, b"") for index_key in sorted(new - old)]
         if former is None or former.state != item.state:
             moved = [(item, 1), *([(former, -1)] if former else [])]
-            edits = [kv.add(8 * listing_of(one.kind, one.state), by) for one, by in moved]
+            edits = [kv.add(8 * listing_of(version.kind, version.state), by) for version, by in moved]
             operations.append(kv.merge(rows.COUNTS + identity, *edits))
 
     def remove(self, plan: TxnBuilder, item: TrackerItem) -> None:

@@ -157,11 +157,11 @@ class TrackerItem(NamedTuple):
         return [revision for revision in self.revisions if revision.number not in rebases]
 
     def mark(self, kind: str) -> str:
-        return next((one.removeprefix(kind) for one in self.marks if one.startswith(kind)), "")
+        return next((mark.removeprefix(kind) for mark in self.marks if mark.startswith(kind)), "")
 
     def with_mark(self, kind: str, value: str) -> "TrackerItem":
         """Returns the patch with that mark replaced, or removed if `value` is empty."""
-        others = tuple(one for one in self.marks if not one.startswith(kind))
+        others = tuple(mark for mark in self.marks if not mark.startswith(kind))
         return self._replace(marks=(*others, kind + value) if value else others)
 
     def with_draft(self, is_draft: bool) -> "TrackerItem":
@@ -177,7 +177,9 @@ class TrackerItem(NamedTuple):
     @property
     def own_refs(self) -> dict[bytes, bytes]:
         """The refs below refs/patches/ that keep the patch's commits reachable, with their values."""
-        ends = {end: one.commit for one in self.revisions for end in (b"%d" % one.number, b"head")}
+        ends = {
+            end: revision.commit for revision in self.revisions for end in (b"%d" % revision.number, b"head")
+        }
         return {b"%b%d/%b" % (PATCHES, self.number, end): commit.encode() for end, commit in ends.items()}
 
 

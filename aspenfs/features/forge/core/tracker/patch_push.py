@@ -106,8 +106,8 @@ class _PatchUpdate:
         revision = PatchRevision(len(item.revisions) + 1, commit, base.decode(), self.author, self.now_ns)
         changes = _refs(item, revision)
         # A mark begins with its kind, and the newest one of each kind is kept.
-        kept = {mark.partition(" ")[0]: mark for mark in (*item.marks, *marks.values())}
-        self.item = item._replace(revisions=(*item.revisions, revision), marks=tuple(kept.values()))
+        by_kind = {mark.partition(" ")[0]: mark for mark in (*item.marks, *marks.values())}
+        self.item = item._replace(revisions=(*item.revisions, revision), marks=tuple(by_kind.values()))
         if not self.is_new:
             self.item = await note_rebase(repository, self.item)
             self.note("revised", **_revision_details(self.item))
@@ -239,14 +239,14 @@ class PatchPush:
         """Returns the lookup keys that tie this push to a patch, strongest first: topic, Change-Id, amended
         commit.
         """
-        found = {}
+        by_kind = {}
         author = self._who.name
         _, description = split_message(parse_commit(self._commit, content).message)
         if self._options["topic"]:
-            found["topic"] = f"{author} {self._options['topic']}"
+            by_kind["topic"] = f"{author} {self._options['topic']}"
         if ids := _CHANGE_ID.findall(description.rstrip().rpartition("\n\n")[2]):
-            found["change"] = ids[-1]
-        marks = {kind: f"{kind} {value}" for kind, value in found.items()}
+            by_kind["change"] = ids[-1]
+        marks = {kind: f"{kind} {value}" for kind, value in by_kind.items()}
         return marks | {"amended": self._amended_mark(content)}
 
     def _amended_mark(self, content: bytes) -> str:
@@ -289,10 +289,14 @@ class PatchPush:
         if self._repository.refs.get(ref) != self._commit:
             raise errors.Stale(f"the branch {self._source} has moved meanwhile: try again")
         plan.compares.append(unchanged(issues.store, rows.REF + self._repository.id + ref))
-        found = [one for one in map(issues.item, issues.following(self._source)) if one.ref == self._ref]
+        candidates = [
+            patch for patch in map(issues.item, issues.following(self._source)) if patch.ref == self._ref
+        ]
         same = map(issues.item, issues.marked(self._ref, head_mark(self._commit.decode())))
-        found += [one for one in same if self._who.was(one.author, one.created_ns) and not one.source]
-        return found[0] if found else None
+        candidates += [
+            patch for patch in same if self._who.was(patch.author, patch.created_ns) and not patch.source
+        ]
+        return candidates[0] if candidates else None
 
     def _named(self, number: str) -> TrackerItem:
         if not re.fullmatch(r"[0-9]{1,10}", number):

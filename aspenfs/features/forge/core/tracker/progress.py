@@ -48,7 +48,7 @@ def progress_of(repository: Repository, patch: TrackerItem) -> PatchProgress:
     rules = rules_of(repository, settings, patch.ref) if patch.state == OPEN else []
     results = read_checks(repository, patch.head)
     states = {name: "pending" for rule in rules for name in rule.checks}
-    states |= {one.name: "failure" if one.state == "error" else one.state for one in results}
+    states |= {check.name: "failure" if check.state == "error" else check.state for check in results}
     checks = next((state for state in ("failure", "pending", SUCCESS) if state in states.values()), "")
 
     tally = tally_of(repository, patch)

@@ -32,7 +32,7 @@ def stack_warnings(issues: IssueStore, merged: TrackerItem) -> list[str]:
 def stacked_on(issues: IssueStore, base: TrackerItem) -> list[TrackerItem]:
     """Returns the open patches that get the target of `base` when its merged branch is deleted."""
     patches = map(issues.item, aiming_at_source(issues, base))
-    return [one for one in patches if _may_move(issues, one, base.branch)]
+    return [patch for patch in patches if _may_move(issues, patch, base.branch)]
 
 
 async def follow_deletion(issues: IssueStore, deletion: RefChange, who: Principal, now_ns: int) -> None:
@@ -41,10 +41,10 @@ async def follow_deletion(issues: IssueStore, deletion: RefChange, who: Principa
     while issues.marked(deletion.name, limit=1) and (
         page := await issues.items(PATCH, MERGED, before=before)
     ):
-        for one in page:
-            is_tip = (one.source_ref, one.head.encode()) == (deletion.name, deletion.old)
-            if is_tip and issues.repository.refs.get(one.ref):
-                return await retarget_stacked(issues, one, who, now_ns)
+        for merged in page:
+            is_tip = (merged.source_ref, merged.head.encode()) == (deletion.name, deletion.old)
+            if is_tip and issues.repository.refs.get(merged.ref):
+                return await retarget_stacked(issues, merged, who, now_ns)
         before = page[-1].number
         await issues.repository.chunks.yield_to_loop()
 
@@ -59,7 +59,7 @@ def _may_move(issues: IssueStore, patch: TrackerItem, branch: str) -> bool:
 async def retarget_stacked(issues: IssueStore, merged: TrackerItem, who: Principal, now_ns: int) -> None:
     """Retargets each of `stacked_on` in a transaction of its own. It needs `levels.DRAFTS`."""
     event = ItemEvent("retargeted", who.name, now_ns, {"old": merged.source, "new": merged.branch})
-    for number in [one.number for one in stacked_on(issues, merged)]:
+    for number in [stacked.number for stacked in stacked_on(issues, merged)]:
         await issues.store.require_level(levels.DRAFTS)
         retry = retry_of("a patch")
         while retry.attempt():

@@ -60,16 +60,16 @@ async def answer(visit: Visit, visitor: Visitor) -> WebPage | Response:
     if action not in _FORMS:
         raise errors.InvalidArgument("this page has no such form: reload it")
     place, names = _FORMS[action]
-    given: dict[str, Any] = {name: form.get(name, "") for name in names}
+    params: dict[str, Any] = {name: form.get(name, "") for name in names}
     if "PRIVATE" in form.get("key", "").upper():
         del form["key"]  # a refused form shows its input again
     if action == "create-token":
-        given[form.get("scope", "")] = words_in(form.get("repositories", ""))
+        params[form.get("scope", "")] = words_in(form.get("repositories", ""))
     try:
         if action == "change-password":
-            await accounts.CHANGE_PASSWORD(requester, given)
+            await accounts.CHANGE_PASSWORD(requester, params)
             return redirect("/account?changed=password")
-        result = await accounts.METHODS[f"account.{action}"](requester, given)
+        result = await accounts.METHODS[f"account.{action}"](requester, params)
     except REFUSALS as error:
         return (await _page(visit, requester)).refused(error)
     if action != "create-token":
@@ -86,7 +86,7 @@ async def _page(visit: Visit, requester: Requester, new_token: str = "") -> WebP
     ttls_s = {account["default_ttl_s"], account["max_ttl_s"]}
     ttls_s |= {ttl_s for ttl_s in _TTLS_S if ttl_s < account["max_ttl_s"]}
     held = await accounts.sessions(requester, {}) if "tokens" in account["may_change"] else []
-    sessions = [one for one in held if one["kind"] != "personal-token"]
+    sessions = [session for session in held if session["kind"] != "personal-token"]
     values = {"account": account, "new_token": new_token, "ttls_s": sorted(ttls_s), **visit.paged(sessions)}
     values["devices"] = await requester.service.secrets.opened().logins.sign_ins.devices(values["rows"])
     address = await requester.service.secrets.login_address(visit.origin)

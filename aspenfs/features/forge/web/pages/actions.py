@@ -54,9 +54,9 @@ async def _send(
     changes = place.changes
     fragment = ""
     anchors = {
-        one.field: await changes.anchor(changes.shown_revision(item, one.revision), one.position)
-        for one in unsent.line_comments(form)
-        if only in ("", one.field)
+        draft.field: await changes.anchor(changes.shown_revision(item, draft.revision), draft.position)
+        for draft in unsent.line_comments(form)
+        if only in ("", draft.field)
     }
     threads = {field: thread for field, thread in unsent.replies(form).items() if only in ("", field)}
     for field in (*anchors, *threads):

@@ -23,16 +23,18 @@ def partners(removed: Sequence[str], added: Sequence[str]) -> list[tuple[int, in
         return [(old, new) for new, old in partners(added, removed)]
     if len(removed) in (0, len(added)):
         return [(at, at) for at in range(len(removed))]
-    found = []
+    pairs = []
     first = 0
     others = [set(_words(line)) for line in added]
     for at, line in enumerate(removed):
         words = set(_words(line))
         spare = min(len(added) - first - (len(removed) - at), _SKIPPED_MAX)
-        scores = [len(words & one) / (len(words | one) or 1) for one in others[first : first + spare + 1]]
+        scores = [
+            len(words & other) / (len(words | other) or 1) for other in others[first : first + spare + 1]
+        ]
         first += scores.index(max(scores)) + 1
-        found.append((at, first - 1))
-    return found
+        pairs.append((at, first - 1))
+    return pairs
 
 
 def marked(old: str, new: str) -> tuple[Markup, Markup]:
@@ -73,5 +75,5 @@ def _wrapped(line: str, kept: set[int], tag: str) -> Markup:
         is_word = piece[0] != "<"
         pieces.append((is_word and count not in kept, piece))
         count += is_word
-    runs = ((key, "".join(piece for _, piece in run)) for key, run in groupby(pieces, lambda one: one[0]))
+    runs = ((key, "".join(piece for _, piece in run)) for key, run in groupby(pieces, lambda pair: pair[0]))
     return Markup("".join(f"<{tag}>{html}</{tag}>" if is_changed else html for is_changed, html in runs))

@@ -27,34 +27,34 @@ async def log(place: RepositoryVisit) -> WebPage:
         return unborn
     at = await place.position()
     page = place.visit.page_number
-    found = await place.history.log(at.commit, ROWS + 1, skip=(page - 1) * ROWS, path=at.path)
-    shown = [summary(one) for one in found[:ROWS]]
+    commits = await place.history.log(at.commit, ROWS + 1, skip=(page - 1) * ROWS, path=at.path)
+    shown = [summary(logged) for logged in commits[:ROWS]]
     return place.page(
         "log.html",
         "log",
         commits=shown,
         page=page,
-        has_more=len(found) > ROWS,
+        has_more=len(commits) > ROWS,
         **await location_values(place, at),
     )
 
 
 async def commit(place: RepositoryVisit) -> WebPage | Response:
-    found = await place.history.resolve(place.rest)
+    shown = await place.history.resolve(place.rest)
     if "raw" in place.visit.query:
-        return await raw_diff(place, None, found.id)
-    tags = (await tags_of(place.repository, found.id))[:ROWS]
+        return await raw_diff(place, None, shown.id)
+    tags = (await tags_of(place.repository, shown.id))[:ROWS]
     return place.page(
         "commit.html",
         "log",
         tags=[(name[len(TAGS) :], place.revision_of(name), await _annotation(place, name)) for name in tags],
-        commit=summary(found),
-        body=found.message[:TEXT_BYTES_MAX].strip().partition("\n")[2].strip("\n"),
-        author=found.author._asdict(),
-        committer=found.committer._asdict(),
-        parents=[parent.decode() for parent in found.parents[:ROWS]],
-        checks=[check._asdict() for check in place.tracker.checks(found.id.decode())],
-        diff=await diff(place, None, found.id),
+        commit=summary(shown),
+        body=shown.message[:TEXT_BYTES_MAX].strip().partition("\n")[2].strip("\n"),
+        author=shown.author._asdict(),
+        committer=shown.committer._asdict(),
+        parents=[parent.decode() for parent in shown.parents[:ROWS]],
+        checks=[check._asdict() for check in place.tracker.checks(shown.id.decode())],
+        diff=await diff(place, None, shown.id),
     )
 
 
@@ -86,11 +86,11 @@ async def between(place: RepositoryVisit, old: bytes, new: bytes) -> dict[str, A
     if listed.code:
         raise errors.Unavailable(f"git rev-list failed: {listed.stderr.strip()[:200]!r}")
     identities = listed.stdout.split()
-    found = []
+    summaries = []
     for identity in identities[:RANGE_COMMITS_MAX]:
-        found.append(summary(await place.history.commit(identity)))
+        summaries.append(summary(await place.history.commit(identity)))
         await trio.lowlevel.checkpoint()
-    return {"commits": found, "is_cut": len(identities) > len(found)}
+    return {"commits": summaries, "is_cut": len(identities) > len(summaries)}
 
 
 async def diff(
@@ -148,8 +148,8 @@ async def raw_diff(
 async def _annotation(place: RepositoryVisit, ref: bytes) -> dict[str, Any] | None:
     """Returns the template values for the message of an annotated tag, or None for any other ref."""
     with suppress(errors.NotFound, errors.TooLarge):
-        if ref.startswith(TAGS) and (found := await place.history.tag_message(place.history.ref(ref) or b"")):
-            return {"tagger": found[0].name[:250], "time_s": found[0].time_s, "message": found[1]}
+        if ref.startswith(TAGS) and (tag := await place.history.tag_message(place.history.ref(ref) or b"")):
+            return {"tagger": tag[0].name[:250], "time_s": tag[0].time_s, "message": tag[1]}
     return None
 
 
@@ -165,12 +165,12 @@ async def refs(prefix: bytes, place: RepositoryVisit) -> WebPage:
         names = [name for name in names if wanted in name[len(prefix) :].lower()]
     if default in names:
         names.insert(0, names.pop(names.index(default)))
-    found = []
+    ref_rows = []
     for name in names[(page - 1) * ROWS : page * ROWS]:
         tip = None
         with suppress(errors.NotFound, errors.TooLarge):  # a tag may name any object
             tip = summary(await place.history.resolve(name))
-        found.append((name[len(prefix) :], place.revision_of(name), tip, await _annotation(place, name)))
+        ref_rows.append((name[len(prefix) :], place.revision_of(name), tip, await _annotation(place, name)))
         await trio.lowlevel.checkpoint()
     tab = "branches" if prefix == HEADS else "tags"
-    return place.page("refs.html", tab, found=found, page=page, has_more=len(names) > page * ROWS)
+    return place.page("refs.html", tab, found=ref_rows, page=page, has_more=len(names) > page * ROWS)

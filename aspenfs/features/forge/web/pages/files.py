@@ -79,12 +79,13 @@ async def tree(place: RepositoryVisit) -> WebPage:
     entries = await place.history.entries(entry.id)
     page = place.visit.page_number
     shown = sorted(
-        islice(entries.values(), (page - 1) * ENTRIES, page * ENTRIES), key=lambda one: not one.is_directory
+        islice(entries.values(), (page - 1) * ENTRIES, page * ENTRIES),
+        key=lambda child: not child.is_directory,
     )
     return place.page(
         "directory.html",
         "code",
-        entries=[(one.name, _kind(one), one.id.decode()) for one in shown],
+        entries=[(child.name, _kind(child), child.id.decode()) for child in shown],
         last=await _last_commits(place, at, shown),
         modules=await submodules.addresses(place, at.commit, at.path, shown),
         page=page,
@@ -111,14 +112,14 @@ async def _last_commits(
     """Returns the last commit of each entry: None if it is too far back, and no item while it is unknown."""
     names = [entry.name for entry in entries]
     finder = place.visitor.service.host.last_commits
-    found = await finder.of(place.repository, place.git, at.commit, at.path, names)
+    last_ids = await finder.of(place.repository, place.git, at.commit, at.path, names)
     commits = {}
-    for count, identity in enumerate(set(filter(None, map(found.get, names)))):
+    for count, identity in enumerate(set(filter(None, map(last_ids.get, names)))):
         with suppress(errors.TooLarge):
             commits[identity] = summary(await place.history.commit(identity))
         if count & 7 == 7:
             await trio.lowlevel.checkpoint()
-    return {name: commits.get(found[name]) for name in names if name in found}
+    return {name: commits.get(last_ids[name]) for name in names if name in last_ids}
 
 
 async def _readme(

@@ -92,7 +92,7 @@ class RepositoryVisit:
         if self.rest or self.history.ref(b"HEAD"):
             return None
         has_branches = any(self.repository.refs.below(HEADS))
-        formats = [one.title for one in self.repository.accepted_formats]
+        formats = [accepted.title for accepted in self.repository.accepted_formats]
         return self.page("unborn.html", tab, has_branches=has_branches, formats=formats)
 
     def page(self, template: str, tab: str, **values: Any) -> WebPage:
@@ -124,18 +124,18 @@ def badges(repository: Repository) -> dict[str, str]:
     settings = repository.settings
     mirror = mirrors.find(repository)
     if ANONYMOUS in settings.readers:
-        found = {"Public": "Anybody may read it, without signing in."}
+        words = {"Public": "Anybody may read it, without signing in."}
     elif any("*" in getattr(settings, role) for role in ROLES):
-        found = {
+        words = {
             "Internal": "Every user of the hosts may read it, and every token whose policies allow that."
         }
     else:
-        found = {"Private": "Only people with a role in it may read it."}
+        words = {"Private": "Only people with a role in it may read it."}
     if settings.kind != GIT:
-        found["Pijul"] = "Use it with pijul, not with git."
+        words["Pijul"] = "Use it with pijul, not with git."
     if mirror and not mirror.push:
-        found["Mirror"] = "Its branches and tags follow another repository: push there."
-    return found
+        words["Mirror"] = "Its branches and tags follow another repository: push there."
+    return words
 
 
 def summary(commit: Commit) -> dict[str, Any]:

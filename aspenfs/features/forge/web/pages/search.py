@@ -40,15 +40,15 @@ async def search(place: RepositoryVisit) -> WebPage:
 
 async def _grep(place: RepositoryVisit, at: CommitPath, text: str) -> dict[str, Any]:
     """Returns git's output, and `cut`: why it is incomplete ("size" or "time"), or empty."""
-    kept = bytearray()
+    output = bytearray()
     lines = 0
     cut = "size"
 
     async def keep(data: bytes) -> None:
         nonlocal lines
-        kept.extend(data)
+        output.extend(data)
         lines += data.count(b"\n")
-        if lines > FOUND_LINES_MAX or len(kept) > FOUND_BYTES_MAX:
+        if lines > FOUND_LINES_MAX or len(output) > FOUND_BYTES_MAX:
             raise _Enough
 
     case = [] if place.visit.query.get("case") else ["--ignore-case"]
@@ -64,8 +64,8 @@ async def _grep(place: RepositoryVisit, at: CommitPath, text: str) -> dict[str, 
             cut = ""
     except errors.Busy:
         cut = "time"
-    found = {"output": bytes(kept), "cut": cut, "lines_max": FOUND_LINES_MAX, "time_s": SEARCH_S}
-    return found if cut == "time" else _results.keep(key, found, len(kept) + len(at.path) + 1000)
+    values = {"output": bytes(output), "cut": cut, "lines_max": FOUND_LINES_MAX, "time_s": SEARCH_S}
+    return values if cut == "time" else _results.keep(key, values, len(output) + len(at.path) + 1000)
 
 
 async def find(place: RepositoryVisit) -> WebPage:
@@ -75,7 +75,7 @@ async def find(place: RepositoryVisit) -> WebPage:
     at = await place.position()
     words = place.visit.query.get("q", "")[:TEXT_CHARS_MAX].casefold().split()
     await place.history.entry(at.commit, at.path)
-    found = list[bytes]()
+    matching = list[bytes]()
     unread = b""
     is_cut = True
 
@@ -85,8 +85,8 @@ async def find(place: RepositoryVisit) -> WebPage:
         for path in paths:
             text = path.decode(errors="replace").casefold()
             if all(word in text for word in words):
-                found.append(path)
-        if len(found) > FOUND_LINES_MAX or sum(map(len, (unread, *found))) > FOUND_BYTES_MAX:
+                matching.append(path)
+        if len(matching) > FOUND_LINES_MAX or sum(map(len, (unread, *matching))) > FOUND_BYTES_MAX:
             raise _Enough
 
     arguments: list[str | bytes] = ["ls-tree", "-r", "-z", "--name-only", at.commit.id, "--", at.path or b"."]
@@ -96,4 +96,4 @@ async def find(place: RepositoryVisit) -> WebPage:
             raise errors.Unavailable(f"git ls-tree failed: {stderr.strip()[:200]!r}")
         is_cut = False
     values = await location_values(place, at)
-    return place.page("find.html", "code", found=found[:FOUND_LINES_MAX], is_cut=is_cut, **values)
+    return place.page("find.html", "code", found=matching[:FOUND_LINES_MAX], is_cut=is_cut, **values)

@@ -105,7 +105,7 @@ async def _identify(service: ForgeService, visit: Visit) -> authentication.Visit
 
 
 async def _answer(service: ForgeService, visit: Visit) -> WebPage | Response:
-    given, _, below = visit.path.partition(b"/")[2].partition(b"/-/")
+    raw_name, _, below = visit.path.partition(b"/")[2].partition(b"/-/")
     is_download = below.startswith((b"raw/", b"archive/"))
     if is_download and not visit.token:  # without a session, it takes the same credentials as a clone
         visitor = await authentication.identify_by_headers(service, visit.peer, visit.request.headers)
@@ -113,13 +113,13 @@ async def _answer(service: ForgeService, visit: Visit) -> WebPage | Response:
         visitor = await _identify(service, visit)
     if visit.path == b"forge/-/new":
         return await settings.new_repository(visit, visitor)
-    if not given:
+    if not raw_name:
         return await _repositories(visit, visitor, "")
     if visit.query.get("go-get") == "1" and not below:
-        return _go_import(visit, visitor, given.decode(errors="replace"))
+        return _go_import(visit, visitor, raw_name.decode(errors="replace"))
     page, _, rest = below.partition(b"/")
     try:
-        name = check_repository(given.decode(errors="replace"))
+        name = check_repository(raw_name.decode(errors="replace"))
         handler = _PAGES[page]
     except (errors.InvalidArgument, KeyError):
         raise no_page() from None
@@ -183,7 +183,7 @@ async def _repositories(visit: Visit, visitor: authentication.Visitor, folder: s
     words = visit.query.get("q", "").casefold().split()
     page = visit.page_number
     is_known = False
-    found = []
+    listed = []
     for name in forge.names(folder):
         with suppress(errors.NotFound, errors.Stale):  # deleted meanwhile
             repository = forge.find(name)
@@ -191,11 +191,11 @@ async def _repositories(visit: Visit, visitor: authentication.Visitor, folder: s
                 is_known, description = True, repository.settings.description
                 text = f"{name} {description}".casefold()
                 if all(word in text for word in words):
-                    found.append((name, description, badges(repository)))
-        if len(found) > page * ROWS:
+                    listed.append((name, description, badges(repository)))
+        if len(listed) > page * ROWS:
             break
         await trio.lowlevel.checkpoint()
-    shown = found[(page - 1) * ROWS : page * ROWS]
-    has_more = len(found) > page * ROWS
+    shown = listed[(page - 1) * ROWS : page * ROWS]
+    has_more = len(listed) > page * ROWS
     values = {"folder": folder, "is_known": is_known, "found": shown, "page": page, "has_more": has_more}
     return WebPage("repositories.html", values | {"may_create": bool(visitor.folders())})

@@ -33,16 +33,16 @@ async def new_repository(visit: Visit, visitor: Visitor) -> WebPage | Response:
     page = WebPage("new_repository.html", {"folders": visitor.folders()})
     if not visit.is_post:
         return page
-    given = {
+    params = {
         "name": form.get("folder", "") + form.get("name", "").strip(),
         "description": form.get("description", ""),
         "readers": words_in(form.get("readers", "")),
     }
     try:
-        made = await METHODS["forge.create"](requester, given)
+        created = await METHODS["forge.create"](requester, params)
     except REFUSALS as error:
         return page.refused(error)
-    return redirect(f"/forge/{quote(made['name'])}")
+    return redirect(f"/forge/{quote(created['name'])}")
 
 
 async def answer(place: RepositoryVisit) -> WebPage | Response:
@@ -89,33 +89,33 @@ async def _perform(place: RepositoryVisit, requester: Requester, form: Mapping[s
     """Carries out a form, and returns the page that shows the result, or its address."""
     settings = place.repository.settings
     action = form.get("action", "")
-    given: dict[str, Any] = {"name": settings.name}
+    params: dict[str, Any] = {"name": settings.name}
     match action:
         case "general":
-            given["description"], branch = form.get("description", ""), form.get("branch", "").strip()
+            params["description"], branch = form.get("description", ""), form.get("branch", "").strip()
             if branch != printable_ref(place.default_ref.removeprefix(HEADS)):
-                given["branch"] = branch
-            await METHODS["forge.set"](requester, given)
+                params["branch"] = branch
+            await METHODS["forge.set"](requester, params)
         case "access" | "rule" | "remove-rule":
             if form.get("edition") != _edition(settings):
                 raise errors.Stale("somebody has changed the policy meanwhile: check it, and try again")
             wanted = change_settings(settings, _policy_change(settings, form))
-            given |= {"text": policy_file.render(wanted), "expected": policy_file.render(settings)}
-            await METHODS["forge.policy"](requester, given)
+            params |= {"text": policy_file.render(wanted), "expected": policy_file.render(settings)}
+            await METHODS["forge.policy"](requester, params)
             removed = [rule for rule in settings.rules if rule not in wanted.rules]
             if action == "remove-rule" and removed:
                 return _page(place, removed[0])
             return f"{place.base}/settings#{'access' if action == 'access' else 'rules'}"
         case "rename":
             new_name = check_repository(form.get("new_name", "").strip())
-            if result := await METHODS["forge.rename"](requester, given | {"new_name": new_name}):
+            if result := await METHODS["forge.rename"](requester, params | {"new_name": new_name}):
                 renamed = RepositoryVisit(place.visit, place.visitor, place.repository, b"")
                 return renamed.page("renamed.html", "settings", left=result["warnings"])
             return f"/forge/{quote(new_name)}"
         case "delete":
             if form.get("confirmation", "").strip() != settings.name:
                 raise errors.InvalidArgument(f"to delete the repository, type its name: {settings.name}")
-            await METHODS["forge.delete"](requester, given)
+            await METHODS["forge.delete"](requester, params)
             return "/forge"
         case _:
             raise errors.InvalidArgument("this page has no such form: reload it")

@@ -27,13 +27,13 @@ async def addresses(
     """Returns an address by name for those of a directory's `entries` that are submodules with a page."""
     modules = [entry for entry in entries if entry.is_submodule]
     urls = await _urls(place, commit) if modules else {}
-    found = {}
+    by_name = {}
     for entry in modules:
         url = urls.get(posixpath.join(folder, entry.name), "").rstrip("/").removesuffix(".git")
         if address := await _local(place, url, entry.id) or _foreign(url):
-            found[entry.name] = address
+            by_name[entry.name] = address
         await trio.lowlevel.checkpoint()
-    return found
+    return by_name
 
 
 async def _urls(place: RepositoryVisit, commit: Commit) -> dict[bytes, str]:

@@ -30,16 +30,16 @@ class LineComment(NamedTuple):
 
 
 def line_comments(form: Mapping[str, str]) -> list[LineComment]:
-    found = filter(None, map(_LINE.fullmatch, typed(form)))
+    fields = filter(None, map(_LINE.fullmatch, typed(form)))
     return [
-        LineComment(one[0], int(one[1]), LinePosition(bytes.fromhex(one[4]), one[2], int(one[3])))
-        for one in found
+        LineComment(field[0], int(field[1]), LinePosition(bytes.fromhex(field[4]), field[2], int(field[3])))
+        for field in fields
     ]
 
 
 def replies(form: Mapping[str, str]) -> dict[str, int]:
     """Returns the thread of each reply, by its field."""
-    return {one[0]: int(one[1]) for one in map(_REPLY.fullmatch, typed(form)) if one}
+    return {field[0]: int(field[1]) for field in map(_REPLY.fullmatch, typed(form)) if field}
 
 
 def typed(form: Mapping[str, str]) -> list[str]:

@@ -12,6 +12,6 @@ SHOWN_MAX: Final = 200  # of each group
 async def page(visitor: Visitor) -> WebPage:
     if visitor.is_anonymous:
         raise errors.AccessDenied("sign in to see what waits for you")
-    found = await visitor.service.forge.waiting.of(visitor.who, visitor.may_read)
-    groups = {group: (some[:SHOWN_MAX], len(some)) for group, some in found.items()}
+    by_group = await visitor.service.forge.waiting.of(visitor.who, visitor.may_read)
+    groups = {group: (entries[:SHOWN_MAX], len(entries)) for group, entries in by_group.items()}
     return WebPage("waiting.html", {"groups": groups})
