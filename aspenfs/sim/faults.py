@@ -1,5 +1,4 @@
-"""Injects faults and membership changes into a simulated cluster, restarts crashed nodes, and finally heals
-it.
+"""Injects faults and membership changes into a simulated cluster, restarts crashed nodes, and heals it.
 
 The mechanics of the faults are in `machine.py`, `network.py` and `disk.py`.
 
@@ -46,22 +45,24 @@ KINDS: Final = (
 )  # fmt: skip
 UPGRADE: Final = "upgrade"  # beside these: some machines begin with an older release, and are upgraded
 _MACHINES_MAX: Final = 12  # ever made in a run
+_AMPLE_BYTES: Final = 1 << 40  # the capacity of a disk that is not full
 
 
 @dataclass(frozen=True, slots=True)
 class FaultMix:
-    """The kinds of fault that are enabled in a run, and the mean time between faults in ns of
-    virtual time.
-    """
+    """Which faults a run has, and how often."""
 
     kinds: tuple[str, ...] = ()
-    gap_ns: int = SECOND
+    gap_ns: int = SECOND  # the mean virtual time between two faults
     voters_min: int = 1
 
 
 class FaultInjector:
-    """Injects faults until `heal` is called, except those numbered in `left_out`. `done` lists (number,
-    description).
+    """Injects faults until `heal` is called, except those whose numbers are in `left_out`.
+
+    The kind "crash" is the method `_crash`, and so on. Each such method gets the fault's random stream, and
+    returns a description of the fault, or "" if it was not possible just then. `done` lists the number and
+    the description of each fault that has happened.
     """
 
     def __init__(
@@ -81,7 +82,7 @@ class FaultInjector:
         self._healed = False
         self.done: list[tuple[int, str]] = []
         self._releases: SimReleases | None = None
-        cluster.went_down = self._bring_back
+        cluster.went_down = self._restart_later
 
     def start(self) -> None:
         is_mixed = UPGRADE in self.swarm.kinds
@@ -89,9 +90,9 @@ class FaultInjector:
         for machine in list(self.cluster.machines.values()):
             self.cluster.start(machine.node)
         if self.swarm.kinds:
-            self._plan()
+            self._schedule_next()
 
-    def _plan(self) -> None:
+    def _schedule_next(self) -> None:
         self._number += 1
         number = self._number
         rng = self._streams.stream(str(number))
@@ -104,11 +105,11 @@ class FaultInjector:
             return
         if number not in self._left_out:
             act: Callable[[random.Random], str] = getattr(self, f"_{kind}")
-            words = act(rng)
-            if words:
-                self.done.append((number, f"{kind}: {words}"))
-                self.cluster.trace(f"fault {number} {kind}: {words}")
-        self._plan()
+            description = act(rng)
+            if description:
+                self.done.append((number, f"{kind}: {description}"))
+                self.cluster.trace(f"fault {number} {kind}: {description}")
+        self._schedule_next()
 
     def heal(self) -> None:
         """Ends all faults, upgrades old releases, and restarts every machine that was not destroyed."""
@@ -119,7 +120,7 @@ class FaultInjector:
         cluster.network.quality = replace(cluster.settings.quality, drop=0.0, duplicate=0.0, hold=0.0)
         for machine in list(cluster.machines.values()):
             machine.disk.heal()
-            machine.disk.capacity_bytes = 1 << 40
+            machine.disk.capacity_bytes = _AMPLE_BYTES
             machine.stall_until_ns = 0
             machine.crash_in = None
             if machine.knows_level < levels.KNOWN and self._releases is not None:
@@ -131,7 +132,7 @@ class FaultInjector:
 
     # --- choosing targets ---
 
-    def _bring_back(self, machine: SimMachine) -> None:
+    def _restart_later(self, machine: SimMachine) -> None:
         """Schedules the restart of a machine that went down, as a service manager would."""
         delay = 10 * MS if self._healed else int(log_uniform(self._restarts, 20 * MS, 5 * SECOND))
         self.cluster.scheduler.after(delay, lambda: self.cluster.start(machine.node), "restart")
@@ -144,24 +145,20 @@ class FaultInjector:
         up = self.cluster.processes()
         return rng.choice(up) if up else None
 
-    def _bearable(self, configuration: Configuration, without: Iterable[int] = ()) -> bool:
-        """Returns whether a majority of the voters would have intact disks after losing the nodes
-        `without`.
-        """
+    def _has_intact_majority(self, configuration: Configuration, without: Iterable[int] = ()) -> bool:
+        """Whether a majority of the voters would still have intact disks if the nodes `without` were lost."""
         machines = self.cluster.machines.items()
-        there = {node for node, machine in machines if not machine.gone and not machine.flipped}
-        return majority(configuration, there - set(without))
+        intact = {node for node, machine in machines if not machine.gone and not machine.flipped}
+        return majority(configuration, intact - set(without))
 
     def _may_lose(self, node: int) -> bool:
-        """Returns whether the disk of `node` may be destroyed: not if a majority or a pending membership
-        change needs it.
-        """
+        """Whether the disk of `node` may be destroyed: no majority and no membership change needs it."""
         leader = self.cluster.leader()
-        if leader is None or leader.raft.as_leader().change_pending or not self._settled():
+        if leader is None or leader.raft.as_leader().change_pending or not self._is_configuration_durable():
             return False
-        return self._bearable(self.cluster.newest_configuration(), [node])
+        return self._has_intact_majority(self.cluster.newest_configuration(), [node])
 
-    def _settled(self) -> bool:
+    def _is_configuration_durable(self) -> bool:
         """Returns whether a majority of the newest configuration has that configuration in its durable state.
 
         Until then a removed node may be needed for one more election, since the others may still count it as
@@ -169,16 +166,18 @@ class FaultInjector:
         """
         invariants = self.cluster.invariants
         newest = max(invariants.configurations)
-        know = [node for node, record in invariants.nodes.items() if record.state_durable >= newest]
-        return majority(self.cluster.newest_configuration(), know)
+        informed = [node for node, record in invariants.nodes.items() if record.state_durable >= newest]
+        return majority(self.cluster.newest_configuration(), informed)
 
-    def _later(self, rng: random.Random, low_ns: int, high_ns: int, act: Callable[[], object]) -> int:
+    def _end_later(self, rng: random.Random, low_ns: int, high_ns: int, act: Callable[[], object]) -> int:
         """Schedules `act` after a log-uniform random delay. Returns the delay in ms."""
         delay = int(log_uniform(rng, low_ns, high_ns))
         self.cluster.scheduler.after(delay, act, "fault ends")
         return delay // MS
 
     # --- processes and machines ---
+
+    # With `power`, the machine loses its power and its unsynced writes. Otherwise only the process is killed.
 
     def _crash(self, rng: random.Random) -> str:
         process = self._some_process(rng)
@@ -206,12 +205,15 @@ class FaultInjector:
             return ""
         machine = process.machine
         machine.power = power
-        (machine.disk.crash_at if power else machine.disk.kill_at)(machine.disk.operations + operation)
+        end_at = machine.disk.crash_at if power else machine.disk.kill_at
+        end_at(machine.disk.operations + operation)
         return f"node {process.node} in disk operation {operation} power={power}"
 
     def _crash_in_deletion(self, rng: random.Random) -> str:
-        """Waits until a node has an unfinished deletion of a snapshot, mostly one that has made a step, and
-        crashes it within its next few effects.
+        """Crashes a node while it is deleting a snapshot.
+
+        It waits until the node has an unfinished deletion, mostly one that has made a step, and crashes the
+        node within its next few effects.
         """
         process = self._some_process(rng)
         power = rng.random() < 0.5
@@ -244,7 +246,8 @@ class FaultInjector:
         if process is None or process.paused:
             return ""
         process.pause()
-        return f"node {process.node} for {self._later(rng, 20 * MS, 5 * SECOND, process.resume)} ms"
+        lasts_ms = self._end_later(rng, 20 * MS, 5 * SECOND, process.resume)
+        return f"node {process.node} for {lasts_ms} ms"
 
     # --- network ---
 
@@ -267,13 +270,11 @@ class FaultInjector:
         shape = rng.choice(sorted(shapes))
         links = shapes[shape]
         self.cluster.network.block(links)
-        lasts = self._later(rng, 100 * MS, 8 * SECOND, lambda: self.cluster.network.unblock(links))
-        return f"{shape} of {nodes} around {center} for {lasts} ms"
+        lasts_ms = self._end_later(rng, 100 * MS, 8 * SECOND, lambda: self.cluster.network.unblock(links))
+        return f"{shape} of {nodes} around {center} for {lasts_ms} ms"
 
     def _strand(self, rng: random.Random) -> str:
-        """Partitions the leader and one holder of a read lease from the rest, a case that `_partition` rarely
-        produces.
-        """
+        """Cuts the leader and one holder of a read lease off from the rest, as `_partition` seldom does."""
         leader = self.cluster.leader()
         holders = [
             process.node for process in self.cluster.processes() if process.replica.reads.has_read_lease()
@@ -283,23 +284,24 @@ class FaultInjector:
         pair = [leader.node, rng.choice(holders)]
         links = network.halves(list(self.cluster.machines), pair)
         self.cluster.network.block(links)
-        lasts = self._later(rng, SECOND, 4 * SECOND, lambda: self.cluster.network.unblock(links))
-        return f"nodes {pair} for {lasts} ms"
+        lasts_ms = self._end_later(rng, SECOND, 4 * SECOND, lambda: self.cluster.network.unblock(links))
+        return f"nodes {pair} for {lasts_ms} ms"
 
     def _exile(self, rng: random.Random) -> str:
-        """Isolates one holder of delegations from a healthy majority, for long enough that they are
-        revoked.
-        """
+        """Cuts one holder of delegations off from a healthy majority, until they are revoked."""
         links = self.cluster.network
         nodes = list(self.cluster.machines)
         holders = [
             process.node for process in self.cluster.processes() if writers.find(process.engine, process.node)
         ]
-        if not holders or not all(links.reachable(*link) for link in network.between(nodes, nodes)):
+        is_network_whole = all(links.reachable(*link) for link in network.between(nodes, nodes))
+        if not holders or not is_network_whole:
             return ""
-        cut = network.halves(nodes, [exiled := rng.choice(holders)])
+        exiled = rng.choice(holders)
+        cut = network.halves(nodes, [exiled])
         links.block(cut)
-        return f"node {exiled} for {self._later(rng, 2 * SECOND, 6 * SECOND, lambda: links.unblock(cut))} ms"
+        lasts_ms = self._end_later(rng, 2 * SECOND, 6 * SECOND, lambda: links.unblock(cut))
+        return f"node {exiled} for {lasts_ms} ms"
 
     def _slow(self, rng: random.Random) -> str:
         nodes = list(self.cluster.machines)
@@ -307,8 +309,8 @@ class FaultInjector:
         delay = int(log_uniform(rng, 10 * MS, SECOND))
         quality = replace(self.cluster.network.quality, delay_mean_ns=delay)
         self.cluster.network.slow(network.halves(nodes, [node]), quality)
-        lasts = self._later(rng, 100 * MS, 8 * SECOND, self.cluster.network.restore)
-        return f"node {node} by {delay // MS} ms for {lasts} ms"
+        lasts_ms = self._end_later(rng, 100 * MS, 8 * SECOND, self.cluster.network.restore)
+        return f"node {node} by {delay // MS} ms for {lasts_ms} ms"
 
     def _lossy(self, rng: random.Random) -> str:
         before = self.cluster.network.quality
@@ -321,11 +323,12 @@ class FaultInjector:
         )
         self.cluster.network.quality = worse
 
-        def better() -> None:
+        def restore() -> None:
             if self.cluster.network.quality is worse:
                 self.cluster.network.quality = before
 
-        return f"drop={worse.drop:.2f} for {self._later(rng, 100 * MS, 8 * SECOND, better)} ms"
+        lasts_ms = self._end_later(rng, 100 * MS, 8 * SECOND, restore)
+        return f"drop={worse.drop:.2f} for {lasts_ms} ms"
 
     def _reset(self, rng: random.Random) -> str:
         nodes = list(self.cluster.machines)
@@ -382,22 +385,24 @@ class FaultInjector:
         disk = process.machine.disk
         disk.capacity_bytes = disk.used_bytes + rng.randrange(self.cluster.settings.segment_bytes)
 
-        def room() -> None:
-            disk.capacity_bytes = 1 << 40
+        def make_room() -> None:
+            disk.capacity_bytes = _AMPLE_BYTES
 
-        return f"node {process.node} for {self._later(rng, 100 * MS, 8 * SECOND, room)} ms"
+        lasts_ms = self._end_later(rng, 100 * MS, 8 * SECOND, make_room)
+        return f"node {process.node} for {lasts_ms} ms"
 
     def _stall(self, rng: random.Random) -> str:
         process = self._some_process(rng)
         if process is None:
             return ""
-        lasts = int(log_uniform(rng, 50 * MS, 10 * SECOND))
-        process.machine.stall_until_ns = self.cluster.scheduler.now_ns + lasts
-        return f"node {process.node} for {lasts // MS} ms"
+        lasts_ns = int(log_uniform(rng, 50 * MS, 10 * SECOND))
+        process.machine.stall_until_ns = self.cluster.scheduler.now_ns + lasts_ns
+        return f"node {process.node} for {lasts_ns // MS} ms"
 
     def _flip(self, rng: random.Random) -> str:
-        """Stops a node and flips a bit in the synced part of its log. It must then lose nothing or refuse to
-        start.
+        """Stops a node, and flips a bit in the synced part of its log.
+
+        The node must then lose nothing, or refuse to start.
         """
         process = self._some_process(rng)
         if process is None or not self._may_lose(process.node):
@@ -405,7 +410,7 @@ class FaultInjector:
         machine = process.machine
         self.cluster.down(machine.node, power=False)
         machine.disk.restart()
-        # Behind the last place that the log itself calls durable, damage looks like a torn tail.
+        # Only up to the last place that the log marks as durable: after it, damage looks like a torn tail.
         log = recover(machine.disk, "wal", CLUSTER_ID)
         log.close()
         number, offset = log.synced
@@ -420,11 +425,11 @@ class FaultInjector:
             bit = rng.randrange(8)
             machine.disk.flip(f"wal/{name}", at, bit)
             machine.flipped = True
-            words = f"node {machine.node} {name} at {at} bit {bit}"
+            description = f"node {machine.node} {name} at {at} bit {bit}"
         else:
-            words = f"node {machine.node}, which has no log yet"
+            description = f"node {machine.node}, which has no log yet"
         machine.disk.kill()
-        return words
+        return description
 
     def _wipe(self, rng: random.Random) -> str:
         """Destroys a node's disk. That node id never returns; only a new node can take its place."""
@@ -463,8 +468,9 @@ class FaultInjector:
         return ", ".join(f"{ChangeKind(kind).name} {node}" for kind, node in changes)
 
     def _settled_leader(self) -> SimProcess | None:
-        """Returns the leader if no membership change is in progress, else None. Ends an explicit joint
-        configuration.
+        """Returns the leader if no membership change is in progress, else None.
+
+        If a joint configuration waits for its operator, this proposes to leave it.
         """
         leader = self.cluster.leader()
         if leader is None or leader.raft.configuration != self.cluster.newest_configuration():
@@ -475,15 +481,16 @@ class FaultInjector:
             return None
         return None if leader.raft.as_leader().change_pending else leader
 
-    def _bearable_after(self, leader: SimProcess, *changes: MemberChange) -> bool:
-        """Returns whether `changes` leave enough voters, and a majority of intact disks among both old and
-        new voters.
-        """
+    def _is_safe_change(self, leader: SimProcess, *changes: MemberChange) -> bool:
+        """Whether `changes` leave enough voters, and a majority of intact disks among old and new voters."""
         voters = set(leader.raft.configuration.voters)
         for kind, node in changes:
-            (voters.add if kind == ChangeKind.ADD_VOTER else voters.discard)(node)
+            if kind == ChangeKind.ADD_VOTER:
+                voters.add(node)
+            else:
+                voters.discard(node)
         after = Configuration(tuple(sorted(voters)), leader.raft.configuration.voters)
-        return len(voters) >= self.swarm.voters_min and self._bearable(after)
+        return len(voters) >= self.swarm.voters_min and self._has_intact_majority(after)
 
     def _add(self, rng: random.Random) -> str:
         leader = self._settled_leader()
@@ -519,14 +526,14 @@ class FaultInjector:
         if leader is None or not ready:
             return ""
         change = MemberChange(ChangeKind.ADD_VOTER, rng.choice(ready))
-        return self._change(leader, change) if self._bearable_after(leader, change) else ""
+        return self._change(leader, change) if self._is_safe_change(leader, change) else ""
 
     def _demote(self, rng: random.Random) -> str:
         leader = self._settled_leader()
         if leader is None:
             return ""
         change = MemberChange(ChangeKind.ADD_LEARNER, rng.choice(leader.raft.configuration.voters))
-        return self._change(leader, change) if self._bearable_after(leader, change) else ""
+        return self._change(leader, change) if self._is_safe_change(leader, change) else ""
 
     def _remove(self, rng: random.Random) -> str:
         """Removes a member, preferably a destroyed one, and switches its machine off later."""
@@ -537,19 +544,20 @@ class FaultInjector:
         gone = [node for node in members if self.cluster.machines[node].gone]
         node = rng.choice(gone or members)
         change = MemberChange(ChangeKind.REMOVE, node)
-        if not self._bearable_after(leader, change):
+        if not self._is_safe_change(leader, change):
             return ""
 
-        def off() -> None:
+        def switch_off() -> None:
             if node in self.cluster.newest_configuration().members:
-                return
-            if self._settled():
+                return  # the removal has not taken effect
+            if self._is_configuration_durable():
                 self.cluster.lose(node, "it was removed")
             else:
-                self.cluster.scheduler.after(SECOND, off, "fault ends")
+                self.cluster.scheduler.after(SECOND, switch_off, "fault ends")
 
-        words = self._change(leader, change)
-        return f"{words}, off after {self._later(rng, 100 * MS, 5 * SECOND, off)} ms"
+        description = self._change(leader, change)
+        delay_ms = self._end_later(rng, 100 * MS, 5 * SECOND, switch_off)
+        return f"{description}, off after {delay_ms} ms"
 
     def _replace(self, rng: random.Random) -> str:
         """Makes several membership changes at once, through a joint configuration."""
@@ -563,7 +571,7 @@ class FaultInjector:
         changes += [
             MemberChange(rng.choice((ChangeKind.REMOVE, ChangeKind.ADD_LEARNER)), node) for node in leaving
         ]
-        if not changes or not self._bearable_after(leader, *changes):
+        if not changes or not self._is_safe_change(leader, *changes):
             return ""
         transition = rng.choice((Transition.AUTO, Transition.JOINT_IMPLICIT, Transition.JOINT_EXPLICIT))
         return self._change(leader, *changes, transition=transition)

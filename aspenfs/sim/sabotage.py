@@ -52,35 +52,43 @@ from aspenfs.state_machine.state import Outcome, State
 from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import WatchHub
 
-Patch = tuple[Any, str, Any]  # (owner, name of its attribute, what is there meanwhile)
+Patch = tuple[Any, str, Any]  # (class or module, name of its attribute, the broken replacement)
 
-_TROUBLE: Final = ("crash", "crash_in_effect", "blackout", "pause", "partition", "lossy", "reset", "transfer")
+# Faults, workloads and checks that several sabotages share.
+_USUAL_FAULTS: Final = (
+    "crash",
+    "crash_in_effect",
+    "blackout",
+    "pause",
+    "partition",
+    "lossy",
+    "reset",
+    "transfer",
+)
 _READERS: Final = KvMix(clients=3, read=500, think_ns=30 * MS)
-_HOLDERS: Final = KvMix(clients=8, read=150, think_ns=40 * MS)
-_STALE: Final = frozenset({"lease-conflict", "stale-read"})
+_LEASE_READERS: Final = KvMix(clients=8, read=150, think_ns=40 * MS)
+_STALE_READ_CHECKS: Final = frozenset({"lease-conflict", "stale-read"})
 _NOWSYNC: Final = FileMix(nowsync=1.0)
-_VISITORS: Final = FileMix(nowsync=1.0, roaming_changes=0.03, roaming_reads=0.6, think_s=0.02)
-_MEMBERS: Final = ("add", "promote", "demote", "remove", "replace")
+_ROAMING: Final = FileMix(nowsync=1.0, roaming_changes=0.03, roaming_reads=0.6, think_s=0.02)
+_MEMBER_CHANGES: Final = ("add", "promote", "demote", "remove", "replace")
 
 
 @dataclass(frozen=True, slots=True)
 class Sabotage:
-    """One deliberate bug: its `patches`, the `checks` that may catch it, and the faults and workload that
-    provoke it.
-    """
+    """One deliberate bug, with the faults and the workload that provoke it."""
 
     name: str
-    about: str
+    about: str  # the wrong behaviour
     patches: Sequence[Patch]
-    checks: frozenset[str]
-    kinds: tuple[str, ...] = _TROUBLE
-    gap_ns: int = 250 * MS
+    checks: frozenset[str]  # the names of the checks that may catch it
+    kinds: tuple[str, ...] = _USUAL_FAULTS  # of faults; one that is listed twice comes twice as often
+    gap_ns: int = 250 * MS  # the mean time between faults
     nodes: int = 3
-    seeds: int = 60
-    steps: int = 4_000
-    mix: KvMix | None = None
+    seeds: int = 60  # how many `search` tries
+    steps: int = 4_000  # of each run
+    mix: KvMix | None = None  # None: the seed chooses
     limits: RaftLimits | None = None
-    files: FileMix | None = None
+    files: FileMix | None = None  # None: no workload on files
     snapshots: bool = False
     locks: LockMix | None = None
 
@@ -102,8 +110,9 @@ class Detection(NamedTuple):
 
 
 def search(sabotage: Sabotage, ignored: frozenset[str] = frozenset(), first: int = 1) -> Detection | None:
-    """Runs seeds from `first` on with the sabotage applied. Returns the first failure of a check that is not
-    `ignored`, or None.
+    """Runs the seeds from `first` on with the sabotage applied.
+
+    Returns the first failure of a check that is not `ignored`, or None.
     """
     with sabotage.applied():
         for number in range(first, first + sabotage.seeds):
@@ -123,6 +132,7 @@ def search(sabotage: Sabotage, ignored: frozenset[str] = frozenset(), first: int
 
 
 def adjusted(chosen: SimPlan, sabotage: Sabotage) -> SimPlan:
+    """Returns a seed's plan with the sabotage's faults and workload."""
     mix = sabotage.mix or chosen.mix
     if sabotage.limits is not None:
         settings = replace(chosen.settings, make_raft=partial(Raft, limits=sabotage.limits))
@@ -139,6 +149,9 @@ def adjusted(chosen: SimPlan, sabotage: Sabotage) -> SimPlan:
 
 
 # --- the broken parts ---
+
+# Each function replaces the method that its entry in `_ALL` names, and `self` is that method's object. Many
+# call the original, which is saved as `_right_NAME` further down.
 
 
 def _acknowledge_before_sync(self: Raft) -> Ready:
@@ -180,7 +193,7 @@ def _count_learners(self: ProgressTracker, figure: Callable[[Any], int]) -> int:
     return sorted(figures, reverse=True)[len(configuration.voters) // 2]
 
 
-def _count_those_who_left(self: ProgressTracker, figure: Callable[[Any], int]) -> int:
+def _count_removed_members(self: ProgressTracker, figure: Callable[[Any], int]) -> int:
     """Counts removed members towards a majority, whose size is still that of the remaining voters."""
     configuration = self.configuration
     seen: dict[int, int] = self.__dict__.setdefault("_ever_seen", {})
@@ -208,7 +221,7 @@ def _apply_what_is_not_on_disk(self: RaftLog, bytes_max: int) -> list[Entry]:
     return entries
 
 
-def _truncate_whatever_comes(
+def _truncate_at_every_append(
     self: RaftLog, index: int, log_term: int, entries: Sequence[Entry], term: int
 ) -> int | None:
     """Truncates the log at every append, so that a delayed old append removes newer entries."""
@@ -223,19 +236,20 @@ def _truncate_whatever_comes(
     return index + len(entries)
 
 
-def _forgotten_promise(self: Raft) -> bool:
+def _is_sticky_only_as_leader(self: Raft) -> bool:
     return self.role is Role.LEADER
 
 
-def _change_at_once(self: Leader, change: Any) -> int:
-    committed, self.committed_in_term = self.committed_in_term, True
+def _change_before_own_commit(self: Leader, change: Any) -> int:
+    committed = self.committed_in_term
+    self.committed_in_term = True
     try:
         return _right_propose_configuration(self, change)
     finally:
         self.committed_in_term = committed
 
 
-def _whoever_comes_meanwhile(self: Leader, data: bytes) -> int:
+def _propose_despite_member_change(self: Leader, data: bytes) -> int:
     return self.propose([(int(EntryKind.NORMAL), data)])
 
 
@@ -250,14 +264,15 @@ def _transfer_keeps_lease(self: Leader, to: int) -> None:
 
 
 def _transfer_forgets_holders(self: Leader, to: int) -> None:
-    holders, self.leases.holders = self.leases.holders, {}
+    holders = self.leases.holders
+    self.leases.holders = {}
     try:
         _right_transfer(self, to)
     finally:
         self.leases.holders = holders
 
 
-def _count_from_grant(self: FollowerLease, grant: Message) -> None:
+def _count_lease_from_grant(self: FollowerLease, grant: Message) -> None:
     if self._requested_ns is not None:
         self._requested_ns = self._now()
     _right_on_grant(self, grant)
@@ -275,7 +290,7 @@ def _anybody_reads(self: Replica, scope: reads.Scope = None) -> bool:
     return True
 
 
-def _any_clock_will_do(self: ClockRates) -> bool:
+def _ignore_clock_rates(self: ClockRates) -> bool:
     return True
 
 
@@ -286,7 +301,7 @@ def _propose_again_at_once(self: Replica, message: Message) -> None:
         self.proposals.retry_before(self.raft.term)
 
 
-def _take_repetitions(self: Replica, message: Message) -> None:
+def _accept_repeated_proposals(self: Replica, message: Message) -> None:
     leader = self.raft.leadership
     if message.type is MessageType.PROP and leader is not None and message.term == leader.term:
         last = self.queue.last_accepted(message.sender)
@@ -306,7 +321,7 @@ def _keep_log_after_transfer(self: SimProcess, wal: Any, index: int) -> None:
     self.machine.reset_at = None
 
 
-def _by_node(self: SimProcess, entry: Entry, context: object) -> object:
+def _apply_by_node(self: SimProcess, entry: Entry, context: object) -> object:
     """Applies some entries differently on node 2, which makes the state machine nondeterministic."""
     if entry.index % 50 == 0 and self.node == 2:
         entry = entry._replace(data=b"")
@@ -338,9 +353,7 @@ def is_of_this_epoch(writer: WriterRow | None, lease: int, after: int) -> bool:
 
 
 def recall_without_waiting(self: Delegations, ino: int) -> Grant | None:
-    """Replaces `Delegations.other_holder`: sends a recall and treats the inode as free without waiting for
-    it.
-    """
+    """Replaces `Delegations.other_holder`: sends a recall, and at once treats the inode as free."""
     if (grant := _right_other_holder(self, ino)) is not None:
         self.holder.spawn(partial(self.recalls.demand, RECALL, grant, [ino]))
     return None
@@ -353,10 +366,9 @@ async def trust_the_answer(self: Recalls, kind: str, grant: Grant, inodes: Seque
 
 
 async def answer_as_former_holder(self: RecallHandler, sender: int, body: Any) -> int:
-    """Replaces `RecallHandler.answer_commit`: ignores uncommitted work on inodes that the node no longer
-    holds.
-    """
-    holds = any(map(self._delegations.holds, body[1]))
+    """Replaces `RecallHandler.answer_commit`: ignores uncommitted work on inodes that it has given up."""
+    inodes = body[1]
+    holds = any(map(self._delegations.holds, inodes))
     return await _right_answer_commit(self, sender, body) if holds else DONE
 
 
@@ -380,11 +392,13 @@ async def first_free_number(self: OwnGrants) -> int:
 def _of_files(
     name: str, about: str, patches: Sequence[Patch], check: str, *kinds: str, files: FileMix = _NOWSYNC
 ) -> Sabotage:
+    """Returns a sabotage of delegations, which the check `files-CHECK` catches under the faults `kinds`."""
     checks = frozenset({f"files-{check}"})
     return Sabotage(name, about, patches, checks, kinds, 1_500 * MS, seeds=200, steps=8_000, files=files)
 
 
 def _of_locks(name: str, about: str, patch: Patch, check: str, *kinds: str, **mix: float) -> Sabotage:
+    """Returns a sabotage of locks. `mix` overrides fields of the LockMix."""
     files = FileMix(think_s=5.0)
     locks = replace(LockMix(think_s=1.0), **mix)
     return Sabotage(
@@ -405,10 +419,10 @@ def _keep_without_groups(state: State, index: int, outcome: Outcome, revisions: 
 def _drop_for_all(
     state: State, index: int, outcome: Outcome, step: Event, revisions: Sequence[int]
 ) -> Outcome:
+    """Deletes a snapshot as if no earlier one existed, and so drops the rows that they share."""
     deleted = int.from_bytes(step.key[3:], "big")
-    return _right_dropping(
-        state, index, outcome, step, [revision for revision in revisions if revision > deleted]
-    )
+    later = [revision for revision in revisions if revision > deleted]
+    return _right_dropping(state, index, outcome, step, later)
 
 
 def _drop_nothing(
@@ -422,7 +436,7 @@ def _forget_deletions(self: Engine) -> None:
     self._may_keep = bool(self._snapshots)
 
 
-async def _any_level_will_do(self: SimMemberStore, level: int) -> None:
+async def _ignore_level(self: SimMemberStore, level: int) -> None:
     pass
 
 
@@ -452,7 +466,7 @@ _ALL: Final = (
     ),
     Sabotage(
         "vote-before-sync",
-        "no sync for a turn that has but a vote",
+        "a vote without new entries is sent before it is synced",
         [(Raft, "ready", _no_sync_for_votes)],
         frozenset({"vote-durable"}),
     ),
@@ -469,8 +483,8 @@ _ALL: Final = (
         frozenset({"commit-own-term"}),
         kinds=("crash", "blackout"),
         gap_ns=1_500 * MS,
-        limits=RaftLimits(append_bytes_max=1, inflight_messages_max=1),
-    ),  # old entries travel alone
+        limits=RaftLimits(append_bytes_max=1, inflight_messages_max=1),  # so that old entries travel alone
+    ),
     Sabotage(
         "count-learners",
         "a learner's disk counts for a majority",
@@ -481,14 +495,14 @@ _ALL: Final = (
     Sabotage(
         "count-removed",
         "a member that left counts for a majority",
-        [(ProgressTracker, "quorum_of", _count_those_who_left)],
+        [(ProgressTracker, "quorum_of", _count_removed_members)],
         frozenset({"commit-durable"}),
         kinds=("add", "remove", "stall", "partition", "slow"),
         nodes=5,
     ),
     Sabotage(
         "apply-uncommitted",
-        "what is on this disk is applied",
+        "an entry is applied as soon as it is on this disk, before it is committed",
         [(RaftLog, "take_committed", _apply_what_is_not_committed)],
         frozenset({"applied-committed", "commit-durable", "state-machine-safety", "commit-own-term"}),
     ),
@@ -504,14 +518,14 @@ _ALL: Final = (
     Sabotage(
         "truncate-committed",
         "a late append truncates what came after it (redis-raft)",
-        [(RaftLog, "maybe_append", _truncate_whatever_comes)],
+        [(RaftLog, "maybe_append", _truncate_at_every_append)],
         frozenset({"committed-kept", "commit-monotone", "commit-durable", "applied-in-order", "assertion"}),
         kinds=("lossy", "slow", "reset"),
     ),
     Sabotage(
         "no-stickiness",
         "a node that hears its leader votes for another (Raft §4.2.3)",
-        [(Raft, "is_sticky", property(_forgotten_promise))],
+        [(Raft, "is_sticky", property(_is_sticky_only_as_leader))],
         frozenset({"stickiness"}),
     ),
     Sabotage(
@@ -523,15 +537,15 @@ _ALL: Final = (
     Sabotage(
         "early-configuration",
         "a new configuration before a commit of the own term (Ongaro, 2015)",
-        [(Leader, "propose_configuration", _change_at_once)],
+        [(Leader, "propose_configuration", _change_before_own_commit)],
         frozenset({"configuration-after-commit", "one-configuration"}),
-        kinds=("transfer", "transfer", *_MEMBERS),
+        kinds=("transfer", "transfer", *_MEMBER_CHANGES),
         gap_ns=15 * MS,
     ),
     Sabotage(
         "level-during-change",
         "a node joins while the feature level is being raised",
-        [(Leader, "propose_to_members", _whoever_comes_meanwhile)],
+        [(Leader, "propose_to_members", _propose_despite_member_change)],
         frozenset({"level"}),
         kinds=("upgrade", "upgrade", "add", "stall", "slow"),
         gap_ns=150 * MS,
@@ -545,7 +559,7 @@ _ALL: Final = (
     ),
     Sabotage(
         "join-with-older-release",
-        "who joins is not asked for the feature level that it knows",
+        "a node may join although it does not know the cluster's feature level",
         [(SimReleases, "check_change", lambda *_: None)],
         frozenset({"level"}),
         kinds=("upgrade", "upgrade", "add", "slow"),
@@ -561,27 +575,27 @@ _ALL: Final = (
     ),
     Sabotage(
         "stale-leader-reads",
-        "who believes to lead reads without asking (etcd 0.4, Consul 2014)",
+        "a node that believes it leads reads without confirming that (etcd 0.4, Consul 2014)",
         [(Replica, "can_read", _any_leader_reads)],
         frozenset({"stale-read"}),
     ),
     Sabotage(
         "no-barrier",
-        "everybody reads what is there",
+        "every node reads its own state without a barrier",
         [(Replica, "can_read", _anybody_reads)],
         frozenset({"stale-read"}),
     ),
     Sabotage(
         "lease-too-long",
-        "the lease outlives the promise that it rests on",
+        "a leader's lease lasts longer than its followers withhold their votes",
         [(reads, "LEASE_NS", reads.LEASE_NS + 400 * MS)],
         frozenset({"lease-conflict", "stale-read"}),
         kinds=("partition", "pause", "transfer"),
     ),
     Sabotage(
         "clock-beyond-bound",
-        "clocks run at half or more than their speed, and nobody looks",
-        [(machine, "DRIFT_PPM_MAX", 500_000), (ClockRates, "leases_allowed", _any_clock_will_do)],
+        "clocks drift by up to 50%, and no node checks their rates",
+        [(machine, "DRIFT_PPM_MAX", 500_000), (ClockRates, "leases_allowed", _ignore_clock_rates)],
         frozenset({"lease-conflict", "stale-read"}),
         kinds=("partition",),
         gap_ns=900 * MS,
@@ -591,56 +605,56 @@ _ALL: Final = (
     Sabotage(
         "read-lease-from-answer",
         "a follower counts its lease from the grant, not from its request",
-        [(FollowerLease, "on_grant", _count_from_grant)],
-        _STALE,
+        [(FollowerLease, "on_grant", _count_lease_from_grant)],
+        _STALE_READ_CHECKS,
         kinds=("slow",),
-        mix=_HOLDERS,
+        mix=_LEASE_READERS,
     ),
     Sabotage(
         "read-lease-outlives-leader",
         "a new leader commits while leases of its predecessor run",
         [(reads.ReadTracker, "_grantable_ms", lambda _: READ_LEASE_MS)],
-        _STALE,
+        _STALE_READ_CHECKS,
         kinds=("strand",),
         gap_ns=900 * MS,
         nodes=5,
         steps=8_000,
-        mix=_HOLDERS,
+        mix=_LEASE_READERS,
     ),
     Sabotage(
         "read-lease-through-transfer",
         "leadership is handed over while read leases run",
         [(Leader, "transfer", _transfer_forgets_holders)],
-        _STALE,
+        _STALE_READ_CHECKS,
         kinds=("transfer",),
-        mix=_HOLDERS,
+        mix=_LEASE_READERS,
     ),
     Sabotage(
         "commit-without-holders",
         "a majority commits without the nodes that have leases",
         [(ReadLeaseTable, "limit", lambda _, index: index)],
-        _STALE,
+        _STALE_READ_CHECKS,
     ),
     Sabotage(
         "read-lease-before-index",
         "a lease is used before the index of its grant is applied",
         [(FollowerLease, "on_grant", _ignore_index)],
-        _STALE,
+        _STALE_READ_CHECKS,
         kinds=("lossy",),
-        mix=_HOLDERS,
+        mix=_LEASE_READERS,
     ),
     Sabotage(
         "read-past-pending",
         "a holder ignores the entries that it has not applied",
         [(reads.ReadTracker, "_last_affecting", lambda _, scope, revision, last: revision)],
-        _STALE,
+        _STALE_READ_CHECKS,
     ),
     Sabotage(
         "scope-without-keys",
         "the read of a key waits for no entry that changes keys",
         [(scopes, "changed_by", lambda command: set())],
         frozenset({"violation"}),
-        mix=_HOLDERS,
+        mix=_LEASE_READERS,
     ),
     Sabotage(
         "propose-again-at-once",
@@ -651,7 +665,7 @@ _ALL: Final = (
     Sabotage(
         "take-repetitions",
         "the leader takes a proposal as often as it comes",
-        [(Replica, "receive", _take_repetitions)],
+        [(Replica, "receive", _accept_repeated_proposals)],
         frozenset({"answers", "violation"}),
         kinds=("lossy", "slow", "pause"),
     ),
@@ -666,7 +680,7 @@ _ALL: Final = (
         "the state does not keep the configuration (etcd #14571)",
         [(Consensus, "meta_at", _forget_configuration)],
         frozenset({"configuration-kept"}),
-        kinds=("crash", *_MEMBERS),
+        kinds=("crash", *_MEMBER_CHANGES),
     ),
     Sabotage(
         "keep-log-after-transfer",
@@ -678,7 +692,7 @@ _ALL: Final = (
     Sabotage(
         "apply-by-node",
         "applying the same entry does not do the same everywhere",
-        [(Consensus, "apply", _by_node)],
+        [(Consensus, "apply", _apply_by_node)],
         frozenset({"state-machine-safety"}),
     ),
     Sabotage(
@@ -689,7 +703,7 @@ _ALL: Final = (
     ),
     _of_files(
         "no-guard",
-        "a group takes effect whenever it is applied",
+        "a batch of delegated work takes effect even if its writer epoch has ended",
         [(writers, "is_next", lambda *_: True)],
         "prefix",
         "partition",
@@ -697,7 +711,7 @@ _ALL: Final = (
     ),
     _of_files(
         "guard-without-position",
-        "a group takes effect in its life, in any order and any number",
+        "within its writer epoch, a batch takes effect out of order or repeatedly",
         [(writers, "is_next", is_of_this_epoch)],
         "prefix",
         "partition",
@@ -705,7 +719,7 @@ _ALL: Final = (
     ),
     _of_files(
         "recall-not-awaited",
-        "a node writes when it has sent a recall, not when the end is applied",
+        "a node writes once it has sent a recall, before the delegation has ended",
         [(Delegations, "other_holder", recall_without_waiting)],
         "owner",
     ),
@@ -721,7 +735,7 @@ _ALL: Final = (
         [(RecallHandler, "answer_commit", answer_as_former_holder)],
         "violation",
         "stall",
-        files=_VISITORS,
+        files=_ROAMING,
     ),
     _of_files(
         "holder-answer-alone",
@@ -734,7 +748,7 @@ _ALL: Final = (
         "a holder accepts work while the outcome of its proposal is unknown",
         [(InflightInodes, "close", lambda *_: 0), (InflightInodes, "open", lambda *_: None)],
         "effect",
-        files=_VISITORS,
+        files=_ROAMING,
     ),
     _of_files(
         "fsync-when-sent",
@@ -771,7 +785,7 @@ _ALL: Final = (
     ),
     _of_snapshots(
         "kept-chunks-uncounted",
-        "a kept row is no reference to its chunk",
+        "a row that a snapshot keeps does not count as a reference to its chunk",
         (snapshots, "_counted", lambda state, index, events, digests, by: events),
         {"files-rows"},
     ),
@@ -791,7 +805,7 @@ _ALL: Final = (
     _of_snapshots(
         "snapshot-below-level",
         "a snapshot is taken while a member has an older release",
-        (SimMemberStore, "require_level", _any_level_will_do),
+        (SimMemberStore, "require_level", _ignore_level),
         {"snapshots-release", "snapshots-copy"},
         "upgrade",
     ),

@@ -38,21 +38,21 @@ from aspenfs.state_machine.types import Compare, Operation, TxnResult
 _TRIES_MAX: Final = 6
 _TOKEN_BYTES: Final = 6  # of an item in a list
 _MOVE_NS: Final = 50 * MS  # from a node that is gone to another one
+_REGISTERS, _LISTS, _DIRECTORY = range(3)  # the positions in `KvWorkload.histories`
 
 
 @dataclass(frozen=True, slots=True)
 class KvMix:
-    """Workload parameters: the numbers of clients, watchers and keys, and the relative weight of each kind of
-    call.
-    """
+    """How many clients, watchers and keys a run has, and how often each kind of call is made."""
 
     clients: int = 4
     readers: int = 2  # watches
     registers: int = 3
     lists: int = 2
     names: int = 4
-    think_ns: int = 20 * MS
-    dedup: float = 0.5  # of changes
+    think_ns: int = 20 * MS  # the mean pause between two calls of a client
+    dedup: float = 0.5  # the share of changes that have a sequence number
+    # The relative weights of the calls:
     read: int = 40
     write: int = 20
     cas: int = 10
@@ -66,8 +66,9 @@ class KvMix:
 
 
 class KvWorkload:
-    """All clients and watchers of a run. Call `start`, later `stop`, and `check` once it is no
-    longer `busy`.
+    """All clients and watchers of a run.
+
+    Call `start`, later `stop`, and `check` once it is no longer `busy`.
     """
 
     def __init__(self, cluster: SimCluster, streams: RandomStreams, mix: KvMix) -> None:
@@ -127,12 +128,14 @@ class KvWorkload:
             reader.check({change.revision: change for change in log})
 
     def _settle_unknown(self, applied: set[object]) -> None:
-        """Marks calls of unknown outcome as refused if the final log lacks their write, which shortens the
-        search.
+        """Marks a call of unknown outcome as refused if the final log lacks its write.
+
+        That shortens the search for a linearization.
         """
         for call, write in self.unknown:
             if write not in applied:
-                next(history for history, _ in self.histories if history.has(call)).refused(call)
+                history = next(history for history, _ in self.histories if history.has(call))
+                history.refused(call)
 
     def operations(self) -> int:
         return sum(len(history) for history, _ in self.histories)
@@ -150,18 +153,18 @@ class SimClient:
         self.sequence = 0
         self.process: SimProcess | None = None
         self.call: HistoryCall | None = None  # under way
-        self._try = 0  # counts attempts; what comes late for an earlier one is ignored
+        self._attempt_id = 0  # counts attempts; what comes late for an earlier one is ignored
         # the process in use, and the callback for its death
-        self._waits: tuple[SimProcess, Callable[[], object]] | None = None
+        self._death_callback: tuple[SimProcess, Callable[[], object]] | None = None
         # (node, incarnation) with a death callback for this client
-        self._hears_of: set[tuple[int, int]] = set()
-        self._known: dict[bytes, Any] = {}  # what this client saw last
+        self._observed: set[tuple[int, int]] = set()
+        self._last_seen: dict[bytes, Any] = {}  # what this client saw last
         self._lease = 0
 
     def start(self) -> None:
-        self._later()
+        self._schedule_next_call()
 
-    def _later(self) -> None:
+    def _schedule_next_call(self) -> None:
         self.call = None
         delay = int(self.rng.expovariate(1.0) * self.workload.mix.think_ns)
         self.cluster.scheduler.after(delay, self._begin, "client")
@@ -169,8 +172,8 @@ class SimClient:
     def _begin(self) -> None:
         if self.workload.stopped:
             return
-        if self._at_node() is None:
-            self._later()
+        if self._choose_process() is None:
+            self._schedule_next_call()
             return
         mix = self.workload.mix
         kinds: list[tuple[Callable[[], None], int]] = [
@@ -188,15 +191,13 @@ class SimClient:
         (act,) = self.rng.choices([kind for kind, _ in kinds], [weight for _, weight in kinds])
         act()
 
-    def _at_node(self) -> SimProcess | None:
-        """Returns the process that this client uses. It picks a new one if that has died, and occasionally at
-        random.
-        """
+    def _choose_process(self) -> SimProcess | None:
+        """Returns the process to use: a new one if the last has died, and now and then anyway."""
         if self.process is None or not self.process.alive or self.rng.random() < 0.02:
             # Mostly a member; else perhaps one that joins, or was removed and does not know.
-            others = self.rng.random() < 0.05 and not self.workload.stopped
-            up = self.cluster.processes() if others else self.cluster.members()
-            self.process = self.rng.choice(up) if up else None
+            takes_any = self.rng.random() < 0.05 and not self.workload.stopped
+            processes = self.cluster.processes() if takes_any else self.cluster.members()
+            self.process = self.rng.choice(processes) if processes else None
         return self.process
 
     # --- calls ---
@@ -214,32 +215,36 @@ class SimClient:
         what = self.rng.randrange(4)
         if what == 0:
             key = self._list()
-            self._query(1, "read", (key,), lambda engine: _items(_value(engine, key)))
+            self._query(_LISTS, "read", (key,), lambda engine: _items(_value(engine, key)))
         elif what == 1:
             paths = self._names(2)
-            self._query(2, "list", tuple(paths), lambda engine: tuple(p for p in paths if engine.get(p)))
+            self._query(
+                _DIRECTORY, "list", tuple(paths), lambda engine: tuple(p for p in paths if engine.get(p))
+            )
         elif what == 2:
             (path,) = self._names(1)
-            self._query(2, "lookup", (path,), lambda engine: _value(engine, path))
+            self._query(_DIRECTORY, "lookup", (path,), lambda engine: _value(engine, path))
         else:
             key = self._register()
-            self._query(0, "read", (key,), lambda engine: _value(engine, key))
+            self._query(_REGISTERS, "read", (key,), lambda engine: _value(engine, key))
 
     def _write(self) -> None:
         key, value = self._register(), self.workload.value()
-        self._known[key] = value
-        self._change(0, "write", (key, value), value, [], [types.put(key, value)], lambda result: None)
+        self._last_seen[key] = value
+        self._change(
+            _REGISTERS, "write", (key, value), value, [], [types.put(key, value)], lambda result: None
+        )
 
     def _cas(self) -> None:
         key, value = self._register(), self.workload.value()
-        old = self._known.get(key)
-        holds = types.absent(key) if old is None else types.compare_value(key, types.EQUAL, old)
+        old = self._last_seen.get(key)
+        compare = types.absent(key) if old is None else types.compare_value(key, types.EQUAL, old)
         self._change(
-            0,
+            _REGISTERS,
             "cas",
             (key, old, value),
             value,
-            [holds],
+            [compare],
             [types.put(key, value)],
             lambda result: result.succeeded,
         )
@@ -247,7 +252,7 @@ class SimClient:
     def _delete(self) -> None:
         key = self._register()
         self._change(
-            0,
+            _REGISTERS,
             "delete",
             (key,),
             self.workload.value(),
@@ -259,12 +264,12 @@ class SimClient:
     def _append(self) -> None:
         key, value = self._list(), self.workload.value()
         operations = [types.merge(key, types.append(value))]
-        self._change(1, "append", (key, value), value, [], operations, lambda result: None)
+        self._change(_LISTS, "append", (key, value), value, [], operations, lambda result: None)
 
     def _create(self) -> None:
         (path,), inode = self._names(1), self.workload.value()
         self._change(
-            2,
+            _DIRECTORY,
             "create",
             (path, inode),
             inode,
@@ -276,7 +281,7 @@ class SimClient:
     def _unlink(self) -> None:
         (path,) = self._names(1)
         self._change(
-            2,
+            _DIRECTORY,
             "unlink",
             (path,),
             self.workload.value(),
@@ -290,35 +295,34 @@ class SimClient:
         if self.rng.random() < 0.5:
             old, new = new, old
         assert self.process is not None
+        # The transaction compares what this possibly stale read has seen. If that fails, no rename was tried.
         inode = _value(self.process.engine, old)
         if inode is None:
             self._change(
-                2,
+                _DIRECTORY,
                 "rename",
                 (old, new),
                 self.workload.value(),
                 [types.absent(old)],
                 [],
                 lambda result: False,
-                doubtful=True,
+                refused_if_failed=True,
             )
         else:
-            holds = types.compare_value(old, types.EQUAL, inode)
+            compare = types.compare_value(old, types.EQUAL, inode)
             self._change(
-                2,
+                _DIRECTORY,
                 "rename",
                 (old, new),
                 self.workload.value(),
-                [holds],
+                [compare],
                 [types.delete(old), types.put(new, inode)],
                 lambda result: True,
-                doubtful=True,
+                refused_if_failed=True,
             )
 
     def _leases(self) -> None:
-        """Grants, renews or revokes a lease, or attaches a key to it. Only the log and the state are checked
-        for these.
-        """
+        """Grants, renews or revokes a lease, or attaches a key to it. No history records these."""
         assert self.process is not None
         engine = self.process.engine
         if not self._lease or self.rng.random() < 0.3:
@@ -331,31 +335,36 @@ class SimClient:
             command, _ = engine.txn_command([], [types.put(key, self.workload.value(), self._lease)])
         else:
             command = engine.revoke_command(self._lease)
-        self._send_untold(command)
+        self._send_unrecorded(command)
 
     def _compact(self) -> None:
+        """Sends one of the commands that trim the history, or a checkpoint. The revision picks among them."""
         assert self.process is not None
         engine = self.process.engine
         revision = engine.committed_revision - self.rng.randrange(300)
         if self.rng.random() < 0.3:
-            self._send_untold(engine.checkpoint_command())
+            self._send_unrecorded(engine.checkpoint_command())
         elif revision <= 0:
-            self._later()
+            self._schedule_next_call()
         elif engine.level < levels.SPARED_VALUES or revision % 4 == 0:
-            self._send_untold(engine.compact_command(revision))
+            self._send_unrecorded(engine.compact_command(revision))
         elif revision % 16 == 1:
-            self._send_untold(engine.erase_command(keys.KEYS, types.prefix_end(keys.KEYS)))
+            self._send_unrecorded(engine.erase_command(keys.KEYS, types.prefix_end(keys.KEYS)))
         else:
-            self._send_untold(engine.spare_command(revision, revision % 7 * 1000))
+            self._send_unrecorded(engine.spare_command(revision, revision % 7 * 1000))
 
     # --- how a call goes ---
 
-    def _query(self, of: int, name: str, arguments: tuple[Any, ...], look: Callable[[Engine], Any]) -> None:
+    def _query(
+        self, position: int, name: str, arguments: tuple[Any, ...], look: Callable[[Engine], Any]
+    ) -> None:
+        """Reads by `look`, and records the result in the history at `position`."""
         process = self.process
         assert process is not None
-        history = self.workload.histories[of][0]
+        history = self.workload.histories[position][0]
         key = arguments[0]
-        # First as the mount reads: at once, unless an unapplied entry meets the key or the listed directory.
+        # The mount reads without a barrier unless an unapplied entry affects the key or the listed directory.
+        # That read is recorded as a call of its own, before the one with a barrier.
         path = key.removeprefix(keys.KEYS)
         if client_requests.can_read_now(process, path.rpartition(b"/")[0] if name == "list" else path):
             history.returns(history.call(self.number, name, *arguments), look(process.engine))
@@ -364,45 +373,46 @@ class SimClient:
 
         def answered(seen: Any, revision: int) -> None:
             assert self.call is call, "a read is answered after its end"
-            history.returns(call, seen[0])
+            result, value = seen
+            history.returns(call, result)
             self.cluster.invariants.answered(revision)
             self.workload.answers.append(
-                RevisionedCall(called, self.workload.instant(), revision, None, key, seen[1])
+                RevisionedCall(called, self.workload.instant(), revision, None, key, value)
             )
-            self._known[key] = seen[1]
-            self._later()
+            self._last_seen[key] = value
+            self._schedule_next_call()
 
         def failed() -> None:
             if self.call is call:
                 history.refused(call)
                 self.process = None
-                self._later()
+                self._schedule_next_call()
 
-        self._died(process, failed)
+        self._on_death(process, failed)
 
-        def both(engine: Engine) -> tuple[Any, bytes | None]:
+        def result_and_value(engine: Engine) -> tuple[Any, bytes | None]:
             return look(engine), _value(engine, key)
 
-        process.do(client_requests.read, process, both, answered, failed)
+        process.do(client_requests.read, process, result_and_value, answered, failed)
 
     def _change(
         self,
-        of: int,
+        position: int,
         name: str,
         arguments: tuple[Any, ...],
         write: object,
         compares: Sequence[Compare],
         then: Sequence[Operation],
-        told: Callable[[TxnResult], Any],
+        result_of: Callable[[TxnResult], Any],
         *,
-        doubtful: bool = False,
+        refused_if_failed: bool = False,
     ) -> None:
-        """Submits a transaction, and records it in the history with the index `of`. `told` extracts the
-        recorded result.
+        """Submits a transaction, and records it in the history at `position`.
 
-        With `doubtful`, a transaction whose compares fail is recorded as refused.
+        `write` is a unique value by which the log's entry is recognized. `result_of` extracts the result to
+        record. With `refused_if_failed`, a transaction whose compares fail counts as never made.
         """
-        history = self.workload.histories[of][0]
+        history = self.workload.histories[position][0]
         call = self.call = history.call(self.number, name, *arguments)
         called = self.workload.instant()
         dedup = None
@@ -411,10 +421,10 @@ class SimClient:
             dedup = (self.identity, self.sequence)
 
         def ended(result: object) -> None:
-            if isinstance(result, TxnResult) and doubtful and not result.succeeded:
+            if isinstance(result, TxnResult) and refused_if_failed and not result.succeeded:
                 history.refused(call)
             elif isinstance(result, TxnResult):
-                history.returns(call, told(result))
+                history.returns(call, result_of(result))
                 self.cluster.invariants.answered(result.revision)
                 if result.succeeded and then:
                     self._wrote(called, result, write, then)
@@ -422,17 +432,15 @@ class SimClient:
                 history.refused(call)
             else:
                 self.workload.unknown.append((call, write))
-            self._later()
+            self._schedule_next_call()
 
         self._attempt(1, call, compares, then, dedup, write, ended)
 
     def _wrote(self, called: int, result: TxnResult, write: object, then: Sequence[Operation]) -> None:
-        """Records a write for the check against the log, unless it only deleted missing keys and so left no
-        trace there.
-        """
-        if any(
-            op[0] != types.DELETE or response for op, response in zip(then, result.responses, strict=True)
-        ):
+        """Records a write for the check against the log, unless it only deleted keys that were missing."""
+        responses = zip(then, result.responses, strict=True)
+        has_changed = any(operation[0] != types.DELETE or response for operation, response in responses)
+        if has_changed:
             self.workload.answers.append(
                 RevisionedCall(called, self.workload.instant(), result.revision, write)
             )
@@ -447,24 +455,23 @@ class SimClient:
         write: object,
         ended: Callable[[object], object],
     ) -> None:
-        process = self._at_node()
-        self._try += 1
-        attempt = self._try
+        """Sends a transaction for the `number`th time. `ended` gets its result, its refusal, or None."""
+        process = self._choose_process()
+        self._attempt_id += 1
+        attempt = self._attempt_id
 
         def unknown() -> None:
-            again(None)
+            attempt_ended(None)
 
-        def again(result: object) -> None:
-            """Handles the end of one attempt: finishes the call, or retries it if its outcome is unknown and
-            a retry is safe.
-            """
-            if self.call is not call or self._try != attempt:
+        def attempt_ended(result: object) -> None:
+            """Finishes the call, or retries it if its outcome is unknown and a retry is safe."""
+            if self.call is not call or self._attempt_id != attempt:
                 return
             # The refusal of a repetition leaves the outcome of the earlier attempts unknown.
             if isinstance(result, TxnResult) or (number == 1 and isinstance(result, _REFUSALS)):
                 ended(result)
                 return
-            self._try += 1
+            self._attempt_id += 1
             self.process = None
             if dedup is None or number >= _TRIES_MAX:
                 ended(None)
@@ -476,17 +483,15 @@ class SimClient:
             )
 
         if process is None:
-            again(None)
+            attempt_ended(None)
             return
         command, encoded = process.engine.txn_command(compares, then, (), dedup)
         self.cluster.write_of[encoded] = write
-        self._died(process, unknown)
-        process.do(client_requests.submit, process, command, again)
+        self._on_death(process, unknown)
+        process.do(client_requests.submit, process, command, attempt_ended)
 
-    def _send_untold(self, command: Command) -> None:
-        """Submits a command without recording it in a history. It is only checked to have the same effect on
-        all nodes.
-        """
+    def _send_unrecorded(self, command: Command) -> None:
+        """Submits a command that no history records. It only has to have the same effect on all nodes."""
         process = self.process
         assert process is not None
         self.call = call = HistoryCall(self.number, "command", (), 0, 0)
@@ -494,24 +499,22 @@ class SimClient:
 
         def ended(result: object = None) -> None:
             if self.call is call:
-                self._later()
+                self._schedule_next_call()
 
-        self._died(process, ended)
+        self._on_death(process, ended)
         process.do(client_requests.submit, process, command, ended)
 
-    def _died(self, process: SimProcess, tell: Callable[[], object]) -> None:
-        """Arranges for `tell` to be called shortly after `process` ends, as if the client's
-        connection broke.
-        """
-        self._waits = (process, tell)
+    def _on_death(self, process: SimProcess, tell: Callable[[], object]) -> None:
+        """Has `tell` called shortly after `process` ends, as if the client's connection broke."""
+        self._death_callback = (process, tell)
         epoch = (process.node, process.machine.incarnation)
-        if epoch not in self._hears_of:
-            self._hears_of.add(epoch)
-            process.deaths.append(lambda: self._dead(process))
+        if epoch not in self._observed:
+            self._observed.add(epoch)
+            process.deaths.append(lambda: self._report_death(process))
 
-    def _dead(self, process: SimProcess) -> None:
-        if self._waits is not None and self._waits[0] is process:
-            self.cluster.scheduler.after(MS, self._waits[1], "client")
+    def _report_death(self, process: SimProcess) -> None:
+        if self._death_callback is not None and self._death_callback[0] is process:
+            self.cluster.scheduler.after(MS, self._death_callback[1], "client")
 
 
 # Errors which guarantee that the transaction had no effect and never will.
@@ -530,9 +533,7 @@ def _items(value: bytes | None) -> tuple[bytes, ...]:
 
 
 class SimWatcher:
-    """Watches all user keys from revision 1 on, moves from node to node, and records the events that it
-    receives.
-    """
+    """Watches all user keys from revision 1 on, moves from node to node, and records the events."""
 
     def __init__(self, workload: KvWorkload, number: int, streams: RandomStreams) -> None:
         self.workload = workload
@@ -541,34 +542,32 @@ class SimWatcher:
         self.rng = streams.stream(f"reader {number}")
         # Each item is a run of watches without a gap; a new one begins where history had been compacted.
         self.runs: list[list[WatchRecord]] = [[]]
-        self.next = 1
+        self.next = 1  # the first revision that it has not seen
         self.process: SimProcess | None = None
         self._task: SimTask | None = None
-        self._watching = 0  # counts watches
+        self._watch_id = 0  # counts watches
 
     def start(self) -> None:
-        self.cluster.scheduler.after(int(self.rng.expovariate(1.0) * 100 * MS), self._go, "reader")
+        self.cluster.scheduler.after(int(self.rng.expovariate(1.0) * 100 * MS), self._choose_node, "reader")
 
-    def _go(self) -> None:
-        up = self.cluster.processes()
-        if not up:
+    def _choose_node(self) -> None:
+        processes = self.cluster.processes()
+        if not processes:
             self.start()
             return
-        self.process = process = self.rng.choice(up)
-        self._watching += 1
-        process.do(self._fence, process, self._watching)
-        process.deaths.append(lambda: self._moves(process, None))
+        self.process = process = self.rng.choice(processes)
+        self._watch_id += 1
+        process.do(self._watch_when_caught_up, process, self._watch_id)
+        process.deaths.append(lambda: self._move_on(process, None))
         self.cluster.scheduler.after(
-            self.rng.randrange(200, 5_000) * MS, lambda: self._moves(process, None), "reader"
+            self.rng.randrange(200, 5_000) * MS, lambda: self._move_on(process, None), "reader"
         )
 
-    def _fence(self, process: SimProcess, watching: int) -> None:
-        """Starts the watch once `process` has committed all revisions already seen, which would otherwise be
-        in its future.
-        """
+    def _watch_when_caught_up(self, process: SimProcess, watching: int) -> None:
+        """Starts the watch once `process` has committed all revisions that this watcher has seen."""
 
         def begin() -> None:
-            if self._watching == watching:
+            if self._watch_id == watching:
                 self._watch(process)
 
         process.when_committed(self.next - 1, begin)
@@ -580,7 +579,7 @@ class SimWatcher:
             watcher = process.engine.watch(b"k/", b"k0", from_revision=first)
         except errors.Compacted as error:
             self._compacted(error)
-            self._moves(process, None)
+            self._move_on(process, None)
             return
         self.runs[-1].append(WatchRecord(b"k/", b"k0", first, batches))
 
@@ -593,10 +592,10 @@ class SimWatcher:
         def soon(step: Callable[[], object]) -> None:
             self.cluster.scheduler.after(0, lambda: process.do(step), "watch")
 
-        self._task = SimTask(follow(), soon, lambda error: self._moves(process, error))
+        self._task = SimTask(follow(), soon, lambda error: self._move_on(process, error))
         process.tasks.append(self._task)
 
-    def _moves(self, process: SimProcess, error: Exception | None) -> None:
+    def _move_on(self, process: SimProcess, error: Exception | None) -> None:
         """Ends the watch on `process`, and resumes from the same revision on a random node."""
         if isinstance(error, errors.Compacted):
             self._compacted(error)
@@ -604,7 +603,7 @@ class SimWatcher:
             raise error
         if self.process is process:
             self.process = None
-            self._watching += 1
+            self._watch_id += 1
             if self._task is not None:
                 self._task.cancel()
                 self._task = None
