@@ -1,5 +1,4 @@
-"""`aspen backup`: writes a backup of the whole cluster from the running daemon to a file, or verifies such a
-file, or a point in a bucket.
+"""`aspen backup`: writes a backup of the whole cluster to a file, or verifies one in a file or a bucket.
 
 The daemon sends the bytes and this process writes them, so the file is created with the caller's rights.
 Every byte is verified on the way, and the file gets its name only once it is complete and durable.
@@ -54,7 +53,7 @@ if TYPE_CHECKING:
 
 # A backup leaves this much free on the state's disk, so that the log and the chunks can each begin a segment.
 NODE_FREE_BYTES_MIN = WAL_SEGMENT_BYTES + CHUNK_SEGMENT_BYTES
-_HARMLESS_BYTES = 4 * MIB
+_HARMLESS_BYTES = 4 * MIB  # a backup up to this size may use that reserve too
 _WAIT_S = 120.0  # for the daemon's next message: it may have to catch up with its log first
 # The subcommands of other programs, which nobody means as the name of a backup.
 _VERBS = ("check", "create", "delete", "forget", "help", "info", "init", "inspect", "list", "ls", "prune",
@@ -110,6 +109,7 @@ class _FileArgument(click.Argument):
 class _BackupCommand(LazyGroup):
     """A command that takes a FILE, unless its first word is a subcommand."""
 
+    # It is a group only for its help and for `make_context`. Otherwise it parses and runs as a plain command.
     allow_extra_args = False
     allow_interspersed_args = True
     parse_args = click.Command.parse_args
@@ -121,8 +121,8 @@ class _BackupCommand(LazyGroup):
     ) -> click.Context:
         own_context = click.Context(self, parent, info_name)
         is_subcommand = bool(args) and args[0] in self.table and "--verify" not in args
-        if is_subcommand and (below := self.get_command(own_context, args[0])):
-            return below.make_context(args[0], args[1:], own_context, **extra)
+        if is_subcommand and (subcommand := self.get_command(own_context, args[0])):
+            return subcommand.make_context(args[0], args[1:], own_context, **extra)
         return super().make_context(info_name, args, parent, **extra)
 
 
@@ -207,7 +207,8 @@ def backup(
     has_writing_option = any((force, stale, skip_damaged, keep_ms, compress, is_encrypted))
     _check_usage(file, identity_files, verify=verify, has_writing_option=has_writing_option)
     choice = point_choice(file if verify else "", at_ns, stored_before_ns)
-    if not verify and _shares_output(file, sys.stderr):  # any message would become a part of the backup
+    if not verify and _shares_output(file, sys.stderr):
+        # As in `aspen backup - > FILE 2>&1`, any message would become a part of the backup.
         quiet = True
         as_json = False
     elif not verify and _REMOTE.match(file):
@@ -224,8 +225,9 @@ def backup(
             if verify:
                 header, end, lost = _verify(file, identities, choice, reporter)
             else:
-                thin = {"keep_ms": keep_ms} if keep_ms else {}
-                params = {"stale": stale, "skip_damaged": skip_damaged, **thin}
+                params: dict[str, int] = {"stale": stale, "skip_damaged": skip_damaged}
+                if keep_ms:
+                    params["keep_ms"] = keep_ms
                 encode = partial(encoding.encode, compress=compress, recipients=keys, entropy=SystemEntropy())
                 header, end, lost = take(settings, file, force, encode, reporter, **params)
                 counts_as_backup = not (stale or lost or file == os.devnull)
@@ -271,10 +273,11 @@ def read_recipients(texts: Sequence[str], files: Sequence[str]) -> "list[AgeReci
     sources += [(file, user_files.read_text(file, MIB)) for file in files]
     recipients: list[AgeRecipient] = []
     for place, text in sources:
-        from aspenfs.crypto.age.keys import read_recipients as parse
+        from aspenfs.crypto.age.keys import read_recipients as parse  # a plain backup need not load it
 
         try:
-            if not (parsed := parse(text)):
+            parsed = parse(text)
+            if not parsed:
                 raise errors.InvalidArgument("there is no recipient")
         except errors.InvalidArgument as error:
             cause = str(error) if place in files else str(error).removeprefix("line 1: ")
@@ -293,6 +296,7 @@ def read_identities(files: Sequence[str]) -> "Sequence[AgeIdentity]":
     return identities(files, {})
 
 
+# The header, the trailer, and the digest of each lost chunk with the cause.
 BackupSummary = tuple[BackupHeader, BackupTrailer, tuple[tuple[bytes, str], ...]]
 
 
@@ -329,6 +333,7 @@ def take(
 
 
 def is_on_state_disk(state: Path, place: Path | IO[bytes]) -> bool:
+    """Whether a file or directory takes space on the file system of the state directory."""
     try:
         status = place.stat() if isinstance(place, Path) else os.fstat(place.fileno())
         is_stored = stat.S_ISREG(status.st_mode) or stat.S_ISDIR(status.st_mode)  # unlike a named pipe
@@ -359,15 +364,17 @@ def report_success(settings: GlobalOptions, header: BackupHeader) -> None:
 def _verify(
     file: str, identities: "Sequence[AgeIdentity]", choice: "PointChoice | None", reporter: ProgressReporter
 ) -> BackupSummary:
-    seen: list[BackupProgress] = []
+    latest: BackupProgress | None = None
 
     def note(progress: BackupProgress) -> None:
-        seen[:] = [progress]
+        nonlocal latest
+        latest = progress
         _show(reporter, progress, progress.header.rows, progress.chunks_total)
 
     with open_input(file, identities, choice) as source:
         header, end = read(source, file, progress=note)
-    return header, end, seen[-1].lost
+    assert latest is not None
+    return header, end, latest.lost
 
 
 def _show(
@@ -393,6 +400,8 @@ def _print_result(
     form: str,
     as_json: bool,
 ) -> None:
+    """Prints the summary. `form` is what follows the word "written", such as ", compressed"."""
+    # If the backup has gone to stdout, the summary must not follow it there.
     to_stderr = file == "-" or _shares_output(file, sys.stdout)
     if as_json:
         summary = {"file": file, **describe_backup(header, end, lost)}
@@ -498,7 +507,8 @@ def _open_output(file: str, force: bool) -> Generator[IO[bytes], None, None]:
 
     A regular file appears, complete and durable, only if the block ends without an error.
     """
-    if (inherited := user_files.output_descriptor(file)) == 1:
+    inherited = user_files.output_descriptor(file)  # for - and for names such as /dev/fd/3
+    if inherited == 1:
         _check_device(sys.stdout)
         yield sys.stdout.buffer
         sys.stdout.buffer.flush()
@@ -546,9 +556,7 @@ def _check_device(output: IO[Any]) -> None:
 
 
 def _is_special(target: Path) -> bool:
-    """Returns whether `target` exists and is no regular file, such as a pipe or a tape, which is written
-    directly.
-    """
+    """Whether `target` exists and is no regular file. A pipe or a tape, for example, is written directly."""
     try:
         return not stat.S_ISREG(target.stat().st_mode)
     except FileNotFoundError:
@@ -556,6 +564,7 @@ def _is_special(target: Path) -> bool:
 
 
 def _give_name(draft: Path, target: Path, file: str, force: bool) -> None:
+    """Gives the finished draft its name. Raises Failure if that is taken, unless `force` is set."""
     if force:
         draft.replace(target)
         return
@@ -566,7 +575,8 @@ def _give_name(draft: Path, target: Path, file: str, force: bool) -> None:
     except OSError as error:
         if error.errno not in (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK):
             raise
-        if target.exists():  # a file system without hard links, as on a memory stick
+        # The file system has no hard links, as on a memory stick.
+        if target.exists():
             raise _exists(file) from None
         draft.rename(target)
 

@@ -5,7 +5,7 @@ The daemons do the work (`backup/continuous/`), so it goes on when this command 
 
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final
 
@@ -86,22 +86,17 @@ def continuous(
     AWS_ACCESS_KEY_ID. Credentials stay on each host, so run --login on the other members.
     """
     has_settings = url is not None or bool(every_s or recipients or recipient_files)
-    if has_settings + login + run + forget_losses + off > 1:
+    action_count = sum((has_settings, login, run, forget_losses, off))
+    if action_count > 1:
         raise click.UsageError("--login, --run, --forget-losses and --off go with no other setting")
     if no_wait and not (has_settings or run):
         raise click.UsageError("--no-wait goes with a setting or --run")
-    if period_s and url is None:
-        raise click.UsageError("--period goes with a new prefix")
-    if url is not None and "://" not in url:
-        advice = "name s3://BUCKET/PREFIX, or use `aspen backup schedule DIR` for nightly archives"
-        raise Failure("continuous backups go into an S3 bucket, not into a directory", advice=advice)
+    _check_target(url, period_s)
     with failures():
-        params = {} if url is None else {**bucket_login.access(url), "period_s": period_s}
-        if keys := backup.read_recipients(recipients, recipient_files):
-            params["recipients"] = ",".join(map(str, keys))
+        params = _start_params(url, period_s, recipients, recipient_files)
         with settings.client() as client:
             _require_support(client)
-            request = 0
+            request = 0  # the number of the run that this command has requested, if any
             if has_settings:
                 request = _start(client, {**params, "every_s": every_s})
             elif run:
@@ -120,6 +115,26 @@ def continuous(
     if has_waited and state["failure"]:
         advice = "continuous backups are on, and try again by themselves; --off ends them"
         raise Failure(f"the run has failed: {state['failure']}", advice=advice)
+
+
+def _check_target(url: str | None, period_s: int | None) -> None:
+    if period_s and url is None:
+        raise click.UsageError("--period goes with a new prefix")
+    if url is not None and "://" not in url:
+        advice = "name s3://BUCKET/PREFIX, or use `aspen backup schedule DIR` for nightly archives"
+        raise Failure("continuous backups go into an S3 bucket, not into a directory", advice=advice)
+
+
+def _start_params(
+    url: str | None, period_s: int | None, recipients: Sequence[str], recipient_files: Sequence[str]
+) -> dict[str, Any]:
+    """Returns the bucket and the keys for `backup.continuous.start`, as far as they are given."""
+    params: dict[str, Any] = {}
+    if url is not None:
+        params = {**bucket_login.access(url), "period_s": period_s}
+    if keys := backup.read_recipients(recipients, recipient_files):
+        params["recipients"] = ",".join(map(str, keys))
+    return params
 
 
 def _require_support(client: ControlClient) -> None:

@@ -1,5 +1,6 @@
-"""`mount.aspen SPEC DIR [-sfnv] [-N NAMESPACE] [-o OPTIONS] [-t TYPE]`: the helper that mount(8) runs for `-t
-aspen`.
+"""`mount.aspen`: the helper that mount(8) runs for `-t aspen`.
+
+    mount.aspen SPEC DIR [-sfnv] [-N NAMESPACE] [-o OPTIONS] [-t TYPE]
 
 It parses the command line, checks whatever can be checked beforehand, starts the daemon, and waits until the
 mount responds. The options are defined in `daemon/mount_options.py`, and documented for users in
@@ -80,8 +81,9 @@ class ExitCode(enum.IntEnum):
 
 
 class Refused(Exception):
-    """The mount failed. `code` is the exit code for mount(8); `is_transient` means that a plain retry may
-    succeed.
+    """The mount has failed.
+
+    `code` is the exit code for mount(8). `is_transient` means that a plain retry may succeed.
     """
 
     def __init__(self, code: int, text: str, *, is_transient: bool = False) -> None:
@@ -113,6 +115,7 @@ def main(arguments: Sequence[str] | None = None, prepare: Callable[[str], None] 
         return _mount(parsed, prepare)
     except Refused as refusal:
         code, text = refusal.code, str(refusal)
+        # This code keeps systemd from restarting a unit that would only fail again.
         if unit is not None and code == ExitCode.MOUNT_FAILED and not refusal.is_transient:
             code = readiness.EXIT_CONFIGURATION
     except OSError as error:
@@ -177,7 +180,7 @@ def _mount(arguments: argparse.Namespace, prepare: Callable[[str], None] | None)
     outlived its daemon. Otherwise it checks the places, the state directory and FUSE. Then this process
     becomes the keeper or daemon (-f), or starts that in the background and waits for its report.
     """
-    # mount(8) hands -f on for *its* -f, "fake": do everything but the mount.
+    # To mount(8), which passes the flag on, -f means "fake": do everything but the mount.
     fake = arguments.foreground and _called_by_mount()
     if arguments.namespace is not None:
         _exec_in_namespace(arguments)
@@ -207,15 +210,28 @@ def _mount(arguments: argparse.Namespace, prepare: Callable[[str], None] | None)
         prepare(options.mountpoint)
     if FORGET not in options.words and (remembered := remembered_text(options.words)):
         print(f"mount.aspen: {remembered}", file=sys.stderr, flush=True)
-    # If the state directory was moved, the timer of its backups still names the old place.
+    _follow_move_with_timer(directory)
+    if options.foreground:
+        _run_in_foreground(options, directory)
+    _run_in_background(options, directory, is_verbose=arguments.verbose)
+    return ExitCode.OK
+
+
+def _follow_move_with_timer(directory: StateDirectory) -> None:
+    """Updates the timer of scheduled backups, which names the old place if the state directory was moved."""
     if (directory.path / schedule.FILE_NAME).exists():
         from aspenfs.cli import backup_timer  # imported late: it loads click
 
         readiness.print_warnings(backup_timer.follow_move(directory.path))
-    if options.foreground:
-        if options.unit is not None:
-            _wait_for_addresses(options, directory)
-        os.execve(sys.executable, *_launch(options))
+
+
+def _run_in_foreground(options: MountOptions, directory: StateDirectory) -> NoReturn:
+    if options.unit is not None:
+        _wait_for_addresses(options, directory)
+    os.execve(sys.executable, *_launch(options))
+
+
+def _run_in_background(options: MountOptions, directory: StateDirectory, *, is_verbose: bool) -> None:
     try:
         _start_daemon(options, directory, _background(options, directory))
     except _InBackground:
@@ -223,17 +239,16 @@ def _mount(arguments: argparse.Namespace, prepare: Callable[[str], None] | None)
             f"{options.mountpoint} is not mounted yet, and its daemon keeps trying in the background; "
             f"{directory.log} has the cause, and `kill {holder_pid(directory)}` gives up"
         )
-        return ExitCode.OK
-    if arguments.verbose and options.mountpoint:
+        return
+    if is_verbose and options.mountpoint:
         print(f"mount.aspen: {options.fsname} mounted on {options.mountpoint}", file=sys.stderr)
-    return ExitCode.OK
 
 
 def _background(options: MountOptions, directory: StateDirectory) -> Callable[[], None] | None:
-    """Returns the `meanwhile` that ends the wait of a mount with `bg`.
+    """Returns the `meanwhile` for a mount with `bg`, which ends the wait after FOREGROUND_S; or None.
 
-    In a mount unit it goes on waiting, as systemd makes NFS do: systemd kills the processes of a unit whose
-    command has ended without a mount.
+    In a mount unit of systemd, `bg` has no effect, as with NFS: systemd would kill the daemon once this
+    command had ended without a mount.
     """
     if not options.bg:
         return None
@@ -259,22 +274,25 @@ def _restart(kept: KeptMount, options: MountOptions) -> None:
 
 
 def _rejoin(options: MountOptions) -> bool:
-    """Handles the first mount command after a crash of this node's daemon, or one during a pause. Returns
-    True if a successor serves the mount with these options, and False if it has to be mounted anew.
+    """Takes up a mount that has outlived its daemon, after a crash or while the daemon is being replaced.
+
+    Returns True if a successor serves the mount with these options, and False if it has to be mounted anew.
     """
     directory = StateDirectory(Path(options.state_dir))
-    if (kept_mount := KeptMount.find(directory)) and kept_mount.is_mounted and not kept_mount.was_interrupted:
+    kept_mount = KeptMount.find(directory)
+    if kept_mount and kept_mount.is_mounted and not kept_mount.was_interrupted:
         mounts.probe(kept_mount.options.mountpoint)  # the keeper may be about to learn of a crash
         kept_mount = KeptMount.find(directory)
     if kept_mount is None or not kept_mount.was_interrupted:
         return False
-    if (
-        kept_mount.options.mountpoint and not kept_mount.is_mounted
-    ):  # after `umount -l`, files may still be open
-        kept_mount.stop()
+    if kept_mount.options.mountpoint and not kept_mount.is_mounted:
+        kept_mount.stop()  # after `umount -l`, files that are still open keep it running
         return False
     options = kept_mount.at_same_place(options)
-    if options.mountpoint != kept_mount.options.mountpoint or (report := kept_mount.wait()) is None:
+    if options.mountpoint != kept_mount.options.mountpoint:
+        return False
+    report = kept_mount.wait()
+    if report is None:  # the keeper has given up
         return False
     outlived = f"{options.mountpoint}: the mount" if options.mountpoint else "the member"
     print(f"mount.aspen: {outlived} has outlived its daemon", file=sys.stderr)
@@ -287,8 +305,9 @@ def _rejoin(options: MountOptions) -> bool:
 
 
 def _options(arguments: argparse.Namespace, *, foreground: bool) -> MountOptions:
-    """Returns the command line's options merged over those that the node remembers. Raises InvalidArgument or
-    Refused.
+    """Returns the command line's options, merged over those that the node remembers.
+
+    Raises InvalidArgument or Refused.
     """
     name, colon, subtree = arguments.spec.partition(":")
     last = None
@@ -298,8 +317,8 @@ def _options(arguments: argparse.Namespace, *, foreground: bool) -> MountOptions
     else:
         directory = state_directory_from_options(arguments.options, os.environ, os.geteuid())
         if name == OWN_CLUSTER:
-            home = _read_identity(directory)
-            name = home.name if home is not None else NAME_DEFAULT
+            node = _read_identity(directory)
+            name = node.name if node is not None else NAME_DEFAULT
         try:
             last = last_mount.read(directory)
         except errors.Corrupt as error:
@@ -332,7 +351,8 @@ def _wait_for_addresses(options: MountOptions, directory: StateDirectory) -> Non
         return
     end = time.monotonic() + ADDRESS_S
     http = options.http if _is_new(options, "http") else None  # otherwise the daemon retries it
-    for where in filter(None, (options.listen or (saved and saved.listen), http)):
+    listen = options.listen or (saved and saved.listen)
+    for where in filter(None, (listen, http)):
         host = addresses.parse(where, listen=True).host
         while host and not is_own_address(host) and time.monotonic() < end:
             readiness.sd_notify(f"STATUS=waiting until this host has the address {host}")
@@ -340,13 +360,15 @@ def _wait_for_addresses(options: MountOptions, directory: StateDirectory) -> Non
 
 
 def _exec_in_namespace(arguments: argparse.Namespace) -> NoReturn:
-    """Re-executes this command in another mount namespace, in which the state directory is then looked up
-    too.
-    """
+    """Re-executes this command in another mount namespace, where it also looks for the state directory."""
     namespace = arguments.namespace
     path = f"/proc/{namespace}/ns/mnt" if namespace.isdecimal() else namespace
-    flags = {"-f": arguments.foreground, "-s": arguments.sloppy, "-v": arguments.verbose}
-    flags["--restart"] = arguments.restart
+    flags = {
+        "-f": arguments.foreground,
+        "-s": arguments.sloppy,
+        "-v": arguments.verbose,
+        "--restart": arguments.restart,
+    }
     os.execvp(
         "nsenter",
         [
@@ -375,8 +397,7 @@ def check(options: MountOptions) -> MountOptions:
 
 
 def start(options: MountOptions, meanwhile: Callable[[], object] | None = None) -> None:
-    """Starts the daemon for an existing node and waits until the mount responds. Raises Refused if that
-    fails.
+    """Starts the daemon for an existing node, and waits until the mount responds. Raises Refused.
 
     `options` must come from `check`. `meanwhile` is called several times a second while waiting; if it raises
     Refused, the daemon is stopped.
@@ -392,6 +413,7 @@ def _called_by_mount() -> bool:
 
 
 def _is_new(options: MountOptions, name: str) -> bool:
+    """Whether the node has yet to mount with this option's value. For a client, every option is new."""
     new = None if options.client else last_mount.new_options(options)
     return new is None or name in new
 
@@ -404,22 +426,26 @@ def _refuse_if_new(options: MountOptions, name: str, cause: str) -> None:
 
 
 def _check_rights(options: MountOptions) -> None:
-    """Raises Refused if a user other than root gives `dev`, `suid`, a label of SELinux, or an `allow_other`
-    that fuse.conf does not permit, and for `inotify` without the rights that it needs.
+    """Raises Refused for an option that this user may not give, or that cannot work here.
+
+    Only root may give `dev`, `suid` or a label of SELinux, or `allow_other` unless fuse.conf permits it.
     """
-    if obstacle := echo.obstacle() if options.inotify else options.inotify_conflict:
+    obstacle = echo.obstacle() if options.inotify else options.inotify_conflict
+    if obstacle:
         _refuse_if_new(options, "inotify", f"option inotify: {obstacle}; -o noinotify mounts without it")
     if os.geteuid() == 0 or not options.mountpoint:
         return
     if options.allow_other and not user_allow_other(Path(FUSE_CONFIGURATION)):
         raise Refused(
             ExitCode.USAGE,
-            f"option allow_other: {FUSE_CONFIGURATION} does not let users have it; "
-            f"root can add the line user_allow_other there, or leave the option out",
+            f"option allow_other: {FUSE_CONFIGURATION} permits it only to root; "
+            "have root add the line user_allow_other there, or leave the option out",
         )
     for name, wanted in (("dev", options.dev), ("suid", options.suid), *options.selinux_labels.items()):
         if wanted:
-            raise Refused(ExitCode.USAGE, f"option {name}: only root may mount with it")
+            raise Refused(
+                ExitCode.USAGE, f"option {name}: only root may mount with it; leave it out, or mount as root"
+            )
 
 
 def user_allow_other(configuration: Path) -> bool:
@@ -460,7 +486,7 @@ def _prepare_mountpoint(path: str, *, makes_it: bool, is_unit: bool) -> str:
     As with mount(8), it is allowed to mount over another type of file system.
     """
     _clear_stale_mount(path)
-    resolved = os.path.realpath(path)  # nothing hangs there, so it may be touched
+    resolved = os.path.realpath(path)  # this would have hung on a stale mount
     if resolved != path:
         _clear_stale_mount(resolved)
     try:
@@ -515,8 +541,9 @@ def _ends(pid: int, seconds: float) -> bool:
 
 
 def _clear_stale_mount(path: str) -> None:
-    """Removes mounts that killed daemons have left at `path`. Raises Refused if a running or hung daemon
-    serves it.
+    """Removes the mounts that killed daemons have left at `path`.
+
+    Raises Refused if a running or hung daemon serves it.
     """
     inside = mounts.mountpoints_below(path)
     try:
@@ -540,14 +567,14 @@ def _clear_stale_mount(path: str) -> None:
                 f"`umount -l {shlex.quote(path)}`",
                 is_transient=True,
             )
-        case mounts.MountState.SERVED if (
-            mounted := mounts.find_mount(path)
-        ) and mounted.fs_type == FILE_SYSTEM_TYPE:
-            unmount = "fusermount3 -u" if os.geteuid() else "umount"
-            raise Refused(
-                ExitCode.MOUNT_FAILED,
-                f"{path}: {mounted.source} is already mounted here; `{unmount} {path}` unmounts it",
-            )
+        case mounts.MountState.SERVED:
+            mounted = mounts.find_mount(path)
+            if mounted and mounted.fs_type == FILE_SYSTEM_TYPE:
+                unmount = "fusermount3 -u" if os.geteuid() else "umount"
+                raise Refused(
+                    ExitCode.MOUNT_FAILED,
+                    f"{path}: {mounted.source} is already mounted here; `{unmount} {path}` unmounts it",
+                )
 
 
 def _check_places(options: MountOptions, *, makes_mountpoint: bool = False) -> MountOptions:
@@ -590,8 +617,9 @@ def _check_private(directory: StateDirectory, path: Path) -> None:
 
 
 def _prepare_state(options: MountOptions) -> StateDirectory:
-    """Returns the state directory, after checking that it is writable, private and holds the requested
-    cluster. Raises Refused.
+    """Checks that the state directory is writable, private and holds the requested cluster, and returns it.
+
+    Raises Refused.
     """
     directory = StateDirectory(Path(options.state_dir))
     if options.client is not None:
@@ -609,8 +637,8 @@ def _prepare_state(options: MountOptions) -> StateDirectory:
         raise Refused(
             ExitCode.MOUNT_FAILED, str(error), is_transient=isinstance(error, errors.Busy)
         ) from None
-    home = _read_identity(directory)
-    if home is None and not options.create:
+    node = _read_identity(directory)
+    if node is None and not options.create:
         # Never a new, empty cluster by accident, just because the disk with the old one is not there.
         raise Refused(
             ExitCode.MOUNT_FAILED,
@@ -618,10 +646,10 @@ def _prepare_state(options: MountOptions) -> StateDirectory:
             "`aspen join` makes this host a member of one; else mount its disk, or name the right place "
             "with -o state_dir=; a client needs -o client=FILE",
         )
-    if home is not None and home.name != options.name:
+    if node is not None and node.name != options.name:
         raise Refused(
             ExitCode.MOUNT_FAILED,
-            f"{directory.path}: holds the cluster {home.name!r}, not {options.name!r}; "
+            f"{directory.path}: holds the cluster {node.name!r}, not {options.name!r}; "
             "mount that name, or name another place with -o state_dir=",
         )
     return directory
@@ -642,7 +670,9 @@ def _prepare_client(options: MountOptions, file: Path, directory: StateDirectory
             f"every user of this host can read the token in {file}: chmod 600 {shlex.quote(str(file))}"
         )
     shared = runtime_path(os.geteuid())
-    for path in (shared, directory.path) if directory.path.parent == shared else (directory.path,):
+    # By default, all clients of a user have their directories in `shared`, which must be private too.
+    paths = [shared, directory.path] if directory.path.parent == shared else [directory.path]
+    for path in paths:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         if path == shared and (path.is_symlink() or path.stat().st_uid != os.geteuid()):
             raise Refused(
@@ -662,8 +692,9 @@ def _read_identity(directory: StateDirectory) -> identity.NodeIdentity | None:
 
 
 def _finish_swap(directory: StateDirectory) -> None:
-    """Completes a restore or recovery that was killed after its commit point, since that determines the
-    cluster's identity.
+    """Completes a restore or recovery that was killed after its commit point.
+
+    That has to precede reading the cluster's identity, which it may replace.
     """
     disk = RealDisk(directory.path)
     if directory.path.is_dir() and state_swap.pending(disk):
@@ -704,9 +735,7 @@ def _launch(options: MountOptions) -> tuple[list[str], dict[str, str]]:
 def _start_daemon(
     options: MountOptions, directory: StateDirectory, meanwhile: Callable[[], object] | None = None
 ) -> None:
-    """Starts the daemon in its own session and waits until the mount responds. Raises Refused if it
-    does not.
-    """
+    """Starts the daemon in its own session, and waits until the mount responds. Raises Refused."""
     command, environment = _launch(options)
     environment.pop("NOTIFY_SOCKET", None)  # it is not this service's main process
     reader, writer = os.pipe()
@@ -749,9 +778,7 @@ def _start_daemon(
 
 
 def _check_mounted(path: str, log: Path) -> None:
-    """Verifies the daemon's ready report against the mount table and a probe of the mount. Raises Refused on
-    a mismatch.
-    """
+    """Raises Refused unless the mount responds, after its daemon has reported that it is ready."""
     state = mounts.probe(path, timeout_s=FIRST_ANSWER_S)
     if state is not mounts.MountState.SERVED:
         raise Refused(
@@ -760,7 +787,8 @@ def _check_mounted(path: str, log: Path) -> None:
 
 
 def _death_message(status: int, log: Path) -> str:
-    status = 128 - status if status > 128 else status  # as a keeper passes a signal on
+    if status > 128:  # the keeper exits with 128 + N if the signal N has killed its daemon
+        status = 128 - status
     how = f"was killed by signal {-status}" if status < 0 else f"exited with code {status}"
     with log.open("rb") as lines:
         lines.seek(max(0, log.stat().st_size - LOG_TAIL_BYTES))

@@ -4,8 +4,8 @@ It reconnects after a restart of the daemon, repeats requests, and resumes listi
 import click, trio or lmdb, because `aspen kv get` has to start in a tenth of a second.
 
 Each write carries the client's id and a sequence number, so it can be resent if its response was lost: the
-store applies it once and returns the original result. The store forgets that number in the end, so a late
-repetition is not sent.
+store applies it once and returns the original result. The store remembers that number only for DEDUP_S, so
+the client gives up on a write after half that time.
 """
 
 import contextlib
@@ -29,6 +29,7 @@ from aspenfs.host.paths import StateDirectory
 from aspenfs.limits import DEDUP_S
 
 TIMEOUT_SECONDS = 30.0
+# The error for a timeout says that the change may still take effect, except for these methods.
 _READS = frozenset({"status", "kv.range", "kv.watch", "lease.list", "ticket.list", "member.list", "backup",
                     "state.digest", "state.compare", "events.watch"})  # fmt: skip
 # A repetition of these methods would act again, or report their own change as a later one.
@@ -62,12 +63,20 @@ class ControlResponse(NamedTuple):
     items: list[Any]
 
 
+class _PendingWrite(NamedTuple):
+    """A write that was sent and has no result yet."""
+
+    method: str
+    sequence: int
+    first_sent_s: float  # by CLOCK_BOOTTIME, which runs on while the host sleeps
+
+
 class _Lost(Exception):
     """The connection ended before the answer did."""
 
 
 class _Unread(_Lost):
-    """The connection ended before the daemon had begun the request."""
+    """The connection ended before the daemon had begun the request, so it is safe to send again."""
 
 
 class Cancelled(Exception):
@@ -111,19 +120,21 @@ class ControlClient:
         self._message_count = 0
         self.repeated = False  # whether a request had to be sent again
         self._id = os.urandom(protocol.CLIENT_ID_BYTES)
-        self._numbers = itertools.count(1)
-        self._sequences = itertools.count(1)
+        self._numbers = itertools.count(1)  # of requests, to match the answers
+        self._sequences = itertools.count(1)  # of writes, by which the store recognizes a repetition
         self._socket: socket.socket | None = None
-        self._changes = False  # whether a request that changes something was sent
-        self._unsettled: tuple[object, float] = None, 0.0  # the last write without a result, and its start
+        self._may_change = False  # whether the last request that was sent may change something
+        self._pending_write: _PendingWrite | None = None
         self.greeting: protocol.Message = {}
         self.interruption = ""
         self._failure_count = 0  # of attempts to watch, since the last one that lasted
         self._watching_since = math.inf
         # These two are shared with the thread that calls `call_during_watch`, under the lock.
         self._lock = threading.Lock()
-        self._watching: socket.socket | None = None
-        self._beside: dict[int, Callable[[protocol.Message | None], None]] = {}
+        self._watching: socket.socket | None = None  # the connection, while a watch runs on it
+        # Maps the number of each waiting `call_during_watch` to a callback, which gets its answer, or None
+        # if the watch ends first.
+        self._side_calls: dict[int, Callable[[protocol.Message | None], None]] = {}
 
     def __enter__(self) -> "ControlClient":
         return self
@@ -146,8 +157,10 @@ class ControlClient:
     # --- requests ---
 
     def call(self, method: str, **params: Any) -> ControlResponse:
-        """Sends a request, and returns its result and streamed items. Resends it if the connection is lost,
-        until the timeout, unless it could take effect twice.
+        """Sends a request, and returns its result and streamed items.
+
+        If the connection is lost, it resends the request until the timeout, unless that could take effect
+        twice.
         """
         if method == "ticket.create":
             params.setdefault("seed", os.urandom(32))  # the same seed gives the same ticket
@@ -165,8 +178,8 @@ class ControlClient:
                 exchange = self._exchange(method, params)
                 while True:
                     items.append(next(exchange))
-            except StopIteration as stop:
-                self._unsettled = None, 0.0
+            except StopIteration as stop:  # a for loop would drop the generator's result
+                self._pending_write = None
                 return ControlResponse(stop.value, items)
             except _Lost as lost:
                 if not (is_repeatable or isinstance(lost, _Unread)):
@@ -177,13 +190,15 @@ class ControlClient:
 
     def _refuse_forgotten(self, method: str, params: dict[str, Any]) -> None:
         """Raises Unreachable for a repeated write whose number the cluster may have forgotten."""
-        if "sequence" in params and params.get("producer", self._id) == self._id:
-            write = method, params["sequence"]
-            now = time.clock_gettime(time.CLOCK_BOOTTIME)  # it runs on while the host sleeps
-            if self._unsettled[0] != write:
-                self._unsettled = write, now
-            elif now - self._unsettled[1] > DEDUP_S / 2:
-                raise errors.Unreachable(UNSETTLED).because(Reason.UNSETTLED)
+        is_own_write = "sequence" in params and params.get("producer", self._id) == self._id
+        if not is_own_write:
+            return
+        now_s = time.clock_gettime(time.CLOCK_BOOTTIME)
+        pending = self._pending_write
+        if pending is None or (pending.method, pending.sequence) != (method, params["sequence"]):
+            self._pending_write = _PendingWrite(method, params["sequence"], now_s)
+        elif now_s - pending.first_sent_s > DEDUP_S / 2:
+            raise errors.Unreachable(UNSETTLED).because(Reason.UNSETTLED)
 
     def follow(self, method: str, item: Callable[[Any], object], **params: Any) -> Any:
         """Sends a request once, passes each streamed item to `item` as it arrives, and returns the result.
@@ -207,8 +222,7 @@ class ControlClient:
             raise errors.Unreachable(_WENT_AWAY) from None
 
     def call_during_watch(self, method: str, **params: Any) -> Any:
-        """Sends a request from a second thread over the connection of a running watch, and returns its
-        result.
+        """Sends a request from a second thread, on the connection of a running watch. Returns its result.
 
         The request is not retried. Raises Unreachable if no watch is running, or if the watch ends or the
         timeout passes before the response.
@@ -221,16 +235,14 @@ class ControlClient:
             with self._lock:
                 if self._watching is None:
                     raise _Lost
-                self._beside[number] = answers.put
+                self._side_calls[number] = answers.put
                 self._send(self._watching, {"id": number, "method": method, "params": params})
             if (message := answers.get(timeout=self.timeout_s)) is not None:
                 return _result(message)
         raise errors.Unreachable("no watch is connected to the daemon")
 
     def write(self, method: str, **params: Any) -> ControlResponse:
-        """Sends a request that changes keys, like `call`. A sequence number ensures that it is applied only
-        once.
-        """
+        """Sends a request that changes keys, like `call`, with a sequence number so that it applies once."""
         return self.call(method, sequence=self.next_sequence(), **params)
 
     def next_sequence(self) -> int:
@@ -268,7 +280,7 @@ class ControlClient:
         An empty `end` means no upper bound, and `limit` 0 means no limit. After a lost connection the listing
         resumes after the last key, at the same revision.
         """
-        left = limit
+        remaining = limit
         while True:
             try:
                 exchange = self._exchange(
@@ -276,7 +288,7 @@ class ControlClient:
                     {
                         "start": start,
                         "end": end,
-                        "limit": left,
+                        "limit": remaining,
                         "revision": revision,
                         "keys_only": keys_only,
                         "sizes_only": sizes_only,
@@ -290,13 +302,13 @@ class ControlClient:
                         start = key_record.key + b"\0"
                     revision = item["revision"]
                     if limit:
-                        left -= len(item["records"])
+                        remaining -= len(item["records"])
             except StopIteration as stop:
                 result: dict[str, Any] = stop.value
                 return result
             except _Lost:
                 self._reconnect(time.monotonic() + self.timeout_s)
-                if limit and not left:
+                if limit and not remaining:
                     return {"revision": revision, "more": True, "snapshot": True}
 
     def watch(
@@ -308,30 +320,30 @@ class ControlClient:
         progress: bool = True,
         tracks_rights: bool = False,
     ) -> Iterator[tuple[int, list[KeyEvent]]]:
-        """Yields (revision, events) for the keys in [start, end), forever. The first pair has no events and
-        gives the starting revision.
+        """Yields (revision, events) for the keys in [start, end), forever.
+
+        The first pair has no events, and gives the starting revision.
 
         Once started, the watch survives restarts and outages and never skips a revision; it raises Compacted
         if it would have to. Without `progress` the daemon sends nothing while the keys are unchanged, so an
         idle watch can also get Compacted when it resumes. With `tracks_rights` it also gets Compacted when
         its user may have gained or lost sight of a key without an event.
         """
-        following = from_revision
+        next_revision = from_revision
         begun = False
         while True:
             events: list[KeyEvent] = []
-            params = {"start": start, "end": end, "from_revision": following, "progress": progress}
+            params = {"start": start, "end": end, "from_revision": next_revision, "progress": progress}
             if tracks_rights:
                 params["tracks_rights"] = True
             try:
                 for item in self._exchange("kv.watch", params, patient=True):
-                    events += [
-                        KeyEvent(fields[0], record(fields) if len(fields) > 1 else None)
-                        for fields in item["events"]
-                    ]
-                    if not item["last"]:
+                    for fields in item["events"]:
+                        is_deletion = len(fields) == 1  # it has only the key
+                        events.append(KeyEvent(fields[0], None if is_deletion else record(fields)))
+                    if not item["last"]:  # a large revision comes in several items
                         continue
-                    following = item["revision"] + 1
+                    next_revision = item["revision"] + 1
                     if events or not begun:
                         begun = True
                         yield item["revision"], events
@@ -339,14 +351,12 @@ class ControlClient:
             except errors.Lagged:
                 continue  # read again from the history
             except (_Lost, *TRANSIENT) as error:
-                if not (begun or self._failure_count or isinstance(error, _Lost | errors.Closed)):
+                if not (begun or self._may_retry_start(error)):
                     raise
                 self.pause(error)
 
     def events(self, prefix: str, types: list[str], position: tuple[int, int] | None) -> Iterator[Any]:
-        """Yields the items of `events.watch` forever. Once started, it survives restarts and the loss of a
-        quorum.
-        """
+        """Yields the items of `events.watch` forever. Once started, it survives restarts and outages."""
         params = {"prefix": prefix, "types": types, "position": position and list(position)}
         begun = False
         while True:
@@ -356,16 +366,22 @@ class ControlClient:
                     begun = True
                     yield item
             except (_Lost, *TRANSIENT) as error:
-                if not (begun or self._failure_count or isinstance(error, _Lost | errors.Closed)):
+                if not (begun or self._may_retry_start(error)):
                     raise
                 self.pause(error)
 
-    def pause(self, error: Exception) -> None:
-        """Closes the connection and sleeps before the next attempt to watch, with exponential backoff and
-        jitter.
+    def _may_retry_start(self, error: Exception) -> bool:
+        """Whether a watch that has yielded nothing yet is tried again.
+
+        If the very first attempt finds no daemon or no quorum, the caller learns that at once.
         """
+        return self._failure_count > 0 or isinstance(error, _Lost | errors.Closed)
+
+    def pause(self, error: Exception) -> None:
+        """Closes the connection, and sleeps before the next attempt to watch, longer after each failure."""
         self.close()
-        if time.monotonic() - self._watching_since > _PAUSE_SECONDS_MAX:
+        has_lasted = time.monotonic() - self._watching_since > _PAUSE_SECONDS_MAX
+        if has_lasted:
             self._failure_count = 0
         self._watching_since = math.inf
         if not self._failure_count:
@@ -375,15 +391,17 @@ class ControlClient:
         longest = _CROWDED_SECONDS_MAX if isinstance(error, errors.Overloaded) else _PAUSE_SECONDS_MAX
         pause = min(_PAUSE_SECONDS_MIN * 2 ** min(self._failure_count, 16), longest)
         self._failure_count += 1
-        time.sleep(pause * (1 - os.urandom(1)[0] / 1024))  # clients that failed together come back apart
+        # Up to a quarter less, so that clients that have failed together do not return together.
+        time.sleep(pause * (1 - os.urandom(1)[0] / 1024))
 
     # --- connection ---
 
     def _exchange(
         self, method: str, params: dict[str, Any], *, patient: bool = False
     ) -> Generator[Any, None, Any]:
-        """Sends one request, yields its items and returns its result. `patient` disables the timeout, for
-        watches.
+        """Sends one request, yields its items, and returns its result.
+
+        A watch is `patient`: it waits for items without a timeout.
         """
         number = next(self._numbers)
         complete = False
@@ -391,7 +409,7 @@ class ControlClient:
             connection = self._connected()
             connection.settimeout(self.timeout_s)
             self._refuse_forgotten(method, params)
-            self._changes = method not in _READS
+            self._may_change = method not in _READS
             self._send(connection, {"id": number, "method": method, "params": params})
             if patient:
                 connection.settimeout(None)
@@ -400,7 +418,7 @@ class ControlClient:
                     self._watching = connection
                     self._watching_since = time.monotonic()
                 yield message["item"]
-            if "unrun" in message:
+            if "unrun" in message:  # the daemon is handing over, and leaves the request to its successor
                 with contextlib.suppress(_Lost):
                     self._answer(connection, number)  # waits for the daemon's end
                 raise _Unread
@@ -409,22 +427,23 @@ class ControlClient:
         finally:
             with self._lock:
                 self._watching = None
-                waiting = self._beside
-                self._beside = {}
-            for answer in waiting.values():
-                answer(None)
+                waiting = self._side_calls
+                self._side_calls = {}
+            for deliver in waiting.values():
+                deliver(None)
             if waiting or not complete:  # what is left of an answer must not be taken for the next one
                 self.close()
 
     def _answer(self, connection: socket.socket, number: int) -> protocol.Message:
-        """Returns the next message for request `number`, and dispatches any notices and other responses that
-        precede it.
+        """Returns the next message for request `number`.
+
+        It passes on the notices, and the answers to `call_during_watch`, that come before it.
         """
         while (message := self._receive_past_keepalives(connection)).get("id") != number:
             with self._lock:
-                answer = self._beside.pop(message.get("id", -1), None)
-            if answer is not None:
-                answer(message)
+                deliver = self._side_calls.pop(message.get("id", -1), None)
+            if deliver is not None:
+                deliver(message)
             elif "notice" in message and self._on_leader is not None:
                 self._on_leader(message["notice"]["has_leader"])
             elif "error" in message and "id" not in message:  # the daemon ends the connection, and says why
@@ -512,16 +531,19 @@ class ControlClient:
             time.sleep(pause)
             pause = min(pause * 2, _PAUSE_SECONDS_MAX)
 
-    def _silent(self) -> errors.Unreachable:
-        silent = f"the daemon at {self.path} did not answer within {self.timeout_s:g} s"
-        return errors.Unreachable(f"{silent}; the change may still take effect" if self._changes else silent)
+    def _timeout_error(self) -> errors.Unreachable:
+        cause = f"the daemon at {self.path} did not answer within {self.timeout_s:g} s"
+        if self._may_change:
+            cause += "; the change may still take effect"
+        return errors.Unreachable(cause)
 
     def _send(self, connection: socket.socket, message: protocol.Message) -> None:
         frame = protocol.encode(message)
         try:
-            connection.sendall(frame, socket.MSG_NOSIGNAL)  # the command lets SIGPIPE end it, for its stdout
+            # A command does not ignore SIGPIPE, so without this flag a closed socket would end it.
+            connection.sendall(frame, socket.MSG_NOSIGNAL)
         except TimeoutError:
-            raise self._silent() from None
+            raise self._timeout_error() from None
         except OSError as error:
             raise _Unread from error
 
@@ -537,7 +559,7 @@ class ControlClient:
                 payload += message["part"]
             return protocol.decode(payload, len(payload))
         except TimeoutError:
-            raise self._silent() from None
+            raise self._timeout_error() from None
         except OSError as error:  # a unix socket gives ECONNRESET only if it was closed with unread bytes
             raise (_Unread if error.errno == errno.ECONNRESET else _Lost) from error
 

@@ -22,16 +22,17 @@ def path_in_cluster(
     is_in_trash: Callable[[str], bool] = lambda _: False,
     destroys: bool = False,
 ) -> str:
-    """Translates a path that a user typed to one that begins with its tree, unless `trees` matches it.
-    Returns "" for one outside the mount. It need not exist. Its last component is not followed, because a
-    symbolic link can be restored too.
+    """Returns the path in the cluster, such as `files/a`, for a path that a user typed.
+
+    A path that `trees` matches already begins with its tree. Any other is a path of this host, and gives ""
+    if it is outside the mount. It need not exist. Its last component is not followed, because a symbolic link
+    can be restored too.
 
     `times` are the snapshots in which the command uses the path, and None for the present. Raises Failure if
-    it has two meanings. If the command `destroys`, a second meaning that is not in this cluster counts too.
+    the path has two meanings, which can happen in two ways:
 
-    Two meanings arise in two ways, which are checked in turn. A path such as `files/a` may begin with a tree,
-    or with a folder of that name in the working directory (`is_near`). And a symbolic link may mean itself or
-    its target, and may have led elsewhere in a snapshot.
+    - `files/a` may begin with the tree, or with a folder called `files` in the working directory.
+    - A symbolic link may mean itself or its target, and may have led elsewhere in a snapshot.
     """
     if not given:  # an unset shell variable must not mean the working directory
         return ""
@@ -43,31 +44,25 @@ def path_in_cluster(
     local = os.path.join(here, given)
     meanings = []
     if trees.match(given):
-        meanings.append(path := os.path.normpath(given))
-        tree = given.split("/")[0]
-        folder = os.path.join(here, tree)
+        path = os.path.normpath(given)
+        meanings.append(path)
         local = now.local(given)
-        if not now.in_cluster(here):  # perhaps another cluster's mount
-            behind = now.in_cluster(os.path.realpath(folder))
-            is_near = os.path.lexists(given) and behind != tree and (destroys or bool(behind))
-        else:
-            is_near = _IN_SNAPSHOT.sub("", now.in_cluster(folder)) != tree and (
-                (destroys and path == tree != now.in_cluster(here))  # a whole tree is too much for a guess
-                or any(os.path.lexists(view.shown(folder)) for view in (now, *views))
-                or is_in_trash(now.in_cluster(folder))
-            )
-        if is_near:
-            near = os.path.join(here, path)
+        if _may_be_relative(given, here, now, views, is_in_trash=is_in_trash, destroys=destroys):
+            relative = os.path.join(here, path)
             way = f"write {local}" if local else "run the command in another directory"
             other = f"; for the second, write ./{given}" if now.in_cluster(here) else ""
-            raise _two_meanings(given, f"{path} of the cluster", near, f"For the first, {way}{other}.")
-        # A final slash or `..` makes the meaning depend on symbolic links, which the loop below resolves.
-        if not local or not (given.endswith(("/", "/.")) or ".." in given.split("/")):
+            raise _two_meanings(given, f"{path} of the cluster", relative, f"For the first, {way}{other}.")
+        depends_on_links = given.endswith(("/", "/.")) or ".." in given.split("/")
+        if not local or not depends_on_links:
             return path
     for view in views:
-        itself, behind = (view.in_cluster(view.resolve(spelling)) for spelling in (local.rstrip("/"), local))
-        # Completion puts a slash behind a link to a directory. A branch of forge/ is meant either way.
-        meanings += [itself] if itself.startswith("forge/") else [itself or behind, behind]
+        # The shell completes a link to a directory with a slash, so `link/` may mean the link or its target.
+        itself = view.in_cluster(view.resolve(local.rstrip("/")))
+        target = view.in_cluster(view.resolve(local))
+        if itself.startswith("forge/"):  # a branch is meant either way
+            meanings.append(itself)
+        else:
+            meanings += [itself or target, target]
     first, *others = dict.fromkeys(meanings)
     if others:
         advice = "It is or was reached by a symbolic link: give the one that you mean."
@@ -75,8 +70,36 @@ def path_in_cluster(
     return first
 
 
-def _two_meanings(given: str, one: str, other: str, advice: str) -> Failure:
-    both = " or ".join(escape_bytes(os.fsencode(path)) or "a path outside the mount" for path in (one, other))
+def _may_be_relative(
+    given: str,
+    here: str,
+    now: "_MountView",
+    views: "Sequence[_MountView]",
+    *,
+    is_in_trash: Callable[[str], bool],
+    destroys: bool,
+) -> bool:
+    """Whether a path that begins like a tree may also mean something else in the working directory `here`.
+
+    If the command `destroys`, a second meaning that is not in this cluster counts too.
+    """
+    tree = given.split("/")[0]
+    folder = os.path.join(here, tree)
+    if not now.in_cluster(here):  # perhaps another cluster's mount
+        target = now.in_cluster(os.path.realpath(folder))
+        return os.path.lexists(given) and target != tree and (destroys or bool(target))
+    if _IN_SNAPSHOT.sub("", now.in_cluster(folder)) == tree:
+        return False  # at the top of the cluster or of a snapshot, both meanings are the same
+    is_whole_tree = os.path.normpath(given) == tree
+    if destroys and is_whole_tree and now.in_cluster(here) != tree:
+        return True  # that is too much to destroy on a guess
+    exists = any(os.path.lexists(view.shown(folder)) for view in (now, *views))
+    return exists or is_in_trash(now.in_cluster(folder))
+
+
+def _two_meanings(given: str, first: str, second: str, advice: str) -> Failure:
+    shown = (escape_bytes(os.fsencode(path)) or "a path outside the mount" for path in (first, second))
+    both = " or ".join(shown)
     return Failure(f"{given!r} is ambiguous: it can mean {both}", advice=advice, name="InvalidArgument")
 
 
@@ -88,7 +111,7 @@ def _working_directory() -> str:
 
 
 class _MountView:
-    """This host's absolute paths, with the mount as a snapshot has it, or for None as it is."""
+    """Resolves this host's absolute paths as if the mount showed a snapshot, or for None the present."""
 
     def __init__(self, mountpoint: str, subtree: str, snapshot: str | None) -> None:
         self._mountpoint = mountpoint
@@ -105,7 +128,7 @@ class _MountView:
         return _rebased("/" + path, self._subtree, self._mountpoint)
 
     def shown(self, path: str) -> str:
-        """Returns where to look at a resolved path."""
+        """Returns where a resolved path can be read: below .snapshots/, if it is in a snapshot's mount."""
         top = self._mountpoint
         return (self._snapshot and _rebased(path, top, f"{top}/.snapshots/{self._snapshot}/.")) or path
 
@@ -130,4 +153,6 @@ def _rebased(path: str, top: str, new_top: str) -> str:
     if not (top and new_top):  # the member has no mount
         return ""
     top = top.rstrip("/")
-    return (new_top.rstrip("/") + path[len(top) :] or "/") if f"{path}/".startswith(f"{top}/") else ""
+    if not f"{path}/".startswith(f"{top}/"):
+        return ""
+    return new_top.rstrip("/") + path[len(top) :] or "/"
