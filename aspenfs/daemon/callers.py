@@ -1,4 +1,7 @@
-"""The daemon's port for questions about callers (`host/callers.py`), and warnings of missing privileges."""
+"""Finds out about the programs that call the mount, as `host/callers.py` does, without blocking the daemon.
+
+It also has the warnings for a daemon that lacks the privileges to see those programs.
+"""
 
 from contextlib import suppress
 from functools import partial
@@ -20,10 +23,12 @@ _SYNC: Final = "or let them end with `sync FILE`, or use `aspen kv put` and `asp
 
 
 class DaemonCallers(Callers):
-    """Leaves the searches that can wait to a child process, which starts at the first. A thread would keep
-    a killed daemon from ending.
+    """Runs the searches of /proc that might block in a child process, which starts at the first of them.
 
-    The thread of an interrupted request has gone on, and so does not count as waiting.
+    A thread would not do: one that is blocked there would keep a killed daemon from ending.
+
+    If a signal has interrupted the current request, its caller has gone on and no longer waits in a system
+    call. Both methods then ignore what they would otherwise learn from that wait.
     """
 
     def __init__(self) -> None:
@@ -31,16 +36,18 @@ class DaemonCallers(Callers):
         self._child = children.Answerer(
             partial(python_child.prepare_bare, callers.__name__, imports=[callers.__name__])
         )
-        self._turn = trio.Lock()
+        self._turn = trio.Lock()  # the child answers one search at a time
 
     def _system_call(self, thread: int) -> tuple[int, int] | None:
         return None if own_abandoned() else super()._system_call(thread)
 
     async def writers(self, search: Search) -> list[str] | None:
+        """Returns the descriptors that `search` finds, or None if /proc does not show them in time."""
         try:
-            return search._replace(waiting=0 if own_abandoned() else search.waiting).run(is_short=True)
+            waiting = 0 if own_abandoned() else search.waiting
+            return search._replace(waiting=waiting).run(is_short=True)
         except BlockingIOError:
-            pass
+            pass  # it would take long or might block, so the child runs it
         except OSError:
             return None
         with trio.move_on_after(_SEARCH_S), suppress(OSError, errors.Unavailable):
@@ -51,16 +58,18 @@ class DaemonCallers(Callers):
 
 
 def warnings(has_other_users: bool, *, has_hidden_callers: bool = True) -> list[conditions.Finding]:
-    """Returns what this daemon cannot know of its callers, each with the remedy. The status leaves out a PID
-    namespace until a program outside it has used the mount.
+    """Returns a warning for each thing that this daemon cannot find out about its callers.
+
+    The status passes `has_hidden_callers` as False until a program outside the daemon's PID namespace has
+    used the mount, so that a namespace alone raises no warning.
     """
     able = callers.abilities()
-    findings = []
     if not able.has_proc:
         cause = f"/proc is not that of the daemon's PID namespace, so it sees no caller: {_UNKNOWN}"
         return [
             conditions.CALLERS_HIDDEN(cause, f"mount /proc in that namespace (unshare --mount-proc), {_SYNC}")
         ]
+    findings = []
     if has_hidden_callers and not able.sees_all:
         cause = f"the daemon cannot see programs outside its PID namespace: {_UNKNOWN}"
         findings.append(

@@ -1,7 +1,7 @@
-"""Runs callbacks for readable file descriptors in the event loop, without a task switch (ADR 0022).
+"""Runs callbacks for readable file descriptors in the event loop, without a task switch.
 
 `Poller` replaces trio's epoll object for this. This module and `fuse/idle.py`, which waits for /dev/fuse, are
-the only users of trio's private API.
+the only users of trio's private API (decision 22 in docs/dev/decisions.md).
 
 A callback runs between the steps of tasks, so it is atomic for them. It has no current task: it may set
 events and start tasks, but not acquire a lock.
@@ -29,15 +29,16 @@ async def serve(fd: int, callback: Callback) -> None:
     if poller is not None:
         await poller.serve(fd, callback)
         return
-    while True:
+    while True:  # the slower way, by trio's public API
         await trio.lowlevel.wait_readable(fd)
         if callback():
             return
 
 
 def current_poller() -> "Poller | None":
-    """Returns the running loop's poller, which the first call installs. Returns None if trio's internals do
-    not fit.
+    """Returns the running loop's poller, which the first call installs.
+
+    Returns None if this loop lacks the internals that a poller needs.
     """
     try:
         return _poller.get()
@@ -48,18 +49,22 @@ def current_poller() -> "Poller | None":
 
 
 class _Reader:
+    """A callback, and the task that waits in `Poller.serve` until its calls end."""
+
     __slots__ = ("callback", "errors", "task")
 
     def __init__(self, callback: Callback) -> None:
         self.callback = callback
         self.task = trio.lowlevel.current_task()
-        self.errors: list[BaseException] = []  # at most one; if it stayed here, it would be in a cycle
+        # What the callback has raised. `serve` pops it, since its traceback refers back to this object.
+        self.errors: list[BaseException] = []
 
 
 class Poller:
     """Replaces trio's epoll object: polls the descriptors with callbacks as well as trio's own epoll.
 
-    trio calls `poll` and `close`.
+    It has an outer epoll, which contains those descriptors and trio's own, inner epoll. trio calls `poll` and
+    `close` here, and its registrations go straight to the inner one.
     """
 
     def __init__(self, runner: Any) -> None:
@@ -67,7 +72,7 @@ class Poller:
         self._inner_fd = self._inner.fileno()
         self._epoll = select.epoll()
         self._epoll.register(self._inner_fd, select.EPOLLIN)
-        self._readers: dict[int, _Reader] = {}
+        self._readers: dict[int, _Reader] = {}  # by descriptor, while `serve` waits
         self._runner = runner
         self.on_wait: Callable[[float, float], None] = lambda from_s, until_s: None  # after each poll
         self.fileno = self._epoll.fileno
@@ -99,8 +104,9 @@ class Poller:
         self._epoll.unregister(fd)
 
     def dispatch(self, timeout_s: float) -> bool:
-        """Polls once and runs the callbacks of the readable descriptors. Returns whether trio's own epoll has
-        events.
+        """Polls once, and runs the callbacks of the readable descriptors.
+
+        Returns whether trio's own epoll has events.
         """
         has_events = False
         readers = self._readers
@@ -117,7 +123,7 @@ class Poller:
                     continue
             except BaseException as error:
                 reader.errors.append(error)
-            if fd in readers:
+            if fd in readers:  # else the callback has cancelled its own task, which `abort` has handled
                 self._remove(fd)
                 trio.lowlevel.reschedule(reader.task)
         return has_events
@@ -136,6 +142,7 @@ class Poller:
         """
         end_s = monotonic() + timeout_s
         while not self.dispatch(timeout_s):
+            # `runq` has trio's runnable tasks.
             if self._runner.runq or (timeout_s := min(end_s - monotonic(), self.sleep_s())) <= 0:
                 return []
         return self._inner.poll(0, events_max)

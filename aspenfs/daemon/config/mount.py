@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Mapping
 from typing import Final
 
-from aspenfs.daemon.mount_options import FIXED_FIELDS, FORGET, MountOptions, is_remembered
+from aspenfs.daemon.mount_options import FIXED_FIELDS, FORGET, DescribedOption, MountOptions, is_remembered
 from aspenfs.features.client_mounts.core.credentials import ClientCredentials
 from aspenfs.features.client_mounts.core.export import Export
 from aspenfs.fuse import idle, mounts
@@ -22,49 +22,81 @@ def without_secrets(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 async def mount_settings(options: MountOptions) -> list[Setting]:
-    """Returns the mount's place, options and variables, each with its source and the way to change it.
-
-    There are three ways. A fixed option, or any option without a keeper, needs a new mount. Under a unit, an
-    option that the node does not remember belongs in the unit's file, or the next start would lose it. `aspen
-    restart` changes all others.
-    """
-    words = options.words
-    unit = options.unit and shlex.quote(options.unit)
-    conf = options.unit and f"/etc/aspenfs/{options.unit.partition('@')[2].removesuffix('.service')}.conf"
-    by_hand = "unmount, and mount again" if options.mountpoint else "aspen stop, and start again"
-    anew = f"edit {conf}; systemctl restart {unit}" if unit else by_hand
+    """Returns the mount's place, options and variables, each with its source and the way to change it."""
     place = {
         "cluster": options.name,
         "subtree": options.subtree,
         "path": options.mountpoint,
         "unit": options.unit,
     }
-    settings = settings_of("mount", place, anew, source="command line")
-    flags = _kernel_flags(options.mountpoint)
-    for option in options.described():
-        name = option.name
-        value = option.value
-        lasts = FORGET not in words and is_remembered(name)
-        source = DEFAULT if not option.is_given else "remembered option" if lasts else "mount option"
-        # `mount -o remount` changes the kernel's flags without telling the daemon.
-        if flags.get(name, value) != value:
-            value = flags[name]
-            source = "remount"
-        elif name == "spin_us" and value is None:
-            value = idle.SPIN_US
-        change = option.opposite if option.opposite and value in (True, "relatime") else option.usage
-        if name in (*FIXED_FIELDS, FORGET, "bg") or not options.keeper:
-            # These two have no opposite, so one turns them off by leaving them out.
-            how = "without" if name in (FORGET, "bg") and value else "with"
-            command = anew if unit else f"{anew} {how} -o {change}"
-        elif unit and not lasts:
-            command = f"put {change} into ASPEN_OPTIONS in {conf}; systemctl reload {unit}"
-        else:
-            target = f" {shlex.quote(options.mountpoint)}" if options.client else ""
-            command = f"aspen restart{target} -o {change}"
-        settings.append(Setting(f"option.{name}", value, source, command))
+    mount_anew = _how_to_mount_anew(options)
+    kernel_flags = _kernel_flags(options.mountpoint)
     variables = {name: value for name, value in os.environ.items() if _VARIABLES.fullmatch(name)}
-    return settings + settings_of("variable", without_secrets(variables), anew, source="daemon's environment")
+    return [
+        *settings_of("mount", place, mount_anew, source="command line"),
+        *(_option_setting(options, option, kernel_flags) for option in options.described()),
+        *settings_of("variable", without_secrets(variables), mount_anew, source="daemon's environment"),
+    ]
+
+
+def _option_setting(
+    options: MountOptions, option: DescribedOption, kernel_flags: Mapping[str, bool]
+) -> Setting:
+    name = option.name
+    value = option.value
+    if (
+        kernel_flags.get(name, value) != value
+    ):  # `mount -o remount` has changed it, without telling the daemon
+        value = kernel_flags[name]
+        source = "remount"
+    elif not option.is_given:
+        source = DEFAULT
+    elif _outlasts_mount(options, name):
+        source = "remembered option"
+    else:
+        source = "mount option"
+    if name == "spin_us" and value is None:
+        value = idle.SPIN_US
+    return Setting(f"option.{name}", value, source, _how_to_change(options, option._replace(value=value)))
+
+
+def _how_to_change(options: MountOptions, option: DescribedOption) -> str:
+    """Returns the command that changes an option.
+
+    A fixed option, or any option without a keeper, needs a new mount. Under a unit, an option that the node
+    does not remember belongs in the unit's file, or the next start would lose it. `aspen restart` changes all
+    others.
+    """
+    is_on = option.value in (True, "relatime")
+    word = option.opposite if option.opposite and is_on else option.usage
+    if option.name in (*FIXED_FIELDS, FORGET, "bg") or not options.keeper:
+        if options.unit:
+            return _how_to_mount_anew(options)
+        # These two have no opposite, so one turns them off by leaving them out.
+        how = "without" if option.name in (FORGET, "bg") and option.value else "with"
+        return f"{_how_to_mount_anew(options)} {how} -o {word}"
+    if options.unit and not _outlasts_mount(options, option.name):
+        reload = f"systemctl reload {shlex.quote(options.unit)}"
+        return f"put {word} into ASPEN_OPTIONS in {_unit_file(options.unit)}; {reload}"
+    target = f" {shlex.quote(options.mountpoint)}" if options.client else ""
+    return f"aspen restart{target} -o {word}"
+
+
+def _outlasts_mount(options: MountOptions, name: str) -> bool:
+    """Whether the same mount command would inherit this option next time."""
+    return FORGET not in options.words and is_remembered(name)
+
+
+def _how_to_mount_anew(options: MountOptions) -> str:
+    if options.unit:
+        return f"edit {_unit_file(options.unit)}; systemctl restart {shlex.quote(options.unit)}"
+    return "unmount, and mount again" if options.mountpoint else "aspen stop, and start again"
+
+
+def _unit_file(unit: str) -> str:
+    """Returns the configuration of a unit, such as /etc/aspenfs/mnt-a.conf for aspenfs@mnt-a.service."""
+    instance = unit.partition("@")[2].removesuffix(".service")
+    return f"/etc/aspenfs/{instance}.conf"
 
 
 def _kernel_flags(mountpoint: str) -> dict[str, bool]:

@@ -17,29 +17,36 @@ if TYPE_CHECKING:  # a client does not load the cluster
 _Key = tuple[str, str, str]
 
 
-def _key(one: Condition) -> _Key:
+def _key(condition: Condition) -> _Key:
     """Returns what identifies a condition while the figures in its cause change."""
-    return one.name, one.member, one.subject
+    return condition.name, condition.member, condition.subject
 
 
 class ConditionStarts:
-    """Turns findings into conditions, each of which keeps its start for as long as it is found."""
+    """Turns findings into conditions by adding the time at which each was first found."""
 
     def __init__(self, time_ns: Callable[[], int]) -> None:
         self._time_ns = time_ns
+        # The start of each condition of the last `date`. One that is missing once starts anew.
         self._since_ns: dict[_Key, int] = {}
 
     def date(
         self, findings: Iterable[tuple[str, str]], node: int, name: Callable[[int], str]
     ) -> list[Condition]:
-        """Returns the conditions for all that `node` finds now."""
+        """Returns the conditions for all present findings of `node`. `name` gives the name of a node."""
         dated = []
         now_ns = self._time_ns()
         for finding in map(OTHER_PROBLEM.by_default, findings):
             kind = finding.kind
             subject = finding.subject
             reporter = 0 if kind.is_shared or finding.members else node
-            for member in finding.members or ["" if kind.is_shared else name(node)]:
+            if finding.members:
+                members = finding.members
+            elif kind.is_shared:
+                members = [""]  # the whole cluster
+            else:
+                members = [name(node)]
+            for member in members:
                 since_ns = self._since_ns.get((kind.name, member, subject), now_ns)
                 dated.append(
                     Condition(kind.name, member, kind.severity, since_ns, *finding, subject, reporter)
@@ -48,13 +55,15 @@ class ConditionStarts:
         return dated
 
     def adopt(self, reported: Iterable[Condition]) -> None:
-        """Takes the start of a member that has found the same condition earlier."""
+        """Moves a condition's start back if another member has found the same condition earlier."""
         for condition in reported:
             if condition.since_ns < self._since_ns.get(_key(condition), 0):
                 self._since_ns[_key(condition)] = condition.since_ns
 
 
 class ConditionList:
+    """The conditions of all members as one node sees them. `checks` returns that node's own findings."""
+
     def __init__(
         self,
         node: int,
@@ -68,6 +77,7 @@ class ConditionList:
         self._name = name
         self._checks = checks
         self._starts = ConditionStarts(time_ns)
+        # By node, for members of older releases, which report their problems without a start.
         self._of_older = defaultdict[int, ConditionStarts](lambda: ConditionStarts(time_ns))
         self._observed: Sequence[tuple[str, str]] = ()
         self.latest: Sequence[Condition] = ()  # of the last `update`, which runs twice a second
@@ -79,15 +89,20 @@ class ConditionList:
     def update(
         self, observed: Sequence[tuple[str, str]], reports: Mapping[int, "MemberReport"]
     ) -> Sequence[Condition]:
-        """Returns the conditions of all members, the problems first."""
+        """Returns the conditions of all members, the problems first.
+
+        `observed` is what this node sees of the cluster, and `reports` what the others have last sent.
+        """
         self._observed = observed
         reported: list[Condition] = []
         for node, report in reports.items():
             if report.conditions is None:
                 reported += self._of_older[node].date(report.problems, node, self._name)
             else:
+                # Each member finds a condition with the node 0 by itself, so only its start is of use.
                 self._starts.adopt(condition for condition in report.conditions if not condition.node)
                 reported += (condition for condition in report.conditions if condition.node == node)
+        # A member's report about itself replaces what this node has observed of it under the same name.
         first_hand = {(condition.name, condition.member) for condition in reported}
         own_conditions = [
             condition
@@ -103,29 +118,30 @@ def _ranked(conditions: Iterable[Condition]) -> list[Condition]:
 
 
 def status_fields(conditions: Sequence[Condition], own: int = 0) -> dict[str, list[dict[str, Any]]]:
-    """Returns the field `conditions`, and the same as `problems` and `warnings`.
+    """Returns the status fields `conditions`, `problems` and `warnings`.
 
-    Those two name another member in their texts, and do not repeat a cause that the node `own` has found too.
+    The last two have only a cause and an advice, so these texts begin with the member's name if it is not the
+    node `own`. They leave out a cause that they already have from `own`.
     """
     fields = {"conditions": [condition.fields() for condition in conditions], "problems": [], "warnings": []}
-    known = set()
+    own_causes = set()
     for condition in conditions:
         cause = condition.cause
         advice = condition.advice
-        if cause in known:
+        if cause in own_causes:
             continue
         if condition.node in (0, own):
-            known.add(cause)
+            own_causes.add(cause)
         else:
             cause = f"{condition.member}: {cause}"
             advice = f"on {condition.member}: {advice}"
-        fields["problems" if condition.severity == PROBLEM else "warnings"].append(
-            {"cause": cause, "advice": advice}
-        )
+        field = "problems" if condition.severity == PROBLEM else "warnings"
+        fields[field].append({"cause": cause, "advice": advice})
     return fields
 
 
 def series(conditions: Iterable[Condition]) -> Mapping[str, int]:
+    """Returns the metrics that count the conditions by name, member and severity."""
     quoted = json.JSONEncoder(ensure_ascii=False).encode
     counts = Counter[str]()
     for condition in conditions:

@@ -53,14 +53,16 @@ class Mute(NamedTuple):
         return _ROWS + self.node.to_bytes(8) + self.name.encode()
 
     def covers(self, one: Condition) -> bool:
+        """Whether this mute applies to the condition `one`."""
         # A member of another release may report the same name as a problem.
         if one.name != self.name or one.severity != conditions.WARNING:
             return False
         if self.node == _ALL:
             return True
-        if one.node:
+        if one.node:  # a member reports it about itself
             return one.node == self.node
-        return one.member in (self.member, str(self.node))  # the id stands for a name that two members have
+        # A shared condition names its member, or gives the id if two members have that name.
+        return one.member in (self.member, str(self.node))
 
     def fields(self) -> dict[str, Any]:
         until = None if self.until_ns is None else f"{utc(self.until_ns)[:19]}Z"
@@ -81,7 +83,7 @@ class Mutes:
         """Returns the mutes from this node's copy of the state, so it needs no quorum."""
         try:
             rows = self._store.range(_ROWS, prefix_end(_ROWS))
-        except (errors.Corrupt, errors.Diverged):  # the status must still report just that
+        except (errors.Corrupt, errors.Diverged):  # the status must go on working, to report that damage
             return []
         members = self._members() if rows else {}
         mutes = []
@@ -89,9 +91,8 @@ class Mutes:
             node_and_name = key.removeprefix(_ROWS)
             node = int.from_bytes(node_and_name[:8])
             value = msgpack.unpackb(row.value)
-            mute = Mute(
-                node_and_name[8:].decode(), node, members.get(node), value["until_ns"], value["reason"]
-            )
+            name = node_and_name[8:].decode()
+            mute = Mute(name, node, members.get(node), value["until_ns"], value["reason"])
             has_expired = mute.until_ns is not None and mute.until_ns <= self._time_ns()
             member_has_left = node != _ALL and node not in members
             if not has_expired and not member_has_left:
@@ -178,6 +179,7 @@ class Mutes:
         return self._time_ns() + for_ms * 1_000_000
 
     def _node_of(self, member: object) -> int:
+        """Returns the id of the member with this name or id, or _ALL for None."""
         if member is None:
             return _ALL
         nodes = [node for node, name in self._members().items() if member in (name, str(node))]
