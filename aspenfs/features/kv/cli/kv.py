@@ -1,7 +1,7 @@
-"""`aspen kv`: the commands get, put, delete, cas, ls and compact, and the arguments that all of `aspen kv`
-shares.
+"""`aspen kv get|put|delete|cas|ls|compact`, and the arguments that all of `aspen kv` shares.
 
-The other commands are in `txn.py`, `watch.py`, `history.py`, `rollback.py` and `lease.py`.
+The other commands are in the modules that `COMMANDS` names. A command gets its client from `keys_client`.
+On a host without a node, that client uses the user's login (`by_login.py`), and can do less.
 """
 
 import binascii
@@ -49,6 +49,7 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 _FLUSH_KEYS = 512
+_ETCDCTL_ID = "(?=.*[a-f])[0-9a-f]{12,16}"  # 12 to 16 hexadecimal digits, with at least one letter
 _LS_ADVICE = "`aspen kv ls PREFIX` lists keys"
 
 
@@ -58,7 +59,7 @@ class _Number(click.IntRange):
     """
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        if isinstance(value, str) and re.fullmatch("(?=.*[a-f])[0-9a-f]{12,16}", value):
+        if isinstance(value, str) and re.fullmatch(_ETCDCTL_ID, value):
             self.fail(
                 f"it must be decimal; for this id of etcdctl, which is hexadecimal, give {int(value, 16)}",
                 param,
@@ -123,7 +124,7 @@ def kv() -> None:
 
 
 def keys_client(settings: GlobalOptions) -> "ControlClient | LoginKeys":
-    """Returns the client of this host's node, or only on a host without any, that of the user's login."""
+    """Returns the client of this host's node. Only on a host without one does it use the login."""
     if settings.means_node:
         return settings.client()
     from aspenfs.access.cli import saved_logins  # imported late, to keep `aspen kv get` fast
@@ -136,7 +137,10 @@ def keys_client(settings: GlobalOptions) -> "ControlClient | LoginKeys":
 def member_only(
     client: "ControlClient | LoginKeys", what: str, advice: str = "run it on a member of the cluster"
 ) -> ControlClient:
-    """Returns the client of a node. For that of a login it raises Failure, as if no daemon answered."""
+    """Returns the client for something that a login cannot do, such as --lease, which `what` names.
+
+    For the client of a login it raises Failure, with the same exit code as if no daemon answered.
+    """
     if isinstance(client, ControlClient):
         return client
     raise Failure(
@@ -172,7 +176,8 @@ def _warn_of_leftovers(key: bytes) -> None:
     else:
         return
     context = click.get_current_context(silent=True)
-    if context is None or not context.find_root().meta.get("json"):
+    prints_json = context is not None and context.find_root().meta.get("json")
+    if not prints_json:
         click.echo(f"aspen: the key {escape_bytes(key)} {leftover}", err=True)
 
 
@@ -183,6 +188,7 @@ def _advice_for_missing(client: "ControlClient | LoginKeys", key: bytes) -> str:
     bare = key.lstrip(b"/")
     directory = key.rstrip(b"/") + b"/"
     with suppress(errors.AspenError):
+        # A pasted path has a leading slash or kv/ too many. A key from etcd may need that slash.
         for other in (bare, bare.removeprefix(b"kv/"), b"/" + bare):
             if other and other != key and client.get(other) is not None:
                 return f"there is the key {escape_bytes(other)}"
@@ -228,7 +234,10 @@ def history_items(client: ControlClient, start: bytes, end: bytes) -> Iterator[d
 
 
 def _record_at(client: "ControlClient | LoginKeys", key: bytes, revision: int) -> KeyRecord | None:
-    """Reads a key. Of a compacted revision it finds a value that `aspen kv history` lists under it."""
+    """Reads a key at a revision, or as it is now for 0.
+
+    A compacted revision can still be read if it wrote one of the values that `aspen kv history` lists.
+    """
     if not isinstance(client, ControlClient):
         return client.get(key, revision=revision)
     try:
@@ -264,8 +273,10 @@ def get(
 
     On a terminal, a newline is added if the value has none.
     """
-    descriptor = user_files.output_descriptor(output)
-    if output in ("json", "yaml") or (as_json and descriptor != 1):
+    descriptor = user_files.output_descriptor(output)  # None for the path of a regular file
+    is_stdout = descriptor == 1
+    is_meant_as_format = output in ("json", "yaml")  # as in `kubectl get -o json`
+    if is_meant_as_format or (as_json and not is_stdout):
         raise click.UsageError("--output names a file for the bare value, such as ./json; --json prints JSON")
     name = key_bytes(key, key_base64)
     with failures(), keys_client(settings) as client:
@@ -280,7 +291,7 @@ def get(
         value = record.value or b""
         if as_json:
             print_json(record_json(record))
-        elif descriptor != 1:
+        elif not is_stdout:
             with open(output if descriptor is None else os.dup(descriptor), "wb") as target:
                 target.write(value)
         else:
@@ -327,7 +338,8 @@ def put(
         data = value_bytes(value, file)
         if isinstance(client, ControlClient) or lease:
             change = {"op": "put", "key": name, "value": data, "lease": lease}
-            revision = member_only(client, "--lease").txn([], [change]).result["revision"]
+            node = member_only(client, "--lease")
+            revision = node.txn([], [change]).result["revision"]
         else:
             revision = client.put(name, data)
         if as_json:
@@ -371,25 +383,9 @@ def delete(
     if prefix and b"" in names and not yes:
         raise click.UsageError("An empty prefix is every key there is. Add --yes if that is what you want.")
     with failures(), keys_client(settings) as client:
-        deleted = 0
-        missing = list[bytes]()
-        if prefix:
-            for name in names:
-                count = _delete_prefix(member_only(client, "--prefix"), name)
-                deleted += count
-                if not count:
-                    missing.append(name)
-        elif len(names) == 1 and not isinstance(client, ControlClient):
-            deleted = client.delete(names[0])
-            missing = [] if deleted else names
-        else:
-            node = member_only(client, "deleting several keys", "name one at a time, or run it on a member")
-            for batch in _batches(names, TXN_OPS_MAX):
-                answer = node.txn([], [{"op": "delete", "key": name} for name in batch])
-                for name, response in zip(batch, answer.result["responses"], strict=True):
-                    deleted += response["count"]
-                    if not response["count"]:
-                        missing.append(name)
+        counts = _delete_each(client, names, are_prefixes=prefix)
+        deleted = sum(counts)
+        missing = [name for name, count in zip(names, counts, strict=True) if not count]
         if as_json:
             print_json({"deleted": deleted, "missing": [json_bytes("key", name) for name in missing]})
         if missing and not force:
@@ -401,6 +397,21 @@ def delete(
             )
         if prefix and not as_json and sys.stderr.isatty():
             click.echo(f"{deleted:,} {'key' if deleted == 1 else 'keys'} deleted", err=True)
+
+
+def _delete_each(client: "ControlClient | LoginKeys", names: list[bytes], *, are_prefixes: bool) -> list[int]:
+    """Deletes keys, or all keys with these prefixes. Returns how many it has deleted for each name."""
+    if are_prefixes:
+        node = member_only(client, "--prefix")
+        return [_delete_prefix(node, name) for name in names]
+    if len(names) == 1 and not isinstance(client, ControlClient):
+        return [client.delete(names[0])]
+    node = member_only(client, "deleting several keys", "name one at a time, or run it on a member")
+    counts = []
+    for batch in _batches(names, TXN_OPS_MAX):
+        answer = node.txn([], [{"op": "delete", "key": name} for name in batch])
+        counts += [response["count"] for response in answer.result["responses"]]
+    return counts
 
 
 def _delete_prefix(client: ControlClient, prefix: bytes) -> int:
@@ -464,7 +475,8 @@ def cas(
     """
     if absent and revision:
         raise click.UsageError("--absent and --revision exclude each other.")
-    if len(values) != (1 if absent or revision else 2):
+    value_count = 1 if absent or revision else 2
+    if len(values) != value_count:
         raise click.UsageError("Give OLD and NEW, or --absent and NEW, or --revision N and NEW.")
     name = key_bytes(key, key_base64)
     compare: dict[str, Any]

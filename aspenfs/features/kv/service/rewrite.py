@@ -1,8 +1,11 @@
 """Writes an earlier value of a key as a new revision, so that it gets no reader that it did not have.
 
-A key that exists keeps its owner and mode, less the read bits that the value lacked. A key that was deleted
-or replaced by another file returns with its mode, and for root with its owner; so do its removed directories.
-What is unknown is closed, and the caller gets the commands that open it.
+A key that exists keeps its owner and mode, less the read bits that the value lacked. For example, if the
+value had mode 0600 and the key now has 0644, the key gets 0600. A key that was deleted or replaced by another
+file returns with its mode, and for root with its owner; so do its removed directories.
+
+If a directory's former mode is no longer known, the directory gets mode 0700. Whenever a mode ends up
+narrower, the caller receives the chmod and chown commands that would give the former readers access again.
 """
 
 import stat
@@ -33,6 +36,7 @@ from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.past_values import PastValue
 from aspenfs.state_machine.types import (
     EQUAL,
+    NO_ATTRIBUTES,
     PUT,
     UPDATE,
     Attributes,
@@ -50,12 +54,21 @@ from aspenfs.stored.undo_commands import command_line
 from aspenfs.vfs.values.paths import levels, path_of, place_of
 
 _SEARCHABLE: Final = 0o111
-_PRIVATE: Final = Ownership(0o600, -1, -1)
+_PRIVATE: Final = Ownership(0o600, -1, -1)  # as a limit, it lets only the owner read
 SOME_MOUNT: Final = b"MOUNTPOINT"  # in commands, if this host does not mount the whole tree
 
 
+# The directories of a key by prefix, from the top, each with its former mode and owner or None if those are
+# no longer known.
+_Directories = dict[bytes, Ownership | None]
+
+
 class Rewritten(NamedTuple):
-    """`revision` is 0 in a dry run. `notes` name modes that may surprise, and `reopen` is as in `Outcome`."""
+    """The result of writing one value.
+
+    `revision` is 0 in a dry run. `notes` name modes that may surprise the user, and `reopen` has the commands
+    that would give former readers access again.
+    """
 
     revision: int
     notes: list[str]
@@ -63,7 +76,7 @@ class Rewritten(NamedTuple):
 
 
 class Rewriter:
-    """Writes the values of one rollback, with the rights of `user`, or root's for None."""
+    """Writes the values of one rollback, with the rights of `user`, or with root's if that is None."""
 
     def __init__(
         self,
@@ -78,78 +91,85 @@ class Rewriter:
         self._space = rights.space
         self._user = user
         self._is_dry_run = is_dry_run
-        self._made: set[bytes] = set()  # the directories that it has brought back
+        self._restored: set[bytes] = set()  # the prefixes of the directories that it has brought back
 
     async def write(self, key: bytes, value: PastValue, now: Record | None) -> Rewritten:
-        """Replaces `now`. Raises Conflict, AccessDenied, NotADirectory, or an error of the store.
+        """Writes an earlier value to a key, whose present record is `now`, or None if the key is absent.
 
-        It chooses the key's attributes, and builds the change with any missing directories, as the user or as
-        root. Then it takes from the mode the read bits that the value lacked, collects the commands that
-        would open the key again, and commits if the key is still `now`.
+        1. It finds the directories that must come back with the key.
+        2. It builds the change, with the key's attributes, as the user or as root.
+        3. It takes from the mode the read bits that the value lacked.
+        4. It commits if the key still has the record `now`.
+
+        Raises Conflict, AccessDenied, NotADirectory, or an error of the store.
         """
         space = self._space
         former = value.record
-        # The present key is updated in place, unless either side is a symbolic link: then it is made anew.
-        updated = None if now is None or is_symlink(now) or is_symlink(former) else now
-        directories = self._directories(key, value.ended - 1) if now is None else {}
-        missing_directories = {
-            prefix: ownership for prefix, ownership in directories.items() if not space.is_stored(prefix)
-        }
-        notes = [
-            note
-            for prefix in missing_directories
-            if (note := self._note_on(prefix, missing_directories[prefix], value))
-        ]
+        directories = self._former_directories(key, value.ended - 1) if now is None else {}
+        to_restore = {prefix: owner for prefix, owner in directories.items() if not space.is_stored(prefix)}
+        notes = self._notes_on_unknown_modes(to_restore, value)
+
         attributes = stamp(space.clock.time_ns())
-        if updated is None:
-            names = (MODE, TYPE) if self._user else (MODE, TYPE, UID, GID, MAKER, CREATOR)
-            attributes |= {
-                name: setting
-                for name, setting in former.attributes.items()
-                if name in names or name.startswith(XATTR)
-            }
-        elif replaced := self._replaced_rights(key, value, updated):
-            attributes |= self._changes_to(replaced, updated)
-            notes.append("it gets back the mode and owner that it had before another file replaced it")
-        change = [delete(KEYS + key)] if now is not updated else []
+        change: list[Operation] = []
+        staying_attributes = NO_ATTRIBUTES
+        if now is None:
+            attributes |= self._returning_attributes(former)
+        elif is_symlink(now) or is_symlink(former):
+            # For the kernel, an inode's type and a link's target never change, so the key is made anew.
+            change.append(delete(KEYS + key))
+            attributes |= self._returning_attributes(former)
+        else:
+            staying_attributes = now.attributes
+            if replaced := self._replaced_rights(key, value, now):
+                attributes |= self._changes_to(replaced, now)
+                notes.append("it gets back the mode and owner that it had before another file replaced it")
         change.append(update(KEYS + key, former.value, 0, attributes))
-        compares, change = (
-            self._as_user(self._user, change, missing_directories)
-            if self._user
-            else self._as_root(change, missing_directories)
-        )
-        attributes = next(
-            operation[4] for operation in change if operation[0] == UPDATE
-        )  # with the owner that it gets
-        owner = self._owner({**updated.attributes, **attributes} if updated else attributes)
-        reopen = self._reopen_directories(missing_directories, change)
+        if self._user:
+            compares, change = self._as_user(self._user, change, to_restore)
+        else:
+            compares, change = self._as_root(change, to_restore)
+
+        reopen = self._reopen_directories(to_restore, change)
         if not is_symlink(former):
-            narrowed = self._within(owner, self._limits(key, value, directories))
-            if narrowed != owner:
+            # The attributes come from the change, since `_as_user` adds the owner of a new key.
+            planned = self._owner({**staying_attributes, **_written_attributes(change)})
+            narrowed = self._within(planned, self._limits(key, value, directories))
+            if narrowed != planned:
                 mode = stat.S_IMODE(narrowed.mode)
-                # These attributes are part of `change`.
-                attributes[MODE] = mode
+                change = _with_mode(change, mode)
                 notes.append(f"its mode becomes {mode:04o}, so that the value gets no new readers")
             path = path_of(key, is_directory=space.is_stored(key + b"/"))
             for_former_readers = self._reopen(path, narrowed, self._owner(former.attributes))
-            reopen += for_former_readers or self._reopen(path, narrowed, owner)
+            reopen += for_former_readers or self._reopen(path, narrowed, planned)
+
         revision = await self._commit(key, now, compares, change)
-        self._made.update(missing_directories)
+        self._restored.update(to_restore)
         return Rewritten(revision, notes, reopen)
 
+    def _returning_attributes(self, former: Record) -> Attributes:
+        """Returns the attributes that a key which is made anew gets back. Only root restores the owner."""
+        names = (MODE, TYPE) if self._user else (MODE, TYPE, UID, GID, MAKER, CREATOR)
+        return {
+            name: setting
+            for name, setting in former.attributes.items()
+            if name in names or name.startswith(XATTR)
+        }
+
     async def delete(self, key: bytes, now: Record) -> int:
-        """Deletes a key that is still `now`. Returns the revision, and raises like `write`."""
+        """Deletes a key if it still has the record `now`. Returns the revision, and raises like `write`."""
         change = [delete(KEYS + key)]
-        compares, change = self._as_user(self._user, change, {}) if self._user else ([], change)
+        compares: list[Compare] = []
+        if self._user:
+            compares, change = self._as_user(self._user, change, {})
         return await self._commit(key, now, compares, change)
 
     async def _commit(
-        self, key: bytes, now: Record | None, compares: list[Compare], change: list[Operation]
+        self, key: bytes, present: Record | None, compares: list[Compare], change: list[Operation]
     ) -> int:
         if self._is_dry_run:
             return 0
         store = self._space.store
-        unchanged = compare_mod_revision(KEYS + key, EQUAL, now.mod_revision if now else 0)
+        unchanged = compare_mod_revision(KEYS + key, EQUAL, present.mod_revision if present else 0)
         result = await store.txn([unchanged, *compares], change)
         if not result.succeeded:
             raise errors.Conflict(CHANGED_MEANWHILE)
@@ -157,7 +177,10 @@ class Rewriter:
         return result.revision
 
     def _within(self, owner: Ownership, limits: list[Ownership]) -> Ownership:
-        """Returns `owner` without the read bits that a limit lacks. Raises AccessDenied."""
+        """Returns `owner` without the read bits that one of the limits lacks.
+
+        Raises AccessDenied if that changes the mode of another user's key.
+        """
         mode = owner.mode
         for limit in limits:
             mode &= _narrowed(owner, limit, 0o044)
@@ -165,60 +188,63 @@ class Rewriter:
             raise errors.AccessDenied("that value had fewer readers, and only the owner can set the mode")
         return owner._replace(mode=mode)
 
-    def _replaced_rights(self, key: bytes, value: PastValue, now: Record) -> Ownership | None:
+    def _replaced_rights(self, key: bytes, value: PastValue, record: Record) -> Ownership | None:
         """Returns the mode and owner of a value, if the present ones came with the file that replaced it.
 
         A file of mktemp(1) brings mode 0600 along, for example. A later chmod(2) is a decision, and stays.
+        `record` is the key's present record.
         """
         former = self._owner(value.record.attributes)
-        present = self._owner(now.attributes)
+        present = self._owner(record.attributes)
         has_same_owner = (former.uid, former.gid) == (present.uid, present.gid)
         may_set = self._user is None or (has_same_owner and self._user.uid == present.uid)
         if former == present or not may_set or value.ending is None:
             return None
         store = self._space.store
-        arrived = value.ended
+        replaced_at = value.ended  # the revision at which the next file got this name
         if value.ending.is_deletion:
-            values = store.past_values(KEYS + key, whole=True)
-            arrived = min(
-                past.record.create_revision for past in values if past.record.mod_revision > arrived
-            )
-        try:
-            successor = now if now.mod_revision == arrived else store.get(KEYS + key, revision=arrived)
-        except errors.Compacted:
-            return None
-        return former if successor and self._owner(successor.attributes) == present else None
+            records = [past.record for past in store.past_values(KEYS + key, whole=True)]
+            replaced_at = min(later.create_revision for later in records if later.mod_revision > value.ended)
+        successor: Record | None = record
+        if record.mod_revision != replaced_at:
+            try:
+                successor = store.get(KEYS + key, revision=replaced_at)
+            except errors.Compacted:
+                return None
+        came_with_successor = successor is not None and self._owner(successor.attributes) == present
+        return former if came_with_successor else None
 
-    def _changes_to(self, wanted: Ownership, now: Record) -> Attributes:
+    def _changes_to(self, wanted: Ownership, record: Record) -> Attributes:
         """Returns the attributes that give a key the `wanted` mode and owner."""
-        present = self._owner(now.attributes)
+        present = self._owner(record.attributes)
         mode = stat.S_IMODE(wanted.mode)
         if (wanted.uid, wanted.gid) == (present.uid, present.gid):
             # A key with a stored owner can be neither renamed nor closed through secrets/keys/.
             return {MODE: mode}
         return {MODE: mode, UID: wanted.uid, GID: wanted.gid}
 
-    def _reopen_directories(
-        self, missing: dict[bytes, Ownership | None], change: list[Operation]
-    ) -> list[str]:
+    def _reopen_directories(self, to_restore: _Directories, change: list[Operation]) -> list[str]:
+        """Returns the commands that give each directory which `change` makes its former rights, or 0755."""
         commands = []
-        for _, marker, _, _, attributes in sorted(operation for operation in change if operation[0] == PUT):
+        marker_puts = sorted(operation for operation in change if operation[0] == PUT)
+        for _, marker, _, _, attributes in marker_puts:
             prefix = marker[len(MARKERS) :]
             created = directory_ownership(attributes, self._space.uid, self._space.gid)
-            wanted = missing.get(prefix) or created._replace(mode=stat.S_IFDIR | 0o755)
+            wanted = to_restore.get(prefix) or created._replace(mode=stat.S_IFDIR | 0o755)
             commands += self._reopen([level.name for level in levels(prefix)], created, wanted)
         return commands
 
-    def _reopen(self, names: list[bytes], got: Ownership, wanted: Ownership) -> list[str]:
+    def _reopen(self, names: list[bytes], actual: Ownership, wanted: Ownership) -> list[str]:
         """Returns the commands that give a path below kv/ the `wanted` rights, if it may lack a reader."""
-        reading = 0o555 if stat.S_ISDIR(got.mode) else 0o444
+        read_bits = 0o555 if stat.S_ISDIR(actual.mode) else 0o444
         commands = []
-        has_other_owner = (got.uid, got.gid) != (wanted.uid, wanted.gid)
-        if has_other_owner and got.mode & reading != reading:
+        has_other_owner = (actual.uid, actual.gid) != (wanted.uid, wanted.gid)
+        is_public = actual.mode & read_bits == read_bits
+        if has_other_owner and not is_public:
             commands.append(f"chown {wanted.uid}:{wanted.gid}")
-        if wanted.mode & ~got.mode & reading:
+        if wanted.mode & ~actual.mode & read_bits:
             commands.append(f"chmod {stat.S_IMODE(wanted.mode):04o}")
-        needs_root = self._user is not None and (has_other_owner or self._user.uid != got.uid)
+        needs_root = self._user is not None and (has_other_owner or self._user.uid != actual.uid)
         sudo = "sudo " if needs_root else ""
         return [
             command_line(sudo + command, b"/".join([self._mountpoint(), b"kv", *names]))
@@ -228,105 +254,151 @@ class Rewriter:
     def _owner(self, attributes: Attributes) -> Ownership:
         return file_ownership(attributes, self._space.uid, self._space.gid)
 
-    def _directories(self, key: bytes, revision: int) -> dict[bytes, Ownership | None]:
-        """Returns the directories of a key as they were, or None from the first one that is unknown."""
+    def _former_directories(self, key: bytes, revision: int) -> _Directories:
+        """Returns the directories of a key at a revision. Below an unknown one, all count as unknown."""
         rights = self._rights
-        directories = dict[bytes, Ownership | None]()
+        directories: _Directories = {}
         is_known = True
         path = directories_of(place_of(key)[0])
         if rights.may_have_been_directory(key + b"/", revision, if_compacted=False):
-            path.append(key + b"/")
+            path.append(key + b"/")  # a key that is also a directory lies inside it, as %value
         for prefix in path:
             is_known = is_known and rights.is_known(prefix, revision)
             directories[prefix] = rights.ownership(rights.marker_at(prefix, revision)) if is_known else None
         return directories
 
-    def _note_on(self, prefix: bytes, then: Ownership | None, value: PastValue) -> str:
-        is_exact = value.ended > self._rights.known_from or self._rights.marker_at(prefix, value.ended - 1)
-        if prefix in self._made or (then is not None and is_exact):
-            return ""
-        name = prefix.decode(errors="backslashreplace")
-        mode = "0755" if then else "0700"
-        return f"the owner and mode of {name} are no longer known, so it gets mode {mode}"
+    def _notes_on_unknown_modes(self, to_restore: _Directories, value: PastValue) -> list[str]:
+        """Returns a note for each directory that comes back with a guessed mode and owner."""
+        notes = []
+        for prefix, former in to_restore.items():
+            # Before the remembered changes, the lack of a marker does not prove that there was none.
+            is_remembered = value.ended > self._rights.known_from
+            is_exact = is_remembered or self._rights.marker_at(prefix, value.ended - 1)
+            if prefix in self._restored or (former is not None and is_exact):
+                continue
+            name = prefix.decode(errors="backslashreplace")
+            mode = "0755" if former else "0700"
+            notes.append(f"the owner and mode of {name} are no longer known, so it gets mode {mode}")
+        return notes
 
-    def _limits(
-        self, key: bytes, value: PastValue, directories: dict[bytes, Ownership | None]
-    ) -> list[Ownership]:
-        """Returns the modes beyond whose readers a value must not go."""
-        space = self._space
+    def _limits(self, key: bytes, value: PastValue, directories: _Directories) -> list[Ownership]:
+        """Returns the modes that limit who may read a restored value.
+
+        One is the value's own mode. Others stand for a directory that protected the value, and for the place
+        to which its file was renamed.
+        """
         limits = [self._owner(value.record.attributes)]
         for prefix, former in directories.items():
-            is_other = prefix not in self._made and space.is_stored(prefix) and former != self._now(prefix)
-            if is_other and (former is None or former.mode & _SEARCHABLE != _SEARCHABLE):
-                limits.append(_PRIVATE)
-        if value.has_left:
-            values = space.store.past_values(KEYS + key, whole=True)
-            later = [past.ending for past in reversed(values) if past.ended >= value.ended]
-            moves = [(ending.moved_to, ending.revision) for ending in later if ending and ending.moved_to]
-            if moves:
-                target, moved = min(moves, key=lambda move: is_backup(KEYS + key, move[0]))
-                exists = space.head(target) is not None
-                limits.append(
-                    self._readers_at(target, key) if exists else self._last_readers(target, key, moved)
-                )
+            is_made_by_others = prefix not in self._restored and self._space.is_stored(prefix)
+            has_changed = is_made_by_others and former != self._present_rights(prefix)
+            if has_changed and (former is None or not _is_searchable(former)):
+                limits.append(_PRIVATE)  # the directory may have kept out users whom it now lets in
+        if value.has_left and (limit := self._limit_after_rename(key, value)):
+            limits.append(limit)
         return limits
 
-    def _last_readers(self, target: bytes, key: bytes, moved: int) -> Ownership:
-        """Like `_readers_at` for a target that is gone: the mode with which the renamed file was deleted."""
+    def _limit_after_rename(self, key: bytes, value: PastValue) -> Ownership | None:
+        """Returns who may read the file to which a value was renamed, or None if no rename is known."""
+        oldest_first = reversed(self._space.store.past_values(KEYS + key, whole=True))
+        endings = [past.ending for past in oldest_first if past.ended >= value.ended]
+        moves = [(ending.moved_to, ending.revision) for ending in endings if ending and ending.moved_to]
+        if not moves:
+            return None
+        # The first rename counts, but one to an editor's backup only if there is no other.
+        target, moved_at = min(moves, key=lambda move: is_backup(KEYS + key, move[0]))
+        if self._space.head(target) is None:
+            return self._last_readers(target, key, moved_at)
+        return self._readers_at(target, key)
+
+    def _readers_at(self, target: bytes, key: bytes) -> Ownership:
+        """Returns the mode of the key to which `key` was renamed, or `_PRIVATE` if it is behind a closed
+        directory that does not also protect `key`.
+        """
+        for prefix in directories_of(place_of(target[len(KEYS) :])[0]):
+            if not key.startswith(prefix) and not _is_searchable(self._present_rights(prefix)):
+                return _PRIVATE
+        record = self._space.head(target)
+        return self._owner(record.attributes) if record else _PRIVATE
+
+    def _last_readers(self, target: bytes, key: bytes, moved_at: int) -> Ownership:
+        """Does `_readers_at` for a target that is gone, by the mode with which that file was deleted."""
         for value in self._space.store.past_values(target, whole=True):
-            is_that_file = value.record.create_revision <= moved < value.ended
-            if is_that_file and value.ending and value.ending.is_deletion and value.ending.moved_to == b"":
+            is_that_file = value.record.create_revision <= moved_at < value.ended
+            ending = value.ending
+            was_unlinked = ending is not None and ending.is_deletion and ending.moved_to == b""
+            if is_that_file and was_unlinked:
                 directories = self._rights.directories_at(target[len(KEYS) :], value.ended - 1)
                 was_open = directories is not None and all(
-                    key.startswith(prefix) or former.mode & _SEARCHABLE == _SEARCHABLE
-                    for prefix, former in directories.items()
+                    key.startswith(prefix) or _is_searchable(former) for prefix, former in directories.items()
                 )
                 return self._owner(value.record.attributes) if was_open else _PRIVATE
         return _PRIVATE
 
-    def _readers_at(self, target: bytes, key: bytes) -> Ownership:
-        """Returns the mode of the key to which `key` was renamed, if no other directory closes that."""
-        others = (
-            prefix
-            for prefix in directories_of(place_of(target[len(KEYS) :])[0])
-            if not key.startswith(prefix)
-        )
-        is_open = all(self._now(prefix).mode & _SEARCHABLE == _SEARCHABLE for prefix in others)
-        return (
-            self._owner(record.attributes) if is_open and (record := self._space.head(target)) else _PRIVATE
-        )
-
-    def _now(self, prefix: bytes) -> Ownership:
+    def _present_rights(self, prefix: bytes) -> Ownership:
         return self._rights.ownership(self._space.marker(prefix))
 
     def _as_root(
-        self, change: list[Operation], missing: dict[bytes, Ownership | None]
+        self, change: list[Operation], to_restore: _Directories
     ) -> tuple[list[Compare], list[Operation]]:
+        """Returns the compares and the change, with markers that give directories their former rights."""
         space = self._space
         markers = []
-        for prefix, former in missing.items():
-            if former != self._rights.ownership(None):
+        for prefix, former in to_restore.items():
+            needs_marker = former != self._rights.ownership(None)
+            if needs_marker:
                 mode, uid, gid = former or (stat.S_IRWXU, space.uid, space.gid)
                 attributes = {MODE: stat.S_IMODE(mode), UID: uid, GID: gid, MTIME: space.clock.time_ns()}
                 markers.append(put(MARKERS + prefix, b"", 0, attributes))
-        return [absent(MARKERS + prefix) for prefix in missing], [*markers, *change]
+        return [absent(MARKERS + prefix) for prefix in to_restore], [*markers, *change]
 
     def _as_user(
-        self, user: LocalUser, change: list[Operation], missing: dict[bytes, Ownership | None]
+        self, user: LocalUser, change: list[Operation], to_restore: _Directories
     ) -> tuple[list[Compare], list[Operation]]:
-        checked = UserTransaction(self._rights, user)
-        change = checked.branch(change)
-        for _, marker, _, _, attributes in (operation for operation in change if operation[0] == PUT):
-            created = directory_ownership(attributes, user.uid, user.gid)
-            former = missing.get(marker[len(MARKERS) :]) or _PRIVATE
-            attributes[MODE] = stat.S_IMODE(
-                _narrowed(created._replace(mode=former.mode | stat.S_IRWXU), former, 0o077)
-            )
-        return list(checked.guards), change
+        """Checks a change against the user's rights, and returns its compares and the completed change.
+
+        The missing directories become the user's, and are no more open to others than they were.
+        """
+        transaction = UserTransaction(self._rights, user)
+        completed = []
+        for operation in transaction.branch(change):
+            if operation[0] == PUT:  # the marker of a missing directory
+                _, marker, _, _, attributes = operation
+                former = to_restore.get(marker[len(MARKERS) :]) or _PRIVATE
+                created = directory_ownership(attributes, user.uid, user.gid)
+                mode = _narrowed(created._replace(mode=former.mode | stat.S_IRWXU), former, 0o077)
+                operation = put(marker, b"", 0, attributes | {MODE: stat.S_IMODE(mode)})
+            completed.append(operation)
+        return list(transaction.guards), completed
+
+
+def _written_attributes(change: list[Operation]) -> Attributes:
+    """Returns the attributes that a change writes to its key. The key's operation is its only UPDATE."""
+    _, _, _, _, attributes = next(operation for operation in change if operation[0] == UPDATE)
+    return dict(attributes)
+
+
+def _with_mode(change: list[Operation], mode: int) -> list[Operation]:
+    """Returns a change that also sets the mode of its key."""
+    changed = []
+    for operation in change:
+        if operation[0] == UPDATE:
+            _, key, value, lease, attributes = operation
+            operation = update(key, value, lease, attributes | {MODE: mode})
+        changed.append(operation)
+    return changed
+
+
+def _is_searchable(directory: Ownership) -> bool:
+    """Whether everybody may enter a directory."""
+    return directory.mode & _SEARCHABLE == _SEARCHABLE
 
 
 def _narrowed(owner: Ownership, limit: Ownership, bits: int) -> int:
     """Returns a mode without those of `bits` that would give its group or others more than `limit` does."""
-    everybody = limit.mode & limit.mode >> 3 & 0o7
-    allowed = limit.mode if owner.gid == limit.gid else everybody << 3 | everybody
+    if owner.gid == limit.gid:
+        allowed = limit.mode
+    else:
+        # With another group, anybody may have been in either class, so only what both had is safe.
+        everybody = limit.mode & (limit.mode >> 3) & 0o7
+        allowed = everybody << 3 | everybody
     return owner.mode & (allowed | ~bits)

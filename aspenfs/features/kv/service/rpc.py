@@ -141,6 +141,7 @@ def _compare(body: Any) -> Compare:
 
 
 def _lacks_level(store: Store, compares: Sequence[Compare]) -> bool:
+    """Whether a compare of each key in a range needs a feature level that the cluster does not have yet."""
     return store.level < LARGE_TXNS and any(compare[0] == types.EACH for compare in compares)
 
 
@@ -165,6 +166,7 @@ def _operation(body: Any) -> Operation:
 
 
 def _several(params: Mapping[str, Any], name: str, read: Callable[[Any], T]) -> list[T]:
+    """Parses the list of compares or operations in the parameter `name`, each by `read`."""
     if name not in params:
         return []
     bodies = params[name]
@@ -176,6 +178,7 @@ def _several(params: Mapping[str, Any], name: str, read: Callable[[Any], T]) -> 
 
 
 def dedup_of(params: Mapping[str, Any], client: bytes) -> Dedup | None:
+    """Returns the id by which the store recognises a repeated write, or None if the request has no number."""
     sequence = int_param(params, "sequence", 0)
     return (client, sequence) if sequence else None
 
@@ -210,10 +213,12 @@ def pages(found: Iterable[StoredKey], *, keys_only: bool = False) -> Iterator[li
 
 
 class KeyMethods:
+    """The methods `kv.*`, without any check of rights. `user_rpc.py` wraps them for other users."""
+
     def __init__(self, store: Store, clock: Clock, mode: int | None = None) -> None:
         self._store = store
         self._clock = clock
-        self._forced = {} if mode is None else {MODE: mode}
+        self._forced_mode = {} if mode is None else {MODE: mode}
 
     async def range(self, call: Call) -> Any:
         """Serves `kv.range`. Sends items {revision, records}, and returns {revision, count, more, snapshot}.
@@ -227,7 +232,7 @@ class KeyMethods:
         requested_revision = int_param(params, "revision", 0)
         keys_only = param(params, "keys_only", bool, False)
         sizes_only = param(params, "sizes_only", bool, False)
-        is_bare = keys_only or sizes_only
+        omits_values = keys_only or sizes_only
         revision = await self._store.barrier(REVISION)
         if requested_revision > revision:
             raise errors.FutureRevision(
@@ -237,25 +242,27 @@ class KeyMethods:
         is_one_revision = True
         count = 0
         while True:
-            room = min(limit - count, CONTROL_PAGE_KEYS) if limit else CONTROL_PAGE_KEYS
-            if not room:
+            page_keys = min(limit - count, CONTROL_PAGE_KEYS) if limit else CONTROL_PAGE_KEYS
+            if not page_keys:  # the limit is reached
                 more = bool(self._store.range(start, end, limit=1, keys_only=True))
                 break
             await call.wait_room()
             try:
                 at = revision if is_one_revision else None
-                rows, rest = self._store.page(start, end, room, revision=at, keys_only=is_bare)
+                rows, rest = self._store.page(start, end, page_keys, revision=at, keys_only=omits_values)
             except errors.Compacted:
                 if requested_revision:
                     raise
-                is_one_revision = False
+                is_one_revision = False  # read this page again, and the rest, from the newest state
                 continue
             count += len(rows)
-            page = [wire_record(key[_PREFIX_BYTES:], record, keys_only=is_bare) for key, record, _ in rows]
+            page = [
+                wire_record(key[_PREFIX_BYTES:], record, keys_only=omits_values) for key, record, _ in rows
+            ]
             if sizes_only and not keys_only:
                 for wire, (_, _, size) in zip(page, rows, strict=True):
                     wire[WIRE_SIZE] = size
-            if page:
+            if page:  # it is empty if all its keys were absent at that revision
                 await call.item({"revision": revision, "records": page})
             del rows, page  # the wait for the next one may be long
             if rest is None:
@@ -272,7 +279,7 @@ class KeyMethods:
         A response is the {count} of records found or keys deleted, or nil.
         """
         compares, then, else_ = self.transaction(call.params)
-        # What only reads is not remembered: it may be repeated, and its result may be large.
+        # The store keeps a write's result for a retry. A read can simply run again, and may be large.
         is_remembered = any(operation[0] not in _READS for operation in chain(then, else_))
         dedup = dedup_of(call.params, call.client) if is_remembered else None
         result = await self.run(compares, then, else_, dedup)
@@ -292,7 +299,8 @@ class KeyMethods:
         try:
             return await store.txn(compares, then, else_, dedup=dedup)
         except errors.TxnTooLarge as error:
-            if not (error.level and store.is_only_member):
+            can_raise_level = error.level and store.is_only_member  # `level` is the one that would allow it
+            if not can_raise_level:
                 raise
             await store.require_level(error.level)
         return await store.txn(compares, then, else_, dedup=dedup)
@@ -302,7 +310,7 @@ class KeyMethods:
         call.accepted()
         await self._store.committed(result.revision)
         responses: list[dict[str, int] | None] = []
-        read: dict[int, list[StoredKey]] = {}
+        read: dict[int, list[StoredKey]] = {}  # what each reading operation has found, by its position
         for number, (operation, response) in enumerate(zip(ran, result.responses, strict=True)):
             if operation[0] in _READS:
                 read[number] = _found(operation, response)
@@ -310,7 +318,8 @@ class KeyMethods:
             else:
                 responses.append(_count(response))
         if read:
-            with call.holding(sum(len(key) + len(row.value) for key, row in chain(*read.values()) if row)):
+            read_bytes = sum(len(key) + len(row.value) for key, row in chain(*read.values()) if row)
+            with call.holding(read_bytes):
                 for number, records in read.items():
                     for page in pages(records):
                         await call.item({"response": number, "records": page})
@@ -346,6 +355,7 @@ class KeyMethods:
     def transaction(
         self, params: Mapping[str, Any]
     ) -> tuple[list[Compare], list[Operation], list[Operation]]:
+        """Parses a request into the store's compares and the two branches. Raises InvalidArgument."""
         compares = _several(params, "compares", _compare)
         then = _several(params, "then", _operation)
         else_ = _several(params, "else", _operation)
@@ -356,7 +366,7 @@ class KeyMethods:
 
         A key keeps the mode and owner that it has in a mount, so a `put` becomes an `update`.
         """
-        changes = stamp(self._clock.time_ns()) | self._forced
+        changes = stamp(self._clock.time_ns()) | self._forced_mode
         stamped: list[Operation] = []
         for operation in operations:
             if operation[0] == types.PUT:
@@ -377,14 +387,14 @@ class KeyMethods:
         """
         start, end = key_range(call.params)
         await self._store.barrier(REVISION)
-        first = start
-        stop = start
-        size = 0
+        first = stop = start  # this step deletes the range [first, stop)
+        batch_bytes = 0
         for key, record in islice(self._store.scan(start, end), CONTROL_DELETE_KEYS):
-            first = first if size else key
+            if not batch_bytes:
+                first = key
             stop = key + b"\0"
-            size = size + len(key) + len(record.value)
-            if size >= CONTROL_DELETE_BYTES:
+            batch_bytes += len(key) + len(record.value)
+            if batch_bytes >= CONTROL_DELETE_BYTES:
                 break
         began = self._store.revision
         dedup = dedup_of(call.params, call.client)
@@ -402,8 +412,9 @@ class KeyMethods:
         }
 
     async def compact(self, call: Call) -> Any:
-        """Discards the history below `revision`, or all of it for 0. Returns {revision}, the oldest
-        one left.
+        """Discards the history below `revision`, or all of it for 0.
+
+        Returns {revision}, the oldest revision that can still be read.
         """
         store = self._store
         revision = int_param(call.params, "revision", 0)
@@ -440,8 +451,11 @@ class KeyMethods:
 
 
 class KeyChanges:
-    """Produces the items of one `kv.watch`. With `reports`, it also produces items that only report
-    progress: at each compaction, and unless `is_periodic` is false, from time to time.
+    """Produces the items of one `kv.watch`.
+
+    A cursor is the next revision to send, and the number of its events that are sent already. With `reports`,
+    it also produces items that only report progress: at each compaction, and unless `is_periodic` is false,
+    from time to time.
     """
 
     def __init__(
@@ -454,12 +468,15 @@ class KeyChanges:
         self.selection: Hashable = start, end, reports
 
     async def wait(self, position: Cursor) -> Cursor:
-        if position[1]:
+        """Waits until there is something to send at or after a cursor, and returns where that is."""
+        next_revision, sent = position
+        if sent:  # the rest of that revision is there already
             return position
-        async with aclosing(self._store.watch(*self._range, from_revision=position[0])) as batches:
+        async with aclosing(self._store.watch(*self._range, from_revision=next_revision)) as batches:
             if not self._reports:
                 return (await anext(batches)).revision, 0
-            while batches.next_revision == position[0]:
+            # Changes of other keys move the watch on too. That is the progress to report.
+            while batches.next_revision == next_revision:
                 with trio.move_on_after(CONTROL_PROGRESS_SECONDS) if self._is_periodic else nullcontext():
                     if batch := await batches.next_or_compaction():
                         return batch.revision, 0
@@ -469,6 +486,7 @@ class KeyChanges:
         return self._items(*position)
 
     def _items(self, first: int, sent: int) -> Iterator[tuple[object, Cursor]]:
+        """Yields each item that is ready from a cursor on, with the cursor that follows it."""
         batches = self._store.watch(*self._range, from_revision=first)  # dropping it ends it
         is_quiet = True
         for revision, all_events in iter(batches.poll, None):
@@ -498,6 +516,7 @@ class KeyChanges:
 
 
 def _found(operation: Operation, response: Any) -> list[StoredKey]:
+    """Returns the keys and rows in the response of a GET or RANGE operation."""
     if operation[0] == types.GET:
         return [] if response is None else [(operation[1], response)]
     return list(response)
