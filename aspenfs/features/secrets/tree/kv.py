@@ -2,6 +2,12 @@
 
 Values are read, written and deleted through `AccessCore`, which authorizes and audits them like any client's
 requests. Names and attributes come directly from the engine's rows, filtered by the policies.
+
+A *stamp* identifies one version of a secret, also across a removal (`SecretMetadata.stamp`). `seen` is the
+stamp that a write expects to replace.
+
+A path is a directory for one of three reasons: secrets lie below it, mkdir(2) has stored it
+(`core/kv/directories.py`), or this mount remembers it (`empty_directories.py`).
 """
 
 import os
@@ -11,7 +17,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.access.core.request import NO_DATA, SecretsOperation
@@ -53,6 +59,14 @@ SECRET_BYTES_MAX: Final = VALUE_BYTES_MAX - 1
 _NAME: Final = re.compile(r"[^/\0\ud800-\udfff]+")  # JSON may have lone surrogates, which UTF-8 has not
 
 
+class _FieldPath(NamedTuple):
+    """What a path such as a.d/user stands for."""
+
+    secret: str
+    name: str  # of the field, or "" for the directory a.d itself
+    contents: Mapping[str, bytes]  # of all fields of the secret, by name
+
+
 class KvSecretsView(EngineView, WrittenView):
     """Shows one KV mount, of version 1 or 2, as a directory tree with a file for each secret."""
 
@@ -64,13 +78,16 @@ class KvSecretsView(EngineView, WrittenView):
         self._has_below = place.engine.folders.has_below
         self._is_versioned = isinstance(place.engine, KvEngine)
         self._directories = place.directories
+        # The empty directories of this mount: True if one has lost its last secret, None if it was made.
         self._empty = place.directories.shown
         self._writers = place.writers
         self._shows_fields = shows_fields
         self._fence = place.fence
         self._core = place.core
-        self._stored = self._versions.directories
+        self._stored_directories = self._versions.directories
         self._lost_fields = LostFields(self._mount, self._versions)
+        # mv(1) moves a folder by copying each secret and removing the original. `rename` notes the folder,
+        # `store` notes each copy, and `_delete` turns the removal into a rename.
         self._moves = deque[tuple[str, str]](maxlen=_MOVES_MAX)  # the old and the new path of each
         self._copies: Lru[str, tuple[Source, Source]] = Lru(_COPIES_MAX)  # original and copy, by old path
 
@@ -112,12 +129,15 @@ class KvSecretsView(EngineView, WrittenView):
         fields = value.fields().only_at(seen, source, self._fence(f"{self._mount}/{secret}"))
         fields.keeps_content = keeps_content
         fields.may_read = partial(self.may_read, who, secret)
-        options = {"options": {"cas": await self._number(secret)}} if sends_cas and seen is not None else {}
+        options = {}
+        if sends_cas and seen is not None:
+            options["options"] = {"cas": await self._number(secret)}
         data = {"data": fields, **options} if self._is_versioned else fields
         version_with_fields = await self._lost_fields.version_replaced_by(secret, value)
         try:
             await who.request(SecretsOperation.UPDATE, self._data(secret), data)
-        except (errors.InvalidArgument, errors.AccessDenied) as error:  # the latter if it may only be created
+        except (errors.InvalidArgument, errors.AccessDenied) as error:
+            # A caller who may only create gets AccessDenied if somebody else has created the secret first.
             is_mismatch = error.reason == Reason.CAS_MISMATCH
             if not is_mismatch and seen in (None, await self.newest(secret)):
                 raise
@@ -146,7 +166,8 @@ class KvSecretsView(EngineView, WrittenView):
         sends_cas: bool = True,
         keeps_content: bool = False,
     ) -> int:
-        value, source = await self._original(who, name, content) or (SecretValue.of_file(content), None)
+        original = await self._original(who, name, content)
+        value, source = original or (SecretValue.of_file(content), None)
         stamp = await self.write(who, name, value, seen, sends_cas=sends_cas, keeps_content=keeps_content)
         if source is not None:
             self._copies.keep(source[0], (source, (name, stamp)))
@@ -155,7 +176,11 @@ class KvSecretsView(EngineView, WrittenView):
     async def _original(
         self, who: Authorizer, name: str, content: bytes
     ) -> tuple[SecretValue, Source] | None:
-        """Returns the secret that mv(1) is copying to `name`, whose single `value` must not become fields."""
+        """Returns the value and the source of the secret that mv(1) is copying to `name`, if there is one.
+
+        The copy takes that value as it is. Parsed from its bytes, a single `value` that holds a JSON object
+        would become fields.
+        """
         for old, new in list(self._moves):
             source = old + name.removeprefix(new)
             if f"{name}/".startswith(f"{new}/") and self.may_read(who, source):
@@ -171,6 +196,7 @@ class KvSecretsView(EngineView, WrittenView):
             who.require(SecretsOperation.UPDATE, self._data(name))
 
     async def newest(self, secret: str) -> int:
+        """Returns the stamp of the newest version, deleted or not; 0 if there is none."""
         metadata = await self._versions.metadata(secret)
         return metadata.stamp if metadata is not None else 0
 
@@ -192,41 +218,47 @@ class KvSecretsView(EngineView, WrittenView):
     # --- looking ---
 
     async def _is_stored(self, path: str) -> bool:
-        """Whether mkdir(2) has stored a directory here or below. An empty one yields to a secret of its name,
-        or the right to create that secret would be one to hide it.
+        """Whether mkdir(2) has stored a directory at or below a path.
+
+        If that directory is empty and a secret has the same name, the secret shows instead. Otherwise the
+        right to create a secret would be enough to hide it.
         """
-        return self._stored.has(path) and (
-            bool(self._stored.below(path, limit=1)) or not await self.exists(path)
+        return self._stored_directories.has(path) and (
+            bool(self._stored_directories.below(path, limit=1)) or not await self.exists(path)
         )
 
     async def _stays(self, path: str) -> bool:
-        """Whether the rows keep a directory. Deleted secrets do so until rmdir(2), unless its name is that of
-        a secret. That may be deleted itself, as while an editor saves it.
+        """Whether the stored rows make a path a directory, on all hosts.
+
+        Live secrets below it always do. Deleted ones do until rmdir(2), unless a secret has the directory's
+        name. That secret counts even if it is deleted, as it is while an editor saves it.
         """
         if not path:
             return True
         if self._has_below(path):
-            yields = (
-                path in self._directories.removed or self._stored.is_removed(path) or self._versions.has(path)
-            )
-            if not yields or await self._folders.has_live_below(path):
+            is_removed = path in self._directories.removed or self._stored_directories.is_removed(path)
+            needs_live_secret = is_removed or self._versions.has(path)
+            if not needs_live_secret or await self._folders.has_live_below(path):
                 return True
         return await self._is_stored(path)
 
     async def _is_directory(self, path: str) -> bool:
-        if path in self._empty and not (self._empty[path] and await self.exists(path)):
-            return True
+        if path in self._empty:
+            # A directory that has only lost its last secret gives way to a new secret of its name.
+            is_replaced = self._empty[path] and await self.exists(path)
+            if not is_replaced:
+                return True
         return await self._stays(path)
 
     async def _keep_above(self, path: str) -> None:
         """Keeps the directories above a removed name on this mount, unless they are files again."""
         above = path
-        gone = set()
-        while (above := above.rpartition("/")[0]) and not (
-            await self._stays(above) or await self.exists(above)
-        ):
-            gone.add(above)
-        self._directories.note_deleted(path, lambda ancestor: ancestor not in gone)
+        vanished = set()
+        while above := above.rpartition("/")[0]:
+            if await self._stays(above) or await self.exists(above):
+                break
+            vanished.add(above)
+        self._directories.note_deleted(path, lambda ancestor: ancestor not in vanished)
 
     def _folder(self, who: Authorizer, path: str) -> ViewStat:
         return folder(who, self._directory(path), self._data(path))
@@ -242,28 +274,20 @@ class KvSecretsView(EngineView, WrittenView):
         """
         field = await self._field(path)
         if field is not None:
-            secret, name, fields = field
-            if not who.may(SecretsOperation.READ, self._data(secret)):
-                raise who.hide(self._data(secret))
-            if not name:
-                return directory(listed=True)
-            metadata = await self._versions.metadata(secret)
-            newest = metadata.versions.get(metadata.current) if metadata is not None else None
-            return ViewStat(stat.S_IFREG | 0o400, len(fields[name]), newest.created_ns if newest else 0)
+            return await self._find_field(who, field)
         if await self._is_directory(path):
             if path and not who.may_reach(self._data(path)) and not who.may_reach(self._directory(path)):
                 raise who.hide(self._data(path))
             return self._folder(who, path)._replace(lasts=path not in self._empty)
         secret = secret_of(path)
-        reads, writes = (
-            who.may(verb, self._data(secret)) for verb in (SecretsOperation.READ, SecretsOperation.UPDATE)
-        )
+        api_path = self._data(secret)
+        reads = who.may(SecretsOperation.READ, api_path)
+        writes = who.may(SecretsOperation.UPDATE, api_path)
         # The capability `create` alone shows a secret while its creator has it open.
         own_writers = self._writers.of(self._mount, secret, who)
-        if not (
-            reads or writes or own_writers or who.may(SecretsOperation.LIST, self._directory(_parent(secret)))
-        ):
-            raise who.hide(self._data(secret))
+        has_right = reads or writes or own_writers
+        if not has_right and not who.may(SecretsOperation.LIST, self._directory(_parent(secret))):
+            raise who.hide(api_path)
         metadata = await self._versions.metadata(secret)
         now_ns = self._versions.clock.time_ns()
         newest = metadata.versions.get(metadata.current) if metadata is not None else None
@@ -276,65 +300,89 @@ class KvSecretsView(EngineView, WrittenView):
             raise errors.NotFound(path)
         return ViewStat(stat.S_IFREG | 0o600, len(own_writers[-1].buffer), now_ns)
 
+    async def _find_field(self, who: Authorizer, field: _FieldPath) -> ViewStat:
+        if not who.may(SecretsOperation.READ, self._data(field.secret)):
+            raise who.hide(self._data(field.secret))
+        if not field.name:
+            return directory(listed=True)
+        metadata = await self._versions.metadata(field.secret)
+        newest = metadata.versions.get(metadata.current) if metadata is not None else None
+        written_ns = newest.created_ns if newest else 0
+        return ViewStat(stat.S_IFREG | 0o400, len(field.contents[field.name]), written_ns)
+
     async def value_name(self, path: str) -> str:
-        return secret_of(path) if (field := await self._field(path)) is None else field[0]
+        field = await self._field(path)
+        return secret_of(path) if field is None else field.secret
 
     async def is_field(self, path: str) -> bool:
         """Whether a path is a field of a secret, or the directory of its fields."""
         return await self._field(path) is not None
 
     async def is_left_over(self, path: str) -> bool:
-        """Whether only deleted secrets put the directory of a secret's fields into a listing."""
-        is_suspect = path.endswith(FIELDS_END) and self._has_below(path) and not self._stored.has(path)
+        """Whether a listing has a name such as a.d only because of deleted secrets below a.d/.
+
+        The path still resolves, to the fields of the secret `a`, but those directories are not listed.
+        """
+        is_suspect = (
+            path.endswith(FIELDS_END) and self._has_below(path) and not self._stored_directories.has(path)
+        )
         return is_suspect and await self.is_field(path) and not await self.exists(path)
 
-    async def _field(self, path: str) -> tuple[str, str, Mapping[str, bytes]] | None:
-        """Resolves the path a.d/NAME to the secret `a`, NAME ("" for a.d itself) and the contents of all its
-        fields.
+    async def _field(self, path: str) -> _FieldPath | None:
+        """Resolves a.d/NAME to a field of the secret `a`, and a.d to the directory of its fields.
 
         Returns None for any other path, and if live secrets exist below a.d/.
         """
         if not self._shows_fields:
             return None
-        secret, mark, name = (
-            path.rpartition(FIELDS_END + "/")
-            if not path.endswith(FIELDS_END)
-            else (path.removesuffix(FIELDS_END), FIELDS_END, "")
-        )
-        if not mark or secret[-1:] in ("", "/") or "/" in name:
+        if path.endswith(FIELDS_END):
+            secret = path.removesuffix(FIELDS_END)
+            name = ""
+        else:
+            secret, _, name = path.rpartition(FIELDS_END + "/")
+        if not secret or secret.endswith("/") or "/" in name:
             return None
-        if self._has_below(real := secret + FIELDS_END) and await self._folders.has_live_below(real):
+        real_folder = secret + FIELDS_END
+        if self._has_below(real_folder) and await self._folders.has_live_below(real_folder):
             return None
         newest = await self._versions.read(secret)
         if newest is None or newest.value is None:
             return None
-        fields = _files_of(newest.value)
-        return (secret, name, fields) if not name or name in fields else None
+        contents = _files_of(newest.value)
+        if name and name not in contents:
+            return None
+        return _FieldPath(secret, name, contents)
 
     async def names(self, who: Authorizer, path: str) -> NamePager:
         field = await self._field(path)
         if field is not None:
-            await who.check(SecretsOperation.READ, self._data(field[0]))  # their names are part of the value
-            return fixed_names(sorted({*field[2], *([VALUE_NAME] if await self.exists(path) else [])}))
-        if self._folder(who, path).is_way:
+            # The names of the fields are a part of the value.
+            await who.check(SecretsOperation.READ, self._data(field.secret))
+            field_names = set(field.contents)
+            if await self.exists(path):  # a secret that is itself called a.d
+                field_names.add(VALUE_NAME)
+            return fixed_names(sorted(field_names))
+        if self._folder(who, path).is_way:  # the caller may not list it, and sees the names in its own rules
             way = {name.rstrip("/") for name in await self._folders.way(who.subject, self._mount, path)}
             has_value = path and self.may_read(who, path) and await self.exists(path)
-            return fixed_names([*way, *([VALUE_NAME] if has_value else [])])
+            return fixed_names([*way, VALUE_NAME] if has_value else way)
         who.require(SecretsOperation.LIST, self._directory(path))
         return partial(self._listed, path)
 
     def _listed(self, path: str, after: str, limit: int) -> tuple[Sequence[str], str | None]:
+        """Returns a page of a directory, and the name after which the next one begins, if any."""
         below = f"{path}/" if path else ""
         limit = min(limit, _NAMES_A_STEP)
         names = self._versions.storage.names(METADATA + below, after=after, limit=limit)
-        names = sorted({*names, *self._stored.below(path, after, limit)})[:limit]
-        # What is also a directory is listed as that alone.
+        names = sorted({*names, *self._stored_directories.below(path, after, limit)})[:limit]
+        # A secret that is also a directory is listed only as the directory, and is its %value.
         shown = [
             name.rstrip("/")
             for name in names
-            if name.endswith("/") or not (self._has_below(below + name) or self._stored.has(below + name))
+            if name.endswith("/")
+            or not (self._has_below(below + name) or self._stored_directories.has(below + name))
         ]
-        if not after:
+        if not after:  # the first page also has the names that are no rows below this directory
             if path and self._versions.storage.stat(METADATA + path) is not None:
                 shown = [VALUE_NAME, *shown]
             shown = [*(self._unstored_in(path) - {name.rstrip("/") for name in names}), *shown]
@@ -354,39 +402,42 @@ class KvSecretsView(EngineView, WrittenView):
         if field is not None:
             if access != os.O_RDONLY:
                 raise errors.AccessDenied("a field is read-only: write the whole secret")
-            return await self._open_field(who, *field[:2])
-        path = self._data(secret)
+            return await self._open_field(who, field.secret, field.name)
+        api_path = self._data(secret)
         writes = access != os.O_RDONLY
-        if (draft := await self._writers.draft_for(self, self._mount, secret, who, flags)) is not None:
-            await who.check(SecretsOperation.READ, path)
+        draft = await self._writers.draft_for(self, self._mount, secret, who, flags)
+        if draft is not None:
+            await who.check(SecretsOperation.READ, api_path)
             return VersionFile(draft, 0)
         newest = await self.newest(secret) if writes else 0
         own_writers = self._writers.of(self._mount, secret, who) if writes else ()
+        # The caller may be opening a file again that it has just created, as after mkstemp(3).
         is_new = any(writer.writing.is_new and writer.writing.emptied_at == newest for writer in own_writers)
-        # Whoever keeps a part of the value could find out its length, and test guesses against a policy.
-        reads = access != os.O_WRONLY or not (flags & os.O_TRUNC or is_new)
+        starts_empty = flags & os.O_TRUNC or is_new
+        # A write that keeps a part of the value needs the right to read too. Otherwise the writer could find
+        # out the value's length, and test guesses against a policy.
+        reads = access != os.O_WRONLY or not starts_empty
         if reads:
-            who.require(SecretsOperation.READ, path)
+            who.require(SecretsOperation.READ, api_path)
         if writes:
-            who.require(SecretsOperation.UPDATE, path)
-        if not reads or is_new:
-            await who.check(SecretsOperation.READ if reads else SecretsOperation.UPDATE, path)
+            who.require(SecretsOperation.UPDATE, api_path)
+        if not reads or is_new:  # no value is read, so this check makes the audit record
+            await who.check(SecretsOperation.READ if reads else SecretsOperation.UPDATE, api_path)
         elif not writes:
             value, number = await self.read(who, secret)
             is_small = len(value.content) <= SMALL_BYTES
-            return VersionFile(
-                value.content, number, await self._repetition(who, secret, number) if is_small else None
-            )
+            repetition = await self._repetition(who, secret, number) if is_small else None
+            return VersionFile(value.content, number, repetition)
         else:
             value, stamp = await self._read_stamped(who, secret)
             if not flags & os.O_TRUNC:
-                writing = self._writing(who, secret, stamp)
+                writing = self._writing(who, secret, seen=stamp)
                 return SecretWriter(self._writers, writing, value.content).join(flags, stamp)
-        return SecretWriter(self._writers, self._writing(who, secret, None, newest, is_new)).join(
-            flags, newest
-        )
+        writing = self._writing(who, secret, seen=None, emptied_at=newest, is_new=is_new)
+        return SecretWriter(self._writers, writing).join(flags, newest)
 
     async def _repetition(self, who: Authorizer, secret: str, number: int) -> Repetition | None:
+        """Returns what lets the next open repeat this read, or None for a version that expires."""
         metadata = await self._versions.metadata(secret)
         version = metadata.versions.get(number) if metadata is not None else None
         if version is None or version.deletion_ns:
@@ -395,9 +446,18 @@ class KvSecretsView(EngineView, WrittenView):
         decrypt = self._versions.decrypter(secret, number)
         return decrypt and Repetition(access, decrypt)
 
-    def _writing(self, who: Authorizer, secret: str, *versions: Any) -> Writing:
-        identity = who.identity
-        return Writing(self._mount, secret, identity.uid, identity.pid or 0, SECRET_BYTES_MAX, *versions)
+    def _writing(
+        self,
+        who: Authorizer,
+        secret: str,
+        *,
+        seen: int | None,
+        emptied_at: int | None = None,
+        is_new: bool = False,
+    ) -> Writing:
+        uid = who.identity.uid
+        pid = who.identity.pid or 0
+        return Writing(self._mount, secret, uid, pid, SECRET_BYTES_MAX, seen, emptied_at, is_new)
 
     async def _open_field(self, who: Authorizer, secret: str, name: str, version: int = 0) -> VersionFile:
         value, number = await self.read(who, secret, version)
@@ -408,10 +468,10 @@ class KvSecretsView(EngineView, WrittenView):
 
     async def read_again(self, who: Authorizer, path: str, version: int) -> bytes:
         field = await self._field(path)
-        secret = secret_of(path) if field is None else field[0]
+        secret = secret_of(path) if field is None else field.secret
         version = await self.if_older(secret, version)
         if field is not None:
-            return (await self._open_field(who, secret, field[1], version)).content
+            return (await self._open_field(who, secret, field.name, version)).content
         return (await self.read(who, secret, version))[0].content
 
     async def _changeable(self, who: Authorizer, path: str) -> str:
@@ -429,7 +489,7 @@ class KvSecretsView(EngineView, WrittenView):
         A plain file has no fields of its own, so `sudoers.d/` can be copied beside `sudoers`.
         """
         field = await self._field(_parent(path).rstrip("/"))
-        if field is not None and field[2].keys() - {"value", "encoding"}:
+        if field is not None and field.contents.keys() - {"value", "encoding"}:
             raise errors.AccessDenied("the fields are read-only: write the whole secret")
 
     async def create(self, who: Authorizer, path: str, flags: int) -> OpenFile:
@@ -438,7 +498,8 @@ class KvSecretsView(EngineView, WrittenView):
         """
         await self._keep_fields(path)
         secret = await self._changeable(who, path)
-        newest = await self.newest(secret)  # as by Vault's API, one that was deleted is changed and not made
+        newest = await self.newest(secret)
+        # As in Vault's API, writing a deleted secret again needs `update`.
         await who.check(SecretsOperation.UPDATE if newest else SecretsOperation.CREATE, self._data(secret))
         if secret != path and not await self._folders.has_live_below(secret):
             self._directories.make(secret)  # a copy of a folder may begin with its %value
@@ -448,11 +509,12 @@ class KvSecretsView(EngineView, WrittenView):
             with suppress(errors.NotFound):  # and it may be gone again
                 return await self.open(who, path, flags)
         overwrites = who.may(SecretsOperation.UPDATE, self._data(secret))
-        return SecretWriter(
-            self._writers, self._writing(who, secret, None if overwrites else newest, newest, True)
-        ).join(flags, newest)
+        seen = None if overwrites else newest  # who may only create must not replace a faster writer's value
+        writing = self._writing(who, secret, seen=seen, emptied_at=newest, is_new=True)
+        return SecretWriter(self._writers, writing).join(flags, newest)
 
     async def _create_exclusively(self, who: Authorizer, secret: str, flags: int) -> OpenFile:
+        """Implements O_EXCL. The secret is stored only later, so a lock reserves its name until then."""
         reservations = self._writers.reservations
         handle = 0
         if reservations is not None:
@@ -463,11 +525,13 @@ class KvSecretsView(EngineView, WrittenView):
             if reservations is not None:
                 await reservations.free(handle)
             raise
-        file = SecretWriter(self._writers, self._writing(who, secret, newest, newest, True))
+        writing = self._writing(who, secret, seen=newest, emptied_at=newest, is_new=True)
+        file = SecretWriter(self._writers, writing)
         file.handle = handle
         return file.join(flags, newest)
 
     async def _reserved_number(self, secret: str) -> int:
+        """Returns the number of the lock that reserves a secret's name."""
         assert self._core is not None
         path = as_bytes(f"{self._mount}/{secret}")
         return number_of(await self._core.opened().path_hashes.digest("\0reserved", path))
@@ -499,7 +563,7 @@ class KvSecretsView(EngineView, WrittenView):
         if is_secret:  # the caller has only rights below it, and must not learn of it
             return await self.show_directory(who, path)
         with who.record(SecretsOperation.CREATE, self._directory(path)):
-            await self._stored.make(path, who.identity)
+            await self._stored_directories.make(path, who.identity)
         self._directories.note_stored(f"{path}/")
 
     async def show_directory(self, who: Authorizer, path: str) -> None:
@@ -518,7 +582,7 @@ class KvSecretsView(EngineView, WrittenView):
         `levels.SECRET_DIRECTORIES` on this mount.
         """
         has_history = self._has_below(path)
-        is_stored = self._stored.has(path)
+        is_stored = self._stored_directories.has(path)
         if not (has_history or is_stored or path in self._empty):
             raise errors.NotFound(path)
         await self._check_empty(who, path, has_history=has_history)
@@ -527,10 +591,10 @@ class KvSecretsView(EngineView, WrittenView):
             with who.record(SecretsOperation.DELETE, self._directory(path)):
                 # Somebody else may have removed the directory and made it anew since the check.
                 only_of = None if may_delete else who.identity
-                await self._stored.remove(path, has_history=has_history, only_of=only_of)
+                await self._stored_directories.remove(path, has_history=has_history, only_of=only_of)
         elif has_history and self._core is not None and await stores_directories(self._core.store):
             with who.record(SecretsOperation.DELETE, self._directory(path)):
-                await self._stored.hide(path)
+                await self._stored_directories.hide(path)
         elif has_history:
             self._directories.hide(path)
         self._empty.pop(path, None)
@@ -543,7 +607,7 @@ class KvSecretsView(EngineView, WrittenView):
             may_know = path and who.may(SecretsOperation.LIST, self._directory(path))
             if not may_know or await self.exists(path) or await self._folders.has_live_below(path):
                 raise errors.DirectoryNotEmpty(path)
-        if self._unstored_in(path) or self._stored.below(path, limit=1):
+        if self._unstored_in(path) or self._stored_directories.below(path, limit=1):
             raise errors.DirectoryNotEmpty(path)
 
     async def _check_may_remove(self, who: Authorizer, path: str, *, is_stored: bool) -> bool:
@@ -553,7 +617,7 @@ class KvSecretsView(EngineView, WrittenView):
         """
         data = self._data(path)
         may_make = who.may(SecretsOperation.CREATE, data) or who.may_create_below(data)
-        is_own = may_make and (not is_stored or await self._stored.is_made_by(path, who.identity))
+        is_own = may_make and (not is_stored or await self._stored_directories.is_made_by(path, who.identity))
         delete = SecretsOperation.DELETE
         may_delete = who.may(delete, data) or who.may_all(delete, f"{data}/")
         if not (is_own or may_delete):
@@ -567,18 +631,25 @@ class KvSecretsView(EngineView, WrittenView):
             await self._keep_above(path)
 
     async def _delete(self, who: Authorizer, secret: str) -> None:
-        """A version that mv(1) has copied leaves as by a rename, or the old path could undelete it."""
+        """Deletes the newest version of a secret.
+
+        If mv(1) has copied that version, it is removed as by a rename. Otherwise somebody with rights on the
+        old path could undelete it.
+        """
         data = self._data(secret)
         if (copied := self._copies.get(secret)) is not None:
             who.require(SecretsOperation.DELETE, data)
             self._copies.drop(secret)
-            with suppress(errors.Conflict):
+            with suppress(errors.Conflict):  # one of the two has changed, so this is a plain deletion
                 return await self._finish_move(who, *copied)
         await who.request(SecretsOperation.DELETE, data)
         self._writers.removed(self._mount, secret)
 
     async def _finish_move(self, who: Authorizer, source: Source, copy: Source) -> None:
-        """Open files follow to the copy, or what they write would be lost with the original."""
+        """Removes the original of a copied secret, and moves its open files to the copy.
+
+        What those files write would otherwise be lost with the original.
+        """
         secret, stamp = source
         target, new_stamp = copy
         if self._is_versioned:
@@ -620,24 +691,31 @@ class KvSecretsView(EngineView, WrittenView):
         if target == secret:
             return
         async with self._writers.changing(self._mount, secret, target):
-            version, value = await self.newest(secret), SecretValue.of_file(b"")
-            is_new = not await self.exists(secret) and self._writers.is_creating(self._mount, secret, who)
-            if not is_new:
-                value, version = await self._read_stamped(who, secret)
-            for file in self._writers.of(self._mount, secret, who):
-                if file.writing.is_new:
-                    file.check_locks()  # or it would empty the target, and then store nothing
-            source = None if is_new else (secret, version)
-            seen = await self.absent_since(target) if flags else None
-            with who.record(SecretsOperation.DELETE, self._data(secret)):
-                # For anybody else the write fails, and must not reveal what the target holds.
-                if who.may(SecretsOperation.UPDATE, self._data(target)) and await self.exists(target):
-                    await self._lost_fields.check_rename(target, value, who.identity.uid)
-                number = await self.write(who, target, value, seen, sends_cas=False, source=source)
-            await self._keep_above(path)
-            await self._writers.renamed(
-                self._mount, (secret, version), (target, number), who if is_new else None
-            )
+            await self._rename_secret(who, path, secret, target, may_replace=not flags)
+
+    async def _rename_secret(
+        self, who: Authorizer, path: str, secret: str, target: str, *, may_replace: bool
+    ) -> None:
+        """Moves a value and its open files. A file that is not stored yet gives an empty target."""
+        stamp = await self.newest(secret)
+        is_new = not await self.exists(secret) and self._writers.is_creating(self._mount, secret, who)
+        if is_new:
+            value = SecretValue.of_file(b"")
+        else:
+            value, stamp = await self._read_stamped(who, secret)
+        for file in self._writers.of(self._mount, secret, who):
+            if file.writing.is_new:
+                file.check_locks()  # or it would empty the target, and then store nothing
+        source = None if is_new else (secret, stamp)
+        seen = None if may_replace else await self.absent_since(target)
+        with who.record(SecretsOperation.DELETE, self._data(secret)):
+            # For anybody else the write fails, and must not reveal what the target holds.
+            if who.may(SecretsOperation.UPDATE, self._data(target)) and await self.exists(target):
+                await self._lost_fields.check_rename(target, value, who.identity.uid)
+            new_stamp = await self.write(who, target, value, seen, sends_cas=False, source=source)
+        await self._keep_above(path)
+        creator = who if is_new else None
+        await self._writers.renamed(self._mount, (secret, stamp), (target, new_stamp), creator)
 
 
 def _files_of(value: SecretValue) -> Mapping[str, bytes]:

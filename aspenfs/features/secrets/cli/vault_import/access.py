@@ -3,6 +3,10 @@
 Like policies, these must give nobody more rights than in the source. So an item is not written if a policy
 that it names means something else here, and no role for logins is written while a restriction on an entity or
 a group is missing. Ids and mount accessors differ between the two systems; `translate` maps them in texts.
+
+*Theirs* and *there* mean the source, and *ours* and *here* mean this cluster. Each item ends in
+`Importer.decide`, which writes it if it is `absent`, but only with --overwrite if it `differs`. A *hindrance*
+is the result that a role gets in place of being written.
 """
 
 import base64
@@ -43,7 +47,9 @@ from aspenfs.features.secrets.core.ssh import engine as ssh
 # Runs the import of one item, and records its result under a kind and a path.
 Attempt = Callable[[str, str, Callable[[], ImportResult]], ImportResult]
 _UPDATE: Final = SecretsOperation.UPDATE
+# Matches the accessor in {{identity.entity.aliases.ACCESSOR.name}}, and the id in {{identity.groups.ids.ID}}.
 _IDS: Final = re.compile(r"(?<=identity\.entity\.aliases\.)[^.}\s]+|(?<=identity\.groups\.ids\.)[^.}\s]+")
+# The settings of an auth method that nobody has tuned.
 _UNTUNED: Final = {
     "default_lease_ttl": DEFAULT_TTL_S,
     "max_lease_ttl": DEFAULT_TTL_S,
@@ -82,12 +88,13 @@ class AccessImport:
         self._attempt = attempt
         self.unlike: dict[str, str] = {}
         self._methods: list[_Method] = []
-        self._ids: dict[str, str] = {}  # accessors and ids of the source, with the local ones
-        self._kept: dict[str, str] = {}  # the same for entities and groups that differ here
+        self._ids: dict[str, str] = {}  # the local accessor or id for each of the source's
+        self._differing_ids: dict[str, str] = {}  # the same for identities that differ, and stay as they are
+        # The entities and groups of both sides.
         self._theirs: dict[str, Mapping[str, JSON]] = {"entity": {}, "group": {}}  # by id
         self._ours: dict[str, dict[str, JSON]] = {"entity": {}, "group": {}}  # by name in lower case
         self._plan: PolicyPlan | None = None
-        self._hindrance: ImportResult | None = None  # the result of each role that would allow logins
+        self._hindrance: ImportResult | None = None  # set once logins here would lack a restriction
 
     def translate(self, text: str) -> str:
         """Returns a policy or a role's field with the local accessors and group ids in its templates."""
@@ -105,23 +112,24 @@ class AccessImport:
             if isinstance(method, dict) and method.get("type") in ROLE_LISTS:
                 path = f"auth/{name.strip('/')}"
                 self._attempt("methods", path, partial(self._method, path, method))
-        for kind in self._theirs:
-            try:
-                self._theirs[kind] = _read_all(self._source, kind)
-            except Refused as refused:
-                result = ImportResult(LEFT_OUT, f"identity/{kind} cannot be read there: {refused}")
-                self._hindrance = self._attempt(
-                    "identities", f"identity/{kind}", partial(ImportResult, *result)
-                )
-            if self._theirs[kind]:
-                self._ours[kind] = {
-                    identity["name"].lower(): identity
-                    for identity in _read_all(self._destination, kind).values()
-                }
+        for kind in ("entity", "group"):
+            self._read_identities(kind)
         for group in self._theirs["group"].values():
             self._make_group(group)
 
+    def _read_identities(self, kind: str) -> None:
+        """Reads the entities or groups of both sides. If the source hides them, no role is imported."""
+        try:
+            self._theirs[kind] = _read_all(self._source, kind)
+        except Refused as refused:
+            result = ImportResult(LEFT_OUT, f"identity/{kind} cannot be read there: {refused}")
+            self._hindrance = self._attempt("identities", f"identity/{kind}", lambda: result)
+        if self._theirs[kind]:
+            local = _read_all(self._destination, kind).values()
+            self._ours[kind] = {identity["name"].lower(): identity for identity in local}
+
     def _method(self, path: str, theirs: JSON) -> ImportResult:
+        """Enables or tunes the local auth method at `path`, and notes its accessor."""
         kind = theirs["type"]
         name = path.removeprefix("auth/")
         ours = self._destination.read("sys/auth").get(f"{name}/")
@@ -142,28 +150,27 @@ class AccessImport:
         config = {**limits, "user_lockout_config": lockout}
         if ours is None:
             data = {"type": kind, "description": theirs.get("description") or "", "config": config}
-            result = self._importer.decide(
-                "", partial(self._destination, "update", f"sys/{path}", data), absent=True
-            )
+            enable = partial(self._destination, "update", f"sys/{path}", data)
+            result = self._importer.decide("", enable, absent=True)
             origin = Origin(f"sys/{path}", f"sys/{path}", items=f"{path}/{ROLE_LISTS[kind]}/")
             result = result._replace(origin=origin)
             ours = self._destination.read("sys/auth").get(f"{name}/")
         else:
             local_tuning = self._destination.read(f"sys/{path}/tune")
-            differs = _differences(
-                {**limits, **{f"user_{name}": value for name, value in lockout.items()}}, local_tuning
-            )
+            # The lockout is written as lockout_NAME, but read as user_lockout_NAME.
+            wanted = limits | {f"user_{name}": value for name, value in lockout.items()}
+            differs = _differences(wanted, local_tuning)
+            is_untuned = not _differences(_UNTUNED, local_tuning)  # then tuning it overwrites nothing
             write = partial(self._destination, "update", f"sys/{path}/tune", config)
-            result = self._importer.decide(
-                differs, write, absent=bool(differs) and not _differences(_UNTUNED, local_tuning)
-            )
+            result = self._importer.decide(differs, write, absent=bool(differs) and is_untuned)
         if result.outcome != DIFFERS:
             self._methods.append(_Method(path, kind))
             accessor = theirs.get("accessor", path)
-            self._ids[accessor] = ours["accessor"] if ours else accessor
+            self._ids[accessor] = ours["accessor"] if ours else accessor  # a dry run has none
         return result
 
     def _make_group(self, group: JSON) -> None:
+        """Makes an empty local group, marked `is_new`, unless one has that name. Notes its id."""
         name = group["name"].lower()
         try:
             if name not in self._ours["group"] and not self._importer.dry_run:
@@ -183,27 +190,29 @@ class AccessImport:
 
     def finish(self, plan: PolicyPlan, has_second_factor: bool) -> None:
         """Imports entities and groups, and only then the roles by which their people can log in."""
-        self._plan, groups = plan, self._theirs["group"]
+        self._plan = plan
+        groups = self._theirs["group"]
         if has_second_factor:
             self._hindrance = ImportResult(
                 FAILED, "logins there may need a second factor, which cannot be copied"
             )
-        owners = {
+        owners = {  # the local entity that has each alias
             _key(alias): entity
             for entity in self._ours["entity"].values()
             for alias in entity["aliases"] or ()
         }
         for entity in self._theirs["entity"].values():
             self._identity("entity", entity, partial(self._entity, entity, owners))
-        members = {
-            key: groups.keys() & (group.get("member_group_ids") or ()) for key, group in groups.items()
+        subgroups = {
+            id_: groups.keys() & (group.get("member_group_ids") or ()) for id_, group in groups.items()
         }
-        for key in TopologicalSorter(members).static_order():
-            self._identity("group", groups[key], partial(self._group, groups[key]))
+        for id_ in TopologicalSorter(subgroups).static_order():  # each group comes after its members
+            self._identity("group", groups[id_], partial(self._group, groups[id_]))
         for method in self._methods:
             self._roles_of(method)
 
     def _identity(self, kind: str, theirs: JSON, take: Callable[[], ImportResult]) -> None:
+        """Imports an entity or a group by `take`. If one that restricts logins fails, no role comes."""
         path = f"identity/{kind}/name/{theirs['name']}"
         self._importer.note_fields(f"identity/{kind}", "identities", theirs)
         result = self._attempt("identities", path, take)
@@ -211,7 +220,7 @@ class AccessImport:
             return
         self._ids.pop(theirs["id"], None)
         if (ours := self._ours[kind].get(theirs["name"].lower())) is not None:
-            self._kept[theirs["id"]] = ours["id"]
+            self._differing_ids[theirs["id"]] = ours["id"]
         assert self._plan is not None
         if theirs.get("disabled") or any(map(self._plan.restricts_others, self._all_policies(theirs))):
             self._hindrance = ImportResult(
@@ -257,28 +266,34 @@ class AccessImport:
                 lost.append(str(alias.get("mount_path") or alias["mount_accessor"]))
                 continue
             data = {"name": alias["name"], "mount_accessor": accessor}
-            writable[_key(data)] = data | (
-                {"custom_metadata": more} if (more := alias.get("custom_metadata")) else {}
-            )
-        return writable, f"its aliases at {', '.join(lost)}" if lost else ""
+            if alias.get("custom_metadata"):
+                data["custom_metadata"] = alias["custom_metadata"]
+            writable[_key(data)] = data
+        note = f"its aliases at {', '.join(lost)}" if lost else ""
+        return writable, note
 
     def _write_identity(self, kind: str, data: JSON, ours: JSON | None, aliases: Mapping[Any, JSON]) -> None:
         """Writes an entity or a group, and makes its aliases equal to `aliases`."""
         path = f"identity/{kind}" + (f"/id/{ours['id']}" if ours else "")
         answer = self._destination("update", path, data)
-        key = (ours or answer)["id"]
+        local_id = (ours or answer)["id"]
         local_aliases = _own_aliases(ours or {})
         for name, alias in local_aliases.items():
             if name not in aliases or _differences(aliases[name], alias):
                 self._destination("delete", f"identity/{kind}-alias/id/{alias['id']}")
         for name, alias in aliases.items():
             if name not in local_aliases or _differences(alias, local_aliases[name]):
-                self._destination("update", f"identity/{kind}-alias", {**alias, "canonical_id": key})
-        self._ours[kind][data["name"].lower()] = {"id": key}
+                self._destination("update", f"identity/{kind}-alias", {**alias, "canonical_id": local_id})
+        self._ours[kind][data["name"].lower()] = {"id": local_id}
 
     def _take_identity(
         self, kind: str, theirs: JSON, data: JSON, *, differs: str = "", is_unset: bool = False
     ) -> ImportResult:
+        """Compares an entity or a group with the local one of its name, and writes `data` if it may.
+
+        `differs` is a conflict that the caller has found, for a name that is new here. `is_unset` means that
+        the local group is still empty, so that filling it overwrites nothing.
+        """
         self._check_policies(data)
         ours = self._ours[kind].get(theirs["name"].lower())
         aliases, lost = self._aliases(_own_aliases(theirs).values())
@@ -291,20 +306,27 @@ class AccessImport:
                 for name in local_aliases
             )
             differs = _differences(data, ours) or ("it has other aliases here" if has_others else "")
-        absent = not differs and (ours is None or is_unset or bool(aliases.keys() - local_aliases.keys()))
+        lacks_aliases = bool(aliases.keys() - local_aliases.keys())
+        absent = not differs and (ours is None or is_unset or lacks_aliases)
         write = partial(self._write_identity, kind, {**data, "name": theirs["name"]}, ours, aliases)
         result = self._importer.decide(differs, write, absent=absent)
-        self._ids[theirs["id"]] = self._ours[kind].get(theirs["name"].lower(), theirs)["id"]
-        origin = Origin(f"identity/{kind}/id/{theirs['id']}", f"identity/{kind}/id/{self._ids[theirs['id']]}")
+        local_id = self._ours[kind].get(theirs["name"].lower(), theirs)["id"]  # a dry run has made none
+        self._ids[theirs["id"]] = local_id
+        origin = Origin(f"identity/{kind}/id/{theirs['id']}", f"identity/{kind}/id/{local_id}")
         was_here = ours and not ours.get("is_new") and origin.there not in self._copied
-        return result._replace(left_behind=lost, origin=origin, is_copy=False if grants or was_here else None)
+        is_copy = False if grants or was_here else None  # --prune must spare what is not only a copy
+        return result._replace(left_behind=lost, origin=origin, is_copy=is_copy)
 
     def _is_linked(self, theirs: JSON, owner: JSON) -> bool:
-        """Whether `owner`, who has the login of a generated entity, can stand for it and gain no right."""
+        """Whether a local entity can stand for one that Vault has generated at a login, and gain no right.
+
+        `owner` is the local entity that has this login already.
+        """
         if not is_generated(theirs["name"]) or any(map(theirs.get, ("policies", "metadata", "disabled"))):
             return False
-        copy = self._copied.get(f"identity/entity/id/{theirs['id']}", "").rpartition("/")[2]
-        return not theirs.get("group_ids") or copy in _all_ids(owner)
+        # Its groups would give rights too, unless `owner` is its earlier copy, or has been merged with that.
+        copy_id = self._copied.get(f"identity/entity/id/{theirs['id']}", "").rpartition("/")[2]
+        return not theirs.get("group_ids") or copy_id in _all_ids(owner)
 
     def _has_lost_its_user(self, theirs: JSON) -> bool:
         """Whether all logins of an entity are users that the source has deleted. Vault keeps such aliases."""
@@ -318,9 +340,12 @@ class AccessImport:
         name = theirs["name"].lower()
         ours = self._ours["entity"].get(name, {})
         if ours.get("disabled") and not ours["aliases"] and self._has_lost_its_user(theirs):
-            self._kept[theirs["id"]] = ours["id"]  # the deletion has disabled it here, and that must last
+            self._differing_ids[theirs["id"]] = ours[
+                "id"
+            ]  # the deletion has disabled it here, and that must last
             return ImportResult(UNCHANGED)
-        for key in self._aliases(theirs.get("aliases") or ())[0]:
+        aliases, _ = self._aliases(theirs.get("aliases") or ())
+        for key in aliases:
             if key in owners and owners[key]["name"].lower() != name:
                 if len(theirs["aliases"]) == 1 and self._is_linked(theirs, owners[key]):
                     self._ids[theirs["id"]] = owners[key]["id"]
@@ -335,7 +360,8 @@ class AccessImport:
         }
         user = "" if name in self._ours["entity"] else self._namesake(theirs)
         differs = f"{user} exists here, and would be the same person" if user else ""
-        if not (self._importer.overwrites and ours.get("disabled")) or data["disabled"]:
+        would_enable = self._importer.overwrites and ours.get("disabled") and not data["disabled"]
+        if not would_enable:
             return self._take_identity("entity", theirs, data, differs=differs)
         # Enabling it would revive the password and tokens of somebody who was locked out here.
         result = self._take_identity("entity", theirs, {**data, "disabled": True})
@@ -358,25 +384,31 @@ class AccessImport:
             "policies": theirs.get("policies") or [],
             "metadata": theirs.get("metadata") or {},
         }
-        for field in ("member_entity_ids", "member_group_ids") if theirs["type"] == "internal" else ():
-            # One that differs here stays a member, but does not become one.
-            staying = {
-                key: local_id for key, local_id in self._kept.items() if local_id in (ours.get(field) or ())
-            }
-            data[field] = [
-                local_id
-                for key in theirs.get(field) or ()
-                if (local_id := self._ids.get(key) or staying.get(key))
-            ]
-        is_bare = ours.get("type") == theirs["type"] and not any(
-            ours.get(name) for name in (*_GROUP, "alias")
-        )
+        if theirs["type"] == "internal":  # an external group gets its members at their logins
+            for field in ("member_entity_ids", "member_group_ids"):
+                data[field] = self._local_members(theirs.get(field) or (), ours.get(field) or ())
+        has_content = any(ours.get(name) for name in (*_GROUP, "alias"))
+        is_bare = ours.get("type") == theirs["type"] and not has_content
         is_unset = is_bare and bool(ours.get("is_new") or _differences(data, ours))
         return self._take_identity("group", theirs, data, is_unset=is_unset)
+
+    def _local_members(self, source_ids: Iterable[str], present_ids: Sequence[str]) -> list[str]:
+        """Returns the local ids of a group's members.
+
+        An identity that differs here stays a member if it is among `present_ids`, but does not become one.
+        """
+        members = []
+        for source_id in source_ids:
+            if local_id := self._ids.get(source_id):
+                members.append(local_id)
+            elif (differing_id := self._differing_ids.get(source_id)) and differing_id in present_ids:
+                members.append(differing_id)
+        return members
 
     # --- roles ---
 
     def _roles_of(self, method: _Method) -> None:
+        """Imports the config of an auth method, if it has one, and then its roles or users."""
         hindrance = self._hindrance
         path = method.path
         if method.type in ("jwt", "oidc", "cert"):
@@ -395,6 +427,7 @@ class AccessImport:
             self._attempt("roles", f"{directory}/{name}", partial(take, name))
 
     def _config(self, method: _Method) -> ImportResult:
+        """Imports the config of a JWT, OIDC or certificate method. Its client secret cannot be read."""
         path = f"{method.path}/config"
         lost = ""
         try:
@@ -410,11 +443,13 @@ class AccessImport:
         ours = self._find(path)
         if ours and not theirs and method.type != "cert":
             return ImportResult(FAILED, "it names an issuer here, and none there")
-        if (client := theirs.pop("oidc_client_id", "")) and not (ours or {}).get("oidc_client_id"):
+        ours = ours or {}
+        client = theirs.pop("oidc_client_id", "")
+        if client and not ours.get("oidc_client_id"):
             lost = f"the client secret: write all fields again, with it and oidc_client_id={client}"
         data = _supported(routes.find(method.type, "config", _UPDATE), theirs)
-        differs = _differences(data, ours or {})
-        is_unset = not any((ours or {}).get(name) for name in data) and any(data.values())
+        differs = _differences(data, ours)
+        is_unset = not any(ours.get(name) for name in data) and any(data.values())
         write = partial(self._destination, "update", path, data)
         return self._importer.decide(differs, write, absent=is_unset)._replace(left_behind=lost)
 
@@ -426,22 +461,21 @@ class AccessImport:
         path = f"{method.path}/{below}"
         theirs = _without_older_names(self._source.object(path))
         ours = self._find(path)
-        first = {}
+        initial = {}  # fields that only a new role gets
         lost = ""
         if method.type == "approle":
             theirs["role_id"] = self._source.object(f"{path}/role-id")["role_id"]
             ours = ours and {**ours, **self._destination.read(f"{path}/role-id")}
-            lost = (
-                f"its secret IDs: write {path}/secret-id, or custom-secret-id"
-                if theirs.get("bind_secret_id")
-                else ""
-            )
+            if theirs.get("bind_secret_id"):
+                lost = f"its secret IDs: write {path}/secret-id, or custom-secret-id"
         elif method.type == "userpass" and ours is None:
-            first = {"password": base64.b64encode(os.urandom(33)).decode()}  # which nobody knows
+            initial = {"password": base64.b64encode(os.urandom(33)).decode()}  # which nobody knows
             lost = f"its password: write {path}/password"
         self._check_policies(theirs)
         data = _supported(routes.find(method.type, below, _UPDATE), theirs)
-        return self._write_role(path, data, ours, hindrance, first, lost)._replace(origin=Origin(path, path))
+        return self._write_role(path, data, ours, hindrance, initial, lost)._replace(
+            origin=Origin(path, path)
+        )
 
     def _write_role(
         self,
@@ -449,17 +483,17 @@ class AccessImport:
         data: JSON,
         ours: JSON | None,
         hindrance: ImportResult | None,
-        first: JSON,
+        initial: JSON,
         lost: str = "",
     ) -> ImportResult:
+        """Writes a role or a user, unless there is a hindrance. `lost` names what a new one lacks."""
         differs = _differences(data, ours) if ours is not None else ""
         if hindrance is not None and (ours is None or differs):
             return hindrance
-        # A null would keep the local value.
-        emptied = {
-            name: type(ours[name])() for name in data if ours and ours.get(name) and data[name] is None
-        }
-        write = partial(self._destination, "update", path, {**data, **emptied, **first})
+        # A null would keep the local value, so the empty value of its type is sent, such as [] or "".
+        local = ours or {}
+        emptied = {name: type(local[name])() for name in data if data[name] is None and local.get(name)}
+        write = partial(self._destination, "update", path, {**data, **emptied, **initial})
         result = self._importer.decide(differs, write, absent=ours is None)
         return result._replace(left_behind=lost if result.outcome == IMPORTED else "")
 
@@ -473,6 +507,7 @@ class AccessImport:
             nonlocal hindrance
             ours = _authority(self._destination.read, mount.here)
             if ours and not self._importer.overwrites:
+                # This is set first, so that it also holds if the source cannot be read.
                 hindrance = ImportResult(DIFFERS, f"{mount.here}/ has another authority here")
             if ours == _authority(self._source.object, mount.there):
                 hindrance = None
@@ -516,6 +551,7 @@ def _read_all(side: SourceVault | LocalSecrets, kind: str) -> Mapping[str, JSON]
 
 
 def _all_ids(item: JSON) -> list[str]:
+    """Returns the id of an entity or a group, and those of the entities that were merged into it."""
     return [item.get("id", ""), *(item.get("merged_entity_ids") or ())]
 
 
@@ -529,6 +565,7 @@ def _key(alias: JSON) -> tuple[str, str]:
 
 
 def _own_aliases(item: JSON) -> Mapping[tuple[str, str], JSON]:
+    """Returns the aliases of an entity, or the single one of a group, by accessor and name."""
     return {_key(alias): alias for alias in item.get("aliases") or [item.get("alias")] if alias}
 
 
@@ -536,13 +573,17 @@ def _without_older_names(role: JSON) -> dict[str, Any]:
     """Returns a role without its name, and with a field such as `period` under its name `token_period`."""
     older = {name for name in role if f"token_{name}" in role}
     current = {name: value for name, value in role.items() if name not in older and name != "name"}
-    return current | {
-        f"token_{name}": role[name] for name in older if role[name] and not role[f"token_{name}"]
-    }
+    for name in older:
+        if role[name] and not role[f"token_{name}"]:
+            current[f"token_{name}"] = role[name]
+    return current
 
 
 def _supported(route: RouteMatch | None, theirs: JSON) -> JSON:
-    """Returns the fields that a route takes. Raises InvalidArgument if another is set: it may be a limit."""
+    """Returns the fields that a local route takes.
+
+    Raises InvalidArgument if the source has set another field, since that one may be a restriction.
+    """
     if route is None:
         raise errors.InvalidArgument("this name is not possible here")
     fields = route.route.fields(_UPDATE)

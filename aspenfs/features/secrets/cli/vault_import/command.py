@@ -2,6 +2,8 @@
 
 `source.py` reads the source, `importer.py` copies each item, `policies.py` decides which policies are safe to
 import, and `access.py` brings auth methods, roles and identities. `copies.py` remembers what has come.
+
+In names and in messages, *there* and *theirs* mean the source, and *here* and *ours* mean this cluster.
 """
 
 import re
@@ -57,12 +59,17 @@ from aspenfs.features.secrets.cli.vault_import.source import (
 )
 
 _ADVICE: Final = "the token needs to read sys/mounts, sys/policies and the mounts; or name the mounts"
-_AT_ONCE: Final = 1_000  # given to the threads together: Ctrl-C waits for few
-_OWN: Final = ("system", "identity", "cubbyhole", "ns_system", "ns_identity", "ns_cubbyhole")  # of each Vault
-_ENDS: Final = (errors.Unreachable, errors.Sealed, errors.NoQuorum, errors.NoSpace)  # others: of one secret
+_AT_ONCE: Final = 1_000  # items that the thread pool gets together, so that Ctrl-C waits for few
+# The types of the mounts that every Vault has by itself.
+_BUILT_IN: Final = ("system", "identity", "cubbyhole", "ns_system", "ns_identity", "ns_cubbyhole")
+# These errors end the import. Any other affects only one item.
+_FATAL: Final = (errors.Unreachable, errors.Sealed, errors.NoQuorum, errors.NoSpace)
+# It finds the id of an entity or a group in a policy, as a template or in a path.
 _BY_ID: Final = re.compile(r"identity\.[^}]*\.id\s*}}|identity/(entity|group)/id/\w")
-_ITEMS: Final = {"kv-v1": "", "kv-v2": "metadata/", "transit": "keys/"}  # where each lists all that it has
+# For each type of mount, the path below the mount that lists its items.
+_ITEMS: Final = {"kv-v1": "", "kv-v2": "metadata/", "transit": "keys/"}
 _NAMES_SHOWN: Final = 10
+# `left_behind` reads the paths of `_TABLES` and lists those of `_LISTS`. Each has the words for its entries.
 _TABLES: Final = {"sys/auth": "auth methods", "sys/audit": "audit devices"}
 SENTINEL: Final = ("sys/policies/egp", "sys/policies/rgp")
 _SECOND_FACTOR: Final = "identity/mfa/login-enforcement"
@@ -80,8 +87,9 @@ _LISTS: Final = {
 
 
 def left_behind(there: SourceVault) -> Mapping[str, str]:
-    """Returns descriptions of the source's objects that are not imported, by path. The entry "sys" names what
-    the token cannot list.
+    """Describes what the source has that is not imported, by path.
+
+    The entry "sys" names what the token cannot list.
     """
     descriptions: dict[str, str] = {}
     unseen = []
@@ -99,7 +107,10 @@ def left_behind(there: SourceVault) -> Mapping[str, str]:
 
 
 def _of_table(path: str, table: Any) -> Iterator[tuple[str, str]]:
-    for name, entry in sorted(table.items()) if isinstance(table, dict) else ():
+    """Yields the path and a description of each audit device or auth method that is not imported."""
+    if not isinstance(table, dict):
+        return
+    for name, entry in sorted(table.items()):
         kind = entry.get("type") if isinstance(entry, dict) else "unknown"
         name = name.strip("/")
         if path == "sys/audit":
@@ -119,8 +130,8 @@ class ImportRun:
     """One run of the import, with its results.
 
     `notes` lists the items that need the user's attention, and `left_behind` what else was not imported.
-    `renames` maps mount paths of the source to local ones. A run without `copies` records nothing, and
-    takes their local paths from `copied`.
+    `renames` maps mount paths of the source to local ones. `copies` records what was imported. The second run
+    of `compare` has none, and gets only `copied`: the local path of each earlier copy, by its source path.
     """
 
     def __init__(
@@ -141,9 +152,9 @@ class ImportRun:
         self._reporter = reporter
         self._renames = renames
         self._policies_here = cache(here.policies)
-        self._rights: PolicyPlan | None = None
+        self._policy_plan: PolicyPlan | None = None
         self._access = AccessImport(there, here, taking, self._attempt, self._copied)
-        self.counts: dict[str, Counter[str]] = {}
+        self.counts: dict[str, Counter[str]] = {}  # by kind of item, such as "secrets", and then by outcome
         self.notes: list[dict[str, str]] = []
         self.left_behind: list[dict[str, str]] = []
         self.compared: dict[str, Any] | None = None
@@ -160,21 +171,18 @@ class ImportRun:
             raise Failure(f"--rename: {unknown[0]} is not among the mounts that are imported")
         if clashes := sorted(mounts.keys() & self._renames.values()):
             raise Failure(f"--rename: {clashes[0]} is the path of another mount there")
-        if self._copies:
-            kinds = {path: kind_of(mount) for path, mount in mounts.items()}
-            for copy in self._copies.unlisted(kinds, is_whole=not wanted):
-                if (result := self._try(partial(self._copies.settle, copy))).outcome != UNCHANGED:
-                    self._note(copy.kind, copy.path, result)
-        if not wanted:
+        imports_all = not wanted
+        self._settle_deleted(mounts, is_whole=imports_all)
+        policies: Mapping[str, SourcePolicy] = {}
+        if imports_all:
             self._access.prepare()
-        theirs = {} if wanted else self._read_policies()
-        fillable = [path for path, mount in mounts.items() if self._make(path, mount, theirs)]
-        if not wanted:
-            remains = left_behind(self._source)
-            self.left_behind += [{"path": path, "reason": reason} for path, reason in remains.items()]
-            if any(path in remains for path in SENTINEL):
-                theirs = {name: _under_sentinel(name, policy) for name, policy in theirs.items()}
-            self._access.finish(self._write_policies(theirs, mounts), _SECOND_FACTOR in remains)
+            policies = self._read_policies()
+        fillable = []
+        for path, mount in mounts.items():
+            if self._make(path, mount, policies):
+                fillable.append(path)
+        if imports_all:
+            self._import_rules(policies, mounts)
         for path in fillable:
             self._fill(MountPaths(path, self._renames.get(path, path)), kind_of(mounts[path]))
         self.left_behind += (
@@ -182,14 +190,33 @@ class ImportRun:
             for (path, kind), names in sorted(self._importer.other_fields.items())
         )
 
+    def _settle_deleted(self, mounts: Mapping[str, Any], *, is_whole: bool) -> None:
+        """Reports the earlier copies of what the source no longer lists, or removes them with --prune."""
+        if not self._copies:
+            return
+        kinds = {path: kind_of(mount) for path, mount in mounts.items()}
+        for copy in self._copies.unlisted(kinds, is_whole=is_whole):
+            result = self._try(partial(self._copies.settle, copy))
+            if result.outcome != UNCHANGED:
+                self._note(copy.kind, copy.path, result)
+
+    def _import_rules(self, policies: Mapping[str, SourcePolicy], mounts: Mapping[str, Any]) -> None:
+        """Imports policies, identities and roles, and notes the source's objects that cannot be imported."""
+        remains = left_behind(self._source)
+        self.left_behind += [{"path": path, "reason": reason} for path, reason in remains.items()]
+        if any(path in remains for path in SENTINEL):
+            policies = {name: _under_sentinel(name, policy) for name, policy in policies.items()}
+        plan = self._write_policies(policies, mounts)
+        self._access.finish(plan, has_second_factor=_SECOND_FACTOR in remains)
+
     def compare(self, wanted: Sequence[str]) -> None:
         """Reads both sides again after `run`, as a dry run, and notes each item that this would write."""
         there = ListedSource(self._source)
         here = self._destination
-        looking = Importer(
+        comparer = Importer(
             there, here, overwrites=self._importer.overwrites, dry_run=True, compares_values=True
         )
-        again = ImportRun(there, here, looking, self._reporter, self._renames, copied=self._copied)
+        again = ImportRun(there, here, comparer, self._reporter, self._renames, copied=self._copied)
         try:
             again.run(wanted)
             only_here = list(there.only_here(here, self._renames))
@@ -198,9 +225,10 @@ class ImportRun:
             return
         for (kind, path), result in again._results.items():
             first = self._results.get((kind, path))
-            if result.outcome == UNCHANGED or (first and first.outcome in (DIFFERS, FAILED, LEFT_OUT)):
+            was_reported = first and first.outcome in (DIFFERS, FAILED, LEFT_OUT)
+            if result.outcome == UNCHANGED or was_reported:
                 continue
-            if first:
+            if first:  # the new outcome replaces it
                 self.counts[kind] -= Counter([first.outcome])
             outcome = DIFFERS if result.outcome in (IMPORTED, OVERWRITTEN) else result.outcome
             reason = result.reason or "the source has more than has arrived; repeat the command"
@@ -231,6 +259,7 @@ class ImportRun:
     def _take_mount(
         self, mount: Mapping[str, Any], theirs: Mapping[str, SourcePolicy], path: str
     ) -> ImportResult:
+        """Creates the local mount. Fails if a new name would escape the local rules for the old one."""
         target = self._renames.get(path, path)
         if target != path:
             texts = self._policies_here()
@@ -239,36 +268,41 @@ class ImportRun:
                 return ImportResult(
                     FAILED, f"the policy {wide[0]} here would reach {target}/ past the rules for {path}/"
                 )
-        # `init` makes secret/ as version 2, and older Vaults have it as version 1.
+        kind = kind_of(mount)
+        # `init` makes secret/ as version 2, and older Vaults have it as version 1. So a local mount that
+        # nobody uses gives way.
         replaces = (
-            kind_of(mount) == "kv-v1"
-            and self._importer.is_unused(target)
-            and not any(
-                names_mount(text, target) and (name not in theirs or theirs[name].text != text)
-                for name, text in self._policies_here().items()
-            )
+            kind == "kv-v1" and self._importer.is_unused(target) and not self._has_local_rules(target, theirs)
         )
         result = self._importer.mount(target, mount, replaces=replaces)
-        kind = kind_of(mount)
         items = f"{target}/{_ITEMS[kind]}" if kind in _ITEMS else ""
         origin = Origin(f"sys/mounts/{path}", f"sys/mounts/{target}", items=items)
         return result._replace(origin=origin) if result.outcome == IMPORTED else result
 
+    def _has_local_rules(self, mount: str, theirs: Mapping[str, SourcePolicy]) -> bool:
+        """Whether a policy here names a mount, other than one that is the same in the source."""
+        for name, text in self._policies_here().items():
+            is_the_sources = name in theirs and theirs[name].text == text
+            if names_mount(text, mount) and not is_the_sources:
+                return True
+        return False
+
     def _fill(self, mount: MountPaths, kind: str) -> None:
-        taking = self._importer
+        """Imports the settings of a mount, and then its secrets, keys or roles."""
+        importer = self._importer
         prefix = f"{mount.there}/"
         below = _ITEMS.get(kind, "")
         if kind == "ssh":
             self._access.ssh(mount)
             return
         if kind == "transit":
-            self._note("settings", mount.there, self._try(partial(taking.transit_settings, mount)))
-            take = partial(taking.key, mount)
+            self._note("settings", mount.there, self._try(partial(importer.transit_settings, mount)))
+            take = partial(importer.key, mount)
         elif kind == "kv-v2":
-            self._note("settings", mount.there, self._try(partial(taking.settings, mount)))
-            take = partial(self._secret, mount, "data/", taking.secret)
+            self._note("settings", mount.there, self._try(partial(importer.settings, mount)))
+            take = partial(self._secret, mount, "data/", importer.secret)
         else:
-            take = partial(self._secret, mount, "", taking.plain_secret)
+            take = partial(self._secret, mount, "", importer.plain_secret)
 
         def copy(name: str) -> ImportResult:
             origin = Origin(prefix + below + name, f"{mount.here}/{below}{name}", mount.there, kind)
@@ -282,8 +316,11 @@ class ImportRun:
     def _secret(
         self, mount: MountPaths, below: str, take: Callable[[MountPaths, str], ImportResult], name: str
     ) -> ImportResult:
+        """Imports a secret by `take`, unless it is new and a local policy would give it more readers."""
         path = f"{mount.here}/{below}{name}"
-        policy = self._rights.exposing_policy(path) if self._rights and mount.here == mount.there else ""
+        policy = ""
+        if self._policy_plan and mount.here == mount.there:
+            policy = self._policy_plan.exposing_policy(path)
         if policy and not self._importer.has(mount, path):
             return ImportResult(
                 FAILED, f"the policy {policy} differs, and would let more people read it here than there"
@@ -309,11 +346,12 @@ class ImportRun:
             return {name.strip().lower(): policy for name, policy in policies if policy is not None}
 
     def _write_policies(self, theirs: Mapping[str, SourcePolicy], mounts: Mapping[str, Any]) -> PolicyPlan:
+        # By path, why it means something else here than in the source; "" if it does not.
         unlike = {path: self._importer.obstacle(path, kind_of(mount)) for path, mount in mounts.items()}
         unlike |= self._access.unlike
         for path, target in self._renames.items():
             unlike |= {target: f"is the mount {path}/ there", path: f"is {target}/ here"}
-        self._rights = PolicyPlan(
+        self._policy_plan = PolicyPlan(
             theirs,
             self._policies_here(),
             cache(self._destination.holders),
@@ -321,11 +359,12 @@ class ImportRun:
             overwrites=self._importer.overwrites,
             is_from_aspenfs=any(kind_of(mount) == "keys" for mount in mounts.values()),
         )
-        for name, result, text in self._rights.steps():
+        for name, result, text in self._policy_plan.steps():
             try:
                 if text is not None:
                     self._importer.policy(name, text)
-            except (errors.InvalidArgument, errors.TooLarge) as error:  # the others may count on its rules
+            except (errors.InvalidArgument, errors.TooLarge) as error:
+                # Other policies may rely on its restrictions, so the import must not go on.
                 raise Failure(
                     f"the policy {printable(name)} cannot be written: {error}",
                     advice="no secret was imported; write that policy by hand, or name the mounts",
@@ -334,7 +373,7 @@ class ImportRun:
                 result = result._replace(left_behind="entities and groups have new ids here: check its paths")
             path = f"sys/policies/acl/{name}"
             self._note("policies", name, result._replace(origin=Origin(path, path)))
-        return self._rights
+        return self._policy_plan
 
     # --- walking ---
 
@@ -348,7 +387,7 @@ class ImportRun:
                 yield path, enclosing
             return
         for path, mount in sorted(self._source.object("sys/mounts").items()):
-            if isinstance(mount, dict) and mount.get("type") not in _OWN:
+            if isinstance(mount, dict) and mount.get("type") not in _BUILT_IN:
                 yield path.strip("/"), mount
 
     def _walk(self, start: str) -> Iterator[str]:
@@ -374,8 +413,9 @@ class ImportRun:
         names: Sequence[str] | Iterator[str],
         take: Callable[[str], ImportResult],
     ) -> None:
-        """Calls `take` for each name in a thread pool, since each call waits for two servers, and records the
-        results.
+        """Calls `take` for each name, and records the results.
+
+        It uses a thread pool, since each call waits for two servers.
         """
         done = 0
         waiting = iter(names)
@@ -392,24 +432,24 @@ class ImportRun:
                     raise
 
     def _try(self, take: Callable[..., ImportResult], *names: str) -> ImportResult:
-        """Calls `take`, and turns an error that affects only this item into a FAILED result, so that the
-        import continues.
-        """
+        """Calls `take`, and turns an error that affects only this item into a FAILED result."""
         try:
             return take(*names)
-        except _ENDS:
+        except _FATAL:
             raise
         except Refused as refused:
             return ImportResult(FAILED, f"there: {refused}")
         except errors.AspenError as error:
             return ImportResult(FAILED, str(error) or type(error).__name__)
         except (KeyError, TypeError, ValueError, OverflowError, RecursionError) as error:
-            # Not its text, which may show a value.
+            # The error's text is left out, since it may show a secret value.
             return ImportResult(FAILED, f"the answer cannot be taken over ({type(error).__name__})")
 
     def _attempt(self, kind: str, path: str, take: Callable[[], ImportResult]) -> ImportResult:
+        """Imports one item by `take`, and records and returns the result."""
         self._reporter.say(kind)
-        self._note(kind, path, result := self._try(take))
+        result = self._try(take)
+        self._note(kind, path, result)
         return result
 
     def _note(self, kind: str, path: str, result: ImportResult) -> None:
@@ -430,6 +470,7 @@ class ImportRun:
 
 
 def _under_sentinel(name: str, policy: SourcePolicy) -> SourcePolicy:
+    """Marks a policy as not to be imported, since Sentinel's restrictions on it cannot be copied."""
     if name == DEFAULT or policy.refusal:
         return policy
     return policy._replace(refusal="Sentinel policies may restrict it there")
@@ -439,7 +480,8 @@ def _renames(context: click.Context, option: click.Parameter, words: Sequence[st
     pairs = [[part.strip("/") for part in word.split("=")] for word in words]
     if any(len(pair) != 2 or not all(pair) for pair in pairs):
         raise click.BadParameter("write MOUNT=NAME, such as keys=vault-keys")
-    if len({part for pair in pairs for part in pair}) < 2 * len(pairs):
+    paths = [path for pair in pairs for path in pair]
+    if len(set(paths)) < len(paths):
         raise click.BadParameter("a path comes twice")
     return {pair[0]: pair[1] for pair in pairs}
 
@@ -509,11 +551,11 @@ def import_(
         closing(LocalSecrets(settings.client)) as here,
     ):
         there = SourceVault(address, read_token(token_file), ca)
-        taking = Importer(
+        importer = Importer(
             there, here, overwrites=overwrite, dry_run=dry_run, prunes=prune, destroys_keys=destroy_keys
         )
-        copies = _copies(there, here, taking)
-        run = ImportRun(there, here, taking, reporter, renames, copies)
+        copies = _copies(there, here, importer)
+        run = ImportRun(there, here, importer, reporter, renames, copies)
         try:
             with closing(copies) if copies else nullcontext():
                 run.run(mounts)
@@ -521,7 +563,7 @@ def import_(
                 run.compare(mounts)
         except Refused as refused:
             raise Failure(f"{there.address}: {refused}", advice=_ADVICE) from None
-        except Failure as failure:  # made by a thread, which does not know of --json
+        except Failure as failure:  # it is made again here, since a worker thread does not know of --json
             raise Failure(
                 failure.message, advice=failure.advice, name=failure.name, reason=failure.reason
             ) from None
@@ -537,23 +579,25 @@ def import_(
         sys.exit(EXIT_REFUSED)
 
 
-def _copies(there: SourceVault, here: LocalSecrets, taking: Importer) -> Copies | None:
+def _copies(there: SourceVault, here: LocalSecrets, importer: Importer) -> Copies | None:
+    """Returns the record of earlier copies. If there can be none, it warns, or with --prune fails."""
     try:
-        return Copies(there.name(), there, here, taking)
+        return Copies(there.name(), there, here, importer)
     except errors.NotFound:
         cause = (
             "the daemon is too old to remember copies, and to keep overwritten values: run `aspen restart`"
         )
     except errors.AccessDenied:
         cause = "only an import by root remembers what it has copied"
-    if taking.prunes:
+    if importer.prunes:
         raise Failure(cause)
     click.echo(f"aspen: warning: {cause}", err=True)
     return None
 
 
 def _show(run: ImportRun, dry_run: bool, overwrites: bool) -> None:
-    for note in (*({"outcome": LEFT_OUT, **left} for left in run.left_behind), *run.notes):
+    left_out = [{"outcome": LEFT_OUT, **entry} for entry in run.left_behind]
+    for note in left_out + run.notes:
         click.echo(f"{note['outcome']:<11}  {printable(note['path'])}: {printable(note['reason'])}")
     for kind, count in run.counts.items():
         summary = ", ".join(f"{count[outcome]} {outcome}" for outcome in OUTCOMES if count[outcome])

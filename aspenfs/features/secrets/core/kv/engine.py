@@ -1,8 +1,10 @@
 """The paths of KV version 2, as in Vault: data, metadata, delete, undelete, destroy, subkeys and config.
 
-One path is specific to aspenfs: import/PATH copies a secret from another system with its version numbers and
-times. So is the option `like_version` of a write, by which a rollback keeps the layout of a JSON file, and
-the field `cas` of a deletion, by which an undo spares a newer version.
+Three things are specific to aspenfs:
+
+- import/PATH copies a secret from another system, with its version numbers and times.
+- The option `like_version` of a write lets a rollback keep the layout of a JSON file.
+- The field `cas` of a deletion lets an undo spare a version that was written meanwhile.
 """
 
 from collections.abc import Mapping, Sequence
@@ -36,10 +38,10 @@ from aspenfs.features.secrets.core.kv.versions import SecretVersion, VersionStor
 from aspenfs.host import exact_json
 from aspenfs.seams import Clock
 
-CUSTOM_MAX: Final = 64  # fields of a secret's custom metadata,
-CUSTOM_NAME_MAX: Final = 128  # bytes of a name
-CUSTOM_VALUE_MAX: Final = 512  # and of a value
-DEPTH_MAX: Final = 100
+CUSTOM_MAX: Final = 64  # fields of a secret's custom metadata
+CUSTOM_NAME_MAX: Final = 128  # bytes of such a field's name
+CUSTOM_VALUE_MAX: Final = 512  # bytes of its value
+DEPTH_MAX: Final = 100  # levels of nested fields that subkeys/ shows, unless the request has a depth
 _SETTINGS: Final = Fields("max_versions cas_required delete_version_after")
 METADATA_FIELDS: Final = _SETTINGS | Fields("custom_metadata", exclude_deleted=False)
 _PATCH: Final = Fields("data", options=Fields("cas"), version=0)
@@ -83,6 +85,7 @@ class KvEngine(FolderEngine):
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
         matched = ROUTES.find(request.path, request.operation)
         is_list = request.operation is SecretsOperation.LIST
+        # A list of data/PATH matches a route, but gets the hint about metadata/PATH too.
         if matched is None or (is_list and SecretsOperation.LIST not in matched.route.verbs):
             if request.path.rstrip("/") == "data" and not is_list:
                 raise errors.InvalidArgument("the path of a secret is missing behind data/")
@@ -104,11 +107,7 @@ class KvEngine(FolderEngine):
             case "data", SecretsOperation.READ:
                 return await self._read(path, fields.integer(data, "version"))
             case "data", SecretsOperation.CREATE | SecretsOperation.UPDATE:
-                secret = _object(data, "data")
-                cas = _cas(data)
-                if "like_version" in (options := data.get("options") or {}):
-                    return await self._write_like(path, secret, cas, fields.integer(options, "like_version"))
-                return _written(*await self.versions.write_fields(path, secret, cas))
+                return await self._write(path, data)
             case "data", SecretsOperation.PATCH:
                 return await self._patch(path, _object(data, "data"), _cas(data))
             case "data", SecretsOperation.DELETE:
@@ -139,6 +138,7 @@ class KvEngine(FolderEngine):
         return DONE
 
     async def exists(self, path: str) -> bool:
+        """Whether a write to an API path is an update. Otherwise it needs the capability `create`."""
         kind, _, secret = path.partition("/")
         if kind not in ("data", "metadata") or not secret:
             return True
@@ -162,25 +162,34 @@ class KvEngine(FolderEngine):
         if version is None:
             raise errors.NotFound
         if version.value is None:
-            return SecretsResponse(data={"data": None, "metadata": _show_found(version)}, status=404)
-        shown = {"data": version.value.fields(), "metadata": _show_found(version)}
+            return SecretsResponse(data={"data": None, "metadata": _version_metadata(version)}, status=404)
+        shown = {"data": version.value.fields(), "metadata": _version_metadata(version)}
         return SecretsResponse(data=shown, version=version.number)
 
+    async def _write(self, path: str, data: JSON) -> SecretsResponse:
+        secret = _object(data, "data")
+        cas = _cas(data)
+        options = data.get("options") or {}
+        if "like_version" in options:
+            return await self._write_like(path, secret, cas, fields.integer(options, "like_version"))
+        return _written(*await self.versions.write_fields(path, secret, cas))
+
     async def _write_like(self, path: str, data: JSON, cas: int | None, number: int) -> SecretsResponse:
-        """Stores the bytes of version `number` if they have these fields. The answer does not tell which."""
-        value, version = SecretValue.of_fields(data), await self.versions.read(path, number)
-        if (
-            version is not None
-            and version.value is not None
-            and exact_json.is_same(version.value.fields(), data)
-        ):
-            value = version.value
+        """Writes fields, with the exact bytes of version `number` if that has the same fields.
+
+        The answer is the same either way, so a writer cannot use it to test a guess at that version.
+        """
+        value = SecretValue.of_fields(data)
+        earlier = await self.versions.read(path, number)
+        earlier_value = earlier.value if earlier else None
+        if earlier_value is not None and exact_json.is_same(earlier_value.fields(), data):
+            value = earlier_value
         return _written(*await self.versions.write(path, lambda: value, cas))
 
     async def _patch(self, path: str, patch: JSON, cas: int | None) -> SecretsResponse:
-        def merge(found: SecretVersion) -> SecretValue:
-            assert found.value is not None
-            return SecretValue.of_fields(merged(found.value.fields(), patch))
+        def merge(newest: SecretVersion) -> SecretValue:
+            assert newest.value is not None
+            return SecretValue.of_fields(merged(newest.value.fields(), patch))
 
         return _written(*await self.versions.merge(path, merge, cas))
 
@@ -189,9 +198,9 @@ class KvEngine(FolderEngine):
         if version is None:
             raise errors.NotFound
         if version.value is None:
-            return SecretsResponse(data={"subkeys": None, "metadata": _show_found(version)}, status=404)
+            return SecretsResponse(data={"subkeys": None, "metadata": _version_metadata(version)}, status=404)
         depth = fields.integer(data, "depth") or DEPTH_MAX
-        shown = {"subkeys": _skeleton(version.value.fields(), depth), "metadata": _show_found(version)}
+        shown = {"subkeys": _skeleton(version.value.fields(), depth), "metadata": _version_metadata(version)}
         return SecretsResponse(data=shown, version=version.number)
 
     async def _import(self, path: str, data: JSON, caller: CallerIdentity) -> SecretsResponse:
@@ -204,18 +213,18 @@ class KvEngine(FolderEngine):
             raise errors.AccessDenied("permission denied: only root imports versions")
         source = _object(data, "metadata")
         now_ns = self.versions.clock.time_ns()
-        theirs = SecretMetadata(now_ns, now_ns)
-        _change_metadata(theirs, source, patches=False)
-        read_versions(theirs, source)
-        written = _object(data, "data") if data.get("data") else {}
-        values = {
-            fields.integer({"data": number}, "data"): SecretValue.of_fields(_object(written, number))
-            for number in written
-        }
+        imported = SecretMetadata(now_ns, now_ns)
+        _change_metadata(imported, source, patches=False)
+        read_versions(imported, source)
+        sent_values = _object(data, "data") if data.get("data") else {}
+        values = {}
+        for number_text in sent_values:
+            number = fields.integer({"data": number_text}, "data")
+            values[number] = SecretValue.of_fields(_object(sent_values, number_text))
         outcome = await import_secret(
             self.versions,
             path,
-            theirs,
+            imported,
             values,
             overwrites=fields.boolean(data, "overwrite"),
             dry_run=fields.boolean(data, "dry_run"),
@@ -240,6 +249,7 @@ def merged(target: Any, patch: Any) -> Any:
 
 
 def _skeleton(value: Any, depth: int) -> Any:
+    """Returns the names of nested fields down to `depth` levels, with None in place of each value."""
     if not isinstance(value, Mapping) or not depth:
         return None
     return {name: _skeleton(item, depth - 1) for name, item in value.items()}
@@ -286,17 +296,19 @@ def check_metadata(data: JSON) -> None:
 
 
 def _change_metadata(metadata: SecretMetadata, data: JSON, patches: bool) -> None:
+    """Applies a request's settings and custom metadata. With `patches`, unnamed custom fields stay."""
     metadata.settings = _settings(data, metadata.settings)
     if "custom_metadata" not in data:
         return
     requested = data["custom_metadata"]
     if requested is not None and not isinstance(requested, Mapping):
         raise errors.InvalidArgument("custom_metadata: is not an object of texts")
-    custom = (
-        merged(metadata.custom, requested or {})
-        if patches and requested is not None
-        else dict(requested or {})
-    )
+    if requested is None:
+        custom = {}  # null removes all fields, also in a patch
+    elif patches:
+        custom = merged(metadata.custom, requested)
+    else:
+        custom = dict(requested)
     for name, value in custom.items():
         if not isinstance(value, str) or not name:
             raise errors.InvalidArgument(f"custom_metadata: {name[:40]!r} is not a name with a text")
@@ -327,17 +339,18 @@ def _show_with_writers(version: VersionMetadata) -> dict[str, Any]:
     return _show_version(version) | writers
 
 
-def _show_found(found: SecretVersion) -> JSON:
+def _version_metadata(stored: SecretVersion) -> JSON:
+    """Returns the `metadata` that Vault sends with a read or a write of one version."""
     return {
-        **_show_version(found.version),
-        "custom_metadata": found.metadata.custom or None,
-        "version": found.number,
+        **_show_version(stored.version),
+        "custom_metadata": stored.metadata.custom or None,
+        "version": stored.number,
     }
 
 
 def _written(number: int, metadata: SecretMetadata) -> SecretsResponse:
     written = SecretVersion(number, metadata.versions[number], metadata, None)
-    return SecretsResponse(data=_show_found(written), version=number)
+    return SecretsResponse(data=_version_metadata(written), version=number)
 
 
 def _show_settings(settings: KvSettings) -> dict[str, Any]:
