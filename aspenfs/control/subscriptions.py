@@ -35,7 +35,9 @@ class _Feed:
 
 @dataclass(slots=True)
 class _Page:
-    following: Cursor
+    """Consecutive packed items, which a group sends to each of its requests."""
+
+    following: Cursor  # the position after the last item; the group's position while there is none
     items: list[bytes] = field(default_factory=list)
     size: int = 0
 
@@ -51,6 +53,8 @@ class _Page:
 
 @dataclass(eq=False, slots=True)
 class _Group:
+    """The subscriptions of one connection that have the same selection and position."""
+
     source: ItemSource
     feed: _Feed
     position: Cursor
@@ -62,8 +66,10 @@ class SharedFeeds:
     """What all subscriptions share: a cache of packed items, and a bounded share of the event loop."""
 
     def __init__(self) -> None:
+        # By selection. A feed lives as long as a group or a cached item refers to it.
         self._feeds: WeakValueDictionary[Hashable, _Feed] = WeakValueDictionary()
         self._group_count = 0
+        # (feed, position before an item) -> (the packed item, position after it), oldest first.
         self._cache: OrderedDict[tuple[_Feed, Cursor], tuple[bytes, Cursor]] = OrderedDict()
         self._cache_bytes = 0
         self._turns = trio.Semaphore(_TURNS_MAX)
@@ -90,13 +96,29 @@ class SharedFeeds:
         self._turns.release()
 
     async def page(self, group: _Group, start: Cursor, stops: Container[tuple[_Feed, Cursor]]) -> _Page:
-        """Returns the group's next items, of which none lies before `start`. Ends early at one of `stops`."""
+        """Returns the items after the group's position: first those in the cache, then some from the source.
+
+        The source has no item between the group's position and `start`, so a read may skip that far.
+        `stops` has the positions at which the connection's other groups wait. The page ends at such a
+        position, so that this group can merge with the one there.
+        """
         page = _Page(group.position)
         feed = group.feed
         while cached := self._cache.get((feed, page.following)):
             page.add(*cached)
             if page.is_full or (feed, page.following) in stops:
                 return page
+        for value, item_end in await group.source.read(max(start, page.following)):
+            if item_end <= page.following:
+                continue  # an item that does not advance is dropped, see `ItemSource.read`
+            key = feed, page.following
+            # A group of another connection may have cached the next item already.
+            page.add(*(self._cache.get(key) or self._pack(key, value, item_end)))
+            # If that item ends elsewhere than `value`, the rest of this read does not follow on from it.
+            is_out_of_step = page.following != item_end
+            if page.is_full or is_out_of_step or (feed, item_end) in stops:
+                break
+        return page
         for value, following in await group.source.read(max(start, page.following)):
             if following > page.following:
                 key = feed, page.following
@@ -106,8 +128,10 @@ class SharedFeeds:
         return page
 
     def _pack(self, key: tuple[_Feed, Cursor], value: object, following: Cursor) -> tuple[bytes, Cursor]:
+        """Packs an item, and caches it if another group has the same selection."""
         item = protocol.pack(value)
-        if key[0].group_count > 1:
+        feed, _ = key
+        if feed.group_count > 1:
             self._cache[key] = item, following
             self._cache_bytes += len(item) + _ENTRY_BYTES
             while self._cache_bytes > CACHE_BYTES_MAX:
@@ -133,7 +157,7 @@ class ConnectionSubscriptions:
         self._outbox = outbox
         self._nursery = nursery
         self._failed = failed
-        self._groups: dict[int, _Group] = {}
+        self._groups: dict[int, _Group] = {}  # by the id of each request, until that is removed
         self._waiting: dict[tuple[_Feed, Cursor], _Group] = {}  # all groups but the one that is sending
         self._sending = trio.StrictFIFOLock()
 
@@ -151,18 +175,22 @@ class ConnectionSubscriptions:
     def remove(self, number: int) -> None:
         """Ends a subscription. No item is written for it after this call."""
         group = self._groups.pop(number)
-        group.requests.pop(number)()
+        ended = group.requests.pop(number)
+        ended()
         if not group.requests:
             self._withdraw(group)
             group.scope.cancel()
 
     async def _serve(self, group: _Group) -> None:
+        """Sends pages to a group until its requests have ended, or have moved to an equal group."""
         try:
             with group.scope:
                 is_behind = True
                 while group.requests and not self._merge(group):
-                    if not is_behind and (others := group.feed.group_count - 1):
-                        await trio.sleep(min(others * _PAUSE_S, _PAUSE_S_MAX))
+                    other_count = group.feed.group_count - 1
+                    if other_count and not is_behind:
+                        # Many groups send the same items. The pause lets each send fewer, larger pages.
+                        await trio.sleep(min(other_count * _PAUSE_S, _PAUSE_S_MAX))
                     start = await group.source.wait(group.position)
                     async with self._sending:
                         is_behind = await self._send_page(group, start)
@@ -175,7 +203,7 @@ class ConnectionSubscriptions:
             self._feeds.leave(group.feed)
 
     def _merge(self, group: _Group) -> bool:
-        """Moves the requests to an equal group if one is waiting; else lists `group` as waiting."""
+        """Moves the requests to an equal group that waits and returns True, or lists `group` as waiting."""
         equal = self._waiting.setdefault((group.feed, group.position), group)
         if equal is group:
             return False
@@ -198,13 +226,15 @@ class ConnectionSubscriptions:
         if page.items:
             frames = protocol.ItemFrames(page.items)
             numbers = list(group.requests)
-            count = max(1, CONTROL_PAGE_BYTES // page.size)
-            for first in range(0, len(numbers), count):
+            # Each request gets a copy of the page, and one write holds about CONTROL_PAGE_BYTES.
+            requests_per_write = max(1, CONTROL_PAGE_BYTES // page.size)
+            for first in range(0, len(numbers), requests_per_write):
                 if first:
                     await self._feeds.wait_turn()
                 await self._outbox.wait_room()
                 # A request that was cancelled meanwhile has had its last message.
-                living = [number for number in numbers[first : first + count] if number in group.requests]
+                batch = numbers[first : first + requests_per_write]
+                living = [number for number in batch if number in group.requests]
                 self._outbox.write(b"".join(map(frames.of, living)))
         group.position = page.following
         return page.is_full

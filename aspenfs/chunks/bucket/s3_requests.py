@@ -380,46 +380,59 @@ class S3Requests:
     ) -> errors.AspenError:
         """Translates a store's error response for the object `name`. The first case that fits decides.
 
-        First comes a missing, existing or short object, if the caller has `expected` that status. A full
-        store is next, since a 507 would count as a passing failure, and a 403 as a refusal. Then come the
-        failures that a retry may mend, which are BucketUnavailable. Of the rest, an expected 400 or 501
-        without a known cause is NotSupported, and all others are BucketRefused.
+        1. The object is missing, exists or is too short, and the caller has `expected` that status.
+        2. The store is full. Later, a 507 would count as a passing failure, and a 403 as a refusal.
+        3. A retry may succeed: BucketUnavailable.
+        4. The store refuses the request.
         """
         status, code = _status_and_code(response)
         answer = f"{status} {code}".strip()
         path = f"{self._address.url}/{name}"
-        if status in expected and code in _ABSENT:  # another 404 may be a proxy's, whose store is down
+        is_expected = status in expected
+        if is_expected and code in _ABSENT:  # another 404 may be a proxy's, whose store is down
             return errors.NotFound(f"{path} does not exist")
-        if status in expected and status == 412:
+        if is_expected and status == 412:
             return errors.AlreadyExists(f"{path} exists already")
-        if status in expected and status == 416:
+        if is_expected and status == 416:
             return errors.OutOfRange(f"{path} is too short")
         # Garage answers AccessDenied, and names its quota only in the text.
         names_quota = status == 403 and "quota is reached" in str(response.get("Error", {}).get("Message"))
         if status == 507 or _FULL.search(code) or names_quota:
             return errors.BucketFull(f"{self._address} is full ({answer}); free space or raise its quota")
-        headers = response.get("ResponseMetadata", {}).get("HTTPHeaders", {})
         if code in _EXPIRED and isinstance(self._made.credentials, RefreshableCredentials):
             # The retry then makes a new client, which fetches fresh credentials.
             self.is_spent = True
             return self._unavailable(f"answers {answer}", "check the supplier of the credentials")
         if _is_transient(status, code):
-            is_busy = code or status in (408, 429) or status >= 500
-            advice = "check the store's load, free space and log" if is_busy else _LOOK_AT_PROXIES
-            return errors.BucketUnavailable(
-                f"{self._address} answers {answer}; {advice}",
-                retry_after_s(headers.get("retry-after", ""), time.time()),
-            )
+            return self._passing_failure(response, answer)
+        return self._refusal(response, answer, is_expected=is_expected)
+
+    def _passing_failure(self, response: Mapping[str, Any], answer: str) -> errors.BucketUnavailable:
+        """Returns the error for a response after which a retry may succeed. `answer` is status and code."""
+        status, code = _status_and_code(response)
+        is_busy = code or status in (408, 429) or status >= 500
+        advice = "check the store's load, free space and log" if is_busy else _LOOK_AT_PROXIES
+        headers = response.get("ResponseMetadata", {}).get("HTTPHeaders", {})
+        wait_s = retry_after_s(headers.get("retry-after", ""), time.time())
+        return errors.BucketUnavailable(f"{self._address} answers {answer}; {advice}", wait_s)
+
+    def _refusal(self, response: Mapping[str, Any], answer: str, *, is_expected: bool) -> errors.AspenError:
+        """Returns BucketRefused with advice, or NotSupported for an expected 400 or 501 of unknown cause."""
+        status, code = _status_and_code(response)
         kind = code.partition(".")[0]  # as in KMS.DisabledException
         explanation = self._explanation(response)
         if explanation:
             answer += f": {explanation}"
-        if status in expected and status in (400, 501) and kind not in _ADVICE:  # perhaps for a header
+        if is_expected and status in (400, 501) and kind not in _ADVICE:  # perhaps for a header
             return errors.NotSupported(f"{self._address} refuses ({answer})")
-        otherwise = _LOG_IN_AGAIN if status in (401, 403) else "check AWS_ENDPOINT_URL and AWS_REGION"
-        advice = _ADVICE.get(kind, otherwise)
         if status == 403 and _NAMES_LIMIT.search(explanation):  # Backblaze B2's caps give AccessDenied
             advice = "raise that limit in the store's settings"
+        elif kind in _ADVICE:
+            advice = _ADVICE[kind]
+        elif status in (401, 403):
+            advice = _LOG_IN_AGAIN
+        else:
+            advice = "check AWS_ENDPOINT_URL and AWS_REGION"
         return errors.BucketRefused(f"{self._address} refuses ({answer}); {advice}")
 
     def _explanation(self, response: Mapping[str, Any]) -> str:

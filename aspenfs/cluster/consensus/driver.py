@@ -119,10 +119,11 @@ class Consensus:
         self.ticket = 0  # of the last write; a sync covers the writes before its start
         self._network: RaftNetwork = _NoNetwork()
         self.replica: Replica
-        self._waiting: trio.lowlevel.Task | None = None
+        self._waiting: trio.lowlevel.Task | None = None  # the task of `_pump`, while it sleeps
         self._nursery: trio.Nursery | None = None  # while `run` runs
-        self._large: dict[int, Outcome | None] = {}  # by index: the result of `evaluate_in_thread`
-        self._awake = False
+        # By index: the result of `evaluate_in_thread`, until `apply` gets the entry again and takes it.
+        self._large: dict[int, Outcome | None] = {}
+        self._awake = False  # `wake` was called since the last pump
         self.commits = Histogram()  # from this node's proposal to its result
         self._read_waits = 0
         self._next_request_s = 0.0  # for `request_commits`
@@ -130,7 +131,9 @@ class Consensus:
         self.unreadable: Final[list[Callable[[errors.Corrupt], object]]] = []
         self.state_wanted: Final[list[Callable[[StatePosition, int], object]]] = []
         self.configuration_changed: Final[list[Callable[[Configuration], object]]] = []
-        self._sync_due = self._has_messages = False  # for `_start_io`
+        # Whether this turn has requested a sync, and has buffered messages. `_start_io` starts both.
+        self._sync_due = False
+        self._has_messages = False
         self.run_inline = True  # no task runs, so `wake` pumps by itself
 
     def start(
@@ -206,6 +209,10 @@ class Consensus:
                 await run_with_pauses(self._ticks())
 
     def _ticks(self) -> Iterator[float]:
+        """Ticks until this node is alone, and yields each pause in seconds.
+
+        Between two ticks, a busy leader sends its deferred appends every RAFT_DEFER_MS.
+        """
         while not self.replica.alone:
             due = trio.current_time() + TICK_MS / 1000
             while self.replica.is_deferring and trio.current_time() + RAFT_DEFER_MS / 1000 < due:
@@ -322,7 +329,7 @@ class Consensus:
     def request_commits(self) -> None:
         """Makes a busy leader send its next commits to this node at once, as it does for a reader."""
         if self.replica.raft.leadership is None and trio.current_time() >= self._next_request_s:
-            self._next_request_s = trio.current_time() + RAFT_DEFER_MS / 2000
+            self._next_request_s = trio.current_time() + RAFT_DEFER_MS / 1000 / 2
             self.replica.read(lambda index: None)
             self.wake()
 
@@ -331,7 +338,7 @@ class Consensus:
             raise errors.NoQuorum("this node does not run: there is nobody to agree with")
         return _Waiter()
 
-    # --- Owner ---
+    # --- `ReplicaOwner`, where these methods are documented ---
 
     @property
     def revision(self) -> int:
@@ -356,10 +363,11 @@ class Consensus:
             frames.append((int(WalFrameKind.HARD_STATE), hard_state.term, 0, vote))
         frames += [(kind, term, index, data) for term, index, kind, data in entries]
         wal.append_many(frames)
-        noted = 0
+        noted_term = 0
         for term, index, _, _ in entries:
-            if term != noted:
-                self.note_term(index, noted := term)
+            if term != noted_term:
+                self.note_term(index, term)
+                noted_term = term
         self.ticket += 1
         return self.ticket
 
@@ -373,47 +381,58 @@ class Consensus:
         self._network.send(to, message)
 
     def apply(self, entry: Entry, context: object) -> object:
+        """Evaluates a committed entry, queues its effects for the state database, and returns its result.
+
+        A large entry comes twice. The first time it starts a thread and raises EntryNotReady; the second
+        time it takes the thread's outcome.
+        """
         if self._has_messages or self._sync_due:
             self._start_io()  # the disk and the other members work while this node evaluates
         data = entry.data
         command = self._pending.take(entry)
-        if not data:
+        if not data:  # the empty entry with which a leader begins its term, or leaves
             self._accept(entry.index, nothing_changed(None))
             return None
         origin: object = None
-        if context is not None:
+        if context is not None:  # this node's own proposal, see `submit`
             command, origin = cast("tuple[Command, object]", context)
         elif command is None:
             try:
                 command = commands.decode(data[HEADER.size :] if entry.kind == _PROPOSAL else data)
-            except errors.InvalidArgument as error:  # alike on all nodes of any release: it changes nothing
+            except errors.InvalidArgument as error:
+                # Every node of every release refuses these bytes, so the entry changes nothing anywhere.
                 logger.error("index=%d not a command: %s", entry.index, error)
                 self._accept(entry.index, nothing_changed(error))
                 return error
-        did = None
+        outcome = None
         if command.kind == commands.CHECKPOINT:
             self._applier.checkpoint(entry.index)
         elif commands.may_take_long(command):
             if entry.index not in self._large and self._nursery and self._engine.is_large(command):
                 self._nursery.start_soon(self._evaluate_large, entry.index, command, self._large)
                 raise EntryNotReady
-            did = self._large.pop(entry.index, None)
+            outcome = self._large.pop(entry.index, None)
             self.replica.before_long_entry()
             self._start_io()
         try:
-            if did is None:
-                index, did = self._engine.submit(command, origin)
+            if outcome is None:
+                index, outcome = self._engine.submit(command, origin)
             else:
-                self._engine.accept(index := entry.index, did, origin)
+                index = entry.index
+                self._engine.accept(index, outcome, origin)
         except errors.Corrupt as error:
             self.report_unreadable(error)
             raise
         assert index == entry.index, f"entry {entry.index} evaluated as {index}"
-        self._applier.add(index, did.effects)
-        return did.result
+        self._applier.add(index, outcome.effects)
+        return outcome.result
 
     async def _evaluate_large(self, index: int, command: Command, large: dict[int, Outcome | None]) -> None:
-        """Leaves the outcome of a large entry in `large`, which `rebase` discards, and applies the entry."""
+        """Evaluates a large entry in a thread, stores its outcome in `large`, and lets the replica go on.
+
+        `large` is `_large` as it was at the start. If a state transfer replaces the state meanwhile, `rebase`
+        makes a new dict, so the outcome for the former state is never used.
+        """
         try:
             large[index] = await evaluate_in_thread(self._engine, self._applier.state, command)
         except Exception as error:
@@ -423,9 +442,9 @@ class Consensus:
             self.replica.raft.continue_apply()
         self._guarded(self.replica.pump)
 
-    def _accept(self, index: int, did: Outcome) -> None:
-        self._engine.accept(index, did)
-        self._applier.add(index, did.effects)
+    def _accept(self, index: int, outcome: Outcome) -> None:
+        self._engine.accept(index, outcome)
+        self._applier.add(index, outcome.effects)
 
     def apply_configuration(self, entry: Entry, configuration: Configuration) -> None:
         self._configurations = (*self._configurations, (entry.index, configuration))
@@ -433,7 +452,9 @@ class Consensus:
         logger.info(
             "index=%d configuration voters=%s outgoing=%s learners=%s",
             entry.index,
-            *map(list, configuration[:3]),
+            list(configuration.voters),
+            list(configuration.outgoing),
+            list(configuration.learners),
         )
         for notify in self.configuration_changed:
             notify(configuration)
@@ -450,7 +471,8 @@ class Consensus:
 
     def note_term(self, index: int, term: int) -> None:
         """Records that the entries from `index` on are of `term`."""
-        if self._terms[-1][0] < index and self._terms[-1][1] == term:
+        last_start, last_term = self._terms[-1]
+        if last_start < index and last_term == term:
             return
         earlier_terms = tuple(change for change in self._terms if change[0] < index)
         self._terms = (*earlier_terms, (index, term))
@@ -545,12 +567,18 @@ class Consensus:
 
 def _at(changes: Sequence[SinceIndex], index: int) -> Any:
     """Returns the value in effect at `index`; for an index before all changes, the first value."""
-    return changes[max(0, bisect_right(changes, index, key=lambda change: change[0]) - 1)][1]
+    _, value = changes[_in_effect(changes, index)]
+    return value
+
+
+def _in_effect(changes: Sequence[SinceIndex], index: int) -> int:
+    """Returns the position of the last change up to `index`, or 0 if all are later."""
+    return max(0, bisect_right(changes, index, key=lambda change: change[0]) - 1)
 
 
 def _since(changes: tuple[SinceIndex, ...], index: int) -> tuple[SinceIndex, ...]:
     """Drops the changes that are superseded at `index`."""
-    first = max(0, bisect_right(changes, index, key=lambda change: change[0]) - 1)
+    first = _in_effect(changes, index)
     return changes[first:] if first else changes
 
 

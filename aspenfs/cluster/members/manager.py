@@ -66,7 +66,8 @@ def key_of(node: int) -> bytes:
     return PREFIX + node.to_bytes(8, "big")
 
 
-_STORED: Final = tuple("born" if name == "log_id" else name for name in Member._fields)  # keys of a row
+# The keys of a stored row. They are the names of the fields, except that `log_id` is stored as "born".
+_STORED: Final = tuple("born" if name == "log_id" else name for name in Member._fields)
 
 
 def pack(member: Member) -> bytes:
@@ -103,8 +104,10 @@ class MemberManager:
         self.changed: list[Callable[[], object]] = []  # called when rows or configuration have changed
         # Awaited on the leader with a node that is about to be removed, while it is still a member.
         # A forced removal skips them, since it must not wait for a host that may be stolen.
-        self.before_removal: list[Callable[[int], Awaitable[Sequence[str] | None]]] = []  # give warnings
-        self.removal_warnings: list[Callable[[int], list[str]]] = []  # say what ends with a member
+        # Each may return warnings.
+        self.before_removal: list[Callable[[int], Awaitable[Sequence[str] | None]]] = []
+        # Each returns warnings about what would end with a member's removal.
+        self.removal_warnings: list[Callable[[int], list[str]]] = []
         store.observe(self._observe, (PREFIX[:2],))
         consensus.configuration_changed.append(lambda _: self._tell())
 
@@ -119,8 +122,8 @@ class MemberManager:
                 return
 
     def _tell(self) -> None:
-        for tell in self.changed:
-            tell()
+        for callback in self.changed:
+            callback()
 
     # --- reading ---
 
@@ -161,8 +164,9 @@ class MemberManager:
         return node == self._consensus.node_id or node in connected
 
     def find(self, word: str) -> Member:
-        """Returns the member with this id or name. Raises NotFound, or InvalidArgument if the name is
-        ambiguous.
+        """Returns the member with this id or name.
+
+        Raises NotFound, or InvalidArgument if the name is ambiguous.
         """
         table = self.table()
         if word.isdecimal() and int(word) in table:
@@ -179,9 +183,9 @@ class MemberManager:
     async def admit(
         self, newcomer: NewMember, compares: Sequence[Compare], operations: Sequence[Operation]
     ) -> None:
-        """Writes a new node's row, in one transaction with its ticket's `operations`, and adds it as a
-        learner.
+        """Writes a new node's row, and adds the node as a learner.
 
+        The row is written in one transaction with the `compares` and `operations` that use up the ticket.
         Raises NotLeader, or Conflict if the row exists or a compare fails.
         """
         self._lead()
@@ -221,7 +225,14 @@ class MemberManager:
             record = self._store.get(key_of(node))
             if record is None:
                 member = Member(
-                    node, name, tuple(addresses), "member", log_id, False, incarnation, levels.KNOWN
+                    node,
+                    name,
+                    tuple(addresses),
+                    "member",
+                    log_id,
+                    promote=False,
+                    topology=incarnation,
+                    level=levels.KNOWN,
                 )
             else:
                 member = unpack(record.value)
@@ -308,7 +319,7 @@ class MemberManager:
             return
         rest = [node for node in self.configuration.voters if node != leaving]
         down = [self._name(node) for node in rest if not self._is_reachable(node)]
-        if 2 * len(down) >= len(rest):
+        if 2 * len(down) >= len(rest):  # those that run would be no majority
             raise errors.PeerUnreachable(
                 f"the voters would have no quorum without {self._name(leaving)}: "
                 f"first start or remove the unreachable {', '.join(down)}"
@@ -331,9 +342,7 @@ class MemberManager:
         raise errors.Busy(f"node {node} did not take over: is it reachable and up to date?")
 
     async def step_down(self) -> None:
-        """Transfers leadership before this node stops, to spare the cluster an election. Tries for two
-        seconds.
-        """
+        """Tries for two seconds to transfer leadership, so that this node's stop causes no election."""
         if not self._consensus.leading:
             return
         heir = self._best_successor()
@@ -355,6 +364,7 @@ class MemberManager:
             raise errors.NotLeader(leader=self.leader)
 
     async def _write(self, node: int, **fields: Any) -> None:
+        """Changes these fields of a member's row, and starts anew if another change comes between."""
         while True:
             record = self._store.get(key_of(node))
             if record is None:
@@ -462,7 +472,7 @@ class MemberManager:
         except errors.InvalidArgument as error:
             if error.reason != Reason.UNKNOWN_FIELD:
                 raise
-        # The leader's release cannot force a change, but mostly has no reason to refuse it.
+        # The leader's release has no --force. Mostly it accepts the change without that, so send it again.
         try:
             return await self._request(leader, [act, node])
         except (errors.Busy, errors.PeerUnreachable) as error:
@@ -522,7 +532,7 @@ class MemberManager:
         incomplete = await self.incomplete(rest)
         is_any_complete = len(incomplete) < len(rest)
         if not incomplete or (is_any_complete and not self.is_voter(leaving)):
-            return []
+            return []  # a learner may leave as soon as one voter has all chunks
         if not self._is_reachable(leaving):
             obstacles = []  # nothing can be fetched from it, so waiting would gain nothing
         elif act == "remove" and self.is_voter(leaving):

@@ -103,7 +103,7 @@ class JoinCandidate(NamedTuple):
     name: str
     addresses: tuple[str, ...]
     promote: bool
-    level: int = levels.FIRST  # as in Newcomer; release 0.1.0 passes none on, and takes none
+    level: int = levels.FIRST  # as in `NewMember`; release 0.1.0 neither forwards nor accepts this field
 
 
 class JoinRateLimiter:
@@ -114,7 +114,9 @@ class JoinRateLimiter:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._until: OrderedDict[str, int] = OrderedDict()  # when all of a host's failures are forgiven
+        # Host -> the monotonic time in ns at which all its failures are forgiven. The host whose last failure
+        # is the oldest comes first, and is dropped first.
+        self._until: OrderedDict[str, int] = OrderedDict()
 
     def check(self, host: str) -> None:
         """Raises Overloaded if `host` has failed too often and must wait."""
@@ -124,6 +126,7 @@ class JoinRateLimiter:
             raise errors.Overloaded(f"too many wrong tickets from {host}: try again in {wait_s:.0f} s")
 
     def note(self, host: str) -> None:
+        """Counts a failed join of `host`."""
         until = max(self._until.pop(host, 0), self._clock.monotonic_ns())
         self._until[host] = until + JOIN_FAILURE_S * _NS_PER_S
         if len(self._until) > _HOSTS_MAX:
@@ -156,9 +159,7 @@ class JoinServer:
     # --- clients without a certificate ---
 
     async def answer(self, kind: int, payload: bytes, host: str) -> bytes:
-        """Returns the frame that answers a client without a certificate. Raises an AspenError to
-        refuse it.
-        """
+        """Returns the frame that answers a client without a certificate, or raises an AspenError."""
         if kind == PeerFrameType.AUTHORITIES:
             frames.decode_authorities_request(payload)
             cluster_id = self._network.credentials.name.cluster_id
@@ -190,9 +191,7 @@ class JoinServer:
         return _validate_candidate(JoinCandidate(ticket, *join[2:]))
 
     async def _admit(self, candidate: JoinCandidate) -> JoinResponse:
-        """Admits a candidate on this node if it leads, else through the leader. Raises NoQuorum
-        without one.
-        """
+        """Admits a candidate on this node if it leads, else through the leader. Raises NoQuorum."""
         for attempt in range(_ATTEMPTS):
             if attempt:
                 await trio.sleep(PROPOSAL_TIMEOUT_MS / 1000 / 10)
@@ -201,33 +200,27 @@ class JoinServer:
                 if leader == self._network.node_id:
                     return await self._admit_here(candidate)
                 if leader:
-                    old = self._network.known_level(leader) == levels.FIRST
-                    answer = await self._network.request(
-                        leader,
-                        JOIN,
-                        candidate[:-1] if old else candidate,
-                        timeout_s=PROPOSAL_TIMEOUT_MS / 1000,
-                    )
-                    return frames.read_admitted(answer)
+                    return await self._forward(leader, candidate)
             except (errors.NotLeader, errors.PeerUnreachable) as error:
                 log.info("join: name=%s not yet: %s", candidate.name, error)
         raise errors.NoQuorum(
             "the cluster has no leader just now: try again; `aspen status` on a member shows who is missing"
         )
 
+    async def _forward(self, leader: int, candidate: JoinCandidate) -> JoinResponse:
+        is_first_release = self._network.known_level(leader) == levels.FIRST
+        body = candidate[:-1] if is_first_release else candidate  # that release accepts no `level`
+        answer = await self._network.request(leader, JOIN, body, timeout_s=PROPOSAL_TIMEOUT_MS / 1000)
+        return frames.read_admitted(answer)
+
     # --- the leader ---
 
     async def _passed_on(self, peer: int, body: Any) -> JoinResponse:
         """Answers `member.join`: admits a candidate that another node has forwarded."""
         match body:
-            case (bytes(), bytes(), bytes(), str(), tuple() as places, bool()) | (
-                bytes(),
-                bytes(),
-                bytes(),
-                str(),
-                tuple() as places,
-                bool(),
-                int(),
+            case (
+                (bytes(), bytes(), bytes(), str(), tuple() as places, bool(), int())
+                | (bytes(), bytes(), bytes(), str(), tuple() as places, bool())  # from 0.1.0, without `level`
             ):
                 if all(type(place) is str for place in places):
                     return await self._admit_here(_validate_candidate(JoinCandidate(*body)))
@@ -260,8 +253,9 @@ class JoinServer:
         )
 
     async def _member_for(self, candidate: JoinCandidate, key: bytes) -> int:
-        """Redeems the candidate's ticket, adds it as a member and returns its id. After Conflict,
-        try again.
+        """Redeems the candidate's ticket, adds the candidate as a member, and returns its id.
+
+        `key` is the fingerprint of its public key. After Conflict, the caller tries again.
         """
         ticket_row = tickets.find(self._store, candidate.ticket)
         if ticket_row is None:
@@ -269,24 +263,25 @@ class JoinServer:
                 "the cluster knows no such ticket: it was withdrawn, or is long over; "
                 "make a new one with `aspen ticket create`"
             )
-        known, mod_revision = ticket_row
+        ticket, mod_revision = ticket_row
         self._check_level(candidate)
-        if known.node:
-            if (known.log_id, known.key) != (candidate.log_id, key):
+        if ticket.node:
+            # The ticket was used. If this same node used it, its answer was lost, and it gets another.
+            if (ticket.log_id, ticket.key) != (candidate.log_id, key):
                 raise errors.TicketUsed(
-                    f"node {known.node} has joined with this ticket; each node needs its "
+                    f"node {ticket.node} has joined with this ticket; each node needs its "
                     "own: `aspen ticket create` makes one"
                 )
-            await self._cluster.readmit(known.node, candidate.level)
-            return known.node
-        if known.expires_ns <= self._clock.time_ns():
+            await self._cluster.readmit(ticket.node, candidate.level)
+            return ticket.node
+        if ticket.expires_ns <= self._clock.time_ns():
             raise errors.TicketExpired("the ticket is over; make a new one with `aspen ticket create`")
         if any(map(addresses.is_iroh, candidate.addresses)):
             await self._store.require_level(levels.IROH)
         self._check_addresses(candidate)
         node = self._free_id()
         compares, operations = tickets.use(
-            candidate.ticket, known, mod_revision, node=node, log_id=candidate.log_id, key=key
+            candidate.ticket, ticket, mod_revision, node=node, log_id=candidate.log_id, key=key
         )
         newcomer = NewMember(
             node, candidate.name, candidate.addresses, candidate.log_id, candidate.promote, candidate.level
@@ -299,12 +294,14 @@ class JoinServer:
             raise outdated(candidate.name, candidate.level, self._store.level)
 
     def _check_addresses(self, candidate: JoinCandidate) -> None:
-        """Raises InvalidArgument for a reinstalled host, whose former self would go on counting as a voter.
+        """Raises InvalidArgument if an unreachable member has one of the candidate's addresses.
 
+        The candidate is then that member's reinstalled host, and the member would go on counting as a voter.
         A member that is connected is another host, as two behind different NATs may have one address.
         """
         running = {self._network.node_id, *self._network.connected()}
-        places = {address[:2] for address in addresses.parse_all(candidate.addresses)}  # Iroh's key is new
+        # Only host and port are compared, since a reinstalled host has a new key for Iroh.
+        places = {address[:2] for address in addresses.parse_all(candidate.addresses)}
         for node, member in self._cluster.table().items():
             clashing = [address for address in member.addresses if addresses.parse(address)[:2] in places]
             if clashing and member.state != "removed" and node not in running:
@@ -315,6 +312,7 @@ class JoinServer:
                 )
 
     def _free_id(self) -> int:
+        """Returns a random unused node id of 63 bits. Raises InvalidArgument if the cluster is full."""
         table = self._cluster.table()
         if sum(member.state != "removed" for member in table.values()) >= MEMBERS_MAX:
             raise InvalidArgument(f"the cluster has {MEMBERS_MAX} members: `aspen member remove` one before")
@@ -338,7 +336,9 @@ class JoinServer:
 
 def check_node_name(name: str) -> None:
     """Raises InvalidArgument if `name` is not a valid node name."""
-    if not 0 < len(name.encode()) <= NODE_NAME_BYTES_MAX or not name.isprintable() or {*"/ ,"} & {*name}:
+    has_valid_length = 0 < len(name.encode()) <= NODE_NAME_BYTES_MAX
+    has_separator = any(separator in name for separator in "/ ,")
+    if not has_valid_length or not name.isprintable() or has_separator:
         raise InvalidArgument(f"node name {name!r}: 1 to {NODE_NAME_BYTES_MAX} bytes without / , or space")
 
 

@@ -79,18 +79,20 @@ class CertificateHost(Protocol):
 
 
 class AuthorityRow(NamedTuple):
+    """The row `c/authority`: the CAs that the cluster trusts, which are two during a rotation."""
+
     certificates: tuple[x509.Certificate, ...]
     signing: bytes  # fingerprint of the one that signs
     endorsements: tuple[Endorsement, ...] = ()  # oldest first
 
     def pack(self) -> bytes:
-        packed: bytes = msgpack.packb(
-            {
-                "certificates": [ca.der(certificate) for certificate in self.certificates],
-                "signing": self.signing,
-            }
-            | ({"endorsements": self.endorsements} if self.endorsements else {})
-        )
+        fields: dict[str, object] = {
+            "certificates": [ca.der(certificate) for certificate in self.certificates],
+            "signing": self.signing,
+        }
+        if self.endorsements:
+            fields["endorsements"] = self.endorsements
+        packed: bytes = msgpack.packb(fields)
         return packed
 
     @property
@@ -104,21 +106,20 @@ def read_row(store: Store) -> tuple[AuthorityRow, int] | None:
     if record is None:
         return None
     fields = msgpack.unpackb(record.value)
-    return AuthorityRow(
+    row = AuthorityRow(
         tuple(ca.load_certificates(fields["certificates"])),
         fields["signing"],
         tuple(map(Endorsement._make, fields.get("endorsements", ()))),
-    ), record.mod_revision
+    )
+    return row, record.mod_revision
 
 
 class RotationProgress(NamedTuple):
-    """How far a node is in a CA rotation: the CAs that it trusts, is signed by and has keys of, as
-    fingerprints.
-    """
+    """How far a node is in a CA rotation. Each CA is named by its fingerprint."""
 
-    trusted: tuple[bytes, ...]
-    issuer: bytes  # of its certificate
-    keys: tuple[bytes, ...]
+    trusted: tuple[bytes, ...]  # the CAs that it trusts
+    issuer: bytes  # the CA that has signed its certificate
+    keys: tuple[bytes, ...]  # the CAs whose keys it has
 
 
 class CertificateManager:
@@ -153,14 +154,13 @@ class CertificateManager:
         return ca.expires_ns(self._network.credentials.certificate)
 
     def endorsements(self) -> tuple[Endorsement, ...]:
-        """Returns those of the rotations whose overlap has not ended."""
+        """Returns the endorsements of the rotations whose overlap has not ended."""
         stored = read_row(self._store)
         now_ns = self._clock.time_ns()
-        return (
-            tuple(endorsement for endorsement in stored[0].endorsements if now_ns < endorsement.ends_ns)
-            if stored
-            else ()
-        )
+        if stored is None:
+            return ()
+        row, _ = stored
+        return tuple(endorsement for endorsement in row.endorsements if now_ns < endorsement.ends_ns)
 
     # --- signing ---
 
@@ -182,6 +182,7 @@ class CertificateManager:
         return authority
 
     def _signing_here(self) -> ClusterCa | None:
+        """Returns the CA that signs, or None if this node lacks its key."""
         stored = read_row(self._store)
         by_fingerprint = {authority.fingerprint: authority for authority in self._authorities}
         if stored is None:
@@ -198,9 +199,7 @@ class CertificateManager:
     # --- requests of other nodes ---
 
     async def _renew_for(self, peer: int, body: Any) -> bytes:
-        """Answers `ca.renew`: returns a certificate (DER) for the request's key, always in the
-        sender's name.
-        """
+        """Answers `ca.renew` with a certificate (DER) for the request's key, always in the sender's name."""
         if type(body) is not bytes:
             raise InvalidArgument("a certificate signing request was expected")
         member = self._cluster.table().get(peer)
@@ -241,12 +240,14 @@ class CertificateManager:
         """Reconciles the local files with the row until cancelled. Failures are logged and retried."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_row)
-            complaint, pause_s = "", float(CA_CHECK_S)
+            complaint = ""  # the text of the last attempt's error, which is logged only once
+            pause_s = float(CA_CHECK_S)
             while True:
                 self._stirred = trio.Event()
                 try:
                     await self._reconcile_locked()
-                    complaint, pause_s = "", float(CA_CHECK_S)
+                    complaint = ""
+                    pause_s = float(CA_CHECK_S)
                     recurring.CA.succeeded()
                 except (AspenError, OSError) as error:
                     recurring.CA.failed(error)
@@ -268,9 +269,13 @@ class CertificateManager:
 
     async def _reconcile_locked(self) -> None:
         async with self._lock:
-            await self._compare()
+            await self._reconcile()
 
-    async def _compare(self) -> None:
+    async def _reconcile(self) -> None:
+        """Brings this node's files in line with the row.
+
+        It trusts new CAs first and drops old ones last, so it always trusts the CA of its own certificate.
+        """
         stored = read_row(self._store)
         if stored is None:
             return  # not established yet, or this node has not caught up
@@ -308,11 +313,11 @@ class CertificateManager:
         That way an outdated view of the configuration never loses a key.
         """
 
-        def held(answer: Any) -> None:
+        def check_holds_all(answer: Any) -> None:
             if not row.fingerprints <= set(_parse_progress(answer).keys):
                 raise NotSupported("no voter that answered has all keys of the CA")
 
-        await self._ask_voters(STATE, None, held)
+        await self._ask_voters(STATE, None, check_holds_all)
         await self._keep_keys(set())
         log.info("ca: keys removed, this node is no voter")
 
@@ -327,9 +332,7 @@ class CertificateManager:
         self._authorities = credentials.authorities(self._directory)
 
     async def _renew(self, row: AuthorityRow) -> None:
-        """Renews this node's certificate if two thirds of its lifetime have passed, or another CA
-        signs now.
-        """
+        """Renews this node's certificate after two thirds of its lifetime, or if another CA signs now."""
         shown = self._network.credentials
         issuer = ca.issued_by(shown.certificate, shown.bundle)
         due = ca.is_due(shown.certificate, self._clock.time_ns())
@@ -348,8 +351,9 @@ class CertificateManager:
         log.info("ca: certificate renewed")
 
     def _read_renewed(self, der: Any) -> x509.Certificate:
-        """Loads a renewed certificate. Raises InvalidArgument if it expires soon, which would lock this node
-        out.
+        """Loads a renewed certificate.
+
+        Raises InvalidArgument if it expires soon, which would lock this node out.
         """
         (certificate,) = ca.load_certificates([der])
         if ca.is_due(certificate, self._clock.time_ns()):
@@ -376,9 +380,7 @@ class CertificateManager:
         self._network.set_credentials(installed)
 
     async def _ask_voters(self, kind: str, body: Any, read: Callable[[Any], T]) -> T:
-        """Sends a request to one voter after another, and returns `read(answer)` of the first that
-        succeeds.
-        """
+        """Asks one voter after another, and returns `read(answer)` of the first for which that succeeds."""
         failure: AspenError = errors.PeerUnreachable("no voter is connected")
         for peer in self._voters():
             try:
@@ -409,11 +411,11 @@ class CertificateManager:
 
         For `overlap_s`, clients that know only the old CA can learn the new one. 0 ends earlier overlaps too.
         """
-        row, revision = await self._begun(progress)
+        row, revision = await self._begin_rotation(progress)
         new = row.certificates[-1]
         fingerprint = ca.fingerprint(new)
         endorsed = self._endorse(row, overlap_s) if overlap_s else ()
-        if row.signing != fingerprint:
+        if row.signing != fingerprint:  # else an interrupted rotation has done steps 2 and 3
             await self._wait_for_all_members(
                 revision, _has_both(row.fingerprints), "to trust the new CA", progress
             )
@@ -428,7 +430,10 @@ class CertificateManager:
         )
 
     def _endorse(self, row: AuthorityRow, overlap_s: int) -> tuple[Endorsement, ...]:
-        """Returns the endorsements with one of the new CA. Raises NotSupported without the old CA's key."""
+        """Returns the current endorsements, and one more in which the old CA endorses the new one.
+
+        Raises NotSupported without the old CA's key.
+        """
         old, new = row.certificates
         for former in self._authorities:
             if former.certificate == old:
@@ -437,7 +442,7 @@ class CertificateManager:
                 return (*earlier, endorsement)[-ENDORSEMENTS_MAX:]
         raise NotSupported("an overlap needs the key of the old CA: run this on another voter")
 
-    async def _begun(self, progress: Callable[[str], object]) -> tuple[AuthorityRow, int]:
+    async def _begin_rotation(self, progress: Callable[[str], object]) -> tuple[AuthorityRow, int]:
         """Starts or resumes a rotation. Returns the row with both CAs, the newer last, and its mod revision.
 
         Raises NotSupported if this node lacks the signing key.
@@ -447,7 +452,7 @@ class CertificateManager:
         signing = next(
             certificate for certificate in row.certificates if ca.fingerprint(certificate) == row.signing
         )
-        if len(row.certificates) > 1:
+        if len(row.certificates) > 1:  # a rotation was interrupted
             if row.signing == ca.fingerprint(row.certificates[-1]):
                 return row, revision
             if await self._wait_for_keys(row):
@@ -457,7 +462,7 @@ class CertificateManager:
             progress("making a new CA")
         async with self._lock:
             authority = ca.new_authority(self._name(), self._clock.time_ns())
-            await self._add_keys([authority.key])  # before anybody hears of it
+            await self._add_keys([authority.key])  # the key must be on disk before the row names its CA
             row = row._replace(certificates=(signing, authority.certificate))
             return row, await self._write_row(row, revision)
 
@@ -483,8 +488,9 @@ class CertificateManager:
         return stored
 
     async def _write_row(self, row: AuthorityRow, revision: int) -> int:
-        """Writes the row and returns its new mod revision. Raises Conflict if it has changed since
-        `revision`.
+        """Writes the row and returns its new mod revision.
+
+        Raises Conflict if the row has changed since `revision`.
         """
         unchanged = compare_mod_revision(ROW_KEY, EQUAL, revision)
         done = await self._store.txn([unchanged], [put(ROW_KEY, row.pack())])
@@ -501,8 +507,9 @@ class CertificateManager:
         what: str,
         progress: Callable[[str], object],
     ) -> None:
-        """Waits until `condition` holds for every member. Raises Conflict if another rotation changes the
-        row.
+        """Waits until `condition(its progress, whether it votes)` holds for every member.
+
+        Raises Conflict if another rotation changes the row.
         """
         last_line = ""
         while True:

@@ -45,7 +45,7 @@ _ONLY_HERE = (
     " (the ticket has no other address, and here that means this very host: if the cluster is elsewhere, "
     "make a new ticket there when it has an address on a network)"
 )
-# These hold for the whole cluster: another address would answer the same.
+# After these errors no further address is tried, since every member would answer the same.
 _FINAL = (
     errors.TicketExpired, errors.TicketUsed, errors.TicketUnknown, InvalidArgument, errors.NotSupported,
     errors.UpgradeNeeded,
@@ -67,7 +67,7 @@ class BootstrapPeer(NamedTuple):
 
 class JoinResult(NamedTuple):
     identity: NodeIdentity
-    members: dict[int, BootstrapPeer]  # as the cluster had them, this node among them
+    members: dict[int, BootstrapPeer]  # by node id, at the time of the join; includes this node
 
 
 async def join(
@@ -165,6 +165,8 @@ async def _fetch_authority(address: PeerAddress, ticket: JoinTicket) -> x509.Cer
 async def _request_admission(
     address: PeerAddress, ticket: JoinTicket, authority: x509.Certificate, wish: JoinRequest, clock: Clock
 ) -> JoinResponse:
+    """Sends the join request with the ticket's secret, once the server has proved to be of its cluster."""
+
     async def ask(stream: TlsStream) -> JoinResponse:
         certificate = stream.peer_certificate(clock.time_ns(), _HERE)
         name = ca.name_of(certificate) if certificate is not None else None
@@ -201,8 +203,10 @@ async def _exchange_over_tls(
 
 
 async def _answer(stream: TlsStream, frame: bytes, wanted: PeerFrameType, bytes_max: int) -> memoryview:
+    """Sends `frame`, and returns the payload of the answer of type `wanted`. Raises a refusal as an error."""
     await stream.send([frame])
-    kind, payload = frames.split((await stream.receive(bytes_max))[0])
+    received = await stream.receive(bytes_max)
+    kind, payload = frames.split(received[0])
     if kind == PeerFrameType.REFUSED:
         refusal = frames.decode_refusal(payload)
         if isinstance(refusal, errors.ClusterError | InvalidArgument | errors.NotSupported):
@@ -222,13 +226,14 @@ def _install_identity(
     clock: Clock,
     save: Callable[[dict[int, BootstrapPeer]], None],
 ) -> JoinResult:
+    """Checks the certificate that came, and writes the files that make the directory a node (step 4)."""
     (certificate,) = ca.load_certificates([admitted.certificate])
     ca.check_time(certificate, clock.time_ns(), _HERE)  # the leader's clock may be years behind
     if ca.name_of(certificate) != NodeName(ticket.cluster_id, admitted.node, log_id):
         raise ProtocolError("the certificate that came is not for this node")
     credentials.install(directory, certificate, bundle)
     here = NodeIdentity(ticket.cluster_id, admitted.cluster_name, admitted.node)
-    members = {node: BootstrapPeer(places, mark) for node, places, mark in admitted.members}
+    members = {node: BootstrapPeer(places, peer_log_id) for node, places, peer_log_id in admitted.members}
     save(members)
     identity.write(directory, here)
     return JoinResult(here, members)

@@ -132,10 +132,10 @@ class PeerNetwork:
         self._known_levels: dict[int, int] = {}  # the highest level of each peer, from its greeting
         self._links: dict[tuple[int, LinkKind], PeerLink] = {}
         self._incoming: dict[IncomingChannel, None] = {}  # oldest first
-        self._errors: dict[int, PeerError] = {}
-        self._numbers = count(1)
+        self._errors: dict[int, PeerError] = {}  # by peer, while its link for Raft messages is down
+        self._numbers = count(1)  # of requests
         self._lost: dict[int, None] = {}  # peers to be reported as unreachable
-        self._lossy = trio.Event()
+        self._lossy = trio.Event()  # set when `_lost` gains a peer
         self._nursery: trio.Nursery | None = None
         self._server = PeerServer(self)
         self._use(credentials)
@@ -163,9 +163,9 @@ class PeerNetwork:
             self._gathered.clear()
 
     async def request(self, to: int, kind: str, body: Any, *, timeout_s: float) -> Any:
-        """Sends a request to `to`, and returns its handler's result (arrays as tuples) or raises its
-        AspenError.
+        """Sends a request to `to`, and returns its handler's result or raises its AspenError.
 
+        Arrays in the result arrive as tuples.
         Raises PeerUnreachable at once without a connection. It is also raised on a timeout or a lost
         connection, and then the request may have been carried out. Raises TooLarge for an oversized body.
         """
@@ -215,17 +215,16 @@ class PeerNetwork:
     # --- settings ---
 
     def set_members(self, members: Mapping[int, MemberContact]) -> None:
-        """Adopts a new table of members: adds and drops links, updates addresses, disconnects removed
-        members.
-        """
+        """Adopts a new table of members: adds and drops links, updates addresses, disconnects the removed."""
         self._members = members = dict(members)
         moved = self.address_book.set_members(members)
         wanted = {
             peer for peer, member in members.items() if member.state != "removed" and peer != self.node_id
         }
-        for key in [key for key in self._links if key[0] not in wanted]:
-            self._links.pop(key).scope.cancel()
-            self._errors.pop(key[0], None)
+        for peer, kind in list(self._links):
+            if peer not in wanted:
+                self._links.pop((peer, kind)).scope.cancel()
+                self._errors.pop(peer, None)
         for peer in sorted(wanted):
             for kind in LinkKind:
                 link = self._links.get((peer, kind))
@@ -294,17 +293,21 @@ class PeerNetwork:
 
     def reached_at(self) -> dict[int, str]:
         """Returns the address at which each connected member answers."""
-        return {
-            peer: str(link.good)
-            for (peer, kind), link in self._links.items()
-            if kind == LinkKind.MESSAGES and link.channel is not None and link.good and not link.is_reversed
-        }
+        by_peer = {}
+        for (peer, kind), link in self._links.items():
+            is_connected = kind == LinkKind.MESSAGES and link.channel is not None
+            # If the peer made the connection, it proves nothing about the address that worked last.
+            if is_connected and link.good and not link.is_reversed:
+                by_peer[peer] = str(link.good)
+        return by_peer
 
     def add_relayed_addresses(self, reached_at: Mapping[int, str]) -> None:
-        """Records another member's `reached_at`, so that two nodes that have moved find each other through
-        it.
+        """Records the addresses at which another member reaches the peers that this node misses.
+
+        Two nodes that have both moved find each other that way.
         """
-        for peer in reached_at.keys() & self._members.keys() - self.connected() - {self.node_id}:
+        missed = self._members.keys() - self.connected() - {self.node_id}
+        for peer in reached_at.keys() & missed:
             if self.address_book.add_relayed(peer, reached_at[peer]):
                 self._hurry(peer)
 
@@ -320,7 +323,11 @@ class PeerNetwork:
         return self._errors.get(peer)
 
     def link_states(self) -> LinkStates:
-        """Returns the state of the links. A reversed one is missed until it is known to be needed."""
+        """Returns the state of the links for Raft messages.
+
+        A link whose connection the peer has made (`is_reversed`) counts as up only once dialling that peer
+        has failed too (`is_hidden`). Until then it counts as missed.
+        """
         links = [link for link in self._links.values() if link.kind == LinkKind.MESSAGES]
         up = {link.peer for link in links if link.channel is not None and link.is_hidden == link.is_reversed}
         now_ns = self._clock.time_ns()
@@ -412,8 +419,9 @@ class PeerNetwork:
         return self._client_context
 
     def addresses(self, peer: int) -> tuple[PeerAddress, ...]:
-        book = self.address_book
-        return tuple(dict.fromkeys((*book.candidates(peer), *book.left_by(self.node_id, self._advertise))))
+        candidates = self.address_book.candidates(peer)
+        own_former = self.address_book.left_by(self.node_id, self._advertise)  # the peer may have got one
+        return tuple(dict.fromkeys((*candidates, *own_former)))
 
     def certificate_of(self, stream: TlsStream) -> x509.Certificate | None:
         return stream.peer_certificate(self._clock.time_ns(), f"node {self.node_id}")
@@ -437,7 +445,8 @@ class PeerNetwork:
             raise outdated(f"node {peer}", known, self._level, peer)
 
     async def check_incarnation(self, peer: int, incarnation: Incarnation, host: str = "") -> None:
-        if not await self._incarnations.admit(peer, incarnation, host):
+        is_new = await self._incarnations.admit(peer, incarnation, host)
+        if not is_new:
             return
         for channel in self._channels(peer):
             if channel.incarnation < incarnation.number:
@@ -464,6 +473,7 @@ class PeerNetwork:
         if former is None or former.cause != cause:
             log.info("peers: node=%d not connected: %s", peer, cause)
         if self._is_copy_for(peer):
+            # This node runs from a copied state directory, so it leaves the other members too.
             for other in self._members.keys() - {peer}:
                 for channel in self._channels(other):
                     channel.end(f"this node is a copy, as node {peer} says")
@@ -555,7 +565,8 @@ class PeerNetwork:
         return PeerWelcome(*self._incarnation, self._knows_level)
 
     def incoming_opened(self, channel: IncomingChannel) -> None:
-        # A renewal leaves the former one to end by itself; many of them are a peer that lost track.
+        # A peer that renews a connection ends the former one itself, so two of a kind are normal. Many mean
+        # that the peer has lost track of them, and then the oldest is ended.
         same = [
             other
             for other in self._incoming
@@ -567,7 +578,7 @@ class PeerNetwork:
         for kind in LinkKind:
             link = self._links.get((channel.peer, kind))
             if link is not None and link.channel is None:
-                link.hurry()  # it is alive
+                link.hurry()  # the peer is alive, so dial it without the usual pause
                 if link.is_hidden and kind == channel.hello.link:
                     channel.ask_to_dial_back()
 

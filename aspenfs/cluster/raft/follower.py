@@ -46,14 +46,14 @@ class Follower:
         entries = message.entries
         if self.fetching is not None:
             return  # the log will be replaced, and entries acknowledged now would be lost with it
-        if index < log.committed:
+        if index < log.committed:  # a late or repeated append: the answer tells the leader where to go on
             if self._verify_leader(message, index, message.log_term, entries):
                 self._acknowledge(log.committed)
             return
         if entries and log.unapplied_bytes > self._limits.unapplied_bytes_max:
             return  # like a lost message: the leader sends it again
         last = log.maybe_append(index, message.log_term, entries, message.term)
-        if last is None:
+        if last is None:  # this log lacks entry `index`, or has it with another term
             if index > log.committed or self._verify_leader(message, index, message.log_term, ()):
                 self._refuse(message)
             return
@@ -78,11 +78,11 @@ class Follower:
         if lost is not None:
             first, leader_term = lost
             own_term = log.term_at(first)
+            of_term = "" if own_term is None else f", of term {own_term}"
             raise errors.EntriesLost(
-                f"entry {first} is committed here{'' if own_term is None else f', of term {own_term}'}; "
-                f"but node {message.sender}, the leader of term {message.term}, has another one there, of "
-                f"term {leader_term}: it has lost entries up to {log.committed}, or never had them. "
-                f"{LOST_ELSEWHERE}"
+                f"entry {first} is committed here{of_term}; but node {message.sender}, the leader of term "
+                f"{message.term}, has another one there, of term {leader_term}: it has lost entries up to "
+                f"{log.committed}, or never had them. {LOST_ELSEWHERE}"
             )
         return True
 
@@ -106,8 +106,8 @@ class Follower:
                 message.sender,
                 message.to,
                 message.term,
-                term,
-                message.index,
+                log_term=term,
+                index=message.index,
                 reject=True,
                 reject_hint=hint,
             )
@@ -129,6 +129,7 @@ class Follower:
     # --- state transfers ---
 
     def _on_state_offer(self, message: Message) -> None:
+        """Asks the owner to fetch the offered state, unless this log has that state's last entry already."""
         position = message.position
         log = self._log
         assert position is not None, "SNAP without a state transfer"

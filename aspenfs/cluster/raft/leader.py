@@ -40,7 +40,7 @@ _CONFIGURATION: Final = int(EntryKind.CONFIGURATION)
 
 _match = attrgetter("match")
 _read_round = attrgetter("read_round")
-_new = tuple.__new__
+_new = tuple.__new__  # builds a NamedTuple faster than its constructor, but has no defaults
 
 
 class Leader:
@@ -74,24 +74,29 @@ class Leader:
         self._position = position
         self._step_down = step_down
         self._reads = ReadRounds()
-        self._quorum_elapsed = self._heartbeat_elapsed = 0  # ticks
-        self._term_start = log.last_index + 1
+        self._quorum_elapsed = 0  # ticks since the last check that a quorum answers
+        self._heartbeat_elapsed = 0  # ticks since the last heartbeats
+        self._term_start = log.last_index + 1  # the index of this term's first entry
         # No change of the configuration starts before this index is applied. Any older entry may be one.
         self._pending_change = log.last_index
         self._transferee: int = NOBODY
         self._leaving = 0  # if set, this node has lost its vote and leads until this index is committed
-        self._append_due = self._has_deferred = self._deferred_due = False
+        self._append_due = False  # `end_turn` has appends to send
+        self._has_deferred = False  # the last appends left out a member, see `pacer.py`
+        self._deferred_due = False  # the next appends must leave out none
         self._slices: dict[int, list[Entry]] = {}  # of this turn's appends, by first index
         self._alone = members.configuration == Configuration((self._node_id,))
         members.begin_term(self._node_id)
         if quietly and self._alone and log.applied == log.last_index:
-            self.committed_in_term = True
+            self.committed_in_term = True  # no other node can have committed anything, see `Raft.campaign`
         else:
+            # Only an entry of its own term lets a leader commit those of earlier terms (Raft §5.4.2).
             self._append([(_NORMAL, b"")])
 
     def step(self, message: Message) -> None:
-        """Handles a request or response of this term. Raises EntriesLost if this log lacks
-        committed entries.
+        """Handles a request or response of this term.
+
+        Raises EntriesLost if this log lacks committed entries.
         """
         kind = message.type
         progress = self._members.progress.get(message.sender)
@@ -114,7 +119,8 @@ class Leader:
         self.pacer.tick()
         self.send_deferred()
         self._heartbeat_elapsed += 1
-        self._quorum_elapsed += checks_quorum
+        if checks_quorum:
+            self._quorum_elapsed += 1
         if self._quorum_elapsed >= ELECTION_TICKS:
             self._quorum_elapsed = 0
             if not self._leaving:  # a leaving leader does no harm, and only it can announce the change
@@ -195,13 +201,17 @@ class Leader:
             self._append_due = self._deferred_due = True
 
     def unsent_commits(self) -> list[Message]:
-        """Returns heartbeats for the members that have committed entries, but not their commit."""
-        return [
-            Message(MessageType.HEARTBEAT, node, self._node_id, self.term, commit=commit)
-            for node, progress in self._members.progress.items()
-            if node != self._node_id and self.term_synced
-            if (commit := min(progress.match, self.log.committed)) > progress.sent_commit
-        ]
+        """Returns heartbeats for the members that hold entries without knowing that they are committed."""
+        heartbeats = []
+        for node, progress in self._members.progress.items():
+            if node == self._node_id or not self.term_synced:
+                continue
+            commit = min(progress.match, self.log.committed)
+            if commit > progress.sent_commit:
+                heartbeats.append(
+                    Message(MessageType.HEARTBEAT, node, self._node_id, self.term, commit=commit)
+                )
+        return heartbeats
 
     def note_request(self, node: int) -> None:
         """Defers no appends to `node` for a while, because it has a proposal or a read in flight."""
@@ -209,7 +219,11 @@ class Leader:
         self._append_due |= self._has_deferred
 
     def _send_appends(self) -> None:
-        """Sends each member as many entries as flow control allows, unless they can be deferred."""
+        """Sends each member as many entries as flow control allows, unless they can be deferred.
+
+        A busy leader sends at once only to the members that wait for it, and to those of the chosen quorum
+        that lack entries. The others get theirs with `send_deferred`.
+        """
         log = self.log
         pacer = self.pacer
         may_defer = pacer.is_busy and not (self._deferred_due or self.transferring or self.change_pending)
@@ -229,8 +243,14 @@ class Leader:
         self._slices.clear()
 
     def _maybe_send_append(self, node: int, progress: Progress, even_empty: bool) -> bool:
+        """Sends `node` its next entries, and returns whether an append went out.
+
+        With `even_empty`, one goes out without entries too. A member whose next entry is compacted is offered
+        a state instead.
+        """
         log = self.log
-        first, last = progress.next, log.last_index
+        first = progress.next
+        last = log.last_index
         if first > last and not even_empty:
             return False
         previous_term = log.term_at(first - 1)
@@ -256,14 +276,14 @@ class Leader:
                     node,
                     self._node_id,
                     self.term,
-                    previous_term,
-                    first - 1,
+                    previous_term,  # log_term
+                    first - 1,  # index
                     log.committed,
                     entries,
-                    False,
-                    0,
-                    b"",
-                    None,
+                    False,  # reject
+                    0,  # reject_hint
+                    b"",  # context
+                    None,  # position
                 ),
             )
         )
@@ -292,12 +312,14 @@ class Leader:
                 f"node {message.sender} has entries up to {index} that are committed, and the log of this "
                 f"leader of term {self.term} ends at {log.last_index}: here they are lost. {LOST_ELSEWHERE}"
             )
-        if not progress.maybe_update(index) and not (progress.match == index and progress.state is _PROBE):
+        is_news = progress.maybe_update(index)
+        # A repeated acknowledgement is ignored, unless it answers a probe: that shows where the logs agree.
+        if not is_news and not (progress.match == index and progress.state is _PROBE):
             return
         if progress.state is _REPLICATE:
             progress.inflights.free_to(index)
         elif progress.state is _PROBE or progress.match >= log.compacted:
-            progress.become_replicate()
+            progress.become_replicate()  # the probe has succeeded, or a state transfer has ended
         if index > log.committed:
             self._maybe_commit()
         if progress.next <= log.last_index or progress.could_use_commit(log.committed):
@@ -318,15 +340,18 @@ class Leader:
 
     def _on_heartbeat_response(self, message: Message, progress: Progress) -> None:
         progress.recently_active = True
-        throttled, progress.paused = progress.paused, False
+        was_paused = progress.paused
+        progress.paused = False
         progress.track_fetch(message.index, self.log.last_index)
-        if message.context and (number := self._reads.round_of(message.context)) > progress.read_round:
-            progress.read_round = number
-            self._confirm_reads()
+        if message.context:  # the heartbeat belonged to a read round
+            number = self._reads.round_of(message.context)
+            if number > progress.read_round:
+                progress.read_round = number
+                self._confirm_reads()
         # Appends in flight may be lost unnoticed, so a lagging member gets another. Read rounds, of which
         # there may be hundreds a second, cause one only if the member was paused.
         lags = progress.match < self.log.last_index
-        if progress.state is _PROBE or (lags and (throttled or not message.context)):
+        if progress.state is _PROBE or (lags and (was_paused or not message.context)):
             progress.wanted = self._append_due = True
 
     def on_unreachable(self, node: int) -> None:
@@ -349,6 +374,7 @@ class Leader:
         return self.log.term_at(index) == self.term
 
     def _maybe_commit(self) -> None:
+        """Commits the entries that a quorum and all holders of read leases have."""
         index = self.leases.limit(self._members.quorum_of(_match))
         if index > self.log.committed and self.can_commit_by_count(index):
             self.log.commit_to(index)

@@ -1,7 +1,7 @@
 """Raft: one node's part in keeping one log on many nodes, as a state machine without input or output.
 
 Belongs here: terms, roles, elections, and all that the owner calls. `Raft` owns a `RaftLog`, a
-`ProgressTracker`, an `RaftOutbox`, a `Follower` and, while it leads, a `Leader`. Names and algorithm are
+`ProgressTracker`, a `RaftOutbox`, a `Follower` and, while it leads, a `Leader`. Names and algorithm are
 etcd's; docs/dev/design/consensus.md lists the differences.
 
 The owner puts in messages, ticks and requests, then takes `ready` while `has_ready` and carries it out in
@@ -66,10 +66,13 @@ class Raft:
         node that joins. `random(n)` is uniform in 0..n-1. `fresh`: this node id has never run before.
         """
         self.node_id = node_id
-        self.term, self.vote = self._hard_state = hard_state  # the latter as last handed to the owner
+        self.term, self.vote = hard_state
+        self._hard_state = hard_state  # as last handed to the owner
         self.role = _FOLLOWER
         self.leader: int = NOBODY
-        self.suspended = self.is_apply_paused = self._may_defer_apply = False
+        self.suspended = False  # see `suspend`
+        self.is_apply_paused = False  # see `pause_apply`
+        self._may_defer_apply = False  # see `defer_apply`
         self.stopped: errors.EntriesLost | None = None  # once set, the node has no input or output
         self.log = log = RaftLog(base_index, base_term, entries, applied)
         assert log.last_term <= hard_state.term, "the log is of a later term than the node"
@@ -84,12 +87,14 @@ class Raft:
         self._grace_ticks = 0  # see `tolerate_silence`
         self._reset(self.term)
 
-        # Ticks since the last message of a leader. A start counts as one, because a lease may rest on an
-        # earlier incarnation: unless there was none, or it was the only voter by state and log.
         changes = log.configurations_between(applied, log.last_index)
         only_voter = configuration.voters == (node_id,) and not configuration.outgoing and not changes
+        # Ticks since the last message of a leader, see `is_sticky`. A start counts as such a message, because
+        # a leader's lease may rely on a promise that this node made before. That cannot be if the node has
+        # never run, or if it is the only voter.
         self._contact_elapsed = ELECTION_TICKS if fresh or only_voter else 0
-        self._inherits_leases = only_voter and not fresh  # it leads before those of its learners have ended
+        # The only voter leads again at once, while read leases that it granted to learners may still run.
+        self._inherits_leases = only_voter and not fresh
         # The commit index is not stored, but a leader appends a change of the configuration only when it
         # has applied the one before. So all but the last change in the log are committed. Without this, a
         # node that crashed could be elected by the majority of an outdated configuration.
@@ -136,7 +141,7 @@ class Raft:
             self.become_pre_candidate()
 
     def tolerate_silence(self, ticks: int) -> None:
-        """Stops the election timers for some ticks. That is safe, since promises only last longer."""
+        """Stops the election timers for some ticks. Leases stay safe, since `is_sticky` only lasts longer."""
         self._grace_ticks = max(self._grace_ticks, ticks)
 
     def step(self, message: Message) -> None:
@@ -148,7 +153,7 @@ class Raft:
             raise self.stopped.with_traceback(None)
         if message.to != self.node_id or message.sender == self.node_id:
             return
-        if message.reject and message.commit:
+        if message.reject and message.commit:  # a refused vote, see `_answer_vote`
             self._commit_from_refusal(message)
         if message.term != self.term and not self._reconcile_term(message):
             return
@@ -186,6 +191,7 @@ class Raft:
                     return False
             self.become_follower(term)
             return True
+        # The message is of a lower term.
         if kind is _APP or kind is _HEARTBEAT:
             # This node's term rose while it was cut off. Without an answer the old leader would never learn
             # the new term, and this node could neither follow nor be elected.
@@ -211,7 +217,8 @@ class Raft:
             self.term = term
             self.vote = NOBODY
         if self.leadership is not None and self.leadership.leases.holders:
-            self._contact_elapsed = 0  # their leases rest on this node's vote too
+            # Read leases that this leader has granted still run, so it must not help to elect another yet.
+            self._contact_elapsed = 0
         self.leader = NOBODY
         self.leadership = None
         self._election_elapsed = 0  # ticks since a leader's message or a granted vote
@@ -236,7 +243,8 @@ class Raft:
     def become_candidate(self, context: bytes = b"") -> None:
         assert self.leadership is None, "a leader that stands for election"
         self._reset(self.term + 1)
-        self.role, self.vote = Role.CANDIDATE, self.node_id
+        self.role = Role.CANDIDATE
+        self.vote = self.node_id
         if self._members.tally(self._votes) is VoteResult.WON:
             self._become_leader(term_synced=False)
         else:
@@ -246,7 +254,8 @@ class Raft:
     def _become_leader(self, *, term_synced: bool) -> None:
         assert self.role is Role.CANDIDATE, f"a leader that was {self.role.name}"
         self._reset(self.term)
-        self.role, self.leader = Role.LEADER, self.node_id
+        self.role = Role.LEADER
+        self.leader = self.node_id
         self.leadership = Leader(
             self.term,
             self.log,
@@ -286,8 +295,9 @@ class Raft:
 
     @property
     def _can_campaign(self) -> bool:
-        """Whether this node is a voter with a current configuration: no state transfer or committed change is
-        pending.
+        """Whether this node is a voter, and its configuration is current.
+
+        It is not current during a state transfer, or while a committed change waits to be applied.
         """
         log = self.log
         if not self._members.is_voter(self.node_id) or self._follower.fetching is not None:
@@ -339,14 +349,18 @@ class Raft:
 
     def _on_vote_request(self, request: Message) -> None:
         """Handles a VOTE of the current term, or a PRE_VOTE for this term or a later one."""
-        free = self.vote == request.sender or (not self.vote and not self.leader) or request.term > self.term
-        grant = free and self.log.is_up_to_date(request.index, request.log_term)
+        is_repeated = self.vote == request.sender
+        is_undecided = not self.vote and not self.leader
+        is_for_later_term = request.term > self.term
+        may_vote = is_repeated or is_undecided or is_for_later_term
+        grant = may_vote and self.log.is_up_to_date(request.index, request.log_term)
         if grant and request.type is _VOTE:
             self.vote = request.sender
             self._election_elapsed = 0
         self._answer_vote(request, grant=grant)
         # A learner that has missed the commit of its promotion never campaigns. If its log is the longest and
-        # its vote is needed, no other node can win.
+        # its vote is needed, no other node can win. So it adopts the candidate's commit index, whose term is
+        # in `reject_hint`.
         is_learner = self.role is _FOLLOWER and not self._members.is_voter(self.node_id)
         if is_learner and not grant and self.log.matches(request.commit, request.reject_hint):
             self.log.commit_to(request.commit)
@@ -467,9 +481,7 @@ class Raft:
         self.log.compact(index)
 
     def offer_state(self, position: StatePosition) -> None:
-        """Sets the position of the state that lagging members are offered; the owner may serve a
-        later one.
-        """
+        """Sets the position of the state that lagging members are offered. They may get a later one."""
         self._position = position
 
     def _offered_state(self) -> StatePosition:
@@ -501,17 +513,16 @@ class Raft:
             self._follower.expect(position)
 
     def state_installed(self, position: StatePosition) -> None:
-        """Records that the fetched state, the requested one or a later one, and the emptied log are
-        durable.
+        """Records that the fetched state and the emptied log are durable.
+
+        The state is the requested one or a later one.
         """
         # A leader of an earlier term than the state's gets no acknowledgement: its log may end before it.
         self._follower.restore(position, acknowledge=bool(self.leader) and position.term <= self.term)
         self._members.restore(position.configuration)
 
     def state_transfer_failed(self) -> None:
-        """Gives up the requested state transfer. The log stays as it is, and the leader offers a
-        state again.
-        """
+        """Gives up the requested state transfer. The log stays, and the leader offers a state again."""
         self._follower.end_fetch()
 
     # --- output ---
@@ -523,6 +534,7 @@ class Raft:
     @property
     def _can_apply(self) -> bool:
         log = self.log
+        # For example: entry 7 is applied, 8 is committed and durable, and 9, the last, is being synced.
         if self._may_defer_apply and log.applying + 1 == log.committed == log.persisted == log.last_index - 1:
             return False
         return self._follower.fetching is None and not (self.suspended or self.is_apply_paused)
@@ -559,7 +571,8 @@ class Raft:
         messages, after_sync, reads = self._outbox.take()
         if self.leadership is not None and not self.leadership.term_synced:
             # Learners must not see a term that is not on disk: after a crash it could begin again.
-            messages, after_sync = [], messages + after_sync
+            after_sync = messages + after_sync
+            messages = []
         position = follower.take_fetch() if follower.fetch_due else None
         committed = log.take_committed(RAFT_APPLY_BYTES_MAX) if self._can_apply else []
         must_sync = bool(entries) or hard_state is not None or truncate_after is not None

@@ -50,6 +50,8 @@ _REPLACED: Final = "this node took over a newer state meanwhile"
 
 
 class TrackedProposal:
+    """One of this node's proposals, with the callback that gets its result."""
+
     __slots__ = (
         "abandoned",
         "command",
@@ -77,8 +79,8 @@ class TrackedProposal:
         self.deadline_ns = deadline_ns
         self.repeatable = repeatable  # it carries a (client, sequence), so applying it twice is harmless
         self.patience = patience  # while it returns True, the deadline ends no wait for a sent proposal
-        self.sent_tick = 0
-        self.is_overdue = False
+        self.sent_tick = 0  # when it was last sent
+        self.is_overdue = False  # its deadline has passed since it was sent
         self.abandoned = False  # `done` has received an error; the command may still be applied
 
 
@@ -164,9 +166,9 @@ class ProposalQueue:
             self.size_bytes += len(payload)
 
     def append_batch(self, bytes_min: int = 0) -> int:
-        """Moves one batch into the log, if `bytes_min` are queued and the leader admits it. Returns its
-        length.
+        """Moves one batch of proposals into the log, and returns their number.
 
+        It moves none if fewer than `bytes_min` are queued, or if the leader refuses them.
         Proposals of a leadership that has ended are dropped; their proposers repeat them in the next term.
         """
         raft = self._raft
@@ -197,7 +199,8 @@ class ProposalQueue:
 
 def _starts_incarnation(number: int, last: int) -> bool:
     """Whether `number` is the first proposal of a node that has restarted since `last`."""
-    return number >> INCARNATION_SHIFT > last >> INCARNATION_SHIFT and number & _COUNT_MASK == 1
+    is_later_incarnation = (number >> INCARNATION_SHIFT) > (last >> INCARNATION_SHIFT)
+    return is_later_incarnation and (number & _COUNT_MASK) == 1
 
 
 class ProposalTracker:
@@ -220,13 +223,15 @@ class ProposalTracker:
         self._queue = queue
         self._send = send
         self._completions = completions
-        self._incarnation = incarnation << INCARNATION_SHIFT
+        self._incarnation = incarnation << INCARNATION_SHIFT  # the high bits of each number
         self._batch_bytes = batch_bytes
         self.unsent: Final[deque[TrackedProposal]] = deque()
         self._sent: dict[tuple[int, int], TrackedProposal] = {}  # by (term, number), in order
         self.size_bytes = 0  # of all tracked commands
-        self.abandoned_count = self.abandoned_total = 0  # still tracked; since the start
-        self._term = self._count = 0  # of the last proposal sent
+        self.abandoned_count = 0  # those that are still tracked
+        self.abandoned_total = 0  # since the start
+        self._term = 0  # of the last proposal sent
+        self._count = 0  # the proposals sent in `_term`, and so the low bits of the last number
         self._acknowledged = 0  # the leader of `_term` has accepted the numbers up to this one
         self._ticks = 0
         self._gap_tick = -1  # when the leader last reported a gap
@@ -243,18 +248,16 @@ class ProposalTracker:
         unsent = self.unsent
         term = raft.term
         leadership = raft.leadership
-        if not raft.leader or (leadership is not None and (leadership.transferring or self._queue.is_full)):
+        if not raft.leader:
+            return
+        if leadership is not None and (leadership.transferring or self._queue.is_full):
             return
         if term != self._term:
             self._term = term
             self._count = 0
             self._acknowledged = 0
-        if (
-            leadership is None
-            and self._count
-            and self._acknowledged < self._incarnation | self._count
-            and len(unsent) < _WITHHELD_MAX
-        ):
+        is_unacknowledged = self._count and self._acknowledged < (self._incarnation | self._count)
+        if leadership is None and is_unacknowledged and len(unsent) < _WITHHELD_MAX:
             return  # they share one message when the leader has acknowledged the previous one
         batch: list[tuple[int, bytes]] = []
         size = 0
@@ -287,9 +290,11 @@ class ProposalTracker:
             self._acknowledged = number
             if self.abandoned_count:  # once accepted, they need neither a resend nor a result
                 for key, proposal in list(self._sent.items()):
-                    if proposal.abandoned and key[0] == term and key[1] <= number:
+                    sent_term, sent_number = key
+                    if proposal.abandoned and sent_term == term and sent_number <= number:
                         self.resolve(self._sent.pop(key), None)
-        if message.reject and message.reject_hint == message.sender and self._gap_tick != self._ticks:
+        reports_gap = message.reject and message.reject_hint == message.sender
+        if reports_gap and self._gap_tick != self._ticks:
             # At most once a tick, because the leader refuses every message that follows a lost one.
             self._gap_tick = self._ticks
             self._resend_after(number)
@@ -367,17 +372,20 @@ class ProposalTracker:
                 self.unsent.appendleft(proposal)
 
     def on_state_installed(self, term: int) -> None:
-        """Abandons the proposals that a fetched state of `term` may include, and repeats the
-        repeatable ones.
+        """Abandons the proposals that a fetched state of `term` may include.
+
+        A repeatable one is proposed again as a copy, which takes over its callback. One of `term` itself
+        stays tracked, since that term's leader accepts no later number before it.
         """
         for key, old in list(self._sent.items()):
-            if key[0] <= term and not old.abandoned:
+            sent_term, _ = key
+            if sent_term <= term and not old.abandoned:
                 if old.repeatable:
                     self.add(
                         TrackedProposal(old.command, old.context, old.done, old.deadline_ns, repeatable=True)
                     )
                 self._abandon(old, None if old.repeatable else errors.OutcomeUnknown(_REPLACED))
-            if key[0] < term:
+            if sent_term < term:
                 self.resolve(self._sent.pop(key), None)
 
     def expire(self, now_ns: int, error: Callable[[], errors.AspenError]) -> None:
@@ -407,8 +415,9 @@ class ProposalTracker:
             self.resolve(self._sent.popitem()[1], None)
 
     def _abandon(self, proposal: TrackedProposal, error: errors.AspenError | None) -> None:
-        """Fails the caller with `error`, but keeps the proposal. `error` is None if a copy has its
-        callback.
+        """Fails the caller with `error`, but keeps the proposal.
+
+        `error` is None if a copy of the proposal has taken over its callback.
         """
         proposal.abandoned = True
         self.abandoned_count += 1

@@ -112,8 +112,10 @@ class Replica:
         self._leader_seen_ns = monotonic_ns()
         self._batch_count = 0  # of the entries that were applied together last
         self._pause_began_ns: int | None = None  # see `before_long_entry`
-        self._written = self._synced = 0  # tickets
-        self._after_sync: deque[tuple[int, Sequence[Message]]] = deque()  # by ticket
+        self._written = 0  # the ticket of the last write, see `ReplicaOwner.write`
+        self._synced = 0  # the ticket of the last write that is durable
+        # Messages that may leave only when a write is durable, each batch with that write's ticket.
+        self._after_sync: deque[tuple[int, Sequence[Message]]] = deque()
         self._truncated: deque[tuple[int, int]] = deque()  # ticket of the write, last index that it kept
         self._stalled: Ready | None = None  # not written yet, because the disk is full
         self.installing: StatePosition | None = None  # offered by the leader, being fetched by the owner
@@ -199,15 +201,17 @@ class Replica:
         return LEASE_NS if self.alone else self.reads.lease_ns()
 
     def keep_lease(self, scope: Scope = None) -> None:
-        """Keeps the leader lease or read lease renewed for a while. Call it once for each read, before
-        `read`.
+        """Keeps the leader lease or read lease renewed for a while.
+
+        Call it once for each read, before `read`.
         """
         if not self.alone:
             self.reads.keep_lease(scope)
 
     def read(self, done: Done, scope: Scope = None) -> None:
-        """Starts a linearizable read of `scope`. Calls `done` with an applied index that is current, or
-        NoQuorum.
+        """Starts a linearizable read of `scope`.
+
+        Calls `done` with an applied index that is current, or with NoQuorum.
         """
         self.reads.add(PendingRead(done, self._now() + self._timeout_ns), scope)
 
@@ -215,6 +219,7 @@ class Replica:
         return self._stalled is None and self.installing is None and not self.raft.suspended
 
     def _on_read_index(self, request: Message) -> None:
+        """Answers another node's read at once under the leader lease; else the core asks a quorum first."""
         raft = self.raft
         node = request.sender
         self.reads.keep_lease()
@@ -236,9 +241,7 @@ class Replica:
     # --- messages, time and syncs ---
 
     def receive(self, message: Message) -> None:
-        """Handles an authenticated message of another member. If it raises EntriesLost, the node
-        must stop.
-        """
+        """Handles an authenticated message of another member. After EntriesLost, the node must stop."""
         if self.raft.stopped is not None:
             raise self.raft.stopped.with_traceback(None)
         kind = message.type
@@ -367,6 +370,7 @@ class Replica:
         raft = self.raft
         self._timer.observe()
         # The kernel's worker syncs on this thread's CPU, so an evaluation would delay the acknowledgement.
+        # A follower therefore applies after the sync, unless a caller on this node waits.
         raft.defer_apply(raft.leadership is None and not (self.proposals.size_bytes or self.reads.is_waiting))
         while True:
             if self.proposals.unsent:
@@ -393,8 +397,10 @@ class Replica:
             self._timer.start()
 
     def _carry_out(self, ready: Ready) -> bool:
-        """Runs the steps of docs/dev/design/consensus.md. On a full disk it keeps `ready` and returns
-        False."""
+        """Carries out `ready`: writes, sends, starts a state transfer, applies, and completes reads.
+
+        docs/dev/design/consensus.md explains that order. On a full disk it keeps `ready` and returns False.
+        """
         if ready.must_sync:
             try:
                 self._written = self._owner.write(ready.truncate_after, ready.entries, ready.hard_state)
@@ -416,10 +422,7 @@ class Replica:
         if ready.committed:
             self._apply(ready.committed)
             if self._pause_began_ns is not None:
-                pause_ms = (self._now() - self._pause_began_ns) // NS_PER_MS
-                self._pause_began_ns = None
-                most_ms = _FOLLOWER_GRACE_MS_MAX if self.raft.leadership is None else _LEADER_GRACE_MS_MAX
-                self.raft.tolerate_silence(min(_GRACE_FACTOR * pause_ms, most_ms) // TICK_MS)
+                self._after_long_entry(self._pause_began_ns)
         self.reads.complete_applied()
         self._update_alone()
         return True
@@ -436,8 +439,9 @@ class Replica:
             self._owner.request_sync()
 
     def _run_callbacks(self) -> None:
-        """Calls the callbacks of completed requests. Comes last in a turn, because they may call
-        the replica.
+        """Calls the callbacks of completed requests.
+
+        This comes last in a turn, because they may call the replica.
         """
         while self._completions:
             batch = self._completions.copy()
@@ -466,8 +470,16 @@ class Replica:
                 for message in self.raft.leadership.unsent_commits():
                     self._owner.send(message.to, message)
 
+    def _after_long_entry(self, began_ns: int) -> None:
+        """Stops the election timers for a while, since other members may still evaluate the slow entry."""
+        pause_ms = (self._now() - began_ns) // NS_PER_MS
+        self._pause_began_ns = None
+        most_ms = _FOLLOWER_GRACE_MS_MAX if self.raft.leadership is None else _LEADER_GRACE_MS_MAX
+        self.raft.tolerate_silence(min(_GRACE_FACTOR * pause_ms, most_ms) // TICK_MS)
+
     def _apply(self, committed: Sequence[Entry]) -> None:
-        if self.raft.suspended:  # since the Ready was taken: it has waited for disk space
+        """Applies the entries in order. If the owner cannot evaluate one, the core takes the rest back."""
+        if self.raft.suspended:  # this happened while the Ready waited for disk space
             self.raft.suspend(applied=committed[0].index - 1)
             return
         owner = self._owner
@@ -507,7 +519,7 @@ class Replica:
             self._owner.apply_configuration(entry, self.raft.apply_configuration(change))
         else:
             self._owner.apply(entry, None)
-            if not entry.data:
+            if not entry.data:  # a leader's first entry: unapplied proposals of earlier terms are lost
                 self.proposals.retry_before(entry.term)
 
     def _skip(self, entry: Entry) -> None:
