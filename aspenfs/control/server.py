@@ -93,8 +93,8 @@ class ControlServer:
         self._feeds = SharedFeeds()
         self._budget = UnreadBudget()
         self._notices = LeaderNotices(has_leader)
-        self._slow_one_left = trio.Event()
-        # A quarter fits into what the other listeners leave of a low limit on open files.
+        self._slow_client_left = trio.Event()  # see `_give_back`
+        # Users get at most a quarter as many connections, which even a low limit on open files has room for.
         self._shares = UserShares(min(shares.CONNECTIONS_MAX, self._admission.count_max // 4))
         self._users_feeds = SharedFeeds()
         self._users_budget = UnreadBudget()
@@ -105,6 +105,7 @@ class ControlServer:
         }
 
     def figures(self) -> dict[str, int]:
+        users_refused = self._shares.connections.refused_count + self._shares.memory.refused_count
         return {
             "control_connections": self._admission.count,
             "control_connections_limit": self._admission.count_max,
@@ -112,8 +113,7 @@ class ControlServer:
             "control_unread_bytes": self._budget.unread_bytes,
             "control_disconnected_total": self._budget.disconnected_count,
             "control_user_connections": self._shares.connections.total,
-            "control_user_refused_total": self._shares.connections.refused_count
-            + self._shares.memory.refused_count,
+            "control_user_refused_total": users_refused,
         }
 
     async def serve(
@@ -155,9 +155,9 @@ class ControlServer:
     async def _give_back(self) -> None:
         """Returns freed memory to the system after slow clients, whose buffers used it, have left."""
         while True:
-            await self._slow_one_left.wait()
+            await self._slow_client_left.wait()
             await trio.sleep(_LEAVING_SECONDS)
-            self._slow_one_left = trio.Event()
+            self._slow_client_left = trio.Event()
             await trio.to_thread.run_sync(free_memory.give_back)
 
     async def _serve_connection(
@@ -230,7 +230,7 @@ class ControlServer:
             commands = self._users_commands
             budget = self._users_budget
             feeds = self._users_feeds
-            frames.claim()  # the greeting stays in memory
+            frames.claim()  # never released: the greeting stays in memory as long as the connection
         timed = _TimedRequests(self._entrances, Requester(peer.uid, peer.pid), self.commands)
         connection = _Connection(
             stream,
@@ -252,15 +252,15 @@ class ControlServer:
             timed.close()
             connection.outbox.close()
             if connection.outbox.was_slow:
-                self._slow_one_left.set()
+                self._slow_client_left.set()
 
 
 class _Drain:
-    """Has an event for the end of each running request whose method is `drained`."""
+    """Tracks the running requests that a takeover waits for (`Command.drained`)."""
 
     def __init__(self) -> None:
         self.has_begun = False
-        self.running = set[trio.Event]()
+        self.running = set[trio.Event]()  # one for each request, set at its end
 
 
 class _Admission:
@@ -331,11 +331,11 @@ class _FrameReader:
         self._fd = stream.socket.fileno()
         self._buffer = bytearray()
         self._share = share
-        self._cost = 0
-        self._is_counted = False
+        self._cost = 0  # the bytes of the share that the latest frame holds, until `claim`
+        self._is_counted = False  # the frame that is being received is in `_cost` already
 
     def claim(self) -> int:
-        """Returns the bytes that the last message counts. The caller releases them from the share."""
+        """Returns the bytes of the share that the last message holds. The caller must release them."""
         cost, self._cost = self._cost, 0
         return cost
 
@@ -344,7 +344,8 @@ class _FrameReader:
     ) -> protocol.Message | None:
         """Returns the next message that `take` declines, or None at the end. A cancelled call loses nothing.
 
-        `take` is a callback of `polling.serve`.
+        `take` is offered each message first, and returns whether it has handled it. It may run in a callback
+        of `polling.serve`, outside of this task.
         """
         message = self._next(take)
 
@@ -391,6 +392,7 @@ class _FrameReader:
         self._is_counted = True
 
     def _decode_counted(self, share: ConnectionShare, payload: bytearray) -> protocol.Message:
+        """Decodes a user's frame, and counts the memory of the decoded items against the share."""
         count = 0
 
         def decoded(items: Any) -> Any:
@@ -402,7 +404,7 @@ class _FrameReader:
 
         message = protocol.decode(payload, decoded=decoded)
         share.hold(count * shares.ITEM_BYTES)
-        self._cost = self._cost + count * shares.ITEM_BYTES
+        self._cost += count * shares.ITEM_BYTES
         self._is_counted = False
         return message
 
@@ -435,7 +437,7 @@ class _TimedRequests:
         self._entrances = entrances
         self._requester = requester
         self._commands = commands
-        self._begun: dict[int, EntranceRequest] = {}
+        self._begun: dict[int, EntranceRequest] = {}  # by the id of the request, until `end`
 
     def begin(self, request: protocol.ControlRequest) -> None:
         command = self._commands.get(request.method)
@@ -488,7 +490,7 @@ class _Connection:
         self._place = place
         self._frames = frames
         self._commands = commands
-        self._running: dict[int, trio.CancelScope] = {}
+        self._running: dict[int, trio.CancelScope] = {}  # by id: the requests that run in a task
         self.outbox = ControlOutbox(
             stream, budget, in_parts=protocol.PARTS in hello.features, deleted_keys=deleted_keys
         )
@@ -497,8 +499,9 @@ class _Connection:
         self._accepted.set()
 
     async def run(self, feeds: SharedFeeds, notices: LeaderNotices) -> None:
-        """Serves the client until it leaves, then cancels its requests. Raises ProtocolError for a bad
-        message, and Overloaded for one that its user has no memory left for.
+        """Serves the client until it leaves, then cancels its requests.
+
+        Raises ProtocolError for a bad message, and Overloaded for one that its user has no memory left for.
         """
         self._notices = notices
         broken: errors.AspenError | None = None
@@ -531,6 +534,7 @@ class _Connection:
         connection.cancel()
 
     async def _read(self, nursery: trio.Nursery) -> None:
+        """Reads messages until the client leaves. Each waits until the request before it is accepted."""
         while True:
             try:
                 message = await self._received(nursery)
@@ -539,7 +543,8 @@ class _Connection:
                     await self._accepted.wait()
             if message is None:
                 return
-            if type(message.get("cancel")) is not int:
+            is_request = type(message.get("cancel")) is not int
+            if is_request:
                 if self.outbox.waiting_count >= self._requests_max:
                     # A finished request no longer counts, but its answer stays in memory until it is sent.
                     await self.outbox.wait_room()
@@ -571,6 +576,7 @@ class _Connection:
         return count >= self._requests_max
 
     def _take_at_once(self, nursery: trio.Nursery, message: protocol.Message) -> bool:
+        """Handles a message without waking `_read`, unless it has to wait. Returns whether it did."""
         if not self._accepted.is_set() or self.outbox.is_busy or self._is_full:
             return False
         self._take(nursery, message)
@@ -586,19 +592,21 @@ class _Connection:
         if self._share is not None:
             self._accepted = trio.Event()
             nursery.start_soon(self._run_counted, self._share, self._frames.claim(), request, command)
-        elif self._must_wait(request) or not (
-            command and command.fast_path and self._start_fast_path(request, command.fast_path)
-        ):
-            self._accepted = trio.Event()
-            nursery.start_soon(self._run, request, command, self._accepted.set)
-        elif not command.fast_path_keeps_order:
-            self._accepted = self._fast_paths.written(request.id)
+            return
+        may_start = not self._must_wait(request)
+        if may_start and command and command.fast_path and self._start_fast_path(request, command.fast_path):
+            if not command.fast_path_keeps_order:
+                self._accepted = self._fast_paths.written(request.id)
+            return
+        self._accepted = trio.Event()
+        nursery.start_soon(self._run, request, command, self._accepted.set)
 
     def _start_fast_path(self, request: protocol.ControlRequest, fast_path: FastPath) -> bool:
         with WritingAs(self._writer):
             return self._fast_paths.start(request, fast_path)
 
     def _must_wait(self, request: protocol.ControlRequest) -> bool:
+        """Whether a request first waits for the writes of files that were closed before it (`LateWrites`)."""
         return bool(self._late_writes and self._late_writes.may_be_late()) and request.method != "status"
 
     def _new_request(self, message: protocol.Message) -> protocol.ControlRequest:
@@ -621,6 +629,7 @@ class _Connection:
     async def _run_counted(
         self, share: ConnectionShare, cost: int, request: protocol.ControlRequest, command: Command | None
     ) -> None:
+        """Runs a user's request, and then releases the `cost` bytes that its message holds of the share."""
         try:
             await self._run(request, command, self._accepted.set)
         finally:
@@ -630,6 +639,10 @@ class _Connection:
     async def _run(
         self, request: protocol.ControlRequest, command: Command | None, accepted: Callable[[], None]
     ) -> None:
+        """Runs a request and answers it, or adds the subscription that its handler returns.
+
+        `accepted` lets the connection's next request start.
+        """
         result: Any = None
         error: errors.AspenError | None = None
         with trio.CancelScope() as scope, WritingAs(self._writer):
@@ -650,8 +663,9 @@ class _Connection:
                 self._timed.end(request.id, None)
                 self._followers.add(request.id, result)
                 return
-            result.ended()
-        if scope.cancelled_caught or isinstance(result, ItemSubscription):
+            result.ended()  # the request was cancelled just as its handler returned
+            error = errors.Closed("cancelled")
+        elif scope.cancelled_caught:
             error = errors.Closed("cancelled")
         await self._answer(request, result, error)
 
@@ -698,11 +712,13 @@ class _Connection:
             await self.outbox.send({"id": number, "working": None})
 
     async def _run_drained(self, number: int, command: Command, call: Call) -> Any:
+        """Runs a handler that a takeover waits for. If one has begun, the successor gets the request."""
         if self._drain.has_begun:
             if protocol.UNRUN in self._features:
                 await self.outbox.send({"id": number, "unrun": True})
             await trio.sleep_forever()  # the client sends it again when the connection ends
-        self._drain.running.add(ended := trio.Event())
+        ended = trio.Event()
+        self._drain.running.add(ended)
         try:
             return await command.handler(call)
         finally:  # the answer is written before another task runs, unless the client does not read
@@ -782,13 +798,15 @@ def listen_for_users(path: Path) -> tuple[socket.socket, int]:
     with contextlib.suppress(FileExistsError):
         above.mkdir(0o755)
     dir_stat = above.lstat()
-    if not stat.S_ISDIR(dir_stat.st_mode) or dir_stat.st_uid != os.geteuid() or dir_stat.st_mode & 0o022:
+    others_can_change = dir_stat.st_uid != os.geteuid() or dir_stat.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+    if not stat.S_ISDIR(dir_stat.st_mode) or others_can_change:
         raise errors.AccessDenied(f"{above} must be a directory that only uid {os.geteuid()} can change")
     above.chmod(0o755)  # whatever the umask
     return listen(str(path), 0o666)
 
 
 def _refuse_if_served(path: str) -> None:
+    """Raises Busy if a process listens at `path`, and AlreadyExists if the file there is no socket."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.setblocking(False)
         try:

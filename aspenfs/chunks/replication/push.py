@@ -95,6 +95,8 @@ class _Chunk:
 
 
 class _Peer:
+    """The queue of chunks for one other member, and the state of the requests to it."""
+
     __slots__ = (
         "failures",
         "full_until_ns",
@@ -110,10 +112,12 @@ class _Peer:
     def __init__(self, node: NodeId) -> None:
         self.node = node
         self.queue: deque[tuple[_Chunk, bool]] = deque()  # True: first ask whether the peer has it
-        self.in_flight = self.failures = 0
+        self.in_flight = 0  # requests
+        self.failures = 0  # in a row; chooses the next pause
         self.full_until_ns = 0  # it reported a full disk, and gets no requests until then
         self.took_ns = 0  # the duration of its last request
-        self.starting = self.paused = False
+        self.starting = False  # a task for the next request is scheduled, and has not taken its chunks yet
+        self.paused = False  # after a failure, until `_resume`
         self.progress = LinkProgress(REQUEST_TIMEOUT_S)
 
 
@@ -144,9 +148,9 @@ class ChunkPusher:
         self._sync = sync
         self._now = now_ns
         self._nursery: trio.Nursery | None = None
-        self._chunks: dict[bytes, _Chunk] = {}
-        self._queues: dict[int, _Peer] = {}
-        self._to_spread: list[_Chunk] = []
+        self._chunks: dict[bytes, _Chunk] = {}  # by digest: the last CHUNK_FACTS_MAX that were pushed
+        self._queues: dict[int, _Peer] = {}  # by node, from its first chunk on
+        self._to_spread: list[_Chunk] = []  # small chunks that `_spread` will offer to all members
         self._held_bytes = 0
         self.pushed_bytes = self.pushed_chunks = 0  # acknowledged, each peer counted
         self.active_ns = 0  # when something was pushed here last
@@ -210,6 +214,7 @@ class ChunkPusher:
             await self._wait(waiting, began_ns)
             if all(map(self._is_confirmed, chunks)):
                 return
+            # The wait was so long that pins may end, or the voters have changed: ask the peers again.
             chunks = [self._track(chunk.digest, chunk) for chunk in chunks]
 
     # --- waiting ---
@@ -246,13 +251,11 @@ class ChunkPusher:
             with trio.move_on_after(FRESH_NS / 1e9):
                 for chunk in chunks:
                     while not chunk.settled.is_set():
-                        # A push to a bare majority widens when a recipient has refused, or is late.
+                        # A push to a bare majority widens to all voters when a recipient is late...
                         if trio.current_time() >= late_at:
                             late_at = trio.current_time() + RENEW_S
-                            for late in [other for other in chunks if not other.settled.is_set()]:
-                                if self._has_stalled(late, began_ns):
-                                    raise self._no_quorum(chunks)
-                                self._renew(late)
+                            self._renew_unsettled(chunks, began_ns)
+                        # ...or has refused.
                         elif not has_majority(self._configuration(), chunk.holders | chunk.queued):
                             self._renew(chunk)
                         self._settle(chunk, self._configuration())
@@ -267,15 +270,23 @@ class ChunkPusher:
                 if has_given_up and not chunk.users and not chunk.settled.is_set():
                     self._drop(chunk)
 
+    def _renew_unsettled(self, chunks: list[_Chunk], began_ns: int) -> None:
+        """Offers the unsettled chunks to the voters again. Raises NoQuorum if one of them has stalled."""
+        unsettled = [chunk for chunk in chunks if not chunk.settled.is_set()]
+        for late in unsettled:
+            if self._has_stalled(late, began_ns):
+                raise self._no_quorum(chunks)
+            self._renew(late)
+
     def _has_stalled(self, chunk: _Chunk, began_ns: int) -> bool:
         """Whether a wait that began at `began_ns` is overdue, and the links that work make no majority."""
         waited_s = (self._now() - max(began_ns, chunk.began_ns)) / 1e9
         if waited_s < ENSURE_TIMEOUT_S:
             return False
         if chunk.data is None and not self._chunk_store.has(chunk.digest):
-            return True  # whatever the links carry, it is not this chunk
+            return True  # this node cannot send it, so progress on the links is that of other chunks
         working = {node for node, peer in self._queues.items() if peer.progress.is_moving(waited_s)}
-        return not has_majority(self._configuration(), chunk.holders | working - chunk.full)
+        return not has_majority(self._configuration(), chunk.holders | (working - chunk.full))
 
     def _no_quorum(self, chunks: list[_Chunk]) -> errors.NoQuorum:
         late = [chunk for chunk in chunks if not chunk.settled.is_set()]
@@ -289,9 +300,7 @@ class ChunkPusher:
         )
 
     def _renew(self, chunk: _Chunk) -> None:
-        """Offers a chunk to the voters that were skipped because they were not connected, or not
-        voters yet.
-        """
+        """Offers a chunk to the voters that were skipped so far, such as those that were not connected."""
         configuration = self._configuration()
         self._offer(chunk, {*configuration.voters, *configuration.outgoing}, ask=chunk.data is None)
         self._keep_here([chunk])
@@ -330,8 +339,9 @@ class ChunkPusher:
             return 0
 
     def _least_busy_majority(self) -> set[int]:
-        """Returns a majority made of this node and the connected voters with the shortest queues, then the
-        fastest.
+        """Returns a bare majority, made of this node and the least busy of the connected voters.
+
+        Voters that refuse chunks come last. Otherwise the shorter queue decides, then the faster answer.
         """
 
         def load(node: int) -> tuple[bool, int, int]:
@@ -352,22 +362,23 @@ class ChunkPusher:
         return {*configuration.voters, *configuration.outgoing, *configuration.learners}
 
     def _offer(self, chunk: _Chunk, nodes: set[int], *, ask: bool) -> None:
-        """Queues a chunk for the connected `nodes` that may lack it. With `ask`, first checks whether they
-        have it.
-        """
+        """Queues a chunk for the connected `nodes` that may lack it. With `ask`, they are asked first."""
         lacking = nodes - chunk.queued - chunk.holders - chunk.full - {self._node}
         for node in sorted(lacking & self._peers.connected()):
             self._enqueue(node, chunk, ask)
 
     async def _spread(self) -> None:
+        """Offers the small chunks of the next SPREAD_S to all members together."""
         await trio.sleep(SPREAD_S)
-        chunks, self._to_spread, members = self._to_spread, [], self._members()
+        chunks, self._to_spread = self._to_spread, []
+        members = self._members()
         for chunk in chunks:
             self._offer(chunk, members, ask=False)
 
     def _begin(self, digest: bytes, size: int, data: bytes | None) -> _Chunk:
-        self.active_ns = now = self._now()
-        chunk = self._chunks[digest] = _Chunk(digest, size, now)
+        """Starts to track a chunk, and forgets the oldest ones. `data` stays in memory if there is room."""
+        self.active_ns = self._now()
+        chunk = self._chunks[digest] = _Chunk(digest, size, self.active_ns)
         if data is not None and self._held_bytes + size <= CHUNK_PUSH_BYTES_MAX:
             chunk.data = data
             self._held_bytes += size
@@ -382,14 +393,15 @@ class ChunkPusher:
         self._settle(chunk, self._configuration())
 
     def _settle(self, chunk: _Chunk, configuration: Configuration) -> None:
+        """Wakes a chunk's waiters if a majority has it, or if full disks leave no majority for it."""
         if chunk.settled.is_set():
             return
         if not has_majority(configuration, chunk.holders):
             if not chunk.full:
                 return
             voters = {*configuration.voters, *configuration.outgoing}
-            if has_majority(configuration, voters - chunk.full | chunk.holders):
-                return  # without those that have no room
+            if has_majority(configuration, (voters - chunk.full) | chunk.holders):
+                return  # a majority is still possible without the full nodes
             nodes = ", ".join(map(str, sorted(chunk.full)))
             chunk.failure = errors.NoSpace(f"a quorum is needed, and node {nodes} has no space for blobs")
             chunk.dropped = True
@@ -416,8 +428,10 @@ class ChunkPusher:
             self._settle(chunk, self._configuration())
             return
         queue = peer.queue
+        # A full queue sheds its oldest chunks if a majority has them. The peer fetches those by itself.
         while len(queue) >= CHUNK_PUSH_QUEUE_MAX and queue[0][0].settled.is_set():
-            queue.popleft()[0].queued.discard(node)
+            shed, _ = queue.popleft()
+            shed.queued.discard(node)
         if ask:
             queue.appendleft((chunk, ask))  # a pin could expire behind the data for a slow link
         else:
@@ -426,9 +440,7 @@ class ChunkPusher:
         self._pump(peer)
 
     def _pump(self, peer: _Peer) -> None:
-        """Starts another request to a peer, if its queue has chunks and its limit of requests in flight
-        allows.
-        """
+        """Starts another request to a peer, if chunks are queued and not too many requests are in flight."""
         if self._nursery is None or peer.starting or peer.paused or not peer.queue:
             return
         _, ask = peer.queue[0]
@@ -468,8 +480,10 @@ class ChunkPusher:
         raise errors.PeerUnreachable(f"node {peer.node} did not answer {kind} in {REQUEST_TIMEOUT_S:g} s")
 
     def _take(self, peer: _Peer) -> tuple[bool, list[_Chunk], list[bytes] | list[tuple[bytes, bytes]]]:
-        """Takes the chunks for one request from a peer's queue. Returns (HAVE rather than PUT,
-        chunks, body).
+        """Takes the chunks for one request from a peer's queue, and drops those that it needs no more.
+
+        A request either asks about chunks (HAVE) or sends them (PUT), so the batch ends where the queue
+        changes from one kind to the other. Returns whether it asks, its chunks, and its body.
         """
         queue = peer.queue
         node = peer.node
@@ -498,15 +512,18 @@ class ChunkPusher:
                 batch.append(chunk)
             else:
                 chunk.queued.discard(node)
-        return is_query, batch, [chunk.digest for chunk in batch] if is_query else sent
+        if is_query:
+            return True, batch, [chunk.digest for chunk in batch]
+        return False, batch, sent
 
     def _read(self, digest: bytes) -> bytes | None:
         try:
             return self._chunk_store.read(digest)
         except (errors.NotFound, errors.StorageError):
-            return None  # no use to anybody
+            return None
 
     def _asked(self, peer: _Peer, batch: list[_Chunk], flags: bytes) -> None:
+        """Handles the answer to a HAVE: the peer holds each chunk, or is sent it next."""
         peer.failures = 0
         for chunk, flag in zip(batch, flags, strict=True):
             chunk.queued.discard(peer.node)
@@ -516,6 +533,7 @@ class ChunkPusher:
                 self._enqueue(peer.node, chunk, False)
 
     def _stored(self, peer: _Peer, batch: list[_Chunk], verdicts: list[PutResult]) -> None:
+        """Handles the answer to a PUT, which has a verdict for each chunk."""
         busy = []
         for chunk, verdict in zip(batch, verdicts, strict=True):
             if verdict == PutResult.BUSY:

@@ -31,8 +31,8 @@ Effects = Sequence[tuple[bytes, Record | None]]
 _APPLY, _SYNC, _SEAL, _RELEASE, _STOP = range(5)
 _STEP_EFFECTS = 512  # evicted in one go: about 0.2 ms of the loop
 _BATCH_BYTES_MAX = 16 * MIB  # of values in one transaction
-_RELEASE_CALLS = 8  # after so many calls of `request_release` without a commit, one in so many counts
-_RENEWAL_CALLS = 120  # of `request_due`, for which renewals of leases stay in the log alone: 30 s
+_RELEASE_CALLS = 8  # see `request_release`
+_RENEWAL_CALLS = 120  # renewals of leases stay unapplied for so many calls of `request_due`: 30 s
 _RETRY_SECONDS = (0.1, 0.2, 0.5, 1.0, 2.0)  # pauses between attempts on a full disk
 
 
@@ -68,10 +68,11 @@ class Applier:
         self._failed = failed
         # Called in the thread, when the state has everything up to a checkpoint and no later entry.
         self.at_checkpoint: list[Callable[[int], object]] = []
-        self._backlog: deque[tuple[int, Effects]] = deque()
+        self._backlog: deque[tuple[int, Effects]] = deque()  # (index, effects) of the unapplied entries
         self._checkpoints: deque[int] = deque()  # entries with which a batch ends
         self._queue: SimpleQueue[int] = SimpleQueue()  # wakes the thread: _APPLY to _STOP
-        self._requested = self._idle_calls = 0
+        self._requested = 0  # the thread applies the entries up to this index
+        self._idle_calls = 0  # calls of `request_release` since `_requested` last rose
         self._last_change = 0  # the last entry that does more than grant or renew a lease
         self._is_release_requested = False
         self._stopping = threading.Event()
@@ -106,8 +107,9 @@ class Applier:
             self._queue.put(_APPLY)
 
     def request_due(self, index: int) -> int:
-        """Does `request`, unless only recent renewals wait. Returns the index that will be applied.
+        """Calls `request`, unless the waiting entries are only recent renewals of leases.
 
+        Returns the index up to which entries will be applied.
         Each mount renews its lease every 5 s, and a batch writes six pages however small it is. The log has
         the renewals meanwhile. `request_release`, which follows each call, counts how long they have waited.
         """
@@ -121,17 +123,16 @@ class Applier:
         self._queue.put(_SYNC)
 
     def request_sealing(self) -> None:
-        """Requests checksums for some more values written by an older release, if the thread has no other
-        work.
-        """
+        """Requests checksums for some more values of an older release, if the thread has no other work."""
         if self._queue.empty():
             self._queue.put(_SEAL)
 
     def request_release(self) -> None:
         """Requests that free pages be returned to the file system, if that is worthwhile."""
         self._idle_calls += 1
+        # An idle node skips seven of eight calls: waking the thread is a tenth of what it costs at rest.
         if self._idle_calls > _RELEASE_CALLS and self._idle_calls % _RELEASE_CALLS:
-            return  # waking the thread is a tenth of what a node at rest costs
+            return
         if not self._is_release_requested:
             self._is_release_requested = True
             self._queue.put(_RELEASE)
@@ -186,8 +187,8 @@ class Applier:
                     self._is_release_requested = False
                     if self.state.release_free_pages():
                         loop.run_sync_soon(self._applied, [])  # it has synced, so the log can be trimmed
-                # Up to the newest request, so that those queued meanwhile find nothing to do: many
-                # small batches cost a sync each.
+                # Apply up to the newest request, not only this one, since each batch costs a sync. The
+                # requests that are still queued then find nothing to do.
                 while not self._stopping.is_set() and (batch := self._next_batch(self._requested)):
                     self._apply_with_retries(*batch, loop)
         except BaseException as error:
@@ -199,7 +200,7 @@ class Applier:
         except NoSpace:
             pass  # the checksums can wait for space
         else:
-            loop.run_sync_soon(self._applied, [])  # readers move on, and let go of the pages
+            loop.run_sync_soon(self._applied, [])  # the loop refreshes its reads, which frees the old pages
 
     def _apply_with_retries(self, items: Effects, steps: list[int], loop: LoopToken) -> None:
         """Applies one batch. On a full disk it retries until it succeeds or the applier is stopped."""
@@ -225,6 +226,7 @@ class Applier:
         loop.run_sync_soon(self._report, steps)
 
     def _apply_again(self, items: Effects, index: int) -> None:
+        """Retries a batch that found the disk full, after returning free pages to the file system."""
         self.state.release_free_pages()
         self.state.apply(items, index, self._meta_at(index), insists=True)
 
@@ -232,32 +234,29 @@ class Applier:
         """Returns the batch extended by all queued entries up to `upto`."""
         backlog = self._backlog
         newest = dict(items)
-        more = []
+        last_step = []  # all added entries make one step
         while backlog and backlog[0][0] <= upto:
             index, effects = backlog.popleft()
             newest.update(effects)
-            more = [index]
-        return list(newest.items()), steps + more
+            last_step = [index]
+        return list(newest.items()), steps + last_step
 
     def _report(self, steps: list[int]) -> None:
-        """Reports an applied batch. Runs in the loop's thread, after anything that `at_checkpoint` has
-        scheduled.
-        """
+        """Reports an applied batch, in the loop's thread and after all that `at_checkpoint` has scheduled."""
         self.reported_index = steps[-1]
         self._applied(steps)
 
     def _pass_checkpoints(self, index: int) -> bool:
-        """Drops the checkpoints up to `index`, the end of a batch. Returns whether `index` is a checkpoint
-        itself.
-        """
+        """Drops the checkpoints up to `index`, the end of a batch. Returns whether `index` itself is one."""
         last = None
         while self._checkpoints and self._checkpoints[0] <= index:
             last = self._checkpoints.popleft()
         return last == index
 
     def _next_batch(self, upto: int) -> tuple[Effects, list[int]] | None:
-        """Takes the next batch of entries up to `upto`. Returns each key's newest record and the steps, or
-        None.
+        """Takes the next batch of entries up to `upto` from the backlog.
+
+        Returns each key's newest record and the batch's steps, or None if no such entry waits.
         """
         backlog = self._backlog
         last = min(upto, self._checkpoints[0]) if self._checkpoints else upto
@@ -265,7 +264,9 @@ class Applier:
             return None
         newest: dict[bytes, Record | None] = {}
         steps: list[int] = []
-        index = in_step = size = 0
+        index = 0
+        in_step = 0  # effects since the last step
+        size = 0
         while (
             backlog
             and backlog[0][0] <= last

@@ -69,8 +69,9 @@ class _UpgradePosition(NamedTuple):
 
 
 class StateDb:
-    """The state database: a `kv.state.State` whose reads see the batches applied before the last
-    `refresh`.
+    """The state database, a `State` whose reads see the batches applied before the last `refresh`.
+
+    In the names here, a value is *sealed* if it has a checksum (`checksums.py`).
     """
 
     __slots__ = (
@@ -153,15 +154,16 @@ class StateDb:
         with self._env.begin() as txn:
             self._format = stateformat.unpack(self._path, txn.get(stateformat.KEY, db=meta))
         file = os.path.join(self._path, "data.mdb")
-        self._databases = Databases(root, nodes, meta, Checksums(file, *self._format[1:]))
+        checksums = Checksums(file, self._format.seals, self._format.complete)
+        self._databases = Databases(root, nodes, meta, checksums)
         self._root = root
         self._environment = Environment(self._env, self._databases)
         self._to_seal = _UpgradePosition()
         self._all_sealed = self._format.complete
-        self._generation = 0
-        self._in_doubt = False
+        self._generation = 0  # rises whenever the read transaction ends, so that `items` begins anew
+        self._in_doubt = False  # a commit has failed on the disk since the last `sync`
         self._is_halted = False  # see `resume`
-        self._last_loaded = b""
+        self._last_loaded = b""  # the last key that `load` has written
         self._released = 0  # space has been released up to this transaction
         self._release_at_s = 0.0  # none is released again before this time
         self._begin()
@@ -174,6 +176,7 @@ class StateDb:
     # --- reading; the loop's thread ---
 
     def _begin(self) -> None:
+        """Begins the read transaction, on the newest applied batch."""
         if self._format.complete and not self._databases.seals.complete:
             # All later reads find checksums. Read views that began earlier may still see values without.
             self._databases = self._databases._replace(seals=self._databases.seals.completed())
@@ -230,10 +233,10 @@ class StateDb:
 
     def _unsound(self, error: lmdb.Error) -> Exception:
         """Translates an LMDB error from a read, and reports it as damage if it means corruption."""
-        ours = translated(error, self._path)
-        if isinstance(ours, Corrupt):
-            self._databases.seals.found(ours)
-        return ours
+        failure = translated(error, self._path)
+        if isinstance(failure, Corrupt):
+            self._databases.seals.found(failure)
+        return failure
 
     def items(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, Record]]:
         """Yields the items in [start, end) in byte order. An empty `end` means no end.
@@ -241,7 +244,8 @@ class StateDb:
         It pins no read view: after a `refresh` it continues in the new state, after the last key that it
         yielded.
         """
-        low, high = start, end or None
+        low = start
+        high = end or None
         walk = longkeys.backward if reverse else longkeys.forward
         unpack = records.unpack
         while True:
@@ -281,7 +285,7 @@ class StateDb:
                 page_keys, stop = first_keys(takewhile(partial(gt, end), walk), end, limit)
         except lmdb.Error as error:
             raise self._unsound(error) from error
-        if KEY_PART_BYTES in map(len, page_keys):
+        if KEY_PART_BYTES in map(len, page_keys):  # such an entry links to long keys, see `longkeys.py`
             return first_keys((key for key, _ in self.heads(start, end)), end, min(limit, _LONG_KEYS_MAX))
         return page_keys, stop
 
@@ -315,14 +319,14 @@ class StateDb:
 
         def write(txn: longkeys.Transaction) -> int:
             record_bytes = self._write(txn, items)
-            about = {name.encode(): value for name, value in (meta or {}).items()}
-            about[APPLIED_KEY] = applied_index.to_bytes(8, "big")
-            for key, value in about.items():
+            meta_rows = {name.encode(): value for name, value in (meta or {}).items()}
+            meta_rows[APPLIED_KEY] = applied_index.to_bytes(8, "big")
+            for key, value in meta_rows.items():
                 txn.put(key, self._databases.seals.stored(key, value), db=self._databases.meta)
             return record_bytes
 
-        is_hopeful = insists and any(record is None for _, record in items)
-        self._commit(write, len(items), applied_index, is_hopeful=is_hopeful)
+        may_free_space = insists and any(record is None for _, record in items)
+        self._commit(write, len(items), applied_index, may_free_space=may_free_space)
 
     def _commit(
         self,
@@ -330,10 +334,12 @@ class StateDb:
         keys: int,
         applied_index: int,
         *,
-        is_hopeful: bool = False,
+        may_free_space: bool = False,
     ) -> None:
-        """Runs `write` in one transaction. It may change up to `keys` keys, and returns the size of their
-        values.
+        """Runs `write` in one transaction, and commits that if the disk has room for it.
+
+        `write` changes up to `keys` keys, and returns the size of their values. With `may_free_space`, room
+        for those values is enough, instead of room for the worst case.
         """
         if self._is_halted:
             raise NoSpace(f"{self._path}: the last commit found no space")
@@ -343,7 +349,7 @@ class StateDb:
                 value_bytes = write(txn)
                 format_ = self._note_format(txn)
                 need = self._bytes_to_write(txn, keys, value_bytes)
-                self._check_room(min(need, value_bytes + MIB) if is_hopeful else need)
+                self._check_room(min(need, value_bytes + MIB) if may_free_space else need)
         except lmdb.Error as error:
             if error.code in DISK_ERRORS:
                 # The sync may have failed, and the previous meta page may be lost, so sync the next one
@@ -355,17 +361,16 @@ class StateDb:
                 self._check_room(need or MIB)  # a large transaction writes pages before its commit
             raise translated(error, self._path) from error
         self._format = format_
-        before, self._written_index = self._written_index, applied_index
+        previous_index = self._written_index
+        self._written_index = applied_index
         if self._in_doubt:
             self.sync()
         else:
             # This commit has synced the file, and with it the meta page of the one before.
-            self.durable_index = before
+            self.durable_index = previous_index
 
     def _note_format(self, txn: longkeys.Transaction) -> StateFormat:
-        """Updates the format byte in `txn` if needed, so that older releases refuse a state they would
-        misread.
-        """
+        """Updates the format byte in `txn`, so that older releases refuse a state that they would misread."""
         seals = self._databases.seals
         level = self._format.level
         stored = txn.get(keys.LEVEL)
@@ -390,15 +395,15 @@ class StateDb:
         return self._format.complete
 
     def seal_some(self) -> None:
-        """Adds checksums to about CHECKSUM_BACKFILL_ROWS more old values in one transaction, and records when
-        all have them.
+        """Adds checksums to about CHECKSUM_BACKFILL_ROWS more old values, in one transaction.
 
+        The format byte records when all values have them.
         From the first call on, all new values get checksums too. A value that does not decode gets none, so
         it finally counts as damaged. Raises NoSpace, which changes nothing.
         """
         databases = self._databases
         place = self._to_seal
-        order = databases[:3]
+        order = databases.root, databases.nodes, databases.meta
 
         def write(txn: longkeys.Transaction) -> int:
             nonlocal place
@@ -411,11 +416,11 @@ class StateDb:
                         txn.put(key, sealed(key, stored), db=database)
                         size += len(key) + len(stored)
                         count += 1
-                place = (
-                    _UpgradePosition(place.database, entries[-1][0])
-                    if entries
-                    else _UpgradePosition(place.database + 1)
-                )
+                if entries:
+                    last_key, _ = entries[-1]
+                    place = _UpgradePosition(place.database, last_key)
+                else:
+                    place = _UpgradePosition(place.database + 1)
             self._all_sealed = place.database == len(order)
             return size
 
@@ -428,15 +433,14 @@ class StateDb:
         self._to_seal = place
 
     def _may_be_sealed(self, database: longkeys.Database, key: bytes, stored: bytes) -> bool:
+        """Whether an old value gets a checksum: all do, but the format byte and undecodable records."""
         if database is self._databases.meta:
             return key != stateformat.KEY
         link_bytes = KEY_PART_BYTES if database is self._root else KEY_PART_BYTES + longkeys.NODE_ID_BYTES
         return len(key) == link_bytes or decodes(stored)
 
     def _bytes_to_write(self, txn: longkeys.Transaction, keys: int, record_bytes: int) -> int:
-        """Returns an upper bound on the bytes that the commit writes: the copied tree paths, and
-        the records.
-        """
+        """Returns an upper bound on the bytes that a commit writes: the copied tree paths and the records."""
         stat = txn.stat(self._root)
         pages = min(stat["branch_pages"] + stat["leaf_pages"], keys * (stat["depth"] + 1))
         return stat["psize"] * (pages + 16) + 2 * record_bytes
@@ -476,9 +480,9 @@ class StateDb:
         return size
 
     def load(self, rows: Iterable[Row]) -> int:
-        """Bulk-loads rows in one transaction, and returns their number. Their keys must be above all existing
-        ones.
+        """Bulk-loads rows in one transaction, and returns their number.
 
+        Their keys must be above all existing ones.
         This builds a new state in a file of minimal size; a final `apply` sets the applied index. Raises
         InvalidArgument for a row out of order, NoSpace or StorageError.
         """
@@ -522,8 +526,9 @@ class StateDb:
         return written
 
     def release_free_pages(self) -> bool:
-        """Syncs, and returns the free pages to the file system. Returns False, cheaply, if that is not
-        worthwhile.
+        """Syncs, and returns the free pages to the file system.
+
+        Returns False, cheaply, if that is not worthwhile.
         """
         began_s = time.monotonic()
         if not READABLE or self._is_halted or began_s < self._release_at_s:
@@ -552,9 +557,7 @@ class StateDb:
     # --- maintenance ---
 
     def report_damage_to(self, found: Callable[[Corrupt], object]) -> None:
-        """Registers `found`, which is called with any damage that a read detects, in the thread of
-        that read.
-        """
+        """Registers `found`, which is called with any damage that a read detects, in that read's thread."""
         self._databases.seals.found = found
 
     def size_bytes(self) -> int:
@@ -562,8 +565,9 @@ class StateDb:
         return (self._env.info()["last_pgno"] + 1) * self._env.stat()["psize"]
 
     def copy_to(self, path: str | os.PathLike[str]) -> None:
-        """Writes a compact, unsynced copy of the state to the new directory `path`. Raises NoSpace or
-        StorageError.
+        """Writes a compact, unsynced copy of the state to the new directory `path`.
+
+        Raises NoSpace or StorageError.
         """
         os.mkdir(path, mode=0o700)
         try:
@@ -595,13 +599,14 @@ class StateDb:
             environment.drop()
 
     def verify(self, pause: Callable[[], object] = lambda: None) -> StateCheckSummary:
-        """Verifies the applied state, in any thread. Raises Corrupt for damage that is not confined to one
-        row.
+        """Verifies the applied state, in any thread. It begins anew if `adopt` replaces the state meanwhile.
+
+        Raises Corrupt for damage that is not confined to one row.
         """
         while True:
             environment = self._environment
             with self.read_view() as read_view:
-                if not READABLE:
+                if not READABLE:  # `pages.py` cannot parse LMDB's pages here, so read through LMDB
                     try:
                         return read_view.verify(pause)
                     except lmdb.Error as error:
@@ -618,8 +623,7 @@ class StateDb:
                     return summary
 
     def adopt(self, newer: Self) -> None:
-        """Switches to the database of `newer`, a state fetched from another node. `newer` is unusable
-        afterwards.
+        """Takes over the database of `newer`, a state fetched from another node, and leaves `newer` unusable.
 
         Call it in the loop's thread, while nothing is being applied. Running iterations continue in the new
         state. The old files are closed when their last read view is.

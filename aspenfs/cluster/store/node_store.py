@@ -57,7 +57,7 @@ logger = logging.getLogger(__name__)
 
 
 class NodeStore:
-    """A durable `kv.store.Store`. It syncs and applies in the background while `run` runs."""
+    """A durable `Store`. It syncs and applies in the background while `run` runs."""
 
     def __init__(
         self,
@@ -155,8 +155,7 @@ class NodeStore:
         schema: RowSchema = PLAIN_ROWS,
         essential: Sequence[bytes] = (),
     ) -> "NodeStore":
-        """Opens and recovers the store in `state_directory`, or creates a new cluster `name` if there is
-        none.
+        """Opens and recovers the store in `state_directory`. If there is none, creates the cluster `name`.
 
         Blocks. The caller must hold the lock on the directory. Raises Corrupt, NoSpace or SyncFailed.
 
@@ -170,7 +169,7 @@ class NodeStore:
           essential       prefixes of the keys that may be written on a full disk
           incarnation     greater with each start
           salvages        a cluster member whose state is structurally damaged starts in quarantine
-          check_s         to verify the state before it is opened; a larger one is verified in the background
+          check_s         the time for verifying the state first; a larger state is verified in the background
         """
         storage = open_storage(
             Path(state_directory),
@@ -210,9 +209,7 @@ class NodeStore:
         return store
 
     async def run(self, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
-        """Syncs, applies and maintains the store until cancelled. Raises the error that stops the store, if
-        any.
-        """
+        """Syncs, applies and maintains the store until cancelled. Raises any error that stops the store."""
         scrubber = Scrubber(self.state, self.damage, due=self._storage.check_at_start is None)
         try:
             with self.damage.notifying():
@@ -257,9 +254,7 @@ class NodeStore:
             logger.warning("revision=%d closing with a full disk: %s", self.revision, error)
 
     def _on_unreadable_state(self, error: errors.Corrupt) -> None:
-        """Handles structural damage: a single node stops, and a cluster member fetches another member's
-        state.
-        """
+        """Handles structural damage: a single node stops, and a member fetches another member's state."""
         if self._replica.alone:
             self.health.fail(error)
         else:
@@ -273,7 +268,8 @@ class NodeStore:
 
     @property
     def alone(self) -> bool:
-        return self._replica.alone and not self.ahead.lease  # maintenance ends the epoch of a node left alone
+        # A node whose peers were removed may still have a writer epoch, until maintenance ends that.
+        return self._replica.alone and not self.ahead.lease
 
     @property
     def is_only_member(self) -> bool:
@@ -318,19 +314,25 @@ class NodeStore:
             return
         await self.barrier()  # the members' rows record their levels
         with trio.move_on_after(PROPOSAL_TIMEOUT_MS / 1000):
-            while self.level < level:  # the leader of several nodes raises it by itself
+            # The leader of several members raises the level by itself, so then this loop only waits.
+            while self.level < level:
                 if self.is_only_member:
                     with suppress(errors.NotLeader, errors.Busy):
                         self.consensus.raise_level(lambda _: level)
                     self.consensus.wake()
-                elif outdated := [name for check in self.level_checks for name in check(level)]:
-                    raise errors.UpgradeNeeded(
-                        f"this needs feature level {level}, which not all members know: install this release "
-                        f"of aspenfs on {', '.join(outdated)}"
-                    )
+                else:
+                    self._check_members_know(level)
                 await trio.sleep(TICK_MS / 1000)
             return
         raise errors.NoQuorum(f"feature level {level} is not in force yet: `aspen status` says why")
+
+    def _check_members_know(self, level: int) -> None:
+        outdated = [name for check in self.level_checks for name in check(level)]
+        if outdated:
+            raise errors.UpgradeNeeded(
+                f"this needs feature level {level}, which not all members know: install this release "
+                f"of aspenfs on {', '.join(outdated)}"
+            )
 
     def get(self, key: bytes, *, revision: int | None = None) -> Record | None:
         if revision is None and self.health.is_sound and key >= USER_START:
@@ -396,7 +398,7 @@ class NodeStore:
                 self.pipeline.syncer.request()
             else:
                 self.pipeline.sync_now()
-            if self._replica.alone:  # it makes no proposals
+            if self._replica.alone:  # it makes no proposals, so its commits are timed here
                 began_ns = self._clock.monotonic_ns()
                 await self.engine.committed(wanted)
                 self.consensus.commits.note(self._clock.monotonic_ns() - began_ns)
@@ -417,8 +419,12 @@ class NodeStore:
         return self.engine.revision
 
     def try_barrier(self, inodes: Collection[int] | None = None) -> bool:
-        """Passes a barrier for all rows, and returns True, if that needs no waiting. `inodes` are read."""
-        if is_current := self.is_current(REVISION):
+        """Passes a barrier for all rows if that needs no waiting, and returns whether it did.
+
+        `inodes` are those that the caller reads; they count towards keeping the lease.
+        """
+        is_current = self.is_current(REVISION)
+        if is_current:
             self._replica.keep_lease(inodes)
         return is_current
 
@@ -463,9 +469,7 @@ class NodeStore:
             await trio.sleep(0.02)
 
     async def checkpoint(self) -> int:
-        """Commits an entry at which every node computes the digest of its state. Returns the
-        entry's index.
-        """
+        """Commits an entry at which every node computes the digest of its state, and returns its index."""
         return await self._execute_for_int(self.engine.checkpoint_command())
 
     def read_view(self) -> AbstractContextManager[ReadView]:
@@ -497,8 +501,9 @@ class NodeStore:
         return "full" if self.space.is_full else "ok"
 
     def status(self) -> dict[str, int | str]:
-        """Returns the metrics for `cluster/` and `aspen status`, even after a failure. Raises Closed after
-        `close`.
+        """Returns the metrics for `cluster/` and `aspen status`, even after a failure.
+
+        Raises Closed after `close`.
         """
         if self.health.is_closed:
             raise errors.Closed("the store is closed")
@@ -507,16 +512,12 @@ class NodeStore:
 
 
 def _log_observer_error(error: Exception) -> None:
-    """Logs an observer's exception. That observer misses the change, but the entry stays and the store
-    continues.
-    """
+    """Logs an observer's exception. That observer misses the change, but the store continues."""
     logger.error("an observer of the store failed", exc_info=error)
 
 
 def figures(storage: NodeStorage, engine: Engine, pipeline: Pipeline, condition: str) -> dict[str, int | str]:
-    """Returns the store's metrics: indices, counts, sizes (`_bytes`) and durations in microseconds
-    (`_us`).
-    """
+    """Returns the store's metrics: indices, counts, sizes (`_bytes`) and microseconds (`_us`)."""
     node = storage.identity
     disk = storage.disk
     wal = storage.wal

@@ -43,16 +43,12 @@ _SWITCH_INTERVAL_S: Final = 0.0005  # how long another thread may keep the loop 
 
 
 def stored_configuration(meta: bytes | None) -> Configuration:
-    """Decodes the Raft configuration stored in a state. If there is none, the founding node is the only
-    voter.
-    """
+    """Decodes the Raft configuration stored in a state. Without one, the founder is the only voter."""
     return Configuration((_FOUNDER,)) if meta is None else decode_configuration(meta)
 
 
 class Pipeline:
-    """Connects the stages that sync, commit and apply log entries. All methods belong to the loop's
-    thread.
-    """
+    """Connects the stages that sync, commit and apply log entries. Methods belong to the loop's thread."""
 
     def __init__(
         self,
@@ -90,12 +86,15 @@ class Pipeline:
         )
         configuration = stored_configuration(self._state.meta(CONFIGURATION))
         applied = self._state.applied_index
-        term = self._state.meta(TERM)
-        terms = [(applied, int.from_bytes(term, "big") if term is not None else min(1, applied))]
+        stored_term = self._state.meta(TERM)
+        # Without a stored term, an empty state is of term 0, and any other of term 1.
+        term = int.from_bytes(stored_term, "big") if stored_term is not None else min(1, applied)
+        terms = [(applied, term)]
         self.consensus: Consensus = Consensus(
             self._wal, engine, self.applier, self.syncer, health.fail, terms, configuration, schema
         )
-        self._start_replica(configuration, self._replay(configuration, verify_entry), incarnation)
+        tail = self._replay(configuration, verify_entry)
+        self._start_replica(configuration, tail, incarnation)
 
     # --- recovery ---
 
@@ -123,17 +122,20 @@ class Pipeline:
         return tail
 
     def _start_replica(self, configuration: Configuration, tail: list[Entry], incarnation: int) -> None:
+        """Builds the Raft core from the log. `tail` has the entries that the replay has not evaluated."""
         node = self._storage.identity.node_id
         marker = self._storage.quarantine_at_start
         revision = self._engine.revision
         written_term, vote = self._wal.hard_state or (0, b"")
         last_term = tail[-1].term if tail else self.consensus.term_at(revision)
+        # A vote holds only for its own term, so it is dropped if the log has entries of a later one.
         voted = int.from_bytes(vote, "little") if written_term >= last_term else 0
         hard_state = HardState(max(written_term, last_term), voted)
         base_index = revision
         base_term = self.consensus.term_at(revision)
         applied = list[Entry]()
         if configuration != Configuration((node,)) and marker is None:
+            # The core gets applied entries too, which spares a lagging member a state transfer.
             base_index, base_term, applied = recovery.applied_entries(self._wal, revision, base_term)
         raft = Raft(
             node,
@@ -150,7 +152,8 @@ class Pipeline:
         self.consensus.state_is_at(self._state.applied_index)
         if marker is not None:
             replica.suspend(marker.error())  # before the first pump, which would apply entries
-        if configuration.voters == (node,) and not configuration.outgoing:
+        is_only_voter = configuration.voters == (node,) and not configuration.outgoing
+        if is_only_voter:  # it leads at once
             raft.campaign(quietly=not tail and not configuration.learners)
             replica.pump()
 
@@ -191,9 +194,7 @@ class Pipeline:
         return self.syncer.running
 
     def advance(self) -> None:
-        """Requests the background work that no caller waits for: syncing, applying, checksums, releasing
-        pages.
-        """
+        """Requests the work that no caller waits for: syncing, applying, checksums, releasing pages."""
         state = self._state
         committed = self._engine.committed_revision
         if self._engine.revision > committed:
@@ -252,6 +253,7 @@ class Pipeline:
                 self.applier.request(self._engine.committed_revision)  # in a cluster, `index` may be higher
 
     def _applied(self, steps: list[int]) -> None:
+        """Shows an applied batch to reads, trims the log, and starts to evict the batch from the overlay."""
         if self._health.failure is not None:
             return
         self._space.note_applied()
@@ -286,6 +288,7 @@ class Pipeline:
     # --- when the state gets checksums, with which release 0.1.0 cannot open it (docs/upgrades.md) ---
 
     def _read_seals_from_ns(self) -> int:
+        """Returns the wall-clock time from which a single node adds checksums to its state."""
         stored = self._state.meta(SEALS_FROM)
         if stored is None and self._state.applied_index:  # written by release 0.1.0: later ones note the time
             return self._clock.time_ns() + DOWNGRADE_WINDOW_S * 10**9
@@ -297,9 +300,7 @@ class Pipeline:
         return self.consensus.replica.alone and self._clock.time_ns() >= self._seals_from_ns
 
     def _meta_at(self, index: int) -> Mapping[str, bytes]:
-        """Returns the meta values to store with the applied index `index`. The applier's thread
-        calls it too.
-        """
+        """Returns the meta values to store with the applied `index`. The applier's thread calls it too."""
         meta = self.consensus.meta_at(index)
         if self._state.seals:
             return meta

@@ -66,8 +66,10 @@ class _Gone(Exception):
 
 
 class _Source(NamedTuple):
+    """A transfer that a sender has opened, and the state that it offers."""
+
     node: int
-    id: bytes
+    id: bytes  # names the transfer in later requests
     index: int  # type: ignore[assignment]
     term: int
     configuration: bytes | None
@@ -76,10 +78,10 @@ class _Source(NamedTuple):
 
 
 class _Block(NamedTuple):
-    rows: bytes
-    last: bytes
-    digest: bytes
-    end: bool
+    rows: bytes  # packed
+    last: bytes  # the key after which the next block begins
+    digest: bytes  # of the rows of all blocks up to this one
+    end: bool  # no block follows
 
 
 _Outbox = trio.MemorySendChannel[_Block]
@@ -124,8 +126,8 @@ class StateTransferClient:
         try:
             while True:
                 try:
-                    source = await self._opened(leader, min_index)
-                    return await self._pulled(source, leader, progress)
+                    source = await self._open(leader, min_index)
+                    return await self._pull(source, leader, progress)
                 except _Gone as error:
                     logger.info("a state transfer was lost on its way: %s", error)
                 except Corrupt as error:
@@ -143,7 +145,8 @@ class StateTransferClient:
         """Deletes `state.new`. Blocks."""
         state_swap.remove_tree(RealDisk(self._directory), self._path.name)
 
-    async def _opened(self, leader: Callable[[], int], min_index: int) -> _Source:
+    async def _open(self, leader: Callable[[], int], min_index: int) -> _Source:
+        """Asks the current leader again and again, until it opens a transfer."""
         while True:
             node = leader()
             if node:
@@ -160,10 +163,11 @@ class StateTransferClient:
                 logger.info("node=%d has no state transfer for us: %s", node, why)
             await trio.sleep(self._pause_s)
 
-    async def _pulled(
+    async def _pull(
         self, source: _Source, leader: Callable[[], int], progress: Callable[[StateTransferProgress], object]
     ) -> FetchedState:
-        state = await trio.to_thread.run_sync(self._make)
+        """Loads all blocks of a transfer into `state.new`, verifies that state, and makes it durable."""
+        state = await trio.to_thread.run_sync(self._create_empty_state)
         try:
             loader = _Loader(state)
 
@@ -189,7 +193,7 @@ class StateTransferClient:
             source.index, source.term, source.configuration, digest, loader.rows, loader.bytes
         )
 
-    def _make(self) -> StateDb:
+    def _create_empty_state(self) -> StateDb:
         self.discard()
         return StateDb(self._path, map_bytes=self._map_bytes, syncing=False, seals=self._seals())
 
@@ -203,9 +207,7 @@ class StateTransferClient:
             end = block.end
 
     async def _read(self, source: _Source, after: bytes, leader: Callable[[], int]) -> _Block:
-        """Requests the block after the key `after`, with retries. Raises _Gone if the transfer cannot
-        continue.
-        """
+        """Requests the block after the key `after`, with retries. Raises _Gone if the transfer is lost."""
         body = {"id": source.id, "after": after, "max": self._block_bytes}
         deadline = trio.current_time() + self._resume_s
         while True:
@@ -295,19 +297,19 @@ def _reason_in(answer: Any, name: str) -> str:
 def _source(node: int, answer: Any, min_index: int) -> _Source:
     match answer:
         case {
-            "id": bytes(number),
+            "id": bytes(transfer_id),
             "index": int(index),
             "term": int(term),
-            "digest": str(digest),
+            "digest": str(algorithm),
             "rows": int(count),
             "bytes": int(size),
             "configuration": bytes() | None as configuration,
         }:
-            if digest != DIGEST:
-                raise _bad_answer(node, f"it names states by {digest}, this release by {DIGEST}")
+            if algorithm != DIGEST:
+                raise _bad_answer(node, f"it names states by {algorithm}, this release by {DIGEST}")
             if index < min_index:
                 raise _bad_answer(node, f"it offers a state transfer of entry {index}, asked for {min_index}")
-            return _Source(node, number, index, term, configuration, count, size)
+            return _Source(node, transfer_id, index, term, configuration, count, size)
     raise _bad_answer(node, "it offers what is no state transfer")
 
 
@@ -335,10 +337,9 @@ def install(directory: Path, wal: Wal, index: int, *, keeps_log: bool = False) -
     appended to a log that is not kept.
     """
     disk = RealDisk(directory)
-    state_swap.commit(
-        disk,
-        state_swap.Swap((state_swap.STATE_DIRECTORY,), (quarantine.FILE_NAME,), None if keeps_log else index),
-    )
+    reset_index = None if keeps_log else index
+    swap = state_swap.Swap((state_swap.STATE_DIRECTORY,), (quarantine.FILE_NAME,), reset_index)
+    state_swap.commit(disk, swap)
     state_swap.carry_out(disk)
     if keeps_log:
         state_swap.finish(disk)

@@ -71,34 +71,35 @@ class PendingSync(NamedTuple):
     """The files and the position that a running sync makes durable: see `Wal.begin_sync`."""
 
     files: Sequence[DiskFile]  # oldest first
-    full: tuple[WalSegment, ...]
+    full: tuple[WalSegment, ...]  # those of `files` that are closed after this sync
     target: tuple[int, int]  # (segment number, offset)
 
 
 class Wal:
-    """The write-ahead log of one node. Create it with `Wal.open`; the module's docstring has the
-    guarantees.
-    """
+    """The write-ahead log of one node. Create it with `Wal.open`. The module's docstring has its rules."""
 
     def __init__(self, disk: Disk, directory: str, pool: SegmentPool, found: RecoveredLog) -> None:
         self._disk = disk
         self._directory = directory
         self._pool = pool
         self._lock = threading.Lock()
-        self._sync_lock = threading.Lock()
-        self._dead: StorageError | None = None
+        self._sync_lock = threading.Lock()  # held from the beginning of a sync to its end
+        self._dead: StorageError | None = None  # what every append and sync raises from now on
         self._segments = found.segments
         self._first_index = found.first_index
         self._last_index = found.last_index
         self._hard_state = found.hard_state
         self._truncations: list[Truncation] = found.truncations
-        self._tail = WalTail(found.writer_id + 1 & 0xFFFF)
+        self._tail = WalTail((found.writer_id + 1) & 0xFFFF)
         self._previous: WalSegment | None = None  # the one before the segment that is being written
-        # Durability: all before `_synced` = (segment number, offset) is durable; at `_clean` nothing
-        # is left to sync; `_unsynced` are full segments that still wait for their fdatasync.
-        self._synced = self._clean = (0, 0)
-        self._synced_index = self._sync_floor = found.last_index
-        self._unsynced: list[WalSegment] = []
+        # Positions are (segment number, offset).
+        self._synced = (0, 0)  # all before this position is durable
+        # If the log ends here, a sync has nothing to do. It is `_synced`, or just after the MARK there.
+        self._clean = (0, 0)
+        self._synced_index = found.last_index
+        # The index that the running sync makes durable: the last at its start, or less after a truncation.
+        self._sync_floor = found.last_index
+        self._unsynced: list[WalSegment] = []  # full segments that still wait for their fdatasync
         # (segment number, offset): the furthest synced hint that recovery found
         self.synced_at_open = found.synced
         if found.segments:
@@ -173,8 +174,10 @@ class Wal:
 
     @property
     def short_of_space(self) -> bool:
-        """Whether the next segment could not be made, or the last append found no space. The caller should
-        then accept only commands that free space, and expect NoSpace."""
+        """Whether the next segment could not be made, or the last append found no space.
+
+        The caller should then accept only commands that free space, and expect NoSpace.
+        """
         return self._pool.failure is not None or self._tail.refusal is not None
 
     @property
@@ -193,10 +196,11 @@ class Wal:
         with self._lock:
             tail = self._tail
             at = tail.end
-            end = at + FRAME_HEADER_BYTES + size + 7 & ~7
+            end = (at + FRAME_HEADER_BYTES + size + 7) & ~7  # frames are aligned to 8 bytes
             if end > tail.entry_limit or self._dead is not None or size > WAL_FRAME_BYTES_MAX:
-                self._append([(kind, term, index, payload)])
+                self._append([(kind, term, index, payload)])  # begins a segment, or raises the error
                 return
+            # The rest is what `_append` does for one entry that fits, written out because it is hot.
             assert index == self._last_index + 1
             assert 0 < kind <= ENTRY_KIND_MAX
             data, crc = encode_frame(
@@ -253,7 +257,8 @@ class Wal:
             return
         size, last, hard_state = self._checked(frames)
         tail = self._tail
-        if size > tail.room(entries=min(map(_kind, frames)) <= ENTRY_KIND_MAX):
+        has_entries = min(map(_kind, frames)) <= ENTRY_KIND_MAX
+        if size > tail.room(entries=has_entries):
             self._roll(size)
         begin = self._begin() if tail.end == FIRST_FRAME else None
         try:
@@ -279,7 +284,7 @@ class Wal:
         for kind, term, index, payload in frames:
             if len(payload) > WAL_FRAME_BYTES_MAX:
                 raise TxnTooLarge(f"a log entry of {len(payload)} bytes (at most {WAL_FRAME_BYTES_MAX})")
-            size += FRAME_HEADER_BYTES + len(payload) + 7 & ~7
+            size += (FRAME_HEADER_BYTES + len(payload) + 7) & ~7
             if kind == WalFrameKind.HARD_STATE:
                 assert len(payload) <= VOTE_BYTES_MAX
                 hard_state = (term, payload)
@@ -316,7 +321,8 @@ class Wal:
         tail = self._tail
         room = self._pool.segment_bytes - FIRST_FRAME - BEGIN_BYTES_MAX - CONTROL_BYTES
         old = tail.segment
-        if size > room or (old is not None and tail.end == FIRST_FRAME):
+        is_fresh_already = old is not None and tail.end == FIRST_FRAME
+        if size > room or is_fresh_already:
             raise TxnTooLarge(f"{size} bytes of frames do not fit into a log segment (room: {room} bytes)")
         segment = self._pool.take()
         if old is not None:
@@ -331,6 +337,7 @@ class Wal:
         self._pool.stir()
 
     def _begin(self) -> SegmentBegin:
+        """Returns a new segment's BEGIN frame: where the previous one ends, and how far that is durable."""
         old = self._previous
         if old is None:
             return SegmentBegin(0, 0, 0, 0, self._last_index, self._hard_state)
@@ -351,10 +358,13 @@ class Wal:
             names = []
             segments = self._segments
             while len(segments) > 1:
-                # The successor takes over where the log starts, so its BEGIN must be durable; and
-                # its BEGIN, not a truncation since then, decides what a crash may bring back.
-                begin, begin_at = segments[1].begin, (segments[1].number, segments[1].begin_end)
-                if begin is None or begin.index >= before_index or self._synced < begin_at:
+                # The log will start at the successor's BEGIN frame, so that must be durable. The index in
+                # that frame counts, not a truncation since then, which a crash may undo.
+                successor = segments[1]
+                begin = successor.begin
+                if begin is None or begin.index >= before_index:
+                    break
+                if self._synced < (successor.number, successor.begin_end):
                     break
                 names.append(segments.pop(0).name)
             if not names:
@@ -460,11 +470,11 @@ class Wal:
         return index
 
     def _seal_tail(self, mark_synced: bool) -> None:
-        """Writes a durable frame at the end of the log. Needs no lock: `open` has not returned yet.
+        """Writes a MARK frame at the end of the log, and syncs it. Needs no lock: `open` has not returned.
 
-        That place may hold half of a frame that a power failure tore. Were it only written over
-        by the next append, another power failure could undo that in one sector and not in the next,
-        where equal payload bytes would then make the torn frame whole.
+        That place may hold the first half of a frame that a power failure tore. Suppose that the next append
+        overwrote it with an equal payload, and another power failure kept only that append's second sector.
+        The old first half and the new second half would then make the torn frame whole.
         """
         tail = self._tail
         if tail.segment is None:
@@ -486,17 +496,20 @@ class Wal:
             return self._dead
 
     def _update_synced_hint(self, synced: tuple[int, int]) -> None:
+        """Sets the offset up to which later frames say that their segment is durable. Needs the lock."""
         tail = self._tail
         previous = self._previous
-        if synced[0] == tail.position[0]:
-            tail.synced_hint = synced[1]
+        number, offset = synced
+        if number == tail.position[0]:
+            tail.synced_hint = offset
         elif previous is not None and synced >= (previous.number, previous.end):
             tail.synced_hint = FIRST_FRAME  # of the segments before, nothing is left to sync
 
     def _mark(self, synced: tuple[int, int]) -> None:
-        """Writes a MARK frame with the synced hint, unless frames have followed the sync; lock held.
+        """Writes a MARK frame with the synced hint, unless frames have followed the sync. Needs the lock.
 
-        The frame itself need not be durable: it is for finding damage later, in a log at rest."""
+        The frame itself need not be durable: it is for finding damage later, in a log at rest.
+        """
         tail = self._tail
         if (
             synced != tail.position
@@ -537,9 +550,11 @@ class Wal:
         with self._lock:
             assert self._first_index <= from_index <= self._last_index + 1
             last = self._last_index
-            ends = {self._tail.segment: self._tail.end}
+            ends = {self._tail.segment: self._tail.end}  # a segment's own `end` is updated when it is full
             pieces = [
-                s.span_from(from_index, ends.get(s, s.end)) for s in self._segments if s.begin is not None
+                segment.span_from(from_index, ends.get(segment, segment.end))
+                for segment in self._segments
+                if segment.begin is not None
             ]
             truncations = list(self._truncations)
         return replay(self._disk, self._directory, pieces, truncations, from_index, last)

@@ -57,14 +57,15 @@ class Syncer:
         self._ticket = ticket
         self._kernel: KernelSync | None = None
         self._hooks_due: Callable[[], bool] = lambda: bool(before)
-        self._queue: SimpleQueue[bool] = SimpleQueue()
+        self._queue: SimpleQueue[bool] = SimpleQueue()  # for the thread: True asks for a sync, False stops it
         self._queued = 0  # syncs that the thread was asked for and has not reported
-        self._requested = False
+        self._requested = False  # a sync has been asked for, and has not begun
         self.busy = False  # a sync has been asked for or is under way
         self._loop: LoopToken | None = None
         self._accepts = False  # from `start` to `stop`
         self._thread: threading.Thread | None = None
-        self._pending: tuple[PendingSync, int, int] | None = None  # the kernel's; ticket, clock
+        # The kernel's sync in flight, with the ticket and the time at its start.
+        self._pending: tuple[PendingSync, int, int] | None = None
         self.syncs = 0
         self.last_ns = self.longest_ns = self.total_ns = 0
         self.durations = Histogram()
@@ -103,6 +104,7 @@ class Syncer:
                 self._begin()
 
     def _begin(self) -> None:
+        """Starts the requested sync, in the kernel if possible, else in the thread."""
         if self._kernel is None or self._queued or self._hooks_due():
             self._ask_thread()
             return
@@ -116,11 +118,12 @@ class Syncer:
         except SyncFailed as error:
             loop.run_sync_soon(self._failed, error)
             return
-        except Busy:  # another state is put in place, and waits for the log: so does the thread
+        except Busy:
+            # The installation of a fetched state is syncing the log. The thread can wait for that to end.
             self._requested = True
             self._ask_thread()
             return
-        if pending is None:
+        if pending is None:  # everything is durable already
             self.busy = False
             loop.run_sync_soon(self._synced, ticket, self._wal.synced_index)
             return
@@ -139,8 +142,9 @@ class Syncer:
         self._queue.put(True)
 
     def _kernel_ended(self, error: OSError | None) -> None:
-        """Completes an asynchronous sync and starts the next. Runs in the loop, or in the thread that calls
-        `stop`.
+        """Completes an asynchronous sync and starts the next.
+
+        It runs in the loop, or in the thread that calls `stop`.
         """
         assert self._pending is not None
         assert self._loop is not None
@@ -155,7 +159,7 @@ class Syncer:
         self.busy = self._requested
         if self._accepts:
             if self._requested:
-                self._begin()  # first of all: the disk need not wait for what we do now
+                self._begin()  # before `_synced`, so that the disk works while that runs
             self._synced(ticket, index)
         self._wal.mark_synced()
 
@@ -179,8 +183,9 @@ class Syncer:
     # --- in any thread ---
 
     def sync_now(self) -> tuple[int, int]:
-        """Syncs in the calling thread, and returns (ticket, durable index). No kernel sync may be
-        in flight.
+        """Syncs in the calling thread, and returns (ticket, durable index).
+
+        No sync of the kernel may be in flight.
         """
         self._requested = False  # before anything is read: a later request gets another sync
         began = self._clock()
