@@ -26,14 +26,16 @@ _GAPS_MAX: Final = 1024
 
 
 class Unfinished(Exception):
-    """A scan has passed many rows that the snapshot lacks. Let other tasks run, and repeat the call: it then
-    goes on where it has stopped.
+    """A scan has passed many rows that the snapshot lacks.
+
+    Let other tasks run, and repeat the call: it then goes on where it has stopped.
     """
 
 
 class AsOf:
-    """The reading half of the Store port, at the snapshot `name` that was taken at `revision`. Each read
-    raises Stale once the snapshot is deleted. With `pauses`, scans may raise Unfinished.
+    """The reading half of the Store port, at the snapshot `name` that was taken at `revision`.
+
+    Each read raises Stale once the snapshot is deleted. With `pauses`, scans may raise Unfinished.
     """
 
     alone = True
@@ -45,7 +47,8 @@ class AsOf:
         self.node_id = live.node_id
         self.level = live.level
         self._checked_at = 0
-        self._gaps = Lru[Span, Span](_GAPS_MAX) if pauses else None  # a span -> the same without a first gap
+        # A span at which a scan has raised Unfinished -> its rest, after the part that had no rows.
+        self._gaps = Lru[Span, Span](_GAPS_MAX) if pauses else None
 
     @property
     def as_store(self) -> Store:
@@ -54,34 +57,41 @@ class AsOf:
 
     def check(self) -> int:
         """Returns the live store's revision. Raises Stale if the snapshot is deleted."""
-        now = self.live.revision
-        if now != self._checked_at:
+        live_revision = self.live.revision
+        if live_revision != self._checked_at:
             row = self.live.get(self._key)
             if row is None or row.create_revision != self.revision:
                 raise errors.Stale("this snapshot was deleted")
-            self._checked_at = now
-        return now
+            self._checked_at = live_revision
+        return live_revision
 
     async def barrier(self, inodes: Collection[int] | None = None) -> int:
         return self.revision
 
     def get(self, key: bytes) -> Record | None:
         row = self.live.get(key, revision=self.check())
-        return row if row is not None and row[2] <= self.revision else self._kept(key)
+        if row is not None and row.mod_revision <= self.revision:
+            return row
+        return self._kept(key)
 
     def _kept(self, key: bytes) -> Record | None:
+        """Returns the first kept row of `key` that died after the snapshot, if it was born by then."""
         rows = self.live.range(kept_key(key, self.revision + 1), kept_bound(key) + b"\0\1", limit=1)
-        return rows[0][1] if rows and rows[0][1][2] <= self.revision else None
+        if not rows:
+            return None
+        _, row = rows[0]
+        return row if row.mod_revision <= self.revision else None
 
     def page(self, span: Span, limit: int = PAGE_ROWS, *, reverse: bool = False) -> tuple[Rows, Span | None]:
-        """Reads a bounded part of the keys in `span`, which must have an end. Returns its rows, which may be
-        none, and the span that is left.
+        """Reads a bounded part of the keys in `span`, which must have an end.
+
+        Returns its rows, which may be none, and the span that is left.
 
         It reads the kept rows, and then the live ones. Each read that reaches its limit narrows the page to
         the keys that it has covered. The result has the kept rows that were alive at the snapshot, and the
-        live rows that have not changed since. Field 2 of a record is its mod revision.
+        live rows that have not changed since.
         """
-        now = self.check()
+        live_revision = self.check()
         revision = self.revision
         start, end = span
         if start >= end:
@@ -90,25 +100,26 @@ class AsOf:
         kept_rows = self.live.range(kept_bound(start), kept_bound(end), limit=_KEPT_ROWS, reverse=reverse)
         for stored, row in kept_rows:
             key, death = split_kept_key(stored)
-            if row[2] <= revision < death:
+            if row.mod_revision <= revision < death:
                 rows[key] = row
         if len(kept_rows) == _KEPT_ROWS:
             # The limit may have cut off that row of the last key which this snapshot needs.
             if key not in rows and (other := self._kept(key)) is not None:
                 rows[key] = other
-            start, end = (key, end) if reverse else (start, key + b"\0")
+            start, end = _up_to((start, end), key, reverse)
         if reverse or not start.startswith(KEYS):
-            live = self.live.range(start, end, limit=limit, revision=now, reverse=reverse)
+            live = self.live.range(start, end, limit=limit, revision=live_revision, reverse=reverse)
             is_full = len(live) == limit
         else:  # users' keys may be large, so their pages are bounded by bytes too
-            page = self.live.page(start, end, limit, revision=now)
-            live = [row[:2] for row in page.rows]
+            page = self.live.page(start, end, limit, revision=live_revision)
+            live = [(key, record) for key, record, _ in page.rows]
             is_full = page.rest is not None
         if is_full:
-            start, end = (live[-1][0], end) if reverse else (start, live[-1][0] + b"\0")
-        page_rows = [item for item in live if item[1][2] <= revision]
+            last_key, _ = live[-1]
+            start, end = _up_to((start, end), last_key, reverse)
+        page_rows = [(key, record) for key, record in live if record.mod_revision <= revision]
         if rows:
-            page_rows += [item for item in rows.items() if start <= item[0] < end]
+            page_rows += [(key, record) for key, record in rows.items() if start <= key < end]
             page_rows.sort(key=_key_of, reverse=reverse)
         rest = (span[0], start) if reverse else (end, span[1])
         return page_rows, rest if rest[0] < rest[1] else None
@@ -116,6 +127,7 @@ class AsOf:
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False, first_rows: int = _FIRST_ROWS
     ) -> Iterator[tuple[bytes, Record]]:
+        """Yields the rows in [start, end), from pages that grow. With `pauses` it may raise Unfinished."""
         span: Span | None = start, end
         limit = first_rows
         gaps = self._gaps
@@ -132,8 +144,11 @@ class AsOf:
                 rows, span = self.page(span, limit, reverse=reverse)
                 limit = min(PAGE_ROWS, 4 * limit)
                 pages += 1
-            if rows:  # so that a repeated scan meets the same gap, wherever its pages end
-                span = span and ((start, rows[-1][0]) if reverse else (rows[-1][0] + b"\0", end))
+            if rows and span is not None:
+                # Go on right after the last row, not where the page has ended. A repeated scan, whose pages
+                # may end elsewhere, then looks up the same span in `gaps`.
+                last_key, _ = rows[-1]
+                span = (start, last_key) if reverse else (last_key + b"\0", end)
             yield from rows
 
     heads = scan
@@ -143,6 +158,12 @@ class AsOf:
     ) -> Rows:
         rows = self.scan(start, end, reverse=reverse, first_rows=min(limit or PAGE_ROWS, PAGE_ROWS))
         return list(islice(rows, limit or None))
+
+
+def _up_to(span: Span, key: bytes, reverse: bool) -> Span:
+    """Returns the part of `span` that a walk has covered when it has read `key`."""
+    start, end = span
+    return (key, end) if reverse else (start, key + b"\0")
 
 
 def _key_of(item: tuple[bytes, Record]) -> bytes:

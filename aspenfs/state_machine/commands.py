@@ -47,10 +47,19 @@ class Command(NamedTuple):
 
     `time_ns` is log time in commands about leases (`log_clock.py`), and otherwise the proposer's wall clock.
 
-    Bodies: TXN (compares, then, else_); LEASE_GRANT (lease, ttl_ms); LEASE_KEEPALIVE and LEASE_REVOKE
-    (lease,); LEASE_EXPIRE leases; COMPACT (revision,); LEVEL (level,); NOOP and CHECKPOINT (); EPOCH, which
-    begins a writer epoch, (node, lease, position); GROUP (node, lease, after, last, fences, operations);
-    SPARE (revision, bytes_max, age_s, steps, busy keys); ERASE (start, end).
+    The `body` depends on the kind:
+
+        TXN                            (compares, then, else_)
+        LEASE_GRANT                    (lease, ttl_ms)
+        LEASE_KEEPALIVE, LEASE_REVOKE  (lease,)
+        LEASE_EXPIRE                   any number of leases
+        COMPACT                        (revision,)
+        NOOP, CHECKPOINT               ()
+        LEVEL                          (level,)
+        EPOCH                          (node, lease, position); it begins a writer epoch
+        GROUP                          (node, lease, after, last, fences, operations)
+        SPARE                          (revision, bytes_max, age_s, steps, busy keys)
+        ERASE                          (start, end)
 
     `by` is the stamp for the users' keys that it changes, from feature level 8 on (`attribution.py`).
     """
@@ -65,7 +74,8 @@ class Command(NamedTuple):
 def operations_of(command: Command) -> Sequence[Operation]:
     """Returns all operations that a command may run, from both branches of a transaction."""
     if command.kind == TXN:
-        return [*command.body[1], *command.body[2]]
+        _, then, else_ = command.body
+        return [*then, *else_]
     return command.body[-1] if command.kind == GROUP else ()
 
 
@@ -75,27 +85,29 @@ def may_take_long(command: Command) -> bool:
         return command.kind in (LEASE_REVOKE, LEASE_EXPIRE)
     compares, then, else_ = command.body
     for operation in (*then, *else_):
-        if (
-            operation[0] == types.DELETE_RANGE
-            and operation[1].startswith(keys.KEYS)
-            and operation[2] != operation[1] + b"\0"
-        ):
-            return True
+        if operation[0] == types.DELETE_RANGE:
+            _, start, end = operation
+            is_one_key = end == start + b"\0"
+            if start.startswith(keys.KEYS) and not is_one_key:
+                return True
     return bool(compares) and any(compare[0] == types.EACH for compare in compares)
 
 
 def ranges_of(command: Command) -> list[tuple[bytes, bytes]]:
-    """Returns the ranges that have a row for each key which a command that `may_take_long` passes."""
+    """Returns the key ranges that a command walks, for one that `may_take_long`.
+
+    Those are the ranges that it deletes or compares, or the lists of the keys of the leases that it ends.
+    """
     if command.kind != TXN:
         return [keys.attached_range(lease) for lease in command.body]
     deleted = [operation[1:] for operation in operations_of(command) if operation[0] == types.DELETE_RANGE]
-    return deleted + [(compare[2], compare[3][0]) for compare in command.body[0] if compare[0] == types.EACH]
+    compares, _, _ = command.body
+    compared = [(start, operand[0]) for target, _, start, operand in compares if target == types.EACH]
+    return deleted + compared
 
 
 def encode(command: Command) -> bytes:
-    """Encodes a command for the log. Raises InvalidArgument if it contains a value that msgpack
-    cannot pack.
-    """
+    """Encodes a command for the log. Raises InvalidArgument for a value that msgpack cannot pack."""
     fields = command if command.by else command[:-1]  # older releases know no stamp
     try:
         packed: bytes = _packer.pack((FORMAT, *fields))
@@ -135,10 +147,9 @@ def decode(data: bytes | bytearray | memoryview) -> Command:
 
 
 def peek_group(data: bytes, start: int) -> Command | None:
-    """Decodes only the node and lease of a GROUP that this node encoded at `start`. Returns None for other
-    kinds.
+    """Decodes only the node and lease of a GROUP that this node encoded at `start`.
 
-    Unlike `decode`, its cost does not grow with the group.
+    Returns None for other kinds. Unlike `decode`, its cost does not grow with the group.
     """
     head = msgpack.Unpacker(max_buffer_size=_GROUP_HEAD_BYTES)
     head.feed(data[start : start + _GROUP_HEAD_BYTES])
@@ -147,8 +158,10 @@ def peek_group(data: bytes, start: int) -> Command | None:
         if (head.unpack(), head.unpack()) == (FORMAT, GROUP):
             time_ns = head.unpack()
             dedup = head.unpack()
-            _ = head.read_array_header()
-            return Command(GROUP, time_ns, dedup, (head.unpack(), head.unpack()))
+            head.read_array_header()  # of the body
+            node = head.unpack()
+            lease = head.unpack()
+            return Command(GROUP, time_ns, dedup, (node, lease))
     return None
 
 
@@ -229,9 +242,7 @@ def _check_group(body: tuple[Any, ...], encoded_len: int) -> None:
 
 
 def check_accepted(fences: Sequence[Compare], operations: Sequence[Operation]) -> int:
-    """Validates a speculative transaction for a GROUP, like `check_size`. Returns its encoded size
-    in bytes.
-    """
+    """Validates a speculative transaction for a GROUP, like `check_size`. Returns its encoded size."""
     check_size(fences, operations, (), 0)
     size = len(_packer.pack((fences, operations))) + _GROUP_HEAD_BYTES
     if size > TXN_BYTES_MAX:
@@ -340,7 +351,7 @@ def _check_compare(target: int, operator: int, key: bytes, operand: Any) -> None
             raise errors.InvalidArgument("a range is compared with EQUAL only")
         return
     if target == types.EACH:
-        end, target, operand = operand
+        end, target, operand = operand  # the compare for each key of the range, which is checked below
         _check_bounds(key, end)
         if type(target) is not int or not types.CREATE_REVISION <= target <= types.VALUE:
             raise errors.InvalidArgument(f"target {target!r} of a range")

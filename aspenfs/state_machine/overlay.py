@@ -56,13 +56,14 @@ class Overlay:
         # that are no longer staged.
         self._order: SortedList = SortedList()
         self._fresh: list[bytes] = []
-        self._evictions = 0
+        self._evictions = 0  # counts them, so that `_merged` notices one
         self.bytes = 0  # estimated memory use
 
     def copy_on(self, base: State) -> "Overlay":
         """Returns an overlay for reading, with what is staged now. `base` must have all that is evicted."""
         copy = Overlay(base)
-        copy._staged, copy._fresh = dict(self._staged), list(self._staged)
+        copy._staged = dict(self._staged)
+        copy._fresh = list(self._staged)
         return copy
 
     def get(self, key: bytes) -> Record | None:
@@ -72,8 +73,9 @@ class Overlay:
         return None if type(staged) is int else staged  # type: ignore[return-value]
 
     def items(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, Record]]:
-        """Iterates like `State.items`. A key that exists throughout is yielded exactly once, even during
-        evictions.
+        """Iterates like `State.items`.
+
+        A key that exists throughout is yielded exactly once, even during evictions.
         """
         if not self._staged or not self._staged_keys(start, end, reverse, 1):
             return self._base.items(start, end, reverse=reverse)
@@ -87,13 +89,18 @@ class Overlay:
         return self._merged(heads, start, end, reverse)
 
     def keys(self, start: bytes, end: bytes, limit: int) -> tuple[Collection[bytes], bytes]:
+        """See `Listable`. The result ends where the staged keys or the base's first reach `limit`."""
         staged_keys, end = first_keys(self._staged_keys(start, end, False, limit), end, limit)
         live_keys, stop = cast(Listable, self._base).keys(start, end, limit)
-        if staged_keys := staged_keys[: bisect_left(staged_keys, stop)]:
+        staged_keys = staged_keys[: bisect_left(staged_keys, stop)]
+        if staged_keys:
             live_keys = set(live_keys)
             for key in staged_keys:
-                if (staged := self._staged.get(key)) is not None:
-                    (live_keys.discard if type(staged) is int else live_keys.add)(key)
+                staged = self._staged.get(key)
+                if type(staged) is int:
+                    live_keys.discard(key)
+                elif staged is not None:
+                    live_keys.add(key)
         return live_keys, stop
 
     def stage(self, index: int, effects: Sequence[Effect]) -> None:
@@ -122,12 +129,13 @@ class Overlay:
         entries = self._entries
         staged = self._staged
         while entries and entries[0][0] <= index:
-            at, effects, size = entries.popleft()
+            entry_index, effects, size = entries.popleft()
             self.bytes -= size
+            # A key stays staged if a later entry has changed it again.
             for key, record in effects:
                 if record is None:
                     newest = staged.get(key)
-                    if type(newest) is int and newest <= at:
+                    if type(newest) is int and newest <= entry_index:
                         del staged[key]
                 elif staged.get(key) is record:
                     del staged[key]
@@ -152,6 +160,7 @@ class Overlay:
         return sorted(newest.items(), key=_key_of)
 
     def _trim_order(self) -> None:
+        """Discards the sorted keys once most of them are no longer staged. The next walk sorts anew."""
         if not self._staged:
             self._order.clear()
             self._fresh.clear()
@@ -172,40 +181,43 @@ class Overlay:
     ) -> Iterator[tuple[bytes, Record]]:
         """Yields the rows of a range in order: those of `walk` over the base, with the staged changes on top.
 
-        It merges two sorted walks. `there` is the base's next row, and `mine` the overlay's next key. For the
-        same key the overlay wins, and a staged deletion hides the row. The range shrinks past each key, so
-        that both walks can begin anew at any point.
+        It merges two sorted walks. For the same key the overlay wins, and a staged deletion hides the row.
+        The range shrinks past each key, so that both walks can begin anew at any point.
         """
         staged = self._staged
         # Between two yields, `evict` may drop staged rows that the base has stored by then. An older iterator
         # of the base may not show them, so both walks begin anew after each eviction.
         while True:
             evictions = self._evictions
-            base = walk(start, end, reverse=reverse)
-            over = self._walk(start, end, reverse)
-            there = next(base, None)
-            mine = next(over, None)
-            deleted = 0
+            base_rows = walk(start, end, reverse=reverse)
+            staged_keys = self._walk(start, end, reverse)
+            base_row = next(base_rows, None)
+            staged_key = next(staged_keys, None)
+            deleted = 0  # keys in a row
             while evictions == self._evictions:
-                if there is None and mine is None:
+                if base_row is None and staged_key is None:
                     return
                 # The base's row is taken if it comes first in the walk's direction.
-                if mine is None or (there is not None and there[0] != mine and (there[0] < mine) != reverse):
-                    assert there is not None
-                    key, record = there
+                if staged_key is None or (
+                    base_row is not None
+                    and base_row[0] != staged_key
+                    and (base_row[0] < staged_key) != reverse
+                ):
+                    assert base_row is not None
+                    key, record = base_row
                     visible: Record | None = record
-                    there = next(base, None)
+                    base_row = next(base_rows, None)
                 else:
-                    key = mine
-                    if there is not None and there[0] == key:
-                        visible = there[1]
-                        there = next(base, None)
+                    key = staged_key
+                    if base_row is not None and base_row[0] == key:
+                        visible = base_row[1]
+                        base_row = next(base_rows, None)
                     else:
                         visible = None
                     newest = staged.get(key)
-                    if newest is not None:
+                    if newest is not None:  # else it is no longer staged, and the base's row counts
                         visible = None if type(newest) is int else newest  # type: ignore[assignment]
-                    mine = next(over, None)
+                    staged_key = next(staged_keys, None)
                 if reverse:
                     end = key
                 else:
@@ -213,7 +225,9 @@ class Overlay:
                 if visible is not None:
                     deleted = 0
                     yield key, visible
-                elif (deleted := deleted + 1) >= _CHUNK and end and not reverse:
+                    continue
+                deleted += 1
+                if deleted >= _CHUNK and end and not reverse:
                     # This is a long run of deleted keys, which `_first_key` passes faster.
                     start = self._first_key(start, end)
                     break
@@ -224,15 +238,14 @@ class Overlay:
         """Returns the first key in [start, end), or `end`. It passes deleted keys much faster than a walk."""
         limit = _CHUNK
         while start < end:
-            live_keys, start = self.keys(start, end, limit := min(2 * limit, _SKIPPED_KEYS_MAX))
+            limit = min(2 * limit, _SKIPPED_KEYS_MAX)
+            live_keys, start = self.keys(start, end, limit)
             if live_keys:
                 return min(live_keys)
         return end
 
     def _walk(self, start: bytes, end: bytes, reverse: bool) -> Iterator[bytes]:
-        """Yields each staged key in [start, end) once. It reads slices, so the overlay may change
-        meanwhile.
-        """
+        """Yields each staged key in [start, end) once. The overlay may change between two keys."""
         while chunk := self._staged_keys(start, end, reverse, _CHUNK):
             for key in chunk:
                 if reverse:

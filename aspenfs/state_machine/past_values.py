@@ -31,26 +31,21 @@ _PERMISSIONS: Final = ("mode", "uid", "gid")
 
 
 class PastValue(NamedTuple):
-    """A value of a key. The current one has no `ending`. The key has had it since `since_ns` at the latest.
-
-    `is_first` means that the key is known to have been created with it. `has_left` means that its file has,
-    or may have, got another name since, other than an editor's backup. `has_returned` means that the key
-    was deleted and got it again, other than in an editor's save. `start` is the version that has created the
-    key just before it, if that counts as no value: an empty one, or a step.
-    `earlier` has the records with the same bytes that were deleted before it, the newest first.
-    """
+    """A value that a key has or had."""
 
     record: Record
-    ending: Ending | None
-    since_ns: int
-    is_first: bool
-    has_left: bool
-    has_returned: bool = False
+    ending: Ending | None  # None for the current value
+    since_ns: int  # the key has had it since this time at the latest
+    is_first: bool  # the key is known to have been created with it
+    has_left: bool  # its file has, or may have, got another name since, other than an editor's backup
+    has_returned: bool = False  # the key was deleted and got it again, other than in an editor's save
+    # The version that created the key just before it, if that counts as no value: an empty one, or a step.
     start: "PastValue | None" = None
+    # The records with the same bytes that were deleted before it, the newest first.
     earlier: tuple[tuple[Record, Ending], ...] = ()
 
     def stamp(self, key: bytes) -> bytes:
-        """Returns the stamp of its writer. An editor that has saved it unchanged is not that."""
+        """Returns the stamp of its writer. An editor's save of the same bytes does not count as a write."""
         record = self.record
         for older, ending in self.earlier:
             if not is_backup(key, ending.moved_to or b""):
@@ -78,14 +73,17 @@ def past_values(
     # A deletion or a move decides this for the older versions too, back to the previous deletion or move.
     # An editor's save continues the file, so it can set the flag, but never clears it.
     has_left = False
-    values = [PastValue(live, None, written_ns(live), live.version == 1, False)] if live else []
-    most = len(values) + spared.VALUES_MAX
+    values = []
+    if live:
+        values.append(PastValue(live, None, written_ns(live), is_first=live.version == 1, has_left=False))
+    count_max = len(values) + spared.VALUES_MAX
     closed_in = cache(partial(_closed_in_backup, state, key, None if whole else _BACKUP_VERSIONS_MAX))
     compacted = history.compacted(state) if whole else 0
     newer = live
     for record, ending in islice(_versions(state, key, live), versions_max):
         if ending is not None and (ending.is_deletion or ending.moved_to):
-            if (target := ending.moved_to) and values and is_traced_backup(key, target):
+            target = ending.moved_to
+            if target and values and is_traced_backup(key, target):
                 # An editor saves by renaming the key to its backup, and writing the key anew.
                 has_left |= _has_left_by_backup(state, record, target, closed_in)
             else:
@@ -95,13 +93,12 @@ def past_values(
         elif ending is not None:
             # Compaction spares nothing of a busy key, so beyond the last values the spared ones have gaps.
             is_in_history = whole and ending.revision >= compacted
-            if len(values) >= most and not is_in_history:
+            if len(values) >= count_max and not is_in_history:
                 break
             values.append(PastValue(record, ending, written_ns(record), record.version == 1, has_left))
         elif values and newer and record.version == 1:  # cp(1), for one, creates a key empty
-            start = PastValue(
-                record, Endings(state).of(key, record, newer), changed_ns(record), True, has_left
-            )
+            replaced = Endings(state).of(key, record, newer)
+            start = PastValue(record, replaced, changed_ns(record), is_first=True, has_left=has_left)
             values[-1] = values[-1]._replace(is_first=True, start=start)
         newer = record
     return values
@@ -129,7 +126,7 @@ def _has_left_by_backup(
 
 
 def _is_removal(state: State, key: bytes, ending: Ending) -> bool:
-    """A rename to a backup that is gone again was a part of an editor's save."""
+    """Whether the key was removed. A rename to a backup that is gone again was only an editor's save."""
     target = ending.moved_to
     return ending.is_deletion and not (target and is_backup(key, target) and state.get(target) is None)
 
@@ -160,21 +157,21 @@ def _versions(state: State, key: bytes, successor: Record | None) -> Iterator[tu
                 change_count += 1
             if change_count > VERSIONS_MAX:
                 return  # the spared values would follow after a gap
-            counts = spared.is_value(stored, is_deleted=not successor.version) and not is_same
-            yield (
-                version,
-                endings.of(key, stored, successor) if counts and not is_step(stored, successor) else None,
-            )
+            is_value = spared.is_value(stored, is_deleted=not successor.version) and not is_same
+            if is_value and not is_step(stored, successor):
+                yield version, endings.of(key, stored, successor)
+            else:
+                yield version, None
         successor = version
     yield from spared.values_of(state, key, successor)
 
 
 def _stored_versions(state: State, key: bytes) -> Iterator[Record]:
-    """Yields the versions and tombstones in the history, the newest first, except the middle of a long run
-    with the same bytes.
+    """Yields the versions and tombstones of a key in the history, the newest first.
 
-    A write of the same bytes keeps the stamp of their first writer, and any other write gets a new one. So
-    the versions with one stamp are a run, whose start a bisection finds.
+    It leaves out the middle of a long run with the same bytes. A write of the same bytes keeps the stamp of
+    their first writer, and any other write gets a new one. So the versions with one stamp are a run, whose
+    start a bisection finds.
     """
     prefix = keys.versions_prefix(key)
     end = prefix_end(prefix)

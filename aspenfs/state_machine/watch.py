@@ -28,6 +28,7 @@ class Signal(Protocol):
 
 
 def _bytes(events: Iterable[Event]) -> int:
+    """Estimates the memory of events, with 200 bytes for the objects around each."""
     size = 0
     for key, record, previous in events:
         size += len(key) + 200
@@ -39,9 +40,7 @@ def _bytes(events: Iterable[Event]) -> int:
 
 
 class _Cursor:
-    """A watcher's range and read position. The batches themselves are in the ring, or in the stored
-    history.
-    """
+    """A watcher's range and read position. The batches are in the ring, or in the stored history."""
 
     __slots__ = (
         "end",
@@ -56,9 +55,11 @@ class _Cursor:
     )
 
     def __init__(self, start: bytes, end: bytes, next_revision: int) -> None:
-        self.start, self.end = start, end
-        # Whether all keys in the range begin with `start`.
-        self.is_exact = end == start + b"\x00" or end == prefix_end(start) != b""
+        self.start = start
+        self.end = end
+        is_one_key = end == start + b"\x00"
+        is_prefix = end != b"" and end == prefix_end(start)
+        self.is_exact = is_one_key or is_prefix  # so all keys in the range begin with `start`
         self.next_revision = next_revision  # events below are not wanted, or were read
         self.idle = False  # has caught up, and waits for a change in its range
         self.replaying = False  # began in the past, or fell behind the ring, and has not caught up yet
@@ -85,7 +86,7 @@ class _IdleCursors:
     def __init__(self) -> None:
         self._exact: dict[bytes, dict[_Cursor, None]] = {}  # by start, in the order of their coming
         self._sizes: dict[int, int] = {}  # how many starts have this size
-        self._wide: dict[_Cursor, None] = {}
+        self._wide: dict[_Cursor, None] = {}  # those of any other range, which are tested one by one
 
     def add(self, reader: _Cursor) -> None:
         reader.idle = True
@@ -141,7 +142,7 @@ class WatchHub:
         self._state = state
         self._signals = signals
         self.committed = committed
-        self._ring: deque[tuple[Batch, int]] = deque()
+        self._ring: deque[tuple[Batch, int]] = deque()  # each with its size in bytes, oldest first
         self._ring_bytes = 0
         self._ring_from = committed + 1  # the ring has every batch from here on
         self._readers: dict[_Cursor, None] = {}  # all, in the order of their coming
@@ -151,9 +152,7 @@ class WatchHub:
         self._closed: errors.AspenError | None = None
 
     def publish(self, committed: int, batches: Sequence[Batch]) -> None:
-        """Adds newly committed `batches` to the ring and wakes their watchers. `committed` is the new commit
-        index.
-        """
+        """Adds the `batches` up to the new commit index `committed` to the ring, and wakes their watchers."""
         ring = self._ring
         for batch in batches:
             size = _bytes(batch[1])
@@ -179,14 +178,15 @@ class WatchHub:
 
     def rebase(self, committed: int) -> None:
         """Skips to `committed` after the state was replaced. Live watchers that missed batches get Lagged."""
-        leap = self.committed + 1
+        first_skipped = self.committed + 1
         self._ring.clear()
         self._replayed.clear()
         self._ring_bytes = 0
         self._ring_from = committed + 1
         self.committed = committed
         for reader in self._readers:
-            revision = max(leap, reader.next_revision) if reader.idle else reader.next_revision
+            # An idle cursor has seen everything so far, although its `next_revision` was not advanced.
+            revision = max(first_skipped, reader.next_revision) if reader.idle else reader.next_revision
             if revision <= committed and not reader.replaying:
                 self._idle.discard(reader)
                 reader.error = errors.Lagged(f"the state leapt ahead: watch again from {revision}", revision)
@@ -279,9 +279,7 @@ def _revision_of(item: tuple[Batch, int]) -> int:
 
 
 class Watcher(AsyncIterator[Batch]):
-    """An async iterator over the batches of one watch, for one task. `aclose` or dropping it ends
-    the watch.
-    """
+    """An async iterator over the batches of one watch, for one task. `aclose` or dropping it ends that."""
 
     def __init__(self, hub: WatchHub, reader: _Cursor, signals: Callable[[], Signal]) -> None:
         self._hub = hub
@@ -317,7 +315,7 @@ class Watcher(AsyncIterator[Batch]):
                 raise
             if batch is not None:
                 return batch
-            if heeds_compaction and not reader.heeds_compaction:
+            if heeds_compaction and not reader.heeds_compaction:  # `report_compaction` has cleared the flag
                 return None
             if reader.idle:
                 reader.signal = signal = self._signals()
@@ -327,9 +325,7 @@ class Watcher(AsyncIterator[Batch]):
         raise StopAsyncIteration
 
     def poll(self) -> Batch | None:
-        """Returns the next batch without waiting, or None. During a replay of history, more may follow a
-        None.
-        """
+        """Returns the next batch without waiting, or None. During a replay, more may follow a None."""
         return None if self._ended else self._hub.next(self._reader)
 
     @property
@@ -339,6 +335,7 @@ class Watcher(AsyncIterator[Batch]):
         return max(reader.next_revision, self._hub.committed + 1) if reader.idle else reader.next_revision
 
     async def _yield(self) -> None:
+        """Lets other tasks run, by waiting for a signal that is set already."""
         signal = self._signals()
         signal.set()
         await signal.wait()

@@ -95,9 +95,7 @@ Send = Callable[[int, Message], None]
 
 
 class Ready(NamedTuple):
-    """The owner's work after a turn of the core, to be carried out in this order
-    (docs/dev/design/consensus.md).
-    """
+    """The owner's work after a turn of the core, in the order of its steps (docs/dev/design/consensus.md)."""
 
     truncate_after: int | None  # drop the log's entries after this index
     entries: Sequence[Entry]  # to append
@@ -156,6 +154,7 @@ def from_wire(value: object) -> Message:
     if not isinstance(value, (tuple, list)) or len(value) != _FIELDS:
         raise errors.InvalidArgument(f"a message is an array of {_FIELDS}")
     number, to, sender, term, log_term, index, commit, entries, reject, reject_hint, context, position = value
+    # All eight numbers are tested at once: their bitwise OR is negative or too large if any of them is.
     if not (
         int is type(number) is type(to) is type(sender) is type(term)
         and int is type(log_term) is type(index) is type(commit) is type(reject_hint)
@@ -172,7 +171,8 @@ def from_wire(value: object) -> Message:
     if not isinstance(entries, (tuple, list)):
         raise errors.InvalidArgument("entries are an array")
     entries = _read_entries(kind, entries, index, log_term, term) if entries else ()
-    if (position is not None) is not (kind is MessageType.SNAP):
+    has_position = position is not None
+    if has_position != (kind is MessageType.SNAP):
         raise errors.InvalidArgument("SNAP has a state transfer, and nothing else has")
     if position is not None:
         position = _read_state_position(position)
@@ -196,9 +196,9 @@ def _read_entries(
         raise errors.InvalidArgument(f"{kind.name} has no entries")
     if len(values) > RAFT_APPEND_ENTRIES_MAX:
         raise errors.InvalidArgument(f"{len(values)} entries; the most is {RAFT_APPEND_ENTRIES_MAX}")
-    appends = kind is MessageType.APP
-    expected = index
-    least = log_term
+    is_append = kind is MessageType.APP
+    expected_index = index
+    previous_term = log_term
     entries = []
     for value in values:
         if not isinstance(value, (tuple, list)) or len(value) != 4:
@@ -208,15 +208,15 @@ def _read_entries(
             raise errors.InvalidArgument("a number in an entry is not one")
         if type(data) is not bytes or len(data) > WAL_FRAME_BYTES_MAX or not 1 <= entry_kind <= _KIND_MAX:
             raise errors.InvalidArgument("an entry of a bad kind, or with bad data")
-        if appends:
-            expected += 1
-            if entry_index != expected or not least <= entry_term <= term or not entry_term:
+        if is_append:
+            expected_index += 1
+            if entry_index != expected_index or not previous_term <= entry_term <= term or not entry_term:
                 raise errors.InvalidArgument("entries are not in order")
-            least = entry_term
+            previous_term = entry_term
         elif not 0 < entry_index <= NUMBER_MAX or not 0 <= entry_term <= term:
             raise errors.InvalidArgument("a number in an entry is out of range")
         entries.append(_new(Entry, (entry_term, entry_index, entry_kind, data)))
-    if expected > NUMBER_MAX:
+    if expected_index > NUMBER_MAX:
         raise errors.InvalidArgument("entries out of range")
     return entries
 

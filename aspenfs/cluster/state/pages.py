@@ -129,9 +129,9 @@ class PageWalker:
         self._page_bytes = 4096 if head is None else page_bytes_of(file)
         self._head = self._head_of(transaction) if head is None else self._unpack_head(head, self._read(head))
         self._page_bytes = self._head.free.pad
-        self._used = bytearray(self._head.last_page + 1)
-        self._used[:2] = b"\1\1"
-        self._parent = 0  # page that names the next one
+        self._used = bytearray(self._head.last_page + 1)  # by page: 1 if it has been seen
+        self._used[:2] = b"\1\1"  # the meta pages
+        self._parent = 0  # the page that names the next one, and is blamed if that name is wrong
         self._trees: dict[bytes, _Tree] = {}
 
     @property
@@ -164,9 +164,7 @@ class PageWalker:
         return sum(tree.entries for tree in self._trees.values())
 
     def entries(self, tree: str, look: PageVisitor) -> None:
-        """Walks the named tree in order, passing the entries of each leaf to `look`. Call it once
-        per tree.
-        """
+        """Walks the named tree in order, and passes the entries of each leaf to `look`. Once per tree."""
         if not self._trees:
             self._walk(_Walk(self._head.main, self._note_tree, numbers=False))
         root = self._trees.get(tree.encode())
@@ -175,8 +173,9 @@ class PageWalker:
         self._walk(_Walk(root, look, numbers=False))
 
     def freed_up_to(self, transaction: int) -> list[int]:
-        """Returns the sorted free pages that no read view from `transaction` on uses. Call it instead of
-        `check_free`.
+        """Returns the sorted free pages that no read view from `transaction` on uses.
+
+        Call it instead of `check_free`.
         """
 
         def note(entries: Sequence[_Entry]) -> None:
@@ -206,7 +205,8 @@ class PageWalker:
     def _heads(self) -> list[bytes]:
         first = self._read(0)
         size = _TREE.unpack_from(first, _TREES_AT)[0]
-        if size & (size - 1) or not _PAGE_BYTES_MIN <= size <= _PAGE_BYTES_MAX:
+        is_power_of_two = not size & (size - 1)
+        if not is_power_of_two or not _PAGE_BYTES_MIN <= size <= _PAGE_BYTES_MAX:
             raise DamagedPage(0, f"pages of {size} bytes")
         self._page_bytes = size
         return [first[:_PAGE_BYTES_MIN], self._read(1)[:_PAGE_BYTES_MIN]]
@@ -218,13 +218,8 @@ class PageWalker:
         main = _Tree(*_TREE.unpack_from(page, _TREES_AT + _TREE.size))
         last, transaction = _LAST.unpack_from(page, _TREES_AT + 2 * _TREE.size)
         at = number * self._page_bytes
-        if (stored_number, flags, magic, version, free.pad) != (
-            number,
-            _HEAD,
-            _MAGIC,
-            _VERSION,
-            self._page_bytes,
-        ):
+        expected = number, _HEAD, _MAGIC, _VERSION, self._page_bytes
+        if (stored_number, flags, magic, version, free.pad) != expected:
             raise DamagedPage(at, "this is no head of a file of LMDB")
         if (free.flags, main.flags, main.pad) != (_NUMBERS, 0, 0):
             raise DamagedPage(at, "its first trees are none of LMDB's")
@@ -240,9 +235,7 @@ class PageWalker:
             self._trees[name] = tree
 
     def _note_free(self, entries: Sequence[_Entry]) -> None:
-        """Marks the pages in entries of the free list as seen. Each value is a count, followed by page
-        numbers.
-        """
+        """Marks the pages in entries of the free list as seen. Each value is a count, then page numbers."""
         for _, value in entries:
             count = _NUMBER.unpack_from(value)[0] if len(value) >= _NUMBER.size else len(value)
             if (count + 1) * _NUMBER.size > len(value):
@@ -261,9 +254,7 @@ class PageWalker:
         return pages
 
     def _use(self, number: int, count: int = 1) -> None:
-        """Marks `count` pages from `number` as used. Raises DamagedPage if one is used twice or out
-        of range.
-        """
+        """Marks `count` pages from `number` as used. Raises DamagedPage if one is in use or out of range."""
         used = self._used
         if number + count > len(used):
             raise DamagedPage(self._parent * self._page_bytes, f"it names page {number}, beyond the end")
@@ -272,15 +263,17 @@ class PageWalker:
         used[number : number + count] = b"\1" * count
 
     def _walk(self, walk: _Walk) -> None:
+        """Verifies a whole tree, and compares its size with what LMDB has recorded."""
         tree = walk.tree
-        gaps = len(self._gaps or ())
+        gaps_before = len(self._gaps or ())
         if tree.root != _NO_ROOT:
             self._descend(walk, 0, tree.root, 1, b"", None)
-        if len(self._gaps or ()) > gaps:
-            return
+        if len(self._gaps or ()) > gaps_before:
+            return  # a tree with gaps cannot have its size
         counted = (walk.branch_pages, walk.leaf_pages, walk.overflow_pages, walk.entries)
-        if counted != tree[3:7] or (tree.root == _NO_ROOT) != (tree.depth == 0):
-            raise DamagedPage(0, f"a tree of {counted} pages and entries, it should have {tree[3:7]}")
+        recorded = (tree.branch_pages, tree.leaf_pages, tree.overflow_pages, tree.entries)
+        if counted != recorded or (tree.root == _NO_ROOT) != (tree.depth == 0):
+            raise DamagedPage(0, f"a tree of {counted} pages and entries, it should have {recorded}")
 
     def _descend(
         self, walk: _Walk, parent: int, number: int, level: int, low: bytes, high: bytes | None
@@ -322,13 +315,10 @@ class PageWalker:
         # Little-endian numbers sort as bytes once they are reversed.
         keys = [key[::-1] for key, _ in entries] if walk.numbers else [key for key, _ in entries]
         if not is_leaf:
-            keys[0] = low  # whatever stands there: it is for all that is less than the second key
-        if (
-            keys != sorted(keys)
-            or len(set(keys)) != len(keys)
-            or keys[0] < low
-            or (high is not None and keys[-1] >= high)
-        ):
+            keys[0] = low  # LMDB ignores a branch's first key: that child has all keys below the second
+        is_ascending = keys == sorted(keys) and len(set(keys)) == len(keys)
+        is_in_range = keys[0] >= low and (high is None or keys[-1] < high)
+        if not is_ascending or not is_in_range:
             raise DamagedPage(at, "its keys are out of order")
         if is_leaf:
             walk.leaf_pages += 1
@@ -340,8 +330,9 @@ class PageWalker:
             self._descend(walk, number, int.from_bytes(child, "little"), level + 1, start, end)
 
     def _branch(self, walk: _Walk, page: bytes, places: tuple[int, ...]) -> tuple[list[_Entry], int]:
-        """Parses a branch page. Returns (key, child page number) of each node, and the bytes that the nodes
-        take.
+        """Parses a branch page. Returns (key, child page number) of each node, and the size of all nodes.
+
+        A node has six bytes for the child's number, two for the key's size, and the key, padded to be even.
         """
         entries = []
         node_bytes = 0
@@ -359,18 +350,18 @@ class PageWalker:
         unpack = _NODE.unpack_from
         size = self._page_bytes
         for place in places:
-            length, more, flags, key_bytes = unpack(page, place)
-            middle = place + 8 + key_bytes
-            end = middle + length
-            if flags == _BIG and middle + _NUMBER.size <= size:
-                end = middle + _NUMBER.size
-                value = self._large(walk, page, middle, length | more << 16)
-            elif more or end > size or flags & ~_SUBTREE:
+            length, length_high, flags, key_bytes = unpack(page, place)
+            key_end = place + 8 + key_bytes  # the node's header has 8 bytes
+            end = key_end + length
+            if flags == _BIG and key_end + _NUMBER.size <= size:
+                end = key_end + _NUMBER.size  # in place of the value stands the number of its first page
+                value = self._large(walk, page, key_end, length | length_high << 16)
+            elif length_high or end > size or flags & ~_SUBTREE:
                 raise DamagedPage(self._parent * self._page_bytes, "a node that makes no sense")
             else:
-                value = page[middle:end]
-            node_bytes += (end - place + 1) & ~1
-            entries.append((page[place + 8 : middle], value))
+                value = page[key_end:end]
+            node_bytes += (end - place + 1) & ~1  # nodes are padded to an even size
+            entries.append((page[place + 8 : key_end], value))
         return entries, node_bytes
 
     def _large(self, walk: _Walk, page: bytes, at: int, length: int) -> bytes:
@@ -400,8 +391,9 @@ class RawPages:
         self.count = os.fstat(file).st_size // self.page_bytes
 
     def leaf(self, number: int) -> tuple[list[_Entry], bool]:
-        """Returns the readable entries of a leaf page, and whether they are complete; none if its header is
-        wrong.
+        """Returns the readable entries of a leaf page, and whether they are complete.
+
+        A page whose header is wrong has none.
         """
         page = self._read(number)
         stored_number, _, flags, lower, _ = _PAGE.unpack_from(page)
@@ -413,39 +405,37 @@ class RawPages:
         return sorted(entries), len(entries) == len(slots)
 
     def search(self, number: int, is_sound: Callable[[bytes, bytes], bool]) -> Iterator[_Entry]:
-        """Scans a page for entries that pass `is_sound`, ignoring its slot list. It may find deleted entries
-        too.
-        """
+        """Scans a page for entries that pass `is_sound`, ignoring its slots. It may find deleted ones too."""
         page = self._read(number)
         _, _, _, lower, upper = _PAGE.unpack_from(page)
-        place = upper if _PAGE.size < lower <= upper < self.page_bytes and not upper & 1 else _PAGE.size
+        is_header_plausible = _PAGE.size < lower <= upper < self.page_bytes and not upper & 1
+        place = upper if is_header_plausible else _PAGE.size
         while place < self.page_bytes:
             node = self._node(page, place)
             if node is not None and is_sound(*node[0]):
-                yield node[0]
-                place = node[1] + 1 & ~1
+                entry, end = node
+                yield entry
+                place = (end + 1) & ~1
             else:
                 place += 2
 
     def _node(self, page: bytes, place: int) -> tuple[_Entry, int] | None:
-        """Parses the node at offset `place`. Returns its entry and end offset, or None if it is
-        implausible.
-        """
+        """Parses the node at offset `place`. Returns its entry and its end, or None if it is implausible."""
         if not _PAGE.size < place <= self.page_bytes - _NODE.size:
             return None
-        length, more, flags, key_bytes = _NODE.unpack_from(page, place)
-        middle = place + _NODE.size + key_bytes
-        end = middle + (_NUMBER.size if flags == _BIG else length)
+        length, length_high, flags, key_bytes = _NODE.unpack_from(page, place)
+        key_end = place + _NODE.size + key_bytes
+        end = key_end + (_NUMBER.size if flags == _BIG else length)
         if not key_bytes or end > self.page_bytes:
             return None
-        value = page[middle:end]
+        value = page[key_end:end]
         if flags == _BIG:
-            first = _NUMBER.unpack(value)[0]
-            length = length | more << 16
-            start = first * self.page_bytes + _PAGE.size
+            (first_page,) = _NUMBER.unpack(value)
+            length |= length_high << 16
+            start = first_page * self.page_bytes + _PAGE.size
             is_there = start + length <= self.count * self.page_bytes
             value = _read_what_is_left(self._file, length, start) if is_there else b""
-        return (page[place + _NODE.size : middle], value), end
+        return (page[place + _NODE.size : key_end], value), end
 
     def _read(self, number: int) -> bytes:
         at = number * self.page_bytes
@@ -456,7 +446,7 @@ class RawPages:
 def page_bytes_of(file: int) -> int:
     """Returns the file's page size from its second or first meta page, or else the page size of this host."""
     sizes = [1 << bits for bits in range(_PAGE_BYTES_MIN.bit_length() - 1, _PAGE_BYTES_MAX.bit_length())]
-    for at in (*sizes, 0):
+    for at in (*sizes, 0):  # the second meta page lies at the page size, the first at 0
         head = _read_what_is_left(file, _PAGE_BYTES_MIN, at).ljust(_PAGE_BYTES_MIN, b"\0")
         size: int = _TREE.unpack_from(head, _TREES_AT)[0]
         if _META.unpack_from(head, _PAGE.size) == (_MAGIC, _VERSION) and size in sizes and at in (0, size):

@@ -40,10 +40,23 @@ _EVERYTHING: Final = PageGap(0, b"", None)
 _Entry = tuple[bytes, bytes]
 
 
+class _DatedLeaf(NamedTuple):
+    """The sound entries of a leaf that may be an outdated copy."""
+
+    revision: int  # the newest among its rows
+    values: dict[bytes, bytes]
+
+
+class _Version(NamedTuple):
+    """A row as one leaf has it. Of two versions, the greater one is the newer."""
+
+    revision: int
+    leaf_revision: int
+    value: bytes
+
+
 class SalvagedRows(NamedTuple):
-    """The rows salvaged from a damaged file, and a description of the losses. Keys are the store's, not
-    LMDB's.
-    """
+    """The rows salvaged from a damaged file, and what was lost. Keys are the store's, not LMDB's."""
 
     rows: dict[bytes, bytes]  # packed records
     index: int = 0  # type: ignore[assignment]  # the applied one, or the least that it can have been
@@ -57,7 +70,8 @@ class SalvagedRows(NamedTuple):
 
     @property
     def is_whole(self) -> bool:
-        return self.has_meta and not (self.lost or self.nameless or self.gaps or self.doubtful)
+        has_losses = self.lost or self.nameless or self.gaps or self.doubtful
+        return self.has_meta and not has_losses
 
 
 def collect(path: Path, *, previous: bool = False, uses_heads: bool = True) -> SalvagedRows:
@@ -71,7 +85,8 @@ def collect(path: Path, *, previous: bool = False, uses_heads: bool = True) -> S
         heads = _heads(file.fileno()) if uses_heads else []
         if previous and len(heads) < 2:
             return SalvagedRows({})
-        collector = _Collector(file.fileno(), heads[previous] if heads else None)
+        position = 1 if previous else 0
+        collector = _Collector(file.fileno(), heads[position] if heads else None)
         if not previous:
             collector.fill_gaps()
         return collector.remains()
@@ -87,17 +102,19 @@ def _heads(file: int) -> list[int]:
 
 
 def _tree_of(key: bytes) -> str:
-    return _META if key in _META_KEYS else _NODES if key.startswith(_IN_NODE) else _ROOT
+    if key in _META_KEYS:
+        return _META
+    return _NODES if key.startswith(_IN_NODE) else _ROOT
 
 
 def _is_link(key: bytes) -> bool:
-    return len(key) == KEY_PART_BYTES + key.startswith(_IN_NODE) * NODE_ID_BYTES
+    """Whether an entry leads to a node with the further parts of long keys (`longkeys.py`)."""
+    node_bytes = NODE_ID_BYTES if key.startswith(_IN_NODE) else 0
+    return len(key) == node_bytes + KEY_PART_BYTES
 
 
 class _Collector:
-    """Collects the rows of a damaged file. It works with LMDB's keys, which `remains` converts to the
-    store's.
-    """
+    """Collects the rows of a damaged file under LMDB's keys, which `remains` converts to the store's."""
 
     def __init__(self, file: int, head: int | None) -> None:
         """Collects the rows that are reachable from the meta page `head`, if one is given."""
@@ -149,7 +166,8 @@ class _Collector:
                 with suppress(Corrupt):
                     known = stateformat.unpack("state", stored)
                     if (known.level, known.complete) >= (self._level, self._seals.complete):
-                        self._seals, self._level = Checksums("", known.seals, known.complete), known.level
+                        self._seals = Checksums("", known.seals, known.complete)
+                        self._level = known.level
 
     def _value(self, key: bytes, stored: bytes) -> bytes | None:
         """Returns the value of an entry, or None if it fails its checksum or, lacking one, is implausible."""
@@ -160,6 +178,7 @@ class _Collector:
         if is_sealed(stored):
             return value
         if key in _META_KEYS:
+            # A meta value is a number of 8 bytes, or the configuration: a msgpack array of five.
             is_plausible = len(value) == 8 or (key == CONFIGURATION.encode() and value[:1] == b"\x95")
         else:
             is_plausible = len(value) == NODE_ID_BYTES if _is_link(key) else decodes(value)
@@ -168,24 +187,25 @@ class _Collector:
     # --- gaps ---
 
     def fill_gaps(self) -> None:
-        """Searches for the rows of the gaps in every page that is neither read already nor known to
-        be free.
-        """
+        """Searches for the rows of the gaps in all pages that are neither read nor known to be free."""
         if not any(self._gaps.values()):
             return
-        free, is_all = self._free_pages()
-        named = {gap.page for gaps in self._gaps.values() for gap in gaps} - free - {0, 1}
+        free, knows_all_free = self._free_pages()
+        gap_pages = {gap.page for gaps in self._gaps.values() for gap in gaps} - free - {0, 1}
         doubtful: list[list[_Entry]] = []
         for number in sorted({*range(2, self._loose.count + 1)} - free - self._read):
             entries, is_complete = self._loose.leaf(number)
             if entries and not _is_of_lmdb(entries):
-                if is_all or number in named:
+                # A page is current if it is certainly not free, or if a tree leads to it.
+                if knows_all_free or number in gap_pages:
                     self._take(entries)
-                    self._mended.update([number] if is_complete else [])
+                    if is_complete:
+                        self._mended.add(number)
                 else:
                     self._note_format(entries)
                     doubtful.append(entries)
-            if number in named:
+            if number in gap_pages:
+                # Its list of entries may be damaged, so look for entries that the list misses.
                 sound_entries = sorted(self._loose.search(number, is_sound))
                 if not {*sound_entries} <= {*entries}:
                     self._mended.discard(number)
@@ -193,9 +213,7 @@ class _Collector:
         self._take_newest(doubtful)
 
     def _free_pages(self) -> tuple[set[int], bool]:
-        """Returns the pages that are known to be free or to hold the free list, and whether that set is
-        complete.
-        """
+        """Returns the pages known to be free or to hold the free list, and whether these are all such."""
         if self._head is None:
             return set(), False
         gaps: list[PageGap] = []
@@ -205,81 +223,94 @@ class _Collector:
         except DamagedPage:
             return set(), False
         free = pages.named() - {gap.page for gap in gaps}
-        return (set(), False) if free & self._read else (free, not gaps)
+        if free & self._read:
+            return set(), False  # the list names pages that are in use, so it cannot be trusted
+        return free, not gaps
 
     def _take_newest(self, leaves: Iterable[Sequence[_Entry]]) -> None:
         """Takes the newest version of each missing row, unless a newer leaf shows that it was deleted.
 
-        The leaves may be outdated copies, so each is dated by the newest revision among its rows. Then the
-        newest version of each key in a gap is chosen. A leaf held all keys between its first and its last, so
-        a key that a newer leaf spans but lacks is dropped. The remaining rows are marked as doubtful.
+        The leaves may be outdated copies, so the rows are marked as doubtful.
         """
+        dated = self._dated(leaves)
+        newest: dict[bytes, _Version] = {}
+        for leaf in dated:
+            for key, value in leaf.values.items():
+                is_missing = key not in self._values and key not in self._lost
+                if is_missing and self._is_in_gap(key):
+                    version = _Version(_revision(key, value), leaf.revision, value)
+                    newest[key] = max(version, newest.get(key, version))
+        _drop_deleted(newest, dated)
+        self._doubtful.update(newest)
+        self._values.update((key, version.value) for key, version in newest.items())
+
+    def _dated(self, leaves: Iterable[Sequence[_Entry]]) -> list[_DatedLeaf]:
+        """Returns the leaves that have sound entries, the oldest first."""
         dated = []
         for entries in leaves:
-            values = {
-                key: value for key, stored in entries if (value := self._value(key, stored)) is not None
-            }
+            values = {}
+            for key, stored in entries:
+                value = self._value(key, stored)
+                if value is not None:
+                    values[key] = value
             if values:
-                dated.append((max(_revision(*entry) for entry in values.items()), values))
-        dated.sort(key=lambda leaf: leaf[0])
-        newest: dict[bytes, tuple[int, int, bytes]] = {}  # revision of the row, of its leaf; value
-        for revision, values in dated:
-            for key, value in values.items():
-                if key not in self._values and key not in self._lost and self._is_in_gap(key):
-                    version = (_revision(key, value), revision, value)
-                    newest[key] = max(version, newest.get(key, version))
-        # A row of the store's own, or of a snapshot, may be written long after the revision that it carries.
-        undatable = (key for key in newest if key < keys.USER_START or key.startswith(snapshots.KEPT))
-        ordered = sorted(key for key in newest.keys() - undatable if _tree_of(key) == _ROOT)
-        for revision, values in dated:
-            if _tree_of(min(values)) == _ROOT:
-                for key in ordered[bisect_left(ordered, min(values)) : bisect_right(ordered, max(values))]:
-                    if key in newest and newest[key][1] < revision and key not in values:
-                        del newest[key]
-        self._doubtful.update(newest)
-        self._values.update((key, value) for key, (_, _, value) in newest.items())
+                revision = max(_revision(key, value) for key, value in values.items())
+                dated.append(_DatedLeaf(revision, values))
+        dated.sort(key=lambda leaf: leaf.revision)
+        return dated
 
     def _is_in_gap(self, key: bytes) -> bool:
         gaps = self._gaps[_tree_of(key)]  # in order
         at = bisect_right(gaps, key, key=lambda gap: gap.low) - 1
-        return at >= 0 and ((high := gaps[at].high) is None or key < high)
+        if at < 0:
+            return False
+        high = gaps[at].high
+        return high is None or key < high
 
     # --- the result ---
 
     def remains(self) -> SalvagedRows:
+        """Returns the collected rows and losses, under the store's keys."""
         values = self._values
-        links = {value: key for key, value in values.items() if _is_link(key)}
+        links = {value: key for key, value in values.items() if _is_link(key)}  # by the id of their node
 
-        def names(found: Iterable[bytes]) -> dict[bytes, bytes | None]:
-            return {key: _name(key, links) for key in found if key not in _META_KEYS and not _is_link(key)}
+        def names(lmdb_keys: Iterable[bytes]) -> dict[bytes, bytes | None]:
+            """Maps the LMDB key of each row to the store's key, or to None if that cannot be rebuilt."""
+            row_keys = [key for key in lmdb_keys if key not in _META_KEYS and not _is_link(key)]
+            return {key: _name(key, links) for key in row_keys}
 
         named = names(values)
         lost = names(self._lost)
+        doubtful = names(self._doubtful)
         rows = {name: values[key] for key, name in named.items() if name is not None}
+        meta = {name: values[name.encode()] for name in (TERM, CONFIGURATION) if name.encode() in values}
         has_meta = values.keys() >= _NEEDED and not self._doubtful & _NEEDED
         index = _revision(APPLIED_KEY, values.get(APPLIED_KEY, b""))
         if not has_meta:
-            index = max(index, max((records.unpack(row).mod_revision for row in rows.values()), default=0))
+            newest_revision = max((records.unpack(row).mod_revision for row in rows.values()), default=0)
+            index = max(index, newest_revision)
         return SalvagedRows(
-            rows,
-            index,
-            {name: values[name.encode()] for name in (TERM, CONFIGURATION) if name.encode() in values},
-            has_meta,
-            self._level,
-            sorted(name for name in lost.values() if name is not None),
-            self._nameless + [*named.values(), *lost.values()].count(None),
-            self._open_gaps(links),
-            sorted(name for name in names(self._doubtful).values() if name is not None),
+            rows=rows,
+            index=index,
+            meta=meta,
+            has_meta=has_meta,
+            level=self._level,
+            lost=sorted(name for name in lost.values() if name is not None),
+            nameless=self._nameless + [*named.values(), *lost.values()].count(None),
+            gaps=self._open_gaps(links),
+            doubtful=sorted(name for name in doubtful.values() if name is not None),
         )
 
     def _open_gaps(self, links: dict[bytes, bytes]) -> list[tuple[bytes, bytes | None]]:
-        """Returns the key ranges in which rows may still be missing, including those below the links of long
-        keys.
-        """
+        """Returns the key ranges in which rows may still be missing, also below the links of long keys."""
         spans: list[tuple[bytes, bytes | None]] = []
         for gap in self._gaps[_ROOT]:
-            if gap.page not in self._mended:
-                spans.append((spans.pop()[0] if spans and spans[-1][1] == gap.low else gap.low, gap.high))
+            if gap.page in self._mended:
+                continue
+            low = gap.low
+            if spans and spans[-1][1] == low:  # adjacent gaps make one range
+                low, _ = spans.pop()
+            spans.append((low, gap.high))
         gaps = [gap for gap in self._gaps[_NODES] if gap.page not in self._mended]
         for node, key in sorted(links.items()):
             is_hit = any(
@@ -288,6 +319,24 @@ class _Collector:
             if is_hit and (name := _name(key, links)) is not None:
                 spans.append((name, name + b"\xff"))
         return spans
+
+
+def _drop_deleted(newest: dict[bytes, _Version], leaves: Iterable[_DatedLeaf]) -> None:
+    """Removes from `newest` each key that a newer leaf spans but lacks.
+
+    A leaf held all keys between its first and its last, so such a key had been deleted by then.
+    """
+    # A row of the store's own, or of a snapshot, may be written long after the revision that it carries.
+    undatable = {key for key in newest if key < keys.USER_START or key.startswith(snapshots.KEPT)}
+    ordered = sorted(key for key in newest.keys() - undatable if _tree_of(key) == _ROOT)
+    for leaf in leaves:
+        first_key = min(leaf.values)
+        if _tree_of(first_key) != _ROOT:
+            continue
+        spanned = ordered[bisect_left(ordered, first_key) : bisect_right(ordered, max(leaf.values))]
+        for key in spanned:
+            if key in newest and newest[key].leaf_revision < leaf.revision and key not in leaf.values:
+                del newest[key]
 
 
 def _is_of_lmdb(entries: Iterable[_Entry]) -> bool:

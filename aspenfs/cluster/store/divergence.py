@@ -66,8 +66,9 @@ class DigestComparison(NamedTuple):
 
     @property
     def differing(self) -> tuple[int, ...]:
-        """The nodes whose digest is not the majority's. Without a majority: all that answered, unless they
-        agree.
+        """The nodes whose digest is not the majority's.
+
+        Without a majority these are all that answered, unless they agree.
         """
         if self.digest:
             return tuple(node for node, digest in self.told.items() if digest != self.digest)
@@ -101,8 +102,9 @@ def unpack(value: bytes) -> DigestComparison:
 
 
 def majority(configuration: Configuration, told: Mapping[int, bytes]) -> bytes:
-    """Returns the digest shared by a majority of the voters (in both halves of a joint configuration), or
-    b"".
+    """Returns the digest that a majority of the voters share, or b"" if there is none.
+
+    In a joint configuration it needs a majority of both halves.
     """
     halves = [half for half in (configuration.voters, configuration.outgoing) if half]
     for digest in sorted(set(told.values()) - {UNREADABLE}):
@@ -112,7 +114,7 @@ def majority(configuration: Configuration, told: Mapping[int, bytes]) -> bytes:
 
 
 def _members(configuration: Configuration) -> list[int]:
-    return sorted(set().union(*configuration[:4]))
+    return sorted(configuration.members)
 
 
 class _Round:
@@ -121,8 +123,8 @@ class _Round:
     def __init__(self, index: int, *, hurry: bool) -> None:
         self.index = index
         self.hurry = hurry
-        self.told: dict[int, CheckpointDigest] = {}
-        self.silent: dict[int, str] = {}
+        self.told: dict[int, CheckpointDigest] = {}  # by node: the digests that have arrived
+        self.silent: dict[int, str] = {}  # by node: why none will arrive
         self.over = trio.Event()
         self.verdict: DigestComparison | None = None  # set when it is over, unless it failed
 
@@ -167,7 +169,7 @@ class DivergenceDetector:
         self._nursery: trio.Nursery | None = None
         self._next_at = 0.0  # trio's time
         self._bad: StateQuarantine | None = None  # the quarantine that is about to begin
-        self._found = trio.Event()
+        self._found = trio.Event()  # set with `_bad`
         self._recovered = trio.Event()  # set when a state that `latest` calls bad has been replaced
         self._damaged = trio.Event()  # set when `store.damage.rows` changes
         store.consensus.unreadable.append(self._unreadable)
@@ -196,7 +198,8 @@ class DivergenceDetector:
                 await poll(min(_POLL_S, self._period_s), lambda: trio.current_time() >= self._next_at)
                 if self._leads and self._store.quarantine is None and trio.current_time() >= self._next_at:
                     try:
-                        await (await self._begin(hurry=False)).over.wait()
+                        comparison = await self._begin(hurry=False)
+                        await comparison.over.wait()
                         recurring.STATE_COMPARISON.succeeded()
                     except AspenError as error:
                         recurring.STATE_COMPARISON.failed(error)
@@ -251,9 +254,7 @@ class DivergenceDetector:
                 logger.info("the state was replaced, and states were not compared: %s", error)
 
     def _unreadable(self, error: Corrupt) -> None:
-        """Quarantines this node, or stops it if it is alone, because damage keeps the next entry from being
-        applied.
-        """
+        """Handles damage that keeps the next entry from being applied: quarantine, or a stop if alone."""
         members = _members(self._store.consensus.configuration)
         others = tuple(node for node in members if node != self._store.node_id)
         if not others:
@@ -263,9 +264,7 @@ class DivergenceDetector:
         self._found.set()
 
     async def _stay_no_leader(self) -> None:
-        """Transfers the leadership away while this node is in quarantine, since it has no state to offer
-        followers.
-        """
+        """Hands the leadership over while this node is in quarantine, since it has no state to offer."""
         while True:
             await poll(_POLL_S, lambda: self._store.quarantine is not None)
             if self._store.quarantine is not None and self._leads:
@@ -274,9 +273,7 @@ class DivergenceDetector:
     # --- comparing, as the leader ---
 
     async def _begin(self, *, hurry: bool) -> _Round:
-        """Returns the running comparison, or starts one. Raises the errors of a proposal, such as
-        NoQuorum.
-        """
+        """Returns the running comparison, or starts one. Raises a proposal's errors, such as NoQuorum."""
         async with self._beginning:
             comparison = self._round
             if comparison is None or comparison.over.is_set():
@@ -287,16 +284,17 @@ class DivergenceDetector:
             comparison.hurry = comparison.hurry or hurry
             return comparison
 
-    async def _compare(self, found: _Round) -> None:
+    async def _compare(self, comparison: _Round) -> None:
+        """Collects the members' digests, and writes the verdict to its row if it is conclusive."""
         configuration = self._store.consensus.configuration
         try:
             with trio.move_on_after(DIGEST_AGE_MAX_S + _ASK_S):
                 async with trio.open_nursery() as nursery:
                     for node in _members(configuration):
-                        nursery.start_soon(self._ask, node, found)
+                        nursery.start_soon(self._ask, node, comparison)
             if not self._leads:
                 return
-            verdict = found.judged(configuration, self._clock.time_ns())
+            verdict = comparison.judged(configuration, self._clock.time_ns())
             logger.info(
                 "index=%d states compared: told=%d silent=%d differing=%s",
                 verdict.index,
@@ -306,26 +304,27 @@ class DivergenceDetector:
             )
             if verdict.is_conclusive:
                 await self._store.txn([], [put(ROW_KEY, pack(verdict))])
-            found.verdict = verdict
+            comparison.verdict = verdict
         except AspenError as error:
-            logger.info("index=%d states not compared: %s", found.index, error)
+            logger.info("index=%d states not compared: %s", comparison.index, error)
         finally:
-            self._plan(found)
-            found.over.set()
+            self._plan(comparison)
+            comparison.over.set()
 
-    def _plan(self, found: _Round) -> None:
+    def _plan(self, comparison: _Round) -> None:
         """Schedules the next comparison, so that digests take at most DIGEST_MEAN_PERCENT of a core."""
-        verdict = found.verdict
-        well = verdict is not None and not verdict.differing and not verdict.quarantined
-        cpu_s = max((digest.cpu_s for digest in found.told.values()), default=0.0)
-        pause_s = max(self._period_s if well else self._again_s, cpu_s * 100 / DIGEST_MEAN_PERCENT)
+        verdict = comparison.verdict
+        is_all_sound = verdict is not None and not verdict.differing and not verdict.quarantined
+        cpu_s = max((digest.cpu_s for digest in comparison.told.values()), default=0.0)
+        usual_pause_s = self._period_s if is_all_sound else self._again_s
+        pause_s = max(usual_pause_s, cpu_s * 100 / DIGEST_MEAN_PERCENT)
         self._next_at = trio.current_time() + pause_s
 
-    async def _ask(self, node: int, found: _Round) -> None:
+    async def _ask(self, node: int, comparison: _Round) -> None:
         """Polls a member until it sends its digest or fails to, or until this node's leadership ends."""
         failures = attempt = 0
         while self._leads:
-            body = {"index": found.index, "hurry": found.hurry}
+            body = {"index": comparison.index, "hurry": comparison.hurry}
             try:
                 if node == self._store.node_id:
                     answer = await self._answer_checkpoint(node, body)
@@ -334,15 +333,17 @@ class DivergenceDetector:
                 failures = 0
                 match answer:
                     case {"digest": bytes(digest), "rows": int(rows), "cpu_ms": int(cpu_ms)}:
-                        found.told[node] = CheckpointDigest(found.index, digest, rows, cpu_ms / 1000)
+                        comparison.told[node] = CheckpointDigest(
+                            comparison.index, digest, rows, cpu_ms / 1000
+                        )
                         return
                     case {"why": str(why)}:
-                        found.silent[node] = why
+                        comparison.silent[node] = why
                         return
             except AspenError as error:
                 failures += 1
                 if failures == _FAILURES_MAX:
-                    found.silent[node] = str(error)
+                    comparison.silent[node] = str(error)
                     return
             await trio.sleep(_ASK_PAUSE_S[min(attempt, len(_ASK_PAUSE_S) - 1)])
             attempt += 1
@@ -350,9 +351,7 @@ class DivergenceDetector:
     # --- requests ---
 
     async def _answer_checkpoint(self, node: int, body: Any) -> dict[str, Any]:
-        """Handles the request `state.checkpoint`: returns this node's digest, or the reason why it
-        has none.
-        """
+        """Answers `state.checkpoint` with this node's digest, or with the reason why it has none."""
         match body:
             case {"index": int(index), "hurry": bool(hurry)}:
                 pass
@@ -368,9 +367,7 @@ class DivergenceDetector:
         return {} if outcome is None else {"why": outcome}
 
     async def _answer_compare(self, node: int, body: Any) -> dict[str, Any]:
-        """Handles the request `state.compare` on the leader: starts or joins a comparison, and waits briefly
-        for it.
-        """
+        """Answers `state.compare` on the leader: starts or joins a comparison, and waits briefly for it."""
         if not self._leads or self._store.quarantine is not None:
             raise errors.NotLeader(leader=self._store.consensus.leader)
         match body:
@@ -458,8 +455,9 @@ class DivergenceDetector:
             self._recovered.set()
 
     def _compare_own_digest(self) -> None:
-        """Quarantines this node if its digest differs from the latest comparison's. Does nothing until it has
-        both.
+        """Quarantines this node if its digest differs from the one that the latest comparison calls right.
+
+        It does nothing until both that comparison and the own digest for its entry are there.
         """
         verdict = self.latest
         own_digest = self._checkpoints.find(verdict.index) if verdict is not None else None
