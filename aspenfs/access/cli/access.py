@@ -129,20 +129,22 @@ def show(settings: GlobalOptions, name: str, as_json: bool) -> None:
         rows = ((entry["relation"], entry["made_by"] or "-", entry["credential"]) for entry in others)
         _table("RELATION MAKER CREDENTIAL", rows, "")
         click.echo()
-    rules = {
-        (
-            rule["path"],
-            ",".join(rule["capabilities"]),
-            ",".join(rule["policies"]),
-            "additive" if rule.get("additive") else "ranked",
-        )
-        for credential in held
-        for rule in credential["rules"]
-        if list(rule["policies"]) != ["default"] or not rule["path"].startswith(("sys/", "auth/token/"))
-    }
-    _table("PATH CAPABILITIES POLICY FORM", sorted(rules), "no rules of policies")
+    _print_rules(held)
     click.echo()
     _print_rights(answer["rights"], "path", "no repositories, topics or exports")
+
+
+def _print_rules(credentials: Iterable[Mapping[str, Any]]) -> None:
+    """Prints each rule once, except those of the policy `default` for sys/ and auth/token/."""
+    rows = set()
+    for credential in credentials:
+        for rule in credential["rules"]:
+            is_only_default = list(rule["policies"]) == ["default"]
+            if is_only_default and rule["path"].startswith(("sys/", "auth/token/")):
+                continue
+            form = "additive" if rule.get("additive") else "ranked"
+            rows.add((rule["path"], ",".join(rule["capabilities"]), ",".join(rule["policies"]), form))
+    _table("PATH CAPABILITIES POLICY FORM", sorted(rows), "no rules of policies")
 
 
 @access.command()

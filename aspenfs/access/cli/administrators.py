@@ -117,9 +117,8 @@ def _unmake(settings: GlobalOptions, name: str) -> None:
         )
 
 
-def _print_members(settings: GlobalOptions, as_json: bool) -> None:
-    """Prints the people who have the administrators' policy, and each other group that gives it as @NAME."""
-    own_group = _checked_group(settings)
+def _giving_groups(settings: GlobalOptions, own_group: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
+    """Returns, by id, the groups whose members have the administrators' policy."""
     groups = _every(settings, "group")
     giving = {
         group["id"]: group for group in (own_group, *groups) if ADMINISTRATORS in group.get("policies", ())
@@ -130,6 +129,13 @@ def _print_members(settings: GlobalOptions, as_json: bool) -> None:
             if id_ not in giving:
                 giving[id_] = _lookup(settings, "group", id=id_)
                 waiting.append(giving[id_])
+    return giving
+
+
+def _print_members(settings: GlobalOptions, as_json: bool) -> None:
+    """Prints the people who have the administrators' policy, and each other group that gives it as @NAME."""
+    own_group = _checked_group(settings)
+    giving = _giving_groups(settings, own_group)
     roles = _giving_roles(settings)
     people = {
         person["id"]: person

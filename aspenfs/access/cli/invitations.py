@@ -177,21 +177,23 @@ def _reset(
         sign_out.print_result(who, result)
 
 
-def _print_link(made: Mapping[str, Any], link: str, as_json: bool, **more: Any) -> None:
-    name = made["name"]
-    for note in made["notes"]:
+def _print_link(invitation: Mapping[str, Any], link: str, as_json: bool, **more: Any) -> None:
+    name = invitation["name"]
+    for note in invitation["notes"]:
         click.echo(f"aspen: {note}", err=True)
     if as_json:
-        print_json({"name": name, "link": link, "expires_ns": made["expires_ns"], **more})
+        print_json({"name": name, "link": link, "expires_ns": invitation["expires_ns"], **more})
         return
-    if "groups" in made:
-        click.echo(f"{name} is added to {', '.join(made['groups'])}.")
-    if "common_rights" in made:
-        click.echo(made["common_rights"])
-    if "until" in made:
-        click.echo(f"The access of {name} ends on {shown_end_date(made['until'])}.")
+    if "groups" in invitation:
+        click.echo(f"{name} is added to {', '.join(invitation['groups'])}.")
+    if "common_rights" in invitation:
+        click.echo(invitation["common_rights"])
+    if "until" in invitation:
+        click.echo(f"The access of {name} ends on {shown_end_date(invitation['until'])}.")
     click.echo(f"Send this link to {name} by a channel that you both trust:\n  {link}")
-    click.echo(f"It is shown only now, and works once, until {local_time(made['expires_ns'], zone=True)}.")
+    click.echo(
+        f"It is shown only now, and works once, until {local_time(invitation['expires_ns'], zone=True)}."
+    )
 
 
 def _withdraw(settings: GlobalOptions, name: str, as_json: bool) -> None:

@@ -129,16 +129,18 @@ def decide(
     if (limit := subject.acl.limit) is not None and _has_deny(limit, action, path, is_prefix):
         binding.insert(0, limit)
 
-    def grants(acl: Acl, one: str, is_start: bool) -> bool:
+    def grants(acl: Acl, checked: str, is_start: bool) -> bool:
         if is_start:
-            return acl.allows_all(action, one)
+            return acl.allows_all(action, checked)
         if is_free or is_prefix:
-            return acl.allows_freely(action, one)
-        return acl.allows(action, one, data, sudo=sudo, wrap_ttl_s=wrap_ttl_s)
+            return acl.allows_freely(action, checked)
+        return acl.allows(action, checked, data, sudo=sudo, wrap_ttl_s=wrap_ttl_s)
 
-    def admits(acl: Acl, one: str, is_start: bool) -> bool:
-        needs_rule = (acl is subject.acl and not subject.is_local) or acl.has_deny(one, is_prefix=is_start)
-        return not needs_rule or grants(acl, one, is_start)
+    def admits(acl: Acl, checked: str, is_start: bool) -> bool:
+        needs_rule = (acl is subject.acl and not subject.is_local) or acl.has_deny(
+            checked, is_prefix=is_start
+        )
+        return not needs_rule or grants(acl, checked, is_start)
 
     for acl in binding:
         if not grants(acl, path, is_prefix):

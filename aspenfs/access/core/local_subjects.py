@@ -104,11 +104,13 @@ class LocalSubjects:
         linked = entity if is_linked else ""
         ids = [linked, *(index.named(GROUP, group) for group in index.group_names(linked, local_groups))]
         holders = [holder for id_ in ids if (holder := self._rows["holder"].get(id_))]
+        all_policies = {policy for policies, _ in holders for policy in policies}
+        all_values = frozenset((template, text) for _, values in holders for template, text in values)
         return Person(
             id=entity,
             name=name,
-            policies=tuple(sorted({policy for policies, _ in holders for policy in policies})),
-            values=frozenset((template, text) for _, values in holders for template, text in values),
+            policies=tuple(sorted(all_policies)),
+            values=all_values,
             is_linked=is_linked,
             is_named=is_linked and name != generated_name(ENTITY, entity),
             is_disabled=index.is_disabled(entity) or index.ends_by(entity, self._clock.time_ns()),

@@ -55,7 +55,8 @@ class Person:
 
         An AppRole's own name, which has a ':', does not count: the roles of all mounts share it.
         """
-        return self.name if self.is_named or (self.is_linked and (not own or ":" in own)) else own
+        lacks_own_name = not own or ":" in own
+        return self.name if self.is_named or (self.is_linked and lacks_own_name) else own
 
 
 NOBODY: Final = Person()

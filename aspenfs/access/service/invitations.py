@@ -103,7 +103,7 @@ async def invite(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
     groups = newcomer.groups_to_join(fields.texts(params, "groups"))
     ttl_s = _ttl_s(params)
     login = PasswordLogin("userpass", name)
-    until = fields.show_time(end_dates.requested_s(params, core.clock.time_ns()) * 10**9)
+    until = fields.show_time(end_dates.requested_s(params, core.clock.time_ns()) * 10**9)  # "" for none
     await _permit(core, by, login)
     await core.store.require_level(END_DATES if until else INVITATIONS)
     if await _find(core, login):
@@ -122,7 +122,7 @@ async def invite(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
     notes += await _add(core, by, name, groups, until)
     notes += await _note_other_groups(core, name, groups)
     _, users = await _existing(core, login)
-    await users.revoke_password(name)
+    await users.revoke_password(name)  # the random one from `_add`
     if links_account:
         await core.request(by, _UPDATE, "identity/entity/edit", {"name": name, "aliases": [f"{UNIX}:{name}"]})
         notes.append(f"the Unix account {name} is linked")
@@ -172,9 +172,8 @@ async def withdraw(core: AccessCore, by: CallerCredentials, params: JSON) -> JSO
     pending = await invitations.pending(entity) if entity else None
     if entity is None or pending is None or pending.accessor != mount.accessor:
         return {"name": login.user, "withdrawn": False}
-    with recorded(
-        acting_subject(core, by, who), "cluster", Act(ADMIN, "identity.withdraw", {"name": str(login)})
-    ):
+    act = Act(ADMIN, "identity.withdraw", {"name": str(login)})
+    with recorded(acting_subject(core, by, who), "cluster", act):
         await invitations.withdraw(entity)
     return {"name": login.user, "withdrawn": True}
 
@@ -278,6 +277,7 @@ async def _note_other_groups(core: AccessCore, name: str, groups: list[str]) -> 
 async def _issue(
     core: AccessCore, by: CallerCredentials, login: PasswordLogin, ttl_s: int, *, ends_password: bool = False
 ) -> JSON:
+    """Stores a new invitation for an existing user, and returns its link."""
     # The time is taken before the check, so that the caller's revocation meanwhile covers the link.
     now_ns = core.clock.time_ns()
     who = await _permit(core, by, login)

@@ -109,7 +109,7 @@ async def by_page(
 
 
 def may_revoke(who: Authorizer) -> bool:
-    """It needs `sudo`, since passwords, second factors and the logins of machines end too."""
+    """Whether a caller may revoke a holder. That needs `sudo`, since passwords and machines' logins end."""
     return who.may_sudo(_UPDATE, _REVOKE_PATH)
 
 
@@ -121,7 +121,10 @@ def may_disable(who: Authorizer, entity: str) -> bool:
 
 
 async def _resolved(core: AccessCore, params: JSON) -> Resolved:
-    if (resolved := await resolve(core, name := fields.text(params, "name"))) is None:
+    """Returns the one holder that the parameter `name` denotes. Raises NotFound for none or many."""
+    name = fields.text(params, "name")
+    resolved = await resolve(core, name)
+    if resolved is None:
         raise unknown_name(core, name)
     if resolved.holder.many:
         raise errors.NotFound(f"{name} stands for {resolved.holder.many}: name one of them")
@@ -129,6 +132,7 @@ async def _resolved(core: AccessCore, params: JSON) -> Resolved:
 
 
 async def _describe(core: AccessCore, by: CallerCredentials, params: JSON, item: _Item) -> JSON:
+    """Answers `identity.resolve`."""
     path = "identity/lookup/entity"
     who = await core.permit(by, _UPDATE, path, lambda caller: caller.may(_UPDATE, path))
     holder, notes, is_exact = await _resolved(core, params)
@@ -148,6 +152,14 @@ async def _describe(core: AccessCore, by: CallerCredentials, params: JSON, item:
     person = None
     if entity and is_exact:
         person = await core.opened().linked_accounts.for_sharing(entity, fields.text(params, "name"))
+    if entity:
+        alias = ""
+    elif holder.account.isdecimal():
+        alias = f"{UNIX}:{holder.uid}"
+    else:
+        alias = "".join(aliases)  # a holder without an entity has one login at most
+    has_own_name = holder.account or holder.name in holder.names
+    own_tokens = [token.label for token in tokens if token.relation == "own"]
     return {
         "name": holder.name,
         "id": entity,
@@ -155,9 +167,9 @@ async def _describe(core: AccessCore, by: CallerCredentials, params: JSON, item:
         "is_deleted": holder.is_deleted,
         "uid": holder.uid,
         "account": holder.account if holder.uid is not None else "",
-        "alias": "" if entity else f"{UNIX}:{holder.uid}" if holder.account.isdecimal() else "".join(aliases),
-        "namesake": holder.name if holder.account or holder.name in holder.names else "",
-        "tokens": [token.label for token in tokens if token.relation == "own"],
+        "alias": alias,
+        "namesake": holder.name if has_own_name else "",
+        "tokens": own_tokens,
         "notes": notes,
     }
 
@@ -209,7 +221,7 @@ async def _revoke(
     is_for_page: bool = False,
 ) -> JSON:
     who = await _permit(core, by)
-    if unknown := params.keys() - {"name"}:  # it may ask to end less
+    if unknown := params.keys() - {"name"}:  # ignoring it could end more than a newer client has asked for
         raise errors.InvalidArgument(f"no field is called {min(unknown)!r:.40}; there is only name").because(
             Reason.UNKNOWN_FIELD
         )
@@ -217,7 +229,8 @@ async def _revoke(
     if holder.uid in (0, core.owner) or holder.names & _UNNAMED:
         raise errors.InvalidArgument("root's tokens and those without a name are revoked by their accessors")
     act = Act(ADMIN, "identity.preview" if is_preview else "identity.revoke", {"name": holder.name})
-    act = act._replace(params={**act.params, "spare_machines": True}) if spares else act
+    if spares:
+        act = act._replace(params={**act.params, "spare_machines": True})
     with recorded(acting_subject(core, by, who), "cluster", act):
         _check_may_disable(who, holder)
         if not is_preview and not holder.marks.isdisjoint([*who.identity.marks, *who.identity.makers]):
@@ -266,14 +279,16 @@ class _Revocation:
         self._holder = holder
         self._opened = core.opened()
         self._spares = spares
-        self._ending = ("own", "void") if spares else ("own", "void", "made")
+        self._ending = ("own", "void") if spares else ("own", "void", "made")  # see `Held.relation`
         self._is_for_page = is_for_page
-        self.left: list[str] = []
+        self.left: list[str] = []  # sentences on what it cannot end
         self._failed: dict[str, str] = {}  # the errors, by credential
         self._ended = 0
 
     async def run(self, *, is_preview: bool) -> dict[str, Any]:
-        if not (self._holder.ids or self._holder.names):
+        """Ends the holder's credentials, or only lists them. Returns `spared`, `left` and `failed`."""
+        is_named = bool(self._holder.ids or self._holder.names)  # and not only an accessor or a bare uid
+        if not is_named:
             await self._name_the_rest_of_a_token()  # while its row exists
         held = await inventory.held_by(self._core, self._holder) if is_preview else await self._end_all()
         for kind in self._core.revoked_kinds:  # last, since a credential could add one until it has ended
@@ -282,6 +297,18 @@ class _Revocation:
                 held += remains
             else:
                 await self._end(remains)
+        await self._report_remaining(held, is_preview=is_preview)
+        spared = [credential.label for credential in held if self._spares and credential.relation == "made"]
+        if is_named:
+            await self._name_the_rest()
+            await self._name_unlinked_providers()
+        elif not (self._holder.is_known or self._ended or self._failed or spared):
+            raise unknown_name(self._core, self._holder.name)
+        failed = [f"{credential}: {error}" for credential, error in self._failed.items()]
+        return {"spared": spared, "left": self.left, "failed": failed}
+
+    async def _report_remaining(self, held: list[inventory.Held], *, is_preview: bool) -> None:
+        """Notes the credentials that cannot be ended, and in a preview reports those that would end."""
         for credential in held:
             if self._is_for_page and credential.kind == inventory.SEPARATE_IDENTITY:
                 continue  # see `by_page`
@@ -289,14 +316,6 @@ class _Revocation:
                 self.left.append(credential.label)
             elif is_preview and credential.relation in self._ending:
                 await self._report(credential.label)
-        spared = [credential.label for credential in held if self._spares and credential.relation == "made"]
-        if self._holder.ids or self._holder.names:
-            await self._name_the_rest()
-            await self._name_unlinked_providers()
-        elif not (self._holder.is_known or self._ended or self._failed or spared):
-            raise unknown_name(self._core, self._holder.name)
-        failed = [f"{credential}: {error}" for credential, error in self._failed.items()]
-        return {"spared": spared, "left": self.left, "failed": failed}
 
     async def _end_all(self) -> list[inventory.Held]:
         """Ends credentials until a pass finds no more. Returns what that pass has found."""
@@ -308,7 +327,8 @@ class _Revocation:
             for mark in sorted(named or marks):  # a name covers its tokens
                 await self._opened.tokens.rows.void_unstored(OWN + mark if self._spares else mark)
             for kind in inventory.kinds(self._core):
-                held += (of_kind := await kind(self._core, self._holder))
+                of_kind = await kind(self._core, self._holder)
+                held += of_kind
                 await self._end([credential for credential in of_kind if credential.relation in self._ending])
             if self._ended == before:
                 return inventory.distinct(held)
@@ -326,16 +346,13 @@ class _Revocation:
             else:
                 if credential.relation != "void":
                     has_button = self._is_for_page and credential.kind == "password"
-                    await self._report(
-                        f"{credential.label}: {credential.advice}"
-                        if credential.advice and not has_button
-                        else credential.label
-                    )
+                    advice = f": {credential.advice}" if credential.advice and not has_button else ""
+                    await self._report(credential.label + advice)
 
     async def _name_the_rest_of_a_token(self) -> None:
-        """Lists what does not record the accessor by which the holder is given.
+        """Notes what outlasts a token that is revoked by its accessor, since it does not record that.
 
-        Raises InvalidArgument if the descendants of its logins do not either.
+        Raises InvalidArgument if even the token's descendants do not record it (`CallerIdentity.is_traced`).
         """
         tokens = self._opened.tokens
         for accessor in self._holder.accessors:
@@ -358,7 +375,7 @@ class _Revocation:
             ]
 
     async def _name_unlinked_providers(self) -> None:
-        """Lists each provider at which a person may have an identity that no address gives away."""
+        """Notes each OIDC provider that a person is not linked to. They may have another identity there."""
         logins = self._holder.logins
         if not any(login.mount.type == "userpass" for login in logins):
             return
@@ -376,10 +393,11 @@ class _Revocation:
         holder = self._holder
         store = self._core.store
         has_ssh = any(mount.type == "ssh" for mount in (await self._opened.mounts.table()).values())
-        unstored = (
-            ["all batch tokens that it holds"] if self._opened.tokens.rows.may_have_batch_tokens else []
-        )
-        unstored += ["all SSH certificates, for git"] if has_ssh and holder.ids else []
+        unstored = []
+        if self._opened.tokens.rows.may_have_batch_tokens:
+            unstored.append("all batch tokens that it holds")
+        if has_ssh and holder.ids:
+            unstored.append("all SSH certificates, for git")
         unstored += [
             f"all client certificates of {login}, for logins"
             for login in holder.logins

@@ -38,14 +38,11 @@ async def sign_out(core: AccessCore, holder: Holder, *, only: str | None, own: s
         for login in logins:
             await rows.revoke_successors(accessor=login.accessor)
     gone = {entry.accessor or entry.serial for entry in (*logins, *dependents)}
+    remaining = (entry for entry in held if (entry.accessor or entry.serial) not in gone)
     return {
         "ended": ended,
         "ended_with": [dependent.label for dependent in dependents],
-        "stays": [
-            entry.label
-            for entry in held
-            if (entry.accessor or entry.serial) not in gone and _is_theirs(entry)
-        ],
+        "stays": [entry.label for entry in remaining if _is_theirs(entry)],
     }
 
 

@@ -145,7 +145,8 @@ class SecretComparison:
             return f"the value of {secret} that they knew is gone"
         last = records[-1]["time"]
         later = self._evidence.search(name=f"secrets/{secret}", since=last)
-        if written := [record["time"] for record in later if _is_write(record) and record["time"] > last]:
+        written = [record["time"] for record in later if _is_write(record) and record["time"] > last]
+        if written:
             return f"written at {written[-1][:19]}Z, but KV version 1 keeps no former value to compare"
         self._learn(secret, present)
         return ""
@@ -179,9 +180,8 @@ class SecretComparison:
         # mv(1) copies the secrets of a folder under their names, and also a secret that leaves its engine.
         namesakes = [write for write in writes if basename(write["path"]) == basename(deletion["path"])]
         copies = writes[-1:] if deletion["command"] == "mv" else []
-        return {
-            target for write in renames or namesakes or copies if (target := self._secret_at(write["path"]))
-        }
+        moves = renames or namesakes or copies  # the surest kind that there is
+        return {target for write in moves if (target := self._secret_at(write["path"]))}
 
     def _all_secrets(self) -> Iterator[_Secret]:
         mounts = self._evidence.mounts.items()

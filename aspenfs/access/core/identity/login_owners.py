@@ -55,13 +55,14 @@ class LoginOwners:
 
     async def _roles(self, name: str) -> list[tuple[EngineMount, Login]]:
         """Returns the AppRoles of all mounts whose tokens have this name."""
-        return [
-            (mount, login)
-            for mount in list((await self._mounts.table()).values())
-            if mount.type == "approle"
-            and isinstance(roles := self._mounts.engine(mount), AppRoles)
-            and (login := await roles.login_named(name))
-        ]
+        logins = []
+        for mount in list((await self._mounts.table()).values()):
+            if mount.type != "approle":
+                continue
+            roles = self._mounts.engine(mount)
+            if isinstance(roles, AppRoles) and (login := await roles.login_named(name)):
+                logins.append((mount, login))
+        return logins
 
     async def add_role_entity(self, name: str) -> None:
         """Creates the entity approle:ROLE if that role has none yet. Raises UpgradeNeeded."""
@@ -145,10 +146,13 @@ class LoginOwners:
 
 
 async def _leave(
-    id_: str, accessor: str, kept: Collection[str], until_ns: int | None, draft: IdentityEdit
+    id_: str, accessor: str, kept_ids: Collection[str], until_ns: int | None, draft: IdentityEdit
 ) -> None:
-    """Takes an entity out of a provider's groups but `kept`, unless it has logged in after `until_ns`."""
+    """Takes an entity out of a provider's groups but `kept_ids`, unless it has logged in after `until_ns`."""
     entity = await draft.get(ENTITY, id_)
-    if entity and (alias := entity.alias_in(accessor)) and (until_ns is None or alias.updated_ns <= until_ns):
-        staying = {*kept, *await draft.groups_apart_from(entity, accessor)}
+    alias = entity.alias_in(accessor) if entity else None
+    if entity is None or alias is None:
+        return
+    if until_ns is None or alias.updated_ns <= until_ns:
+        staying = {*kept_ids, *await draft.groups_apart_from(entity, accessor)}
         draft.put(replace(entity, groups=tuple(group for group in entity.groups if group in staying)))

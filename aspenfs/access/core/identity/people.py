@@ -56,6 +56,7 @@ class People:
         self._index = rows.index
         self._users = users
         self._accounts = accounts
+        # The results of `_cached` and `called`: the index's revision, the end of validity, and the person.
         self._known: Lru[Hashable, tuple[int, int, Person]] = Lru(PEOPLE_KEPT)
 
     @property
@@ -63,8 +64,9 @@ class People:
         return self._rows
 
     async def of_token(self, token: Token) -> Person:
-        """Returns a token's holder. It counts as disabled if its entity or its creator's is disabled or
-        deleted.
+        """Returns a token's holder.
+
+        It counts as disabled if its entity or its creator's is disabled or deleted.
         """
         person = NOBODY
         if token.identity or token.entity not in ("", "root"):
@@ -86,9 +88,9 @@ class People:
         assert known.uid is not None
         assert known.gid is not None
         person = self.called(await self.of_user(known.uid, known.gid), known.entity)
-        return (
-            known if person is NOBODY else replace(known, entity=person.name_for(known.entity), person=person)
-        )
+        if person is NOBODY:
+            return known
+        return replace(known, entity=person.name_for(known.entity), person=person)
 
     async def of_key(self, fingerprint: str) -> Person:
         """Returns the entity that has this SSH key, or NOBODY."""
@@ -125,8 +127,15 @@ class People:
         return account is not None and self._index.of_account(account.uid, account.name) == entity.id
 
     async def _cached(self, key: tuple[str, str, int | None], named_ns: int = 0) -> Person:
+        """Returns the person for one of three forms of key.
+
+        (ID, "", None)      an entity
+        ("", NAME, None)    a token that has only a name, which it got at `named_ns`
+        ("", UID, gid)      a local user
+        """
         id_, name, gid = key
-        if not (revision := self._index.revision) and not id_:
+        revision = self._index.revision  # 0 while no identity exists
+        if not revision and not id_:
             return NOBODY
         now_ns = self._rows.clock.monotonic_ns()
         known = self._known.get((key, named_ns))
@@ -141,8 +150,10 @@ class People:
                 person = replace(person, limit=await self._cached((person.id, "", None)))
         if self._index.ends_by(person.id, self._rows.clock.time_ns()):  # and no member has disabled it yet
             person = replace(person, is_disabled=True)
-        ends_ns = (now_ns // CACHE_NS + 1) * CACHE_NS  # with all that follows from it: `AccessCore.period`
-        return self._known.keep((key, named_ns), (revision, ends_ns, person))[2]
+        # It expires together with the caches that are built on it, at the end of an `AccessCore.period`.
+        ends_ns = (now_ns // CACHE_NS + 1) * CACHE_NS
+        self._known.keep((key, named_ns), (revision, ends_ns, person))
+        return person
 
     async def _entity(self, id_: str) -> IdentitySubject | None:
         """Returns the entity with this id, or the one into which it was merged."""
@@ -156,17 +167,23 @@ class People:
         rule = await self._users.named(name)
         user = str(rule.uid) if rule is not None else name.lower()
         account = self._accounts(user)
-        uid, account_name = (account.uid, account.name) if account else (rule.uid if rule else None, user)
+        uid = rule.uid if rule else None
+        account_name = user
+        if account:
+            uid = account.uid
+            account_name = account.name
         names = self._rows.former_names
-        if any(
-            names.owner(ALIAS + spelling, named_ns) for spelling in {name.lower(), account_name, str(uid)}
-        ):
-            return _DELETED
-        former = names.owner(account_name, named_ns)
+        spellings = {name.lower(), account_name, str(uid)}
+        if any(names.owner(ALIAS + spelling, named_ns) for spelling in spellings):
+            return _DELETED  # an entity with that alias was deleted since the token got its name
+        former = names.owner(account_name, named_ns)  # who has given the name up since then
         entity = await self._rows.by_alias(ENTITY, TOKEN, name)
         alias = entity.alias_in(TOKEN) if entity else None
-        if entity and alias and (not former or former.id == entity.id or alias.created_ns < former.until_ns):
-            return await self._linked(entity)
+        if entity and alias:
+            # An alias that another entity has got after that must not take over the former owner's tokens.
+            is_meant = not former or former.id == entity.id or alias.created_ns < former.until_ns
+            if is_meant:
+                return await self._linked(entity)
         if former:
             entity = await self._entity(former.id)
             return replace(_namesake(entity), is_named=account_name == name.lower()) if entity else _DELETED
@@ -214,6 +231,7 @@ class People:
         if not 0 < len(login.alias) <= ALIAS_CHARS_MAX:
             raise LoginRefusal("the name of the alias is empty or too long")
         attempts = 0
+        # Unchanged groups are stored again after a hundredth of their lifetime, or after `CONFIRM_NS`.
         confirm_ns = min(login.groups_ttl_s * 10**9 // 100 or CONFIRM_NS, CONFIRM_NS)
 
         async def edit(draft: IdentityEdit) -> str:
@@ -240,7 +258,8 @@ class People:
             return entity.id
 
         with suppress(errors.TooLarge, errors.TxnTooLarge):
-            return await self._cached((await self._rows.change(edit, is_login=True), "", None))
+            id_ = await self._rows.change(edit, is_login=True)
+            return await self._cached((id_, "", None))
         raise LoginRefusal("the login has too many groups or too much metadata")
 
     async def _entity_for(
@@ -251,9 +270,9 @@ class People:
         That of an AppRole has the role's `Login.entity` as its name if that is free, and as its id if no
         entity has ever had that. It stays the same when the role gets a new role ID.
         """
-        known = await self._rows.by_alias(ENTITY, accessor, login.alias) or await self._of_role(
-            accessor, login
-        )
+        known = await self._rows.by_alias(ENTITY, accessor, login.alias)
+        if known is None:
+            known = await self._of_role(accessor, login)
         if known is not None and (entity := await draft.get(ENTITY, known.id)):
             return entity
         if not login.entity:
@@ -266,7 +285,7 @@ class People:
             return new
         if holder:  # a deleted role's, below the feature level at which it would have been renamed
             return holder
-        if names.owner(name, 0) or names.owner(ALIAS + name, 0):
+        if names.owner(name, 0) or names.owner(ALIAS + name, 0):  # it had another owner, so it is no new id
             draft.exclude_logins()  # or the roles of two mounts could both take the name
             return new if self._index.named(ENTITY, name) else replace(new, name=name)
         return new if await self._entity(name) else replace(new, id=name, name=name)

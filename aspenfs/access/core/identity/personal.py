@@ -49,27 +49,27 @@ class PersonalData:
         `makers` are the caller's `CallerIdentity.makers`.
         """
 
-        def add(one: IdentitySubject) -> IdentitySubject:
+        def add(subject: IdentitySubject) -> IdentitySubject:
             if owner := self._rows.index.key_owner(key.fingerprint):
                 if owner != entity:
                     raise errors.AlreadyExists("this key is in somebody else's account already")
                 raise errors.AlreadyExists("this key is in your account already").because(
                     Reason.SSH_KEY_EXISTS
                 )
-            if len(one.ssh_keys) >= KEYS_MAX:
+            if len(subject.ssh_keys) >= KEYS_MAX:
                 raise errors.InvalidArgument(f"an account can have {KEYS_MAX} keys: remove one first")
-            return replace(one, ssh_keys=(*one.ssh_keys, key))
+            return replace(subject, ssh_keys=(*subject.ssh_keys, key))
 
         await self._change(entity, add, {_maker_row(key.fingerprint): "\n".join(makers).encode() or None})
 
     async def remove_key(self, entity: str, fingerprint: str) -> None:
         """Removes a key. Raises NotFound if the entity does not have it."""
 
-        def remove(one: IdentitySubject) -> IdentitySubject:
-            other_keys = tuple(key for key in one.ssh_keys if key.fingerprint != fingerprint)
-            if other_keys == one.ssh_keys:
+        def remove(subject: IdentitySubject) -> IdentitySubject:
+            other_keys = tuple(key for key in subject.ssh_keys if key.fingerprint != fingerprint)
+            if other_keys == subject.ssh_keys:
                 raise errors.NotFound(f"this account has no key with the fingerprint {fingerprint[:60]!r}")
-            return replace(one, ssh_keys=other_keys)
+            return replace(subject, ssh_keys=other_keys)
 
         await self._change(entity, remove, {_maker_row(fingerprint): None})
 

@@ -27,15 +27,15 @@ def withheld_values(one: IdentitySubject, names: FormerNames) -> dict[str, str]:
     else:
         templates = [(_NAME, one.name, one.listed_name)]
         templates += [
-            (f"identity.entity.aliases.{a.accessor}.name", a.name, a.reusable_name) for a in one.aliases
+            (f"identity.entity.aliases.{alias.accessor}.name", alias.name, alias.reusable_name)
+            for alias in one.aliases
         ]
-    return {
-        WITHHELD + template: name
-        for template, name, listed in templates
-        if listed
-        and one.metadata.get(_INHERITS + name.lower()) != "true"
-        and names.had_other_owner(listed, one.id)
-    }
+    withheld = {}
+    for template, name, listed in templates:  # `listed` is the name's spelling among former names
+        is_inherited = one.metadata.get(_INHERITS + name.lower()) == "true"
+        if listed and not is_inherited and names.had_other_owner(listed, one.id):
+            withheld[WITHHELD + template] = name
+    return withheld
 
 
 def inheriting(one: IdentitySubject, names: FormerNames) -> dict[str, str]:

@@ -61,6 +61,8 @@ _NEW_SECRET_ID: Final = Fields("cidr_list metadata num_uses token_bound_cidrs tt
 _SECRET_ID: Final = Fields("secret_id")
 _SECRET_ID_ACCESSOR: Final = Fields("secret_id_accessor")
 _AN_APPROLE: Final = "auth/approle/role/{role_name}"
+# These begin like the paths of secret IDs, but are fields of the role.
+_FIELDS: Final = ("secret-id-num-uses", "secret-id-ttl", "secret-id-bound-cidrs")
 
 
 def _role_field(path: str, names: str = "") -> ApiRoute:
@@ -237,14 +239,17 @@ class AppRoles:
         try:
             await self._storage.commit(changes, expected)
         except errors.Conflict:
-            if (await self._read(role.name))[1] != revision:
+            _, present_revision = await self._read(role.name)
+            if present_revision != revision:
                 raise
+            # The role is unchanged, so it is the row of its role ID that exists.
             raise errors.InvalidArgument("role_id: another role has it already") from None
         return SecretsResponse(warnings=warnings) if warnings else DONE
 
     async def _role(
         self, name: str, role: AppRole | None, revision: int, operation: SecretsOperation, data: JSON
     ) -> SecretsResponse:
+        """Writes, deletes or reads the whole role `name`, which was read as `role` at `revision`."""
         if operation in _WRITES:
             former = role
             if role is None:
@@ -294,7 +299,8 @@ class AppRoles:
         role_id = fields.text(data, "role_id", "").strip()
         if not role_id:
             raise errors.InvalidArgument("missing role_id")
-        role = await self._get(name) if (name := await self.name_of(role_id)) else None
+        name = await self.name_of(role_id)
+        role = await self._get(name) if name else None
         if role is None or role.role_id != role_id:  # release 0.2.0 could leave the row of a former ID
             raise LoginRefusal("unknown role ID")
         if await self.lockouts.is_locked(role_id):  # before a use of the secret ID is spent
@@ -303,7 +309,7 @@ class AppRoles:
             raise errors.InvalidArgument(
                 f'source address "{caller.remote}" unauthorized by CIDR restrictions on the role'
             )
-        role.kind(self._tuned())  # its refusal must not cost a use of the secret ID
+        role.kind(self._tuned())  # called early for its error, which must not cost a use of the secret ID
         secret = SecretId(accessor="")
         maker = ""
         if role.bind_secret_id:
@@ -311,7 +317,7 @@ class AppRoles:
             if not shown:
                 raise errors.InvalidArgument("missing secret_id")
             used = await self._secrets.use(role.name, shown, caller.remote)
-            await self.lockouts.admits(role_id, used is not None)
+            await self.lockouts.admits(role_id, used is not None)  # counts the attempt
             if used is None:
                 raise LoginRefusal("invalid secret ID", role.login)
             secret, maker = used
@@ -322,9 +328,6 @@ class AppRoles:
             maker=maker,
             made_ns=secret.created_ns,
         )
-
-
-_FIELDS: Final = ("secret-id-num-uses", "secret-id-ttl", "secret-id-bound-cidrs")
 
 
 def _existing(name: str, role: AppRole | None) -> AppRole:

@@ -25,6 +25,7 @@ from aspenfs.access.core.system.status import NodeDescription
 
 MemberNames = Mapping[str, Mapping[AccountName, HostAnswer]]  # by host
 Granted = Sequence[tuple[UnixUser, Mapping[str, Sequence[str]]]]  # grants, with their capabilities by path
+_Outcome = tuple[str, tuple[str, ...], str]  # a path, its capabilities, and the rule if they are unexpected
 
 
 class NamedCaller(NamedTuple):
@@ -35,9 +36,10 @@ class NamedCaller(NamedTuple):
 
 
 class GrantJudge:
-    """`wanted` is the rule that a request names, and `rules` are all rules of auth/unix.
+    """Works out the rights of the callers that a grant concerns.
 
-    Its loops let other tasks run at each step, since a holder can have many paths, and a group many members.
+    In its methods, `wanted` is the rule that a request names, and `rules` are all rules of auth/unix. Its
+    loops let other tasks run at each step, since a holder can have many paths, and a group many members.
     """
 
     def __init__(
@@ -51,11 +53,15 @@ class GrantJudge:
     def unknown_hosts(self, hosts: Sequence[str]) -> list[str]:
         """Returns a warning for each host that is no member. It is not refused, since it may join later."""
         members = sorted(name.lower() for name in self._node.hosts())
+
+        def is_member(host: str) -> bool:
+            return host == "*" or any(fnmatchcase(name, host) for name in members)
+
         return [
             f"no member is called {host!r}, so nothing is granted there until one joins: "
             "`aspen status` lists the members"
             for host in hosts
-            if host != "*" and not any(fnmatchcase(name, host) for name in members)
+            if not is_member(host)
         ]
 
     async def namesakes(self, wanted: UnixUser) -> list[str]:
@@ -188,15 +194,15 @@ class GrantJudge:
         """Returns what `effects` does, for a caller whose rights are the same on all hosts."""
         subject = Subject(caller, await self._policies.acl(caller))
         implied = set(undelete_paths(granted).values())
-        capabilities: dict[str, tuple[str, ...]] = {}  # the capabilities by path
+        by_path: dict[str, tuple[str, ...]] = {}  # the capabilities
         outcomes = []
         for path in dict.fromkeys((*granted, *named)):
             if path not in implied:
                 await self._node.sleep(0)
-                capabilities[path] = capabilities_at(subject, path)
-                unexpected = set(granted.get(path, ())) ^ set(capabilities[path])
-                outcomes.append((path, capabilities[path], deciding_rule(subject, path, unexpected)))
-        outcomes += await self._differences(subject, capabilities)
+                by_path[path] = capabilities_at(subject, path)
+                unexpected = set(granted.get(path, ())) ^ set(by_path[path])
+                outcomes.append((path, by_path[path], deciding_rule(subject, path, unexpected)))
+        outcomes += await self._differences(subject, by_path)
         return [
             {"path": path, "capabilities": list(words), "hosts": ["*"], "except": [], "rule": rule}
             for path, words, rule in outcomes
@@ -215,43 +221,50 @@ class GrantJudge:
         Each entry has a `path` with its `capabilities` on `hosts`, but not on those in `except`. `rule` is
         set if the grants alone do not explain them.
 
-        Rights can differ between hosts, so it judges a process of the user on each host. `found` maps each
-        outcome, which is a path, its capabilities and the rule, to the hosts that have it.
+        Rights can differ between hosts, so it judges a process of the user on each host.
         """
         ids = self._ids(wanted)
-        outcomes = dict[tuple[str, tuple[str, ...], str], list[str]]()
-        paths = dict.fromkeys([*(path for _, rights in granted for path in rights), *named])
+        hosts_by_outcome = dict[_Outcome, list[str]]()
         hosts = self.hosts_of(ids, rules)
         for host in hosts:
             caller = await self.process(ids, rules, host, names.get(host))
             subject = Subject(caller, await self._policies.acl(caller))
-            capabilities: dict[str, tuple[str, ...]] = {}
-            for path in paths:
-                await self._node.sleep(0)
-                granted_here = {
-                    word for grant, rights in granted if grant.is_for(host) for word in rights.get(path, ())
-                }
-                if granted_here or path in named:
-                    words = capabilities[path] = capabilities_at(subject, path)
-                    if granted_here or words:
-                        rule = deciding_rule(subject, path, granted_here ^ {*words})
-                        outcomes.setdefault((path, words, rule), []).append(host)
-            for difference in await self._differences(subject, capabilities):
-                outcomes.setdefault(difference, []).append(host)
+            for outcome in await self._outcomes_on(host, subject, granted, named):
+                hosts_by_outcome.setdefault(outcome, []).append(host)
         # A named path at which nothing is left on any host still gets an entry, which shows that.
-        outcomes |= {(path, (), ""): hosts for path in named if all(path != key[0] for key in outcomes)}
-        return [
-            {
-                "path": path,
-                "capabilities": list(words),
-                "hosts": _widest(its_hosts),
-                "except": _widest([host for host in hosts if host not in its_hosts])
-                if "*" in its_hosts
-                else [],
-                "rule": rule,
+        listed_paths = {path for path, _, _ in hosts_by_outcome}
+        hosts_by_outcome |= {(path, (), ""): hosts for path in named if path not in listed_paths}
+        effects: list[JSON] = []
+        for (path, words, rule), its_hosts in hosts_by_outcome.items():
+            excepted = [host for host in hosts if host not in its_hosts] if "*" in its_hosts else []
+            effects.append(
+                {
+                    "path": path,
+                    "capabilities": list(words),
+                    "hosts": _widest(its_hosts),
+                    "except": _widest(excepted),
+                    "rule": rule,
+                }
+            )
+        return effects
+
+    async def _outcomes_on(
+        self, host: str, subject: Subject, granted: Granted, named: Sequence[str]
+    ) -> list[_Outcome]:
+        """Returns the part of `effects` for one host, on which the user is `subject`."""
+        paths = dict.fromkeys([*(path for _, rights in granted for path in rights), *named])
+        by_path: dict[str, tuple[str, ...]] = {}  # the capabilities
+        outcomes = []
+        for path in paths:
+            await self._node.sleep(0)
+            granted_here = {
+                word for grant, rights in granted if grant.is_for(host) for word in rights.get(path, ())
             }
-            for (path, words, rule), its_hosts in outcomes.items()
-        ]
+            if granted_here or path in named:
+                words = by_path[path] = capabilities_at(subject, path)
+                if granted_here or words:
+                    outcomes.append((path, words, deciding_rule(subject, path, granted_here ^ {*words})))
+        return outcomes + await self._differences(subject, by_path)
 
     def _ids(self, wanted: UnixUser) -> tuple[int, int]:
         """Returns the ids of a process for which a rule is meant. A uid without an account is its own gid."""
@@ -281,23 +294,26 @@ class GrantJudge:
         await self._node.sleep(0)
         return await self._people.of_process(identity_by_rules(_of(ids, rules), *ids, None, host, look_up))
 
-    async def _differences(
-        self, subject: Subject, told: dict[str, tuple[str, ...]]
-    ) -> list[tuple[str, tuple[str, ...], str]]:
-        """Returns each path whose capabilities differ from those of the nearest folder in `told`, with them
-        and with its rule. It is added to `told`, since a path below it can differ again.
+    async def _differences(self, subject: Subject, by_path: dict[str, tuple[str, ...]]) -> list[_Outcome]:
+        """Returns the places inside the folders of `by_path` whose capabilities differ from their folder's.
+
+        Each is added to `by_path`, since a path below it can differ again.
         """
         patterns = [path for path, _, _ in (*subject.acl.listed(), *subject.acl.listed_additions())]
         inner: set[str] = set()
-        for folder in (path for path in told if path.endswith("*")):
+        for folder in (path for path in by_path if path.endswith("*")):
             await self._node.sleep(0)
             inner.update(overlaps(folder, patterns))
         differences = []
-        for path in sorted(inner - told.keys(), key=lambda place: (len(place.rstrip("*")), place)):
+        for path in sorted(inner - by_path.keys(), key=lambda place: (len(place.rstrip("*")), place)):
             await self._node.sleep(0)
-            above = [folder for folder in told if folder.endswith("*") and path.startswith(folder[:-1])]
-            if above and (words := capabilities_at(subject, path)) != (usual := told[max(above, key=len)]):
-                told[path] = words
+            above = [folder for folder in by_path if folder.endswith("*") and path.startswith(folder[:-1])]
+            if not above:
+                continue
+            words = capabilities_at(subject, path)
+            usual = by_path[max(above, key=len)]
+            if words != usual:
+                by_path[path] = words
                 differences.append((path, words, deciding_rule(subject, path, {*words} ^ {*usual})))
         return differences
 
@@ -315,6 +331,7 @@ def _places_at(subject: Subject, path: str) -> list[str]:
 
 
 def _is_kept_out(subject: Subject, lines: Sequence[GrantLine]) -> bool:
+    """Whether a `deny` takes away a capability of `lines`, other than `list`, at their paths or inside."""
     for acl in filter(None, (subject.acl, subject.acl.limit)):
         denied = [path for path, words, _ in acl.listed() if "deny" in words]
         for line in lines if denied else ():
@@ -325,7 +342,9 @@ def _is_kept_out(subject: Subject, lines: Sequence[GrantLine]) -> bool:
 
 
 def _of(ids: tuple[int, int], rules: Iterable[UnixUser]) -> list[UnixUser]:
-    return [rule for rule in rules if rule.ids in ((ids[0], None), (None, ids[1]))]
+    """Returns the rules for this uid or this gid."""
+    uid, gid = ids
+    return [rule for rule in rules if rule.ids in ((uid, None), (None, gid))]
 
 
 def unsuspended(caller: CallerIdentity) -> CallerIdentity:
@@ -347,4 +366,8 @@ def deciding_rule(subject: Subject, path: str, words: set[str]) -> str:
 
 def _widest(hosts: Sequence[str]) -> list[str]:
     """Returns names and patterns of hosts, without those that another one matches."""
-    return [host for host in hosts if not any(host != other and fnmatchcase(host, other) for other in hosts)]
+
+    def is_covered(host: str) -> bool:
+        return any(host != other and fnmatchcase(host, other) for other in hosts)
+
+    return [host for host in hosts if not is_covered(host)]

@@ -178,11 +178,10 @@ async def of_mounts(mounts: MountTable) -> list[tuple[EngineMount, Lockouts]]:
 async def list_locked(mounts: MountTable, data: JSON) -> SecretsResponse:
     """Handles sys/locked-users."""
     wanted = fields.text(data, "mount_accessor", "")
-    by_accessor = {
-        mount.accessor: aliases
-        for mount, lockouts in await of_mounts(mounts)
-        if wanted in ("", mount.accessor) and (aliases := await lockouts.locked())
-    }
+    by_accessor = {}
+    for mount, lockouts in await of_mounts(mounts):
+        if wanted in ("", mount.accessor) and (aliases := await lockouts.locked()):
+            by_accessor[mount.accessor] = aliases
     total = sum(map(len, by_accessor.values()))
     shown = [
         {"mount_accessor": accessor, "counts": len(aliases), "alias_identifiers": aliases}

@@ -1,5 +1,4 @@
-"""The frame of all logins: creates a token for the caller that an auth method has verified, and limits
-failed logins.
+"""Creates a token for the caller that an auth method has verified, and limits failed logins.
 
 `method.py` tells how to add a method.
 """
@@ -118,8 +117,9 @@ class Logins:
         if isinstance(method := self._method(mount), PasswordUsers):
             if request.path.startswith("invitation/"):
                 return await self.invitations.answer(entry, mount, method, request)
-            step = self._by_code if request.path == "second-factor/confirm" else self._by_password
-            return await step(entry, mount, method, request)
+            if request.path == "second-factor/confirm":
+                return await self._by_code(entry, mount, method, request)
+            return await self._by_password(entry, mount, method, request)
         login = await method.login(request)
         return await self._issue(entry, mount, login, f"{mount.path}/{request.path}", request.caller.remote)
 
@@ -159,7 +159,9 @@ class Logins:
             entry.add(details=details_of({"act": "second-factor.remove"}))
             return DONE
         response = await self._create_token(entry, auth, login, f"{mount.path}/{request.path}")
-        if not await users.is_current(login):  # whoever has ended the user's logins may have missed this one
+        if not await users.is_current(login):
+            # The password was changed or revoked meanwhile. Whoever did that and ended the user's logins may
+            # have missed this one.
             if response.auth and (stored := await self._tokens.rows.by_accessor(response.auth["accessor"])):
                 await self._tokens.rows.revoke(stored.id)
             raise LoginRefusal("the password has changed", login)
@@ -173,16 +175,15 @@ class Logins:
         login = await users.resume(begun)
         data = None
         auth = await self._admit(entry, mount, login, request.caller.remote)
-        if begun.key:
+        if begun.key:  # the challenge was for enrolling a new factor
             data = {"recovery_codes": await users.factors.enroll(login, begun, code)}
             entry.add(details=details_of({"act": "second-factor.enroll"}))
         else:
             login = await self._use_code(entry, users, login, code)
         if request.path == "second-factor/confirm":
             return SecretsResponse(data=data)
-        return replace(
-            await self._create_token(entry, auth, login, f"{mount.path}/login/{login.alias}"), data=data
-        )
+        response = await self._create_token(entry, auth, login, f"{mount.path}/login/{login.alias}")
+        return replace(response, data=data)
 
     async def _use_code(self, entry: AuditScope, users: PasswordUsers, login: Login, code: str) -> Login:
         login = await users.factors.use(login, code)
@@ -190,14 +191,16 @@ class Logins:
         return login
 
     async def repeat(self, entry: AuditScope, token: Token, id_: str, remote: str) -> str:
-        """Repeats the login by password that has made `token`, and returns the new token. Revoking the first
-        token of such a series revokes the others.
+        """Repeats the login by password that has made `token`, and returns the new token.
+
+        Revoking the first token of such a series revokes the others.
         """
         mounted = await self._mounts.find(token.path)
         if mounted is None or not isinstance(method := self._mounts.engine(mounted[0]), PasswordUsers):
             raise errors.InvalidArgument("the auth method of this token is gone: log in again")
         try:
-            login, first = await method.repeat(token), token.login.get(FIRST_TOKEN, f"{id_}.{token.accessor}")
+            login = await method.repeat(token)
+            first = token.login.get(FIRST_TOKEN, f"{id_}.{token.accessor}")
             if token.accessor:  # a batch token has none, and cannot be revoked
                 login = replace(login, renewal={**login.renewal, FIRST_TOKEN: first})
             response = await self._issue(entry, mounted[0], login, token.path, remote)
@@ -264,13 +267,15 @@ class Logins:
 
     async def passwords_of(self, entity: IdentitySubject) -> dict[str, PasswordUsers]:
         """Returns an entity's users of userpass, as MOUNT:NAME, each with its engine."""
-        return {
-            f"{mount.path.removeprefix('auth/')}:{alias.name.lower()}": users
-            for mount in list((await self._mounts.table()).values())
-            if (alias := entity.alias_in(mount.accessor))
-            and isinstance(users := self._mounts.engine(mount), PasswordUsers)
-            and await users.exists(alias.name)
-        }
+        passwords = {}
+        for mount in list((await self._mounts.table()).values()):
+            alias = entity.alias_in(mount.accessor)
+            if alias is None:
+                continue
+            users = self._mounts.engine(mount)
+            if isinstance(users, PasswordUsers) and await users.exists(alias.name):
+                passwords[f"{mount.path.removeprefix('auth/')}:{alias.name.lower()}"] = users
+        return passwords
 
     def _method(self, mount: EngineMount) -> AuthMethod:
         return cast("AuthMethod", self._mounts.engine(mount))

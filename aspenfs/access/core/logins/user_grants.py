@@ -84,12 +84,9 @@ class UserGrants:
             if data.get("account"):
                 await self._store.require_level(NAMED_GRANTS)
             return await self._users.handle(request)
-        if (
-            "allow" in data
-            and data.get("account")
-            and not await IdentityIndex(self._store).reaches(NAMED_GRANTS)
-        ):
-            data = {**data, "account": ""}
+        wants_named_grant = "allow" in data and data.get("account")
+        if wants_named_grant and not await IdentityIndex(self._store).reaches(NAMED_GRANTS):
+            data = {**data, "account": ""}  # below that feature level, a grant is bound to the number alone
         subject = Subject(request.caller, await self._policies.acl(request.caller))
         retry = Retry()
         for path in fields.texts(data, "secrets"):
@@ -102,13 +99,20 @@ class UserGrants:
             with suppress(errors.Conflict):
                 warnings = await self._commit(subject, draft, revision, expected)
                 break
+        return await self._answer(subject, draft, data, warnings)
+
+    async def _answer(
+        self, subject: Subject, draft: "GrantDraft", data: JSON, warnings: list[str]
+    ) -> SecretsResponse:
+        """Describes a committed draft: its rules, what the user may do now, and what may surprise."""
         shown = _shown_rules(subject, draft)
         member_names, mismatches = await self._judge.compare_names(draft.grants())
         disallowed = draft.paths if draft.verb == "disallow" else ()
         effects = await self._judge.effects(
             draft.wanted, draft.after(), draft.granted(), disallowed, member_names
         )
-        warnings += self._judge.unknown_hosts(draft.wanted.hosts) if "allow" in data else []
+        if "allow" in data:
+            warnings += self._judge.unknown_hosts(draft.wanted.hosts)
         warnings += await self._judge.namesakes(draft.wanted)
         kept_out = []
         if draft.verb == "allow":
@@ -117,10 +121,10 @@ class UserGrants:
             warnings += kept_out_warnings(kept_out)
         answer: dict[str, object] = {"rules": shown, "effects": effects, "kept_out": kept_out}
         ends_reading = disallowed and not fields.boolean(data, "write")
-        if ends_reading and (
-            person := await self._judge.left_to_person(self._mounts, draft.wanted, disallowed)
-        ):
-            answer["namesake_person"] = person
+        if ends_reading:
+            person = await self._judge.left_to_person(self._mounts, draft.wanted, disallowed)
+            if person:
+                answer["namesake_person"] = person
         return SecretsResponse(data=answer, warnings=[*warnings, *mismatches])
 
     async def _form(self, subject: Subject, path: str, data: JSON) -> GrantForm:
@@ -171,7 +175,7 @@ class UserGrants:
     async def _commit(
         self, subject: Subject, draft: "GrantDraft", revision: int, expected: dict[str, int]
     ) -> list[str]:
-        """Returns the warnings. Raises InvalidArgument if `allow` would take a right away."""
+        """Stores a draft, and returns warnings. Raises InvalidArgument if `allow` would take a right away."""
         warnings: list[str] = []
         rows = await self._rows(subject, draft, revision, expected)
         if rows and draft.form.has_ranked_lines:
@@ -188,18 +192,20 @@ class UserGrants:
         rows: dict[str, bytes | None] = {}
         for name, rule in draft.changed.items():
             text = draft.texts[name]
-            former = draft.former.get(name)
             action = SecretsOperation.UPDATE if text else SecretsOperation.DELETE
             decide(subject, action, f"sys/policies/acl/{name}", data={"policy": text}).require()
             rows |= self._policies.rows(name, text) if text else {ROWS + name: None}
-            action = SecretsOperation("delete" if rule is None else "update" if former else "create")
-            decide(
-                subject, action, f"auth/unix/users/{name}", data=rule_fields(rule) if rule else {}
-            ).require()
+            if rule is None:
+                action = SecretsOperation.DELETE
+            else:
+                action = SecretsOperation.UPDATE if name in draft.former else SecretsOperation.CREATE
+            sent = rule_fields(rule) if rule else {}
+            decide(subject, action, f"auth/unix/users/{name}", data=sent).require()
         if not rows:
             return {}
         users = await self._users.rows(draft.changed, revision)
-        return {self._user_rows: users, self._policy_rows: (rows, dict.fromkeys(rows, 0) | expected)}
+        revisions = dict.fromkeys(rows, 0) | expected  # a policy that was not read must be absent
+        return {self._user_rows: users, self._policy_rows: (rows, revisions)}
 
     # --- for identity/grants, where `account` is a rule that stands for a person's linked account ---
 
@@ -225,6 +231,7 @@ class UserGrants:
         return {"rules": _shown_rules(subject, draft), "effects": effects}
 
     async def _unchanged(self, subject: Subject, account: UnixUser) -> tuple["GrantDraft", dict[str, int]]:
+        """Returns a draft that has read an account's grants and changes nothing, like `_planned`."""
         data: JSON = {"disallow": [], "uid": account.uid, "account": account.account}
         return await self._planned(subject, f"users/{account.name}", data, ADDITIVE)
 
@@ -280,10 +287,10 @@ class GrantDraft:
         self.paths = fields.texts(data, verb)
         self.form = form
         self.lines = form.lines(self.paths, writes=fields.boolean(data, "write"))
-        self.former = {user.name: user for user in users}
-        self.changed: dict[str, UnixUser | None] = {}
-        self.texts: dict[str, str] = {}
-        self._denials = ""
+        self.former = {user.name: user for user in users}  # all rules of auth/unix, before the request
+        self.changed: dict[str, UnixUser | None] = {}  # by name; None deletes the rule
+        self.texts: dict[str, str] = {}  # the policy of each grant, by its name
+        self._denials = ""  # the lines with which the policy of a new grant begins
         for rule in self.former.values():
             if rule.holder == name and rule.ids != wanted.ids:
                 raise errors.InvalidArgument(
@@ -298,14 +305,11 @@ class GrantDraft:
         return {name: self.texts[name] for name in self.changed}
 
     def _rules(self) -> list[UnixUser]:
-        """Returns the rules for the number, without those that are bound to another name than the given."""
-        ids = self.wanted.ids
-        account = self.wanted.account
-        return [
-            rule
-            for rule in self.after()
-            if rule.ids == ids and (not account or rule.account in ("", account))
-        ]
+        """Returns the rules for the request's uid or gid, without those that are bound to another account."""
+        same_ids = [rule for rule in self.after() if rule.ids == self.wanted.ids]
+        if not self.wanted.account:
+            return same_ids
+        return [rule for rule in same_ids if rule.account in ("", self.wanted.account)]
 
     def granted(self) -> list[tuple[UnixUser, Mapping[str, Sequence[str]]]]:
         """Returns each grant with its capabilities by path. Those for `undelete` go without saying."""
@@ -364,13 +368,15 @@ class GrantDraft:
         """
         own_rules = [rule for rule in self._rules() if rule.holder == self.wanted.name]
         named = sorted({"*"}.union(*(rule.hosts for rule in own_rules)))
-        if not (common := [host for host in named if all(_covers(rule, host) for rule in own_rules)]):
+        common = [host for host in named if all(_covers(rule, host) for rule in own_rules)]
+        if not common:
             raise errors.InvalidArgument(
                 "the earlier grants have no host in common: name some with --host, or all with --host '*'"
             )
         return common
 
     def _allow(self, lines: Sequence[GrantLine], hosts: Sequence[str], account: str) -> None:
+        """Adds lines to the grant for exactly these hosts and this account, which may be a new one."""
         same = (grant for grant in self.grants() if ({*grant.hosts}, grant.account) == ({*hosts}, account))
         self._add(next(same, None) or replace(self._new(hosts), account=account), lines)
 
@@ -486,6 +492,11 @@ def _is_grant(rule: UnixUser) -> bool:
 
 
 def rule_fields(rule: UnixUser) -> JSON:
-    number: dict[str, object] = {"gid": rule.gid} if rule.uid is None else {"uid": rule.uid}
-    number |= {"account": rule.account} if rule.account else {}
-    return {**number, "policies": rule.policies, **({} if "*" in rule.hosts else {"hosts": rule.hosts})}
+    """Returns the fields of the request to auth/unix/users/NAME that would write this rule."""
+    data: dict[str, object] = {"gid": rule.gid} if rule.uid is None else {"uid": rule.uid}
+    if rule.account:
+        data["account"] = rule.account
+    data["policies"] = rule.policies
+    if "*" not in rule.hosts:
+        data["hosts"] = rule.hosts
+    return data

@@ -123,7 +123,7 @@ class PasswordUsers:
         self._storage = context.storage
         self.lockouts = Lockouts("userpass", context.storage, context.clock, context.entropy, context.tuned)
         self.factors = SecondFactors(context, self.lockouts)
-        self._kept: Lru[str, tuple[bytes, str]] = Lru(TOKENS_KEPT)
+        self._kept: Lru[str, tuple[bytes, str]] = Lru(TOKENS_KEPT)  # by user: the `_proof` and the token
         self._kept_key = context.entropy.random_bytes(32)
 
     async def login(self, request: SecretsRequest) -> Login:
@@ -136,7 +136,8 @@ class PasswordUsers:
         is_right = await self._context.login_work(partial(is_password, password, hashed))
         needs_code = self.factors.is_needed(name)  # first, since a revocation ends the factor last
         user, revision = await self._read(name)  # the hash may have waited for seconds
-        # The right password must not clear the count of wrong codes.
+        # The attempt counts for the lockout, unless a code must follow: the right password alone must not
+        # clear the count of wrong codes.
         counts = user is not None and not (is_right and self.factors.has(name))
         is_free = await self.lockouts.admits(name, is_right if counts else None)
         if user is None:
@@ -156,16 +157,18 @@ class PasswordUsers:
     async def resume(self, challenge: Challenge) -> Login:
         """Returns the login that was answered with `challenge`. Raises LoginRefusal."""
         user, revision = await self._read(challenge.name)
-        login = (
-            replace(_login(challenge.name, user, is_repeatable=False), revision=revision) if user else None
-        )
+        login = None
+        if user:
+            login = replace(_login(challenge.name, user, is_repeatable=False), revision=revision)
         return await self.factors.verify(challenge, login)
 
     async def repeat(self, token: Token) -> Login:
-        """Returns what the password of a token's login gives now. A lockout, which any stranger can cause,
-        does not count.
+        """Returns the login that the password of a token's login would give now. Raises LoginRefusal.
+
+        A lockout does not count, since any stranger can cause one.
         """
-        user, _ = await self._read(name := token.login["name"])
+        name = token.login["name"]
+        user, _ = await self._read(name)
         if user is None or token.login.get(_PASSWORD_MARK) != _mark(user):
             raise LoginRefusal("the password has changed")
         if self.factors.is_needed(name):
@@ -195,7 +198,8 @@ class PasswordUsers:
         """Returns the token from `login`, and keeps it in memory, for clients that repeat the password."""
         proof = await self._proof(name, password)
         token = await login()
-        return self._kept.keep(name, (proof, token))[1]
+        self._kept.keep(name, (proof, token))
+        return token
 
     async def _proof(self, name: str, password: str) -> bytes:
         """Returns a quick digest of a password and the user's revision; b"" if no password suffices now."""
@@ -268,7 +272,7 @@ class PasswordUsers:
 
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
         name, _, below = request.path.removeprefix("users/").lower().partition("/")
-        if "second-factor" in (request.path.rstrip("/"), below):
+        if "second-factor" in (request.path.rstrip("/"), below):  # of the mount, or below users/NAME/
             return await self._administer_factors(request, name if below else "")
         match request.operation:
             case SecretsOperation.LIST:
@@ -337,7 +341,7 @@ class PasswordUsers:
         data = request.data
         hashed = ""
         retry = Retry()
-        first = (await self._read(name))[0] or PasswordUser()
+        before_hash = (await self._read(name))[0] or PasswordUser()
         if below == "password" or data.get("password") not in (None, ""):
             salt = context.entropy.random_bytes(_SALT_BYTES)
             hashed = await context.login_work(partial(hash_password, _password(data), salt))
@@ -349,7 +353,8 @@ class PasswordUsers:
             if former is not None and request.operation is SecretsOperation.CREATE:  # which may not overwrite
                 raise errors.Conflict("somebody else has just created this user: try again")
             # The caller's token was checked before the hash, and may have been revoked with the password.
-            if hashed and user.hashed != first.hashed and user.hashed.endswith(_NO_PASSWORD):
+            was_just_revoked = user.hashed != before_hash.hashed and user.hashed.endswith(_NO_PASSWORD)
+            if hashed and was_just_revoked:
                 raise errors.Conflict("this user's password has just been revoked")
             user = replace(user, hashed=hashed or user.hashed)
             if not user.hashed:

@@ -18,9 +18,8 @@ _NUMBER_CHARACTERS_MAX: Final = 64  # longer text is no boolean, number or durat
 
 def satisfy(data: JSON, rule: AclRule) -> bool:
     parameters = [(name.lower(), value) for name, value in data.items()]  # a name may occur twice: Mode, mode
-    present = {
-        name for name, value in parameters if value is not None
-    }  # engines read null as a missing field
+    # Engines read null as a missing field.
+    present = {name for name, value in parameters if value is not None}
     if not present.issuperset(rule.required) or (parameters and "*" in rule.denied):
         return False
     for name, value in parameters:

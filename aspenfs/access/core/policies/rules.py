@@ -39,9 +39,8 @@ _KNOWN: Final = re.compile(
 )
 _NO_VALUES: Final[Mapping[str, str]] = {}
 
-Parameters = Mapping[
-    str, Sequence[str]
-]  # a name in small letters, and values as `shown` gives them; () = any
+# By a parameter's name in lower case: its values as `shown` gives them, or () for any value.
+Parameters = Mapping[str, Sequence[str]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,8 +74,9 @@ def read(text: str) -> list[AclRule]:
 
 
 def decoded(policy: str) -> str:
-    """Returns the text of a policy, decoding it if it was sent in base64. A policy's braces are never valid
-    base64.
+    """Returns the text of a policy, decoding it if it was sent in base64.
+
+    A plain policy cannot be mistaken for that, since base64 has no braces.
     """
     with suppress(ValueError):
         return fields.from_base64(policy).decode() or policy
@@ -89,8 +89,11 @@ def as_formerly_read(text: str) -> str:
 
 
 def is_new_syntax(text: str) -> bool:
-    """Whether release 0.2.0 would misread or refuse a valid policy: it has a comment that ends at a bare CR,
-    an object among the values of a parameter, or a template other than the name and the id."""
+    """Whether release 0.2.0 would misread or refuse a valid policy.
+
+    It would for a template other than the name and the id, an object among the values of a parameter, or a
+    comment that ends at a bare CR.
+    """
     if any({*_TEMPLATE.findall(path)} - {_NAME, _ID} for path, _, _ in _paths(hcl.parse(text))):
         return True
     if any(_lists_object(body) for _, body, _ in _paths(hcl.parse(text))):
@@ -102,21 +105,20 @@ def is_new_syntax(text: str) -> bool:
 
 
 def _lists_object(rule: HclBody) -> bool:
-    return any(
-        isinstance(value, HclBody)
-        for item in rule.items
-        if item.keys[0] in ("allowed_parameters", "denied_parameters")
-        for body in _bodies(item.value, item.line, item.keys[0])
-        for name in body.items
-        if isinstance(name.value, list)
-        for value in name.value
-    )
+    """Whether a rule has an object among the allowed or denied values of a parameter."""
+    for item in rule.items:
+        if item.keys[0] not in ("allowed_parameters", "denied_parameters"):
+            continue
+        for body in _bodies(item.value, item.line, item.keys[0]):
+            for parameter in body.items:
+                values = parameter.value if isinstance(parameter.value, list) else []
+                if any(isinstance(value, HclBody) for value in values):
+                    return True
+    return False
 
 
 def shown(value: object) -> str:
-    """Returns a parameter's value as text for comparison. 1 equals "1" and true equals "true", as they do for
-    engines.
-    """
+    """Returns a parameter's value as text for comparison. As for engines, 1 equals "1", and true "true"."""
     return value if isinstance(value, str) else json.dumps(value, sort_keys=True, default=str)
 
 
@@ -160,6 +162,7 @@ def paths_for(rule: AclRule, entity: str, values: Mapping[str, str]) -> Sequence
     templates = _TEMPLATE.findall(rule.path)
     if not rule.allows & DENY or not all(value_of(template, entity, values) for template in templates):
         return ()
+    # For a/{{name}}/b that is a/+/b, and also a/*, since the value may have several segments.
     parts = _TEMPLATE.sub("\0", rule.path).split("/")
     widened = "/".join(("*" if part[-1] == "*" else "+") if "\0" in part else part for part in parts)
     return widened, rule.path.partition("{{")[0] + "*"
@@ -190,7 +193,7 @@ def _bodies(value: Value, line: int, name: str) -> list[HclBody]:
 
 
 def _rule(path: str, body: HclBody, line: int) -> AclRule:
-    said: dict[str, HclItem] = {}
+    said: dict[str, HclItem] = {}  # the block's settings, by keyword
     for item in body.items:
         word = item.keys[0]
         if word not in _WORDS:

@@ -249,7 +249,17 @@ async def _visible_mount(
 def _show(mount: EngineMount) -> dict[str, Any]:
     """Formats a mount as Vault lists it, but with the TTL limits that are in effect."""
     tuning = mount.tuning
-    locks = {f"user_{name}": value for name, value in (tuning.lockout or {}).items()}
+    config: dict[str, Any] = {
+        "default_lease_ttl": min(tuning.default_s, tuning.max_s),
+        "max_lease_ttl": tuning.max_s,
+        "force_no_cache": False,
+    }
+    if mount.path.startswith(AUTH):
+        config["token_type"] = tuning.token_type
+    if tuning.lockout:
+        config[lockout.SETTING] = {f"user_{name}": value for name, value in tuning.lockout.items()}
+    if _VISIBILITY in mount.config:
+        config[_VISIBILITY] = mount.config[_VISIBILITY]
     return {
         "type": mount.type,
         "description": mount.description,
@@ -260,12 +270,5 @@ def _show(mount: EngineMount) -> dict[str, Any]:
         "external_entropy_access": False,
         **dict.fromkeys(("plugin_version", "running_plugin_version", "running_sha256"), ""),
         "options": {"version": "2", **mount.options} if mount.type == "kv" else mount.options or None,
-        "config": {
-            "default_lease_ttl": min(tuning.default_s, tuning.max_s),
-            "max_lease_ttl": tuning.max_s,
-            "force_no_cache": False,
-            **({"token_type": tuning.token_type} if mount.path.startswith(AUTH) else {}),
-            **({lockout.SETTING: locks} if locks else {}),
-            **({_VISIBILITY: mount.config[_VISIBILITY]} if _VISIBILITY in mount.config else {}),
-        },
+        "config": config,
     }

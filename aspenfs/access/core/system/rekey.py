@@ -62,8 +62,9 @@ class RekeyHandler:
         raise no_route(f"sys/{request.path}")
 
     async def _offer(self, kind: str, attempt: dict[str, Any] | None, data: JSON) -> bytes | None:
-        """Adds a key share to the attempt. Returns the share set's sealed root key once the threshold is
-        reached, else None.
+        """Adds a key share to the attempt.
+
+        Once the threshold is reached, it returns the `ShareSet.root` of these shares, and before that None.
         """
         attempt = _require_attempt(kind, attempt, data)
         share = whole_share(fields.text(data, "key"))
@@ -74,6 +75,7 @@ class RekeyHandler:
     # --- new shares ---
 
     async def _begin_rekey(self, operation: SecretsOperation, data: JSON) -> SecretsResponse:
+        """Handles rekey/init: a write begins an attempt, a read shows it, and a deletion cancels it."""
         seal = self._seal
         if operation is SecretsOperation.DELETE:
             if self._rekey is not None and fields.text(data, "nonce", ""):
@@ -95,19 +97,20 @@ class RekeyHandler:
                 "progress": 0,
                 "verification_required": fields.boolean(data, "require_verification"),
             }
-        return SecretsResponse(
-            data={
-                "started": self._rekey is not None,
-                **(
-                    self._rekey
-                    or {"nonce": "", "n": 0, "t": 0, "progress": 0, "verification_required": False}
-                ),
-                "required": seal.needed().threshold,
-                "pgp_fingerprints": None,
-                "backup": False,
-                **({"verification_nonce": self._verification["nonce"]} if self._verification else {}),
-            }
-        )
+        return self._show_rekey()
+
+    def _show_rekey(self) -> SecretsResponse:
+        attempt = self._rekey or {"nonce": "", "n": 0, "t": 0, "progress": 0, "verification_required": False}
+        data = {
+            "started": self._rekey is not None,
+            **attempt,
+            "required": self._seal.needed().threshold,
+            "pgp_fingerprints": None,
+            "backup": False,
+        }
+        if self._verification:
+            data["verification_nonce"] = self._verification["nonce"]
+        return SecretsResponse(data=data)
 
     async def _update_rekey(self, data: JSON) -> SecretsResponse:
         if self._verification is not None:
@@ -115,7 +118,7 @@ class RekeyHandler:
         attempt = _require_attempt("rekey", self._rekey, data)
         proven = await self._offer("rekey", attempt, data)
         if proven is None:
-            return await self._begin_rekey(SecretsOperation.READ, {})
+            return self._show_rekey()
         parts, new = await self._seal.share_anew(attempt["n"], attempt["t"])
         if self._rekey is not attempt or self._verification is not None:
             raise errors.Conflict("another request has finished or cancelled this rekey")
@@ -133,11 +136,10 @@ class RekeyHandler:
         return shares_response(parts, answer, await self._replace(proven, new, is_shown=False))
 
     async def _replace(self, proven: bytes, new: ShareSet, *, is_shown: bool) -> Sequence[str]:
-        """Makes the share set `new` current with `ShareSets.replace`. Returns the warnings for the
-        response.
-        """
+        """Makes the share set `new` current in place of `proven`, and returns the response's warnings."""
         try:
-            return () if await self._seal.sets.replace(proven, new, is_shown=is_shown) else (_BOTH_OPEN,)
+            is_confirmed = await self._seal.sets.replace(proven, new, is_shown=is_shown)
+            return () if is_confirmed else (_BOTH_OPEN,)
         except (errors.NoQuorum, errors.OutcomeUnknown) as error:
             raise type(error)(f"{error}; the former shares still open the secrets: try again") from None
 
@@ -158,7 +160,7 @@ class RekeyHandler:
         elif operation in _WRITES:
             _require_attempt(kind, attempt, data)
             share = whole_share(fields.text(data, "key"))
-            attempt["progress"] = 0
+            attempt["progress"] = 0  # stays 0 if `prove` raises, as in `_offer`
             attempt["progress"] = await keys.ask("prove", kind, share, new.threshold, new.root)
             if not attempt["progress"]:
                 warnings = await self._replace(attempt["proven"], new, is_shown=True)
@@ -195,6 +197,7 @@ class RekeyHandler:
     # --- a new root token ---
 
     async def _begin_root(self, operation: SecretsOperation, data: JSON) -> SecretsResponse:
+        """Handles generate-root/attempt. The token will be encrypted with `otp`, a one-time password."""
         seal = self._seal
         if operation is SecretsOperation.DELETE:
             self._root = None
@@ -214,7 +217,7 @@ class RekeyHandler:
                     f"otp: has {len(otp)} characters, and not {length} or {VAULT_OTP_LENGTH}"
                 )
             self._root = {"nonce": self._nonce(), "otp": otp, "progress": 0}
-            otp = "" if callers_otp else otp
+            otp = "" if callers_otp else otp  # only a generated one is sent back
         return self._show_root("", otp)
 
     def _show_root(self, token: str, otp: str = "") -> SecretsResponse:
@@ -253,6 +256,7 @@ class RekeyHandler:
         if self._root is not attempt:
             raise errors.Conflict("another request has finished or cancelled this root generation")
         self._root = None
+        # The token is as long as the one-time password, with which it is combined by XOR.
         token = await self._opened().root_token("hvs." + self._password(len(attempt["otp"]) - len("hvs.")))
         mixed = bytes(byte ^ pad for byte, pad in zip(token.encode(), attempt["otp"].encode(), strict=True))
         response = self._show_root(base64.b64encode(mixed).decode().rstrip("="))

@@ -36,9 +36,7 @@ _BATCH: Final = limits.TXN_OPS_MAX // 3  # leases removed by one commit: each ha
 
 
 class LeaseHolder(NamedTuple):
-    """The owner that bounds a secret lease: the accessor of its token ("" for none), and a batch token's
-    expiry.
-    """
+    """The token that bounds a secret lease: its accessor ("" for none), and a batch token's expiry."""
 
     accessor: str
     expires_ns: int = 0
@@ -54,9 +52,7 @@ class LeaseEnvironment(Protocol):
         """Returns the limits of the mount that contains `path`; None if there is no such mount."""
 
     async def holder(self, caller: CallerIdentity) -> LeaseHolder | None:
-        """Returns the holder for the caller's secret leases; None if the caller's token is no
-        longer valid.
-        """
+        """Returns the holder for the caller's secret leases, or None if its token is no longer valid."""
 
     async def revoke_tokens(self, prefix: str) -> None:
         """Revokes the tokens that were created at `prefix` or below it."""
@@ -114,7 +110,7 @@ class SecretLeases:
         )
         id_ = f"{path}/{self._entropy.random_bytes(_ID_BYTES).hex()}"
         await self._storage.commit({f"lease/{id_}": _packed(held), **dict.fromkeys(_links(id_, held), b"")})
-        # Its revocation may have looked for leases too early.
+        # A revocation of the token meanwhile may have looked for its leases before this one was stored.
         if await self._environment.holder(caller) is None:
             await self._expire(id_)
             raise errors.AccessDenied("permission denied: the token became invalid during the request")
@@ -264,9 +260,8 @@ class SecretLeases:
                 return
             held, revision = stored
             now_ns = self._clock.time_ns()
-            if held.expires_ns <= now_ns or await self._change(
-                id_, held, replace(held, expires_ns=now_ns), revision
-            ):
+            expired = replace(held, expires_ns=now_ns)
+            if held.expires_ns <= now_ns or await self._change(id_, held, expired, revision):
                 await self._finish(id_, forced=False, patient=True)
                 return
 
@@ -313,11 +308,8 @@ class SecretLeases:
 
 
 def _id(data: JSON, rest: str) -> str:
-    id_ = (
-        (rest or fields.text(data, "lease_id", "") or fields.text(data, "url_lease_id", ""))
-        .strip()
-        .strip("/")
-    )
+    text = rest or fields.text(data, "lease_id", "") or fields.text(data, "url_lease_id", "")
+    id_ = text.strip().strip("/")
     if not id_:
         raise errors.InvalidArgument("missing lease_id")
     return id_

@@ -52,14 +52,18 @@ class PersonalTokens:
         meta: Mapping[str, str],
         ttl_s: int,
     ) -> CreatedToken:
-        """Makes a token for the maker's entity. `scope` has capabilities by path, as a policy does. `meta`
-        has its `name`.
+        """Makes a token for the maker's entity.
+
+        `scope` has capabilities by path, as a policy does. `meta` has its `name`.
 
         Raises NotPermitted if the maker's token may make no others, AlreadyExists for a name in use, and
         InvalidArgument beyond a limit.
         """
-        parent = await self._tokens.own(maker) if maker.shown else None
-        if "root" in maker.policies or (parent and (parent.scope or parent.uses or parent.kind == "batch")):
+        makers_token = await self._tokens.own(maker) if maker.shown else None
+        is_restricted = makers_token and (
+            makers_token.scope or makers_token.uses or makers_token.kind == "batch"
+        )
+        if "root" in maker.policies or is_restricted:
             raise errors.NotPermitted("a root, batch, personal or limited-use token cannot make one: log in")
         if ttl_s > (max_s := (await self.limits()).max_s):
             raise errors.InvalidArgument(
@@ -74,9 +78,9 @@ class PersonalTokens:
             display_name=f"token-{maker.person.name}",
             entity=maker.entity,
             identity=maker.person.id,
-            creator=parent.creator if parent else "",
+            creator=makers_token.creator if makers_token else "",
             login=descended_from(maker.makers),
-            cidrs=parent.cidrs if parent else (),
+            cidrs=makers_token.cidrs if makers_token else (),
             meta=dict(meta),
             ttl_s=ttl_s,
             scope={**scope, **_ALWAYS},

@@ -73,7 +73,8 @@ class AuditQuery(NamedTuple):
             return True
         if uid is not None and uid == record.get("login_uid"):  # also under another uid, as through sudo
             return True
-        if entities := self.ids and {record[key] for key in ("entity_id", "owner_id") if key in record}:
+        entities = {record[key] for key in ("entity_id", "owner_id") if key in record} if self.ids else None
+        if entities:
             return not entities.isdisjoint(self.ids)  # a former holder of the name is somebody else
         if uid is not None and uid == record["uid"]:
             return True
@@ -119,7 +120,8 @@ def read_page(
 
 
 def searched_files(directory: Path) -> list[Path]:
-    """Returns all files, the newest first. They are listed in the order in which a file moves on."""
+    """Returns all files of a trail, the newest first."""
+    # A file moves through these three kinds. Listing them in that order misses none that moves meanwhile.
     files = [
         *numbered(directory, ".jsonl"),
         *numbered(directory, WAITING),
@@ -182,13 +184,13 @@ class _Page:
         begins = FileExtent.of(files[-1]).first if files else ""
         gaps = [("", begins)] if files and int(files[-1].stem) > 1 else []
         read_bytes = 0
-        goes_on = 0
+        goes_on = 0  # the `before` of the next page, or 0 if there is none
         for newer, file in pairwise([None, *files]):
             assert file is not None
             if int(file.stem) >= before:
                 continue
             extent = FileExtent.of(file)
-            if newer and extent.record and extent.record + 1 < int(newer.stem):
+            if newer and extent.record and extent.record + 1 < int(newer.stem):  # records are missing between
                 gaps.append((extent.last, FileExtent.of(newer).first))
             if extent.last < self._query.since and file.suffix == CONDENSED:
                 break  # thousands of still older ones may follow
@@ -215,6 +217,7 @@ class _Page:
                 if self._repeated and self._counts_repetition(line):
                     continue
                 record = json.loads(line)
+                # A condensed record has its number in the trail as `source`.
                 record["record"] = record.pop("source", record["record"])
                 if record["record"] >= before or not self._query.selects(record, self._uid):
                     continue
@@ -280,7 +283,10 @@ def _may_be_administration(line: bytes) -> bool:
 
 
 def _sameness(fields: list[bytes]) -> Hashable:
-    """Takes a line that is split behind its pid, and returns it without what differs between repetitions."""
+    """Returns a line without what differs between repeated reads: number, time, pid, revision and hash.
+
+    `fields` is the line, split at its first five commas.
+    """
     _, _, uid, gid, _, rest = fields
     head, _, tail = rest.partition(b',"revision":')
     return uid, gid, head, tail[tail.find(b",") : tail.rfind(b",")]

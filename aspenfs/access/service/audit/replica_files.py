@@ -105,7 +105,8 @@ def read_piece(directory: Path, cursor: Cursor) -> Piece:
                 os.fdatasync(file)  # or a power loss could take back what the copy has
                 uids = map(int, set(_UID.findall(lines)))
                 accounts = {name: uid for uid in uids if (name := user_name(uid)) and name.isprintable()}
-                return Piece(number, lines, accounts, number == max(files) and len(data) < PIECE_BYTES)
+                is_last = number == max(files) and len(data) < PIECE_BYTES
+                return Piece(number, lines, accounts, is_last)
     return Piece()
 
 

@@ -78,5 +78,10 @@ def make_room(top: Path, bytes_max: int, reachable: Collection[int]) -> int:
 
 
 def _trim(trails: list[_CopiedTrail], wanted_bytes: int, *, kept_files: int = 0) -> None:
-    while wanted_bytes > 0 and (longer := [trail for trail in trails if len(trail.files) > kept_files]):
-        wanted_bytes -= max(longer, key=lambda trail: trail.size).delete_oldest()
+    """Frees `wanted_bytes`, by deleting the oldest file of the largest trail again and again."""
+    while wanted_bytes > 0:
+        trimmable = [trail for trail in trails if len(trail.files) > kept_files]
+        if not trimmable:
+            return
+        largest = max(trimmable, key=lambda trail: trail.size)
+        wanted_bytes -= largest.delete_oldest()

@@ -123,10 +123,10 @@ async def group_member(core: AccessCore, id_: str, name: str, label: str) -> Cre
 async def _of_token(
     core: AccessCore, token: Token, known: CallerIdentity, label: str, unnamed: str
 ) -> Credential:
-    entity_name = (
-        "" if known.entity == "root" and "root" not in known.policies else known.entity
-    )  # it is inherited
-    label += f" from {', '.join(token.cidrs)}" if token.cidrs else ""
+    is_inherited = known.entity == "root" and "root" not in known.policies  # root made it for somebody
+    entity_name = "" if is_inherited else known.entity
+    if token.cidrs:
+        label += f" from {', '.join(token.cidrs)}"
     holder = known.person.name or entity_name or unnamed
     subject = await core.subject_of(known)
     return Credential(holder, "token" if token.accessor else "login", label, subject, None, token.expires_ns)

@@ -131,12 +131,10 @@ def _check_use(path: Chain, now: datetime) -> None:
     if not all(map(is_for_clients, path)) or (usage is not None and not usage.digital_signature):
         raise LoginRefusal("the key usage does not allow the authentication of clients")
     try:
-        hashes = [
-            certificate.signature_hash_algorithm for certificate in path[:-1]
-        ]  # the last is trusted as it is
-        is_weak = any(algorithm and algorithm.name in _WEAK_HASHES for algorithm in hashes) or any(
-            map(_has_weak_key, path)
-        )
+        signed = path[:-1]  # the last is trusted as it is
+        hashes = [certificate.signature_hash_algorithm for certificate in signed]
+        has_weak_hash = any(algorithm and algorithm.name in _WEAK_HASHES for algorithm in hashes)
+        is_weak = has_weak_hash or any(map(_has_weak_key, path))
     except UnsupportedAlgorithm:
         is_weak = True
     if is_weak:

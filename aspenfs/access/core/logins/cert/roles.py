@@ -87,18 +87,17 @@ class CertRole(TokenParameters):
         """Returns the metadata of a token, as Vault has it. `name` is this role's."""
         key_id = chains.extension(certificate, x509.SubjectKeyIdentifier)
         signer = chains.extension(certificate, x509.AuthorityKeyIdentifier)
-        return {
+        metadata = {
             "cert_name": name,
             "common_name": common_name(certificate),
             "serial_number": str(certificate.serial_number),
             "subject_key_id": key_id.digest.hex(":") if key_id else "",
             "authority_key_id": signer.key_identifier.hex(":") if signer and signer.key_identifier else "",
-            **{
-                oid.replace(".", "-"): _text(der)
-                for oid in self.allowed_metadata_extensions
-                if (der := _extension(certificate, oid)) is not None
-            },
         }
+        for oid in self.allowed_metadata_extensions:
+            if (der := _extension(certificate, oid)) is not None:
+                metadata[oid.replace(".", "-")] = _text(der)
+        return metadata
 
 
 def common_name(certificate: x509.Certificate) -> str:

@@ -93,11 +93,13 @@ class JwtMethod:
         claims.check_token(role, token_claims, issuer.config.issuer, self._context.clock.time_ns() / 1e9)
         return await self._admit(name, role, token_claims)
 
-    async def _admit(self, name: str, role: JwtRole, found: JSON) -> Login:
+    async def _admit(self, name: str, role: JwtRole, token_claims: JSON) -> Login:
         """Returns the login of a valid token. The groups that it lacks end first, since it may be refused."""
-        if self._context.events and role.groups_claim and (user := claims.user_of(role, found)):
-            await self._context.events.claimed(self._context.mount(), user, claims.groups_of(role, found))
-        return replace(claims.admit(name, role, found), groups_ttl_s=await self.groups_ttl_s())
+        if self._context.events and role.groups_claim and (user := claims.user_of(role, token_claims)):
+            await self._context.events.claimed(
+                self._context.mount(), user, claims.groups_of(role, token_claims)
+            )
+        return replace(claims.admit(name, role, token_claims), groups_ttl_s=await self.groups_ttl_s())
 
     async def groups_ttl_s(self) -> int:
         return (await self._issuer()).config.groups_ttl if self._storage.stat(_CONFIG) else 0

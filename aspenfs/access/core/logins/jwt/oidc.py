@@ -175,21 +175,23 @@ class OidcFlow:
             public_cause = UNREACHABLE if answer.status in _GATEWAY_ERRORS else ""
             raise LoginRefusal(f"the code could not be exchanged: {error}", answer=public_cause) from None
 
-    async def _check_id_token(self, config: JwtConfig, role: JwtRole, begun: BegunLogin, found: JSON) -> None:
+    async def _check_id_token(
+        self, config: JwtConfig, role: JwtRole, begun: BegunLogin, id_claims: JSON
+    ) -> None:
         """Applies OpenID Connect Core §3.1.3.7."""
         now_s = self._now_s()
         client = config.oidc_client_id
-        claims.check_token(role, found, config.issuer, now_s)
-        if found.get("exp") is None or not isinstance(found.get("sub"), str):
+        claims.check_token(role, id_claims, config.issuer, now_s)
+        if id_claims.get("exp") is None or not isinstance(id_claims.get("sub"), str):
             raise LoginRefusal("the ID token lacks exp or sub")
-        audiences = as_list(found.get("aud"))
-        if client not in audiences or found.get("azp", client if len(audiences) == 1 else None) != client:
+        audiences = as_list(id_claims.get("aud"))
+        if client not in audiences or id_claims.get("azp", client if len(audiences) == 1 else None) != client:
             raise LoginRefusal("the ID token is for another client")
         nonce = _text(await self._derive("nonce", begun.seed))
-        if not hmac.compare_digest(ascii(found.get("nonce")), ascii(nonce)):
+        if not hmac.compare_digest(ascii(id_claims.get("nonce")), ascii(nonce)):
             raise LoginRefusal("the ID token has another nonce")
         oldest_s = now_s - role.max_age - claims.leeway_s(role.clock_skew_leeway, claims.SKEW_S)
-        if role.max_age and (claims.time_s(found, "auth_time") or 0) < oldest_s:
+        if role.max_age and (claims.time_s(id_claims, "auth_time") or 0) < oldest_s:
             raise LoginRefusal("the user has signed in longer ago than the role's max_age")
 
     async def _user_info(self, issuer: Issuer, provider: Provider, tokens: JSON, subject: str) -> JSON:
