@@ -105,7 +105,7 @@ def _take_newcomer(last: Record, earlier: list[Record], name_of: NameOf) -> str:
     The steps are those of `Newcomer.add`: the entity, its end date, each group, and the user.
     An invitation may follow.
     """
-    backwards = reversed(earlier)
+    backwards = reversed(earlier)  # so the steps come in reverse: the user, the groups, the date, the entity
     is_invitation = last.get("act") == "identity.invite"
     name = _plain_user(next(backwards, last) if is_invitation else last)
     if not name or (is_invitation and last["details"]["name"] != f"userpass:{name}"):
@@ -113,14 +113,15 @@ def _take_newcomer(last: Record, earlier: list[Record], name_of: NameOf) -> str:
     groups: list[str] = []
     while (step := next(backwards, None)) and (group := _joined_group(step, name, name_of)):
         groups.insert(0, group)
-    if until := step and _end_date(step, name, name_of):
+    until = step and _end_date(step, name, name_of)
+    if until:
         step = next(backwards, None)
     if step is None or EVERYBODY not in groups:
         return ""
     is_entity = step["path"] == "identity/entity/edit" and step.get("details") == {"name": name}
     if not (is_entity and _is_near(step, last)):
         return ""
-    while earlier.pop() is not step:
+    while earlier.pop() is not step:  # removes the entity's step and all later ones
         pass
     text = f"{'invited' if is_invitation else 'added the account'} {words(name)}"
     chosen = [f"@{group}" for group in groups if group != EVERYBODY]

@@ -187,8 +187,8 @@ def _join_leased(changes: list[Change]) -> list[Change]:
 
 
 def _join_repetitions(changes: list[Change]) -> list[Change]:
-    def act_of(one: Change) -> Hashable:
-        return one.writer, CHANGED if one.action in _WRITES else one.action, one.target
+    def act_of(change: Change) -> Hashable:
+        return change.writer, CHANGED if change.action in _WRITES else change.action, change.target
 
     lines = []
     for history in _by_name(changes).values():
@@ -209,8 +209,13 @@ def _join_repetitions(changes: list[Change]) -> list[Change]:
 
 
 def _join_removals(changes: list[Change]) -> list[Change]:
-    def is_removal(one: Change) -> bool:
-        return one.action in (DELETED, ERASED) and one.times == 1 and not one.is_leased and b"/" in one.name
+    def is_removal(change: Change) -> bool:
+        return (
+            change.action in (DELETED, ERASED)
+            and change.times == 1
+            and not change.is_leased
+            and b"/" in change.name
+        )
 
     lines = [change for change in changes if not is_removal(change)]
     removals = filter(is_removal, changes)

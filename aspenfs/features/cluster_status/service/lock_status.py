@@ -41,22 +41,33 @@ def lock_status_rows(
     names: Mapping[int, str],
     answers: Mapping[tuple[int, int], Table] | None = None,
 ) -> list[Mapping[str, Any]]:
-    """Returns one row per lock or waiting request, ordered by file. `inode_of` converts an inode of files/ to
-    the number that `ls -i` shows; `names` maps node ids to names. `answers` are those of `Locks.ask_holders`.
+    """Returns one row per lock or waiting request, ordered by file.
+
+    `inode_of` converts an inode of files/ to the number that `ls -i` shows, and `names` maps node ids to
+    names. `answers` are those of `Locks.ask_holders`.
     """
-    return [
-        {
-            "inode": ino if ino >> INO_BITS else inode_of(ino),  # those of keys are whole already
-            "host": names.get(lock.host, f"node {lock.host}" if lock.host else "client"),
-            "pid": lock.pid,
-            "state": "kept" if is_delegation(lock) else "waits" if lock.turn else "held",
-            "kind": "any" if is_delegation(lock) else "flock" if lock.is_flock else "fcntl",
-            "mode": "exclusive" if lock.is_exclusive else "shared",
-            "bytes": _range(lock),
-            "since": utc(lock.since),
-        }
-        for ino, lock in locks.all(answers)
-    ]
+    rows: list[Mapping[str, Any]] = []
+    for ino, lock in locks.all(answers):
+        if is_delegation(lock):
+            state = "kept"
+            kind = "any"
+        else:
+            state = "waits" if lock.turn else "held"
+            kind = "flock" if lock.is_flock else "fcntl"
+        unnamed_host = f"node {lock.host}" if lock.host else "client"
+        rows.append(
+            {
+                "inode": ino if ino >> INO_BITS else inode_of(ino),  # those of keys are whole already
+                "host": names.get(lock.host, unnamed_host),
+                "pid": lock.pid,
+                "state": state,
+                "kind": kind,
+                "mode": "exclusive" if lock.is_exclusive else "shared",
+                "bytes": _range(lock),
+                "since": utc(lock.since),
+            }
+        )
+    return rows
 
 
 def _range(lock: Lock) -> str:

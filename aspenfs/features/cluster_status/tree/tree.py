@@ -40,9 +40,7 @@ def as_json(status: Status) -> str:
 
 
 def as_text(status: Status) -> str:
-    """Renders the status for people: one `name: value` on each line, with lists and mappings indented below
-    their name.
-    """
+    """Renders the status for people, as `name: value` lines. Lists and mappings are indented below a name."""
     return "".join(
         line + "\n"
         for name, value in status.items()
@@ -58,11 +56,10 @@ def _lines(name: str, value: object, indent: str) -> list[str]:
     if isinstance(value, Sequence) and not isinstance(value, str) and value:
         lines = [f"{indent}{name}:"]
         for item in value:
-            row = (
-                ", ".join(f"{key} {_word(cell)}" for key, cell in item.items())
-                if isinstance(item, Mapping)
-                else _word(item)
-            )
+            if isinstance(item, Mapping):
+                row = ", ".join(f"{key} {_word(cell)}" for key, cell in item.items())
+            else:
+                row = _word(item)
             lines.append(f"{indent}  {row}")
         return lines
     return [f"{indent}{name}: {_word(value)}"]
@@ -113,19 +110,21 @@ def revision(status: Status) -> str:
 
 
 def metrics(status: Status) -> str:
-    """Renders the metrics in the Prometheus text exposition format, version 0.0.4. A metric's name may end in
-    labels. The series of a histogram name their `family`.
+    """Renders the metrics in the Prometheus text exposition format, version 0.0.4.
+
+    A metric's name may end in labels. The series of a histogram name their `family`.
     """
     lines = []
-    family = ""
+    last_family = ""
     for name, metric in (status.get("metrics") or {}).items():
         labels = ""
         if isinstance(metric, Mapping):
-            if (plain := metric.get("family") or name.partition("{")[0]) != family:
+            family = metric.get("family") or name.partition("{")[0]
+            if family != last_family:  # the series of a family follow each other, and share one heading
                 if metric.get("help"):
-                    lines.append(f"# HELP {plain} {_escaped(metric['help'], quotes=False)}")
-                lines.append(f"# TYPE {plain} {metric.get('type', 'untyped')}")
-            family = plain
+                    lines.append(f"# HELP {family} {_escaped(metric['help'], quotes=False)}")
+                lines.append(f"# TYPE {family} {metric.get('type', 'untyped')}")
+            last_family = family
             if metric.get("labels"):
                 pairs = (f'{label}="{_escaped(value)}"' for label, value in metric["labels"].items())
                 labels = f"{{{','.join(pairs)}}}"
@@ -163,9 +162,7 @@ _NAMES: Final = tuple(FILES)
 STREAM: Final = b"stream"  # not listed: `grep -r` and `cp -r` would never get to its end
 _STREAM_INO: Final = SUBDIRECTORY - 1
 _LOCKS_INO: Final = ROOT + 1 + _NAMES.index(LOCKS)
-
-
-_KEPT_NS: Final = 1_000_000_000
+_KEPT_NS: Final = 1_000_000_000  # for which a rendering is reused
 
 
 class _RenderedFile(NamedTuple):
@@ -227,7 +224,8 @@ class ClusterTree(Tree):
         self.status = status
         self.locks = locks
         self._time_ns = time_ns
-        self._uid, self._gid = uid, gid
+        self._uid = uid
+        self._gid = gid
         self._began_ns = time_ns()
         self._made: dict[int, _RenderedFile] = {}
         self._child: Subdirectory | None = None
@@ -285,8 +283,9 @@ class ClusterTree(Tree):
         return Attr(ino, stat.S_IFREG | 0o444, 1, self._uid, self._gid, 0, size, -(-size // 512), *times)
 
     def made(self, ino: int, *, anew: bool = False) -> _RenderedFile:
-        """Returns a file's content, rendered within the last second, or with `anew` now. Raises Stale for an
-        unknown inode.
+        """Returns a file's content, rendered within the last second, or with `anew` now.
+
+        Raises Stale for an unknown inode.
         """
         if not ROOT < ino <= ROOT + len(_NAMES):
             raise errors.Stale(ino)
@@ -298,10 +297,8 @@ class ClusterTree(Tree):
         if before is not None and not anew and (is_kept or 0 <= now_ns - before.made_ns < _KEPT_NS):
             return before
         content = FILES[name](self._source(name)).encode()
-        same = before is not None and before.content == content
-        rendered = self._made[ino] = _RenderedFile(
-            content, before.changed_ns if before and same else now_ns, now_ns
-        )
+        changed_ns = before.changed_ns if before is not None and before.content == content else now_ns
+        rendered = self._made[ino] = _RenderedFile(content, changed_ns, now_ns)
         return rendered
 
     def _source(self, name: bytes) -> Status:
@@ -411,12 +408,12 @@ class ClusterFile(OpenFile):
 
     async def read(self, offset: int, size: int) -> bytes:
         if offset >= len(self._content) or (self._ended and not offset):
-            now = self._tree.made(self._node).content
+            current = self._tree.made(self._node).content
             # As in any file: a reader at the end gets what was appended, and one that rewinds gets the
             # current content.
-            is_new = now != self._content and (not offset or now.startswith(self._content))
+            is_new = current != self._content and (not offset or current.startswith(self._content))
             if is_new:
-                self._content = now
+                self._content = current
             self._ended = offset >= len(self._content)
             if is_new:
                 self._tree.mount.file_changed(self)

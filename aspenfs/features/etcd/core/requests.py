@@ -139,7 +139,9 @@ def store_compare(compare: Any, *, has_ranges: bool = False) -> dict[str, Any] |
     """Returns a compare in the form of the control socket, or None if the store cannot evaluate it."""
     field, _, target = _TARGETS[compare.target]
     operand = getattr(compare, field)
-    if (compare.range_end and not has_ranges) or not target or (target != "value" and operand < 0):
+    if not target or (compare.range_end and not has_ranges):
+        return None
+    if target != "value" and operand < 0:
         return None
     keys = span(compare.key, compare.range_end) if compare.range_end else {"key": compare.key}
     return {"target": target, **keys, "operator": _RESULTS[compare.result][1], "operand": operand}

@@ -1,5 +1,6 @@
-"""Joins the services of etcd's API, for gRPC and the gateway alike, and serves the small ones itself: Lease,
-Cluster, Maintenance and Auth.
+"""Joins the services of etcd's API, for gRPC and the gateway alike.
+
+It serves the small ones itself: Lease, Cluster, Maintenance and Auth.
 """
 
 import asyncio
@@ -31,7 +32,8 @@ _TTL_S_MIN: Final = 2  # a shorter lease is granted this long, as by etcd
 _RENEWALS_MAX: Final = 256  # of one stream in one commit
 _PROBE_S: Final = 3.0  # for a check of health: longer than an election takes
 _WITHOUT_TOKEN: Final = ("Authenticate", "AuthStatus")
-_WAITING: Final = ("Lock", "Campaign")
+_WAITING: Final = ("Lock", "Campaign")  # they can last for any time
+# These send the check of the caller's rights together with their own request to the daemon.
 _IN_ONE_TRIP: Final = {"Range": KeyService.range, "Put": KeyService.put}
 _AGAIN_S: Final = 1.0  # after a recheck without a majority
 
@@ -49,8 +51,9 @@ async def _first_of(*works: Coroutine[Any, Any, Any]) -> Any:
 
 
 class EtcdApi:
-    """All methods of the API. `url` is the address at which this node serves it. If that is HTTPS, all
-    calls are checked.
+    """All methods of the API.
+
+    `url` is the address at which this node serves it. If that is HTTPS, all calls are checked.
     """
 
     def __init__(self, link: DaemonLink, url: str) -> None:
@@ -163,7 +166,8 @@ class EtcdApi:
             code = failure.code.name
             raise failure from None
         finally:
-            self.call_count -= method not in _WAITING
+            if method not in _WAITING:
+                self.call_count -= 1
             self._note(method, caller, began_ns, code)
 
     async def _contend(self, method: str, request: Any, caller: EtcdCaller) -> Any:
@@ -241,6 +245,7 @@ class EtcdApi:
 
     async def _keep_alive(self, requests: AsyncIterator[Any]) -> AsyncGenerator[Any, None]:
         """Renews the leases that have arrived during one commit with the next one."""
+        # The ids of leases, and at last None for the end of the stream, or its error.
         arrived: asyncio.Queue[int | Exception | None] = asyncio.Queue(_RENEWALS_MAX)
 
         async def read() -> None:
@@ -290,7 +295,7 @@ class EtcdApi:
 
     async def _members(self, request: Any) -> Any:
         if request.linearizable:
-            await self._handlers["Range"](pb.RangeRequest(key=b"\0", count_only=True))
+            await self._handlers["Range"](pb.RangeRequest(key=b"\0", count_only=True))  # as a barrier
         header = await self._header()
         view = self._link.view
         urls = dict(await self._link.call("etcd.urls", {"url": self._url})) | {view["node"]: self._url}

@@ -90,7 +90,11 @@ class _Plan:
         return writes
 
     def defer_ranges(self) -> None:
-        """Leaves the `partial` ranges to the history. That lacks a key which is put and then deleted."""
+        """Replaces each `partial` range by a read of one key, so that it can be read from the history later.
+
+        A range stays whole if it would see a key that the transaction puts before it and changes again after
+        it. The history does not have that state of the key.
+        """
         for number, request in list(self.partial.items()):
             later = [keys for at, keys in self.writes_into(request).items() if at > number]
             puts = [operation["key"] for operation in self.operations[:number] if operation["op"] == "put"]
@@ -100,7 +104,10 @@ class _Plan:
                 self.operations[number] |= span(request.key, b"")  # so the others keep their numbers
 
     def parts(self, number: int, result: Any) -> list[_Part]:
-        """Returns where the history has the keys that a `partial` range has seen, in their order."""
+        """Splits a `partial` range into parts, each with the revision at which it looks as the range saw it.
+
+        That is the transaction's revision, or the one before it where a later operation has changed keys.
+        """
         request = self.partial[number]
         revision = result["revision"]
         whole = span(request.key, request.range_end)
@@ -115,9 +122,8 @@ class _Plan:
             return [(whole, revision - 1 if later else revision)]
         bounds = {keys[side] for keys in (whole, *earlier, *later) for side in ("start", "end")}
         parts = []
-        for start, end in pairwise(
-            [*sorted(bound for bound in bounds if _covers(whole, bound)), whole["end"]]
-        ):
+        starts = sorted(bound for bound in bounds if _covers(whole, bound))
+        for start, end in pairwise([*starts, whole["end"]]):
             is_changed_later = any(_covers(keys, start) for keys in later)
             is_deleted = is_changed_later and any(_covers(keys, start) for keys in earlier)
             if not is_deleted:
@@ -144,9 +150,8 @@ def _needs_reads(operation: Any) -> bool:
     """Returns whether an operation can only be sent to the store after reading from it."""
     put = operation.request_put
     is_old = operation.request_range.revision > 0
-    return bool(
-        operation.HasField("request_txn") or put.ignore_value or put.ignore_lease or is_old or put.lease < 0
-    )
+    keeps_part = put.ignore_value or put.ignore_lease
+    return bool(operation.HasField("request_txn") or keeps_part or is_old or put.lease < 0)
 
 
 class KeyService:
@@ -178,15 +183,15 @@ class KeyService:
                 serializable=request.serializable or bool(newest),  # one barrier is enough
             )
             received.add(rows)
-            count = count + result["count"]
+            count += result["count"]
             newest = result["revision"]
         response = requests.range_response(request, received.of[0], count)
         if is_chosen and not request.keys_only:
             values = _Rows()
             for pair in response.kvs:
-                at = next(revision for keys, revision in parts if _covers(keys, pair.key)) or newest
-                rows, _ = await self._read(span(pair.key, b""), at, serializable=True)
-                values.add(rows)  # for its bound
+                read_at = next(revision for keys, revision in parts if _covers(keys, pair.key)) or newest
+                rows, _ = await self._read(span(pair.key, b""), read_at, serializable=True)
+                values.add(rows)  # which raises if the response gets too large
                 pair.value = rows[0][VALUE]
         response.header.CopyFrom(self._link.header(newest))
         return response
@@ -233,7 +238,7 @@ class KeyService:
         operations = (*request.success, *request.failure)
         serializable = bool(operations) and all(op.request_range.serializable for op in operations)
         for _ in range(TXN_ATTEMPTS_MAX):
-            _, newest = await self._read(span(b"\0", b""), 0, serializable=serializable)
+            _, newest = await self._read(span(b"\0", b""), 0, serializable=serializable)  # for its revision
             plan = _Plan(newest["revision"], is_read_only=is_read_only)
             respond = await self._add_txn(plan, request)
             succeeded = True
@@ -286,13 +291,15 @@ class KeyService:
                 return await self._add_txn(plan, operation.request_txn)
 
     async def _add_range(self, plan: _Plan, request: Any) -> _Respond:
+        """Adds a range to a plan. One of an old revision, or in a read-only transaction, is read at once."""
         read = None
         if request.revision > 0 or plan.is_read_only:
             read = await self._range(request, request.revision if request.revision > 0 else plan.revision)
         else:
             keys = span(request.key, request.range_end)
             number = plan.add("range", **keys)
-            if request.range_end and (request.limit > 0 or request.keys_only or request.count_only):
+            wants_only_part = request.limit > 0 or request.keys_only or request.count_only
+            if request.range_end and wants_only_part:
                 _, counted = await self._read(keys, 0, rows=0, serializable=True)
                 if counted["count"] > _WHOLE_KEYS_MAX:
                     plan.partial[number] = request
@@ -354,8 +361,9 @@ class KeyService:
         )
 
     async def _evaluate(self, plan: _Plan, compare: Any) -> bool:
-        """Returns whether a compare holds for all keys of its range, and guards the plan against a change of
-        that. As in etcd, the compares of nested transactions see the state before the outermost one.
+        """Returns whether a compare holds for all keys of its range, and adds guards that keep it so.
+
+        As in etcd, the compares of nested transactions see the state before the outermost one.
         """
         keys = span(compare.key, compare.range_end)
         keys_only = compare.target != pb.CompareTarget.VALUE
@@ -373,6 +381,7 @@ class KeyService:
             none_newer = {"target": "mod", **keys, "operator": "<", "operand": plan.revision + 1}
             plan.guards += requests.unchanged(rows[0]), none_newer
             return True
+        # Each key must be unchanged, and each gap around the keys must still be empty.
         start = keys["start"]
         for row in rows:
             if start < row[KEY]:

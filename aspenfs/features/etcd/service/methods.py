@@ -116,7 +116,7 @@ class _Methods:
 
         history.check_readable(store.engine.overlay, revision, newest)
         swap_files = params.get("swap_files", False)
-        rest: bytes | None = start
+        rest: bytes | None = start  # the key at which the unread part begins; None at the end
         while rest is not None and count != wanted:
             await call.wait_room()
             limit = _STEP_KEYS if wanted is None else min(_STEP_KEYS, wanted - count)
@@ -128,7 +128,7 @@ class _Methods:
                 await call.item([_row(key, record) for key, record, _ in rows])
             if rest is not None:
                 await pause()
-        if rest is not None:
+        if rest is not None:  # the keys beyond the wanted rows are only counted
             count += await ranges.count(
                 store.engine.overlay, rest, end, revision, pause, swap_files=swap_files
             )
@@ -158,7 +158,8 @@ class _Methods:
         oldest = history.compacted(store.engine.overlay)
         if revision > 0:  # also if it is refused: automatic compaction has spared values below `oldest`
             await store.compact(revision)
-        if revision < oldest or revision == oldest != 0:
+        is_repeated = revision == oldest and revision != 0
+        if revision < oldest or is_repeated:
             raise errors.Compacted(oldest)
         return await self._committed()
 

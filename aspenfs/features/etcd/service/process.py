@@ -172,7 +172,7 @@ class _AnonymousRelay(_Relay):
         self._own = own
         self._client = client
         self._allowance = Http2Allowance()
-        self._held = b""
+        self._held = b""  # the bytes beyond the allowance, until the client has authenticated
         self._releasing: asyncio.Task[None] | None = None
 
     def data_received(self, data: bytes) -> None:
@@ -193,7 +193,8 @@ class _AnonymousRelay(_Relay):
         except TimeoutError:
             self._client.disconnect()
             return
-        held, self._held = self._held, b""
+        held = self._held
+        self._held = b""
         self._own.resume_reading()
         super().data_received(held)
 
@@ -215,7 +216,7 @@ class _Front:
         self.relayed: dict[str, EtcdClient] = {}
         self._clients = EtcdClients(descriptors.connections_max(_CONNECTIONS_MAX), is_checked=api.is_checked)
         self._tasks: dict[socket.socket, asyncio.Task[None]] = {}
-        self._recent: set[EtcdClient] = set()
+        self._recent: set[EtcdClient] = set()  # those that have connected within `_FIRST_CALL_S`
         self._is_draining = False
         self._has_work = asyncio.Event()
         self._may_relay = asyncio.Event()
@@ -268,6 +269,10 @@ class _Front:
                 loop.call_later(_FIRST_CALL_S, self._recent.discard, client)
                 self._tasks[accepted] = asyncio.create_task(self._serve(accepted, client, grpc_path))
             await asyncio.sleep(0)  # other tasks must run while connections wait
+        await self._exit_when_idle()
+
+    async def _exit_when_idle(self) -> None:
+        """Ends the process once it is idle at two looks in a row, so that its last responses get out."""
         was_idle = False
         while True:
             is_idle = not (self._api.call_count or any(client.is_new for client in self._recent))
@@ -300,15 +305,19 @@ class _Front:
                 else:
                     await self._gateway(opening, client)
         finally:
-            if opening.transport is not None:  # closing TLS waits for the client
-                (opening.transport.abort if client.is_anonymous else opening.transport.close)()
+            if opening.transport is not None:
+                if client.is_anonymous:  # `close` would wait for the client to end TLS
+                    opening.transport.abort()
+                else:
+                    opening.transport.close()
             self._clients.remove(client)
             self._recent.discard(client)
             del self._tasks[accepted]
 
     async def _gateway(self, opening: _Opening, client: EtcdClient) -> None:
         reader = asyncio.StreamReader()
-        opening.hand_over(protocol := asyncio.StreamReaderProtocol(reader))
+        protocol = asyncio.StreamReaderProtocol(reader)
+        opening.hand_over(protocol)
         writer = asyncio.StreamWriter(opening.transport, protocol, reader, asyncio.get_running_loop())
         try:
             await GatewayConnection(self._api, reader, writer, client).serve()
@@ -316,6 +325,10 @@ class _Front:
             writer.close()
 
     async def _relay(self, opening: _Opening, client: EtcdClient, grpc_path: str) -> None:
+        """Copies a connection to and from grpcio's socket, until either side ends.
+
+        The socket gets a random name, which grpcio reports as the peer. By that a handler finds its client.
+        """
         name = f"aspenfs-etcd-{os.urandom(16).hex()}"
         inner = _Relay(opening.transport)
         with socket.socket(socket.AF_UNIX) as unix_socket:
@@ -358,6 +371,7 @@ def _tls_context(certificate: str, key: str) -> Any:
 
 
 async def _serve(listener: socket.socket, control_socket: str, url: str, tls: Sequence[str]) -> None:
+    # Until it serves, there is nothing to drain or reload, so any news on stdin ends it.
     asyncio.get_running_loop().add_reader(sys.stdin.fileno(), os._exit, 0)
     link = DaemonLink(control_socket)
     await link.refresh_view()

@@ -53,8 +53,8 @@ class _Stream:
     def __init__(self, link: DaemonLink, caller: EtcdCaller | None) -> None:
         self.link = link
         self._caller = caller
-        self.watches: dict[int, _Watch] = {}
-        self.paused: list[_Watch] = []
+        self.watches: dict[int, _Watch] = {}  # by their ids
+        self.paused: list[_Watch] = []  # stopped by a full queue, until that is empty
         # While a report of progress waits for some watches, the others are held at the revision `reached`.
         self.held: list[_Watch] | None = None
         self.reached = 0  # the highest revision that was sent, or that a report is about to name
@@ -150,7 +150,8 @@ class _Stream:
         if not (number := request.watch_id):
             while self._next_id in self.watches:
                 self._next_id += 1
-            number, self._next_id = self._next_id, self._next_id + 1
+            number = self._next_id
+            self._next_id += 1
         new = self.watches[number] = _Watch(self, number, keys, request)
         if self._caller is not None:
             self._caller.lasting[number] = need
@@ -230,17 +231,20 @@ class _Watch:
         item = message.get("item")
         if item is None:
             self._end(protocol.decode_error(message["error"]))
-        elif isinstance(item, int):
+        elif isinstance(item, int):  # the current revision, with which the daemon answers each `start`
             if not self.created.is_set():
-                self.told = self.position = item if self.position < 0 else self.position
+                if self.position < 0:
+                    self.position = item
+                self.told = self.position
                 stream.send(item, self._number, created=True)
                 self.created.set()
         elif stream.is_full:
             self.stop()
             stream.paused.append(self)
-        elif not item["events"]:
+        elif not item["events"]:  # the daemon reports progress
             self._advance(item["revision"], is_due=True)
         elif stream.held is not None and item["revision"] > stream.reached:
+            # These events must not overtake the stream's report. They are fetched again after it.
             self.stop()
             self.position = item["revision"] - 1
             stream.held.append(self)
@@ -254,7 +258,8 @@ class _Watch:
     def _advance(self, revision: int, *, is_due: bool) -> None:
         self.position = max(self.position, revision)
         if is_due and self._request.progress_notify:
-            self.told, self._told_s = self.position, monotonic()
+            self.told = self.position
+            self._told_s = monotonic()
             self._stream.send(self.position, self._number)
 
     def _take(self, revision: int, pairs: list[tuple[Row, Row]], *, is_last: bool) -> None:
@@ -268,9 +273,11 @@ class _Watch:
         if not is_last:
             return
         self.position = max(self.position, revision)
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         if events:
-            self.told, self._told_s = revision, monotonic()
+            self.told = revision
+            self._told_s = monotonic()
             *fragments, last = _fragments(events) if self._request.fragment else [events]
             for fragment in fragments:
                 self._stream.send(revision, self._number, events=fragment, fragment=True)

@@ -149,10 +149,12 @@ def put(settings: GlobalOptions, /, name: str, file: IO[bytes] | None, **options
     A new hook begins with the next event; a replaced one keeps its cursor. A host runs COMMAND only if its
     own /etc/aspenfs/hooks.toml allows it.
     """
-    if any(value not in (None, ()) for value in options.values()) if file else not options["on"]:
+    has_options = any(value not in (None, ()) for value in options.values())
+    if (file and has_options) or (not file and not options["on"]):
         raise click.UsageError("give either --file, or --on and a handler")
     text = _read(file) if file else _declaration(options)
-    click.echo(f"{'declared' if _ask(settings, 'put', name=name, text=text).result else 'replaced'} {name}")
+    is_new = _ask(settings, "put", name=name, text=text).result
+    click.echo(f"{'declared' if is_new else 'replaced'} {name}")
     if options["webhook"] and ("?" in options["webhook"] or options["text"]):
         click.echo("The URL is stored in clear. If it has a token, use --url-secret.", err=True)
     if refusal := _ask(settings, "dry_run", text=text).result["refusal"]:
@@ -160,10 +162,12 @@ def put(settings: GlobalOptions, /, name: str, file: IO[bytes] | None, **options
 
 
 def _declaration(options: Mapping[str, Any]) -> str:
+    """Returns the TOML file that the options of `put` stand for. A field that is None is left out."""
     where: dict[str, list[str]] = {}
     for field, pattern in _pairs("--where", options["where"], "FIELD=PATTERN, such as subject='*.conf'"):
         where.setdefault(field, []).append(pattern)
     keys = options["secret"]
+    secret = keys[0] if len(keys) == 1 else keys or None  # release 0.2.0 accepts no list
     tables = {
         "": {
             "events": options["on"],
@@ -176,7 +180,7 @@ def _declaration(options: Mapping[str, Any]) -> str:
         "webhook": {
             "url": options["webhook"],
             "text": options["text"],
-            "secret": keys[0] if len(keys) == 1 else keys or None,
+            "secret": secret,
             **{name: options[name] for name in _WEBHOOK_FIELDS},
         },
         "webhook.headers": _headers("--header", options["header"], "NAME=VALUE"),
@@ -188,7 +192,8 @@ def _declaration(options: Mapping[str, Any]) -> str:
     parts = []
     for table, fields in tables.items():
         if lines := [f"{name} = {_toml(value)}\n" for name, value in fields.items() if value is not None]:
-            parts.append("".join([table and f"[{table}]\n", *lines]))
+            heading = f"[{table}]\n" if table else ""
+            parts.append(heading + "".join(lines))
     return "\n".join(parts)
 
 
@@ -200,8 +205,9 @@ def _headers(option: str, given: Sequence[str], example: str) -> dict[str, str]:
 
 
 def _toml(value: object) -> str:
-    """Formats a string, number or list as TOML. JSON is valid TOML for these, once the character DEL is
-    escaped.
+    """Formats a string, number or list as TOML.
+
+    JSON is valid TOML for these, once the character DEL is escaped.
     """
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
 

@@ -67,7 +67,7 @@ class ChatLine:
         ).encode()
 
 
-def _value(found: object, name: str) -> str:
+def _value(value: object, name: str) -> str:
     for part in name.split("."):
-        found = found.get(part) if isinstance(found, Mapping) else None
-    return "" if found is None else found if isinstance(found, str) else json.dumps(found, ensure_ascii=False)
+        value = value.get(part) if isinstance(value, Mapping) else None
+    return "" if value is None else value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)

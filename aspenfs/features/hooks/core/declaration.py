@@ -93,10 +93,12 @@ class RetryPolicy:
         With jitter, `chance` (0 to 1) shortens it by up to half. It is at least the receiver's Retry-After,
         `asked_s`, which is capped at an hour or `delay_s_max`, whichever is longer.
         """
-        doubled = min(self.delay_s * 2.0 ** min(failures - 1, 32), max(self.delay_s_max, self.delay_s))
+        doubled_s = self.delay_s * 2.0 ** min(failures - 1, 32)
+        backoff_s = min(doubled_s, max(self.delay_s_max, self.delay_s))
         if self.has_jitter:
-            doubled *= 1 - chance / 2
-        return max(doubled, min(asked_s, max(_HOUR_S, self.delay_s_max)))
+            backoff_s *= 1 - chance / 2
+        retry_after_s = min(asked_s, max(_HOUR_S, self.delay_s_max))
+        return max(backoff_s, retry_after_s)
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,10 +116,8 @@ class HookDeclaration:
         return type(self.handler).__name__.lower()
 
     def wants(self, event: StreamEvent) -> bool:
-        """Returns whether the event passes the hook's filters. A gap always does, because the lost events
-        might have.
-        """
-        if event.type == GAP:
+        """Returns whether the event passes the hook's filters."""
+        if event.type == GAP:  # the lost events might have passed
             return True
         if not self.selection.matches(event):
             return False
@@ -149,8 +149,9 @@ def parse(text: str, *, editor_files: bool = False) -> HookDeclaration:
 
 
 def check_start(text: str) -> int:
-    """Raises the error of an unfinished file, if no further text could mend it. Returns the feature level
-    that it needs so far.
+    """Checks a file that is still being written, and returns the feature level that it needs so far.
+
+    It raises only the errors that no further text could mend.
     """
     _check_size(text)
     if (lines := settled_toml(text)) is None:
@@ -195,9 +196,10 @@ def _declaration(table: TomlTable, *, editor_files: bool) -> HookDeclaration:
         retry_table.seconds("max_delay", usual.delay_s_max, DELAY_HOURS_MAX),
         retry_table.flag("jitter"),
     )
-    is_new = "jitter" in retry_table.values or max(retry.delay_s, retry.delay_s_max) > _HOUR_S
+    # Each setting that an older release could not read raises the feature level that the hook needs.
+    has_new_retry = "jitter" in retry_table.values or max(retry.delay_s, retry.delay_s_max) > _HOUR_S
     webhook = table.table("webhook").values
-    level = levels.HOOK_SETTINGS if is_new or _has_new_webhook_fields(webhook) else levels.FIRST
+    level = levels.HOOK_SETTINGS if has_new_retry or _has_new_webhook_fields(webhook) else levels.FIRST
     if any(map(_matches_only_conditions, table.texts("events"))):
         level = levels.CONDITION_HOOKS
     if "text" in webhook:
@@ -234,7 +236,7 @@ def _has_new_webhook_fields(webhook: Mapping[str, object]) -> bool:
 
 
 def _is_of_editor_files(event: StreamEvent) -> bool:
-    """Whether an event concerns only such names. A rename of `conf` to `conf~` concerns `conf` too."""
+    """Whether an event concerns only editors' files. A rename of `conf` to `conf~` concerns `conf` too."""
     if not event.type.startswith(("kv.", "files.", "secrets.")):
         return False
     paths = event.also if event.type == "kv.batch" else (event.subject, *event.also)
@@ -242,8 +244,9 @@ def _is_of_editor_files(event: StreamEvent) -> bool:
 
 
 def _names_editor_files(prefix: str, where: Mapping[str, tuple[str, ...]]) -> bool:
-    """Whether a filter such as `*.swp` asks for them, and would otherwise match nothing."""
+    """Whether a filter such as `*.swp` asks for editors' files, and would otherwise match nothing."""
     patterns = [pattern for field in ("subject", "data.key", "data.path") for pattern in where.get(field, ())]
+    # Each pattern becomes a name that it matches: *.sw? becomes .x.swp.
     examples = [pattern.replace("*", ".x").replace("?", "p") for pattern in patterns]
     return any(is_scratch(name.encode()) for name in (prefix, *examples))
 
@@ -263,6 +266,7 @@ def _selection(table: TomlTable) -> EventSelection:
 
 
 def _filters(table: TomlTable, above: str) -> Iterator[tuple[str, tuple[str, ...]]]:
+    """Yields each field of `where` with its patterns. Nested tables give dotted names, such as data.key."""
     for name, value in table.values.items():
         field = above + name
         if isinstance(value, dict) and field.count(".") < _FIELD_DEPTH_MAX:
@@ -277,6 +281,7 @@ def _filters(table: TomlTable, above: str) -> Iterator[tuple[str, tuple[str, ...
 
 
 def _field_matches(value: object, field: str, patterns: tuple[str, ...]) -> bool:
+    """Whether a pattern matches the dotted `field` of `value`. Of a list, any element may match."""
     if isinstance(value, list | tuple):
         return any(_field_matches(item, field, patterns) for item in value)
     if not field:
@@ -318,7 +323,8 @@ def _webhook(table: TomlTable) -> Handler:
     )
     if not (url := _url_or_secret(table, "url")):
         raise table.refusal("url", "is missing")
-    if isinstance(proxy := _url_or_secret(table, "proxy"), Url) and not is_proxy(proxy):
+    proxy = _url_or_secret(table, "proxy")
+    if isinstance(proxy, Url) and not is_proxy(proxy):
         raise table.refusal("proxy", "must be http://HOST:PORT")
     keys = table.texts("secret") if isinstance(table.values.get("secret"), list) else (table.text("secret"),)
     text = _chat_line(table)
@@ -354,9 +360,7 @@ def is_header_value(text: str) -> bool:
 
 
 def _url_or_secret(table: TomlTable, name: str) -> Url | str:
-    """Returns the URL in the field `name`, or the secret's path in `name`_secret, or "" if both are
-    missing.
-    """
+    """Returns the URL in the field `name`, or the secret's path in `name`_secret, or else ""."""
     hidden = f"{name}_secret"
     if hidden in table.values:
         if name in table.values:
@@ -374,9 +378,7 @@ def _url_or_secret(table: TomlTable, name: str) -> Url | str:
 
 
 def _headers(table: TomlTable) -> tuple[dict[str, str], dict[str, str]]:
-    """Returns the values of `headers` and the paths of `secret_headers`, each keyed by lower-case header
-    name.
-    """
+    """Returns the values of `headers` and the paths of `secret_headers`, each by the name in lower case."""
     clear = table.table("headers")
     hidden = table.table("secret_headers")
     seen: set[str] = set()

@@ -24,9 +24,10 @@ def _selected(hook: HookDeclaration, name: str) -> set[str]:
     is_within = prefix.startswith(f"{top}/") or top.startswith(prefix)
     if not is_within or not any(fnmatchcase(name, glob) for glob in hook.where.get("data.repository", "*")):
         return set()
-    return {
-        pattern[at:]
-        for pattern in hook.where.get("subject", "*")
-        for at, letter in enumerate(f"{pattern}/")
-        if letter == "/" and fnmatchcase(top, pattern[:at])
-    }
+    # A pattern is tried at each slash and at its end. For forge/app, forge/*/branches/x leaves /branches/x.
+    rests = set()
+    for pattern in hook.where.get("subject", "*"):
+        for at, letter in enumerate(f"{pattern}/"):
+            if letter == "/" and fnmatchcase(top, pattern[:at]):
+                rests.add(pattern[at:])
+    return rests

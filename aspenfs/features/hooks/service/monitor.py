@@ -9,6 +9,64 @@ from aspenfs.seams import Clock
 
 LAGGING_S: Final = 30
 
+_Hooks = Mapping[str, Mapping[str, Any]]  # the description of each hook, by its name
+
+
+def _dead_letters(hooks: _Hooks) -> conditions.Finding | None:
+    dead = {name: hook["dead"] for name, hook in hooks.items()}
+    names = ranked_names(dead)
+    if not names:
+        return None
+    cause = f"hooks have dead letters: {format_counts(dead)}"
+    advice = (
+        f"`aspen hook dead {names[0]}` shows why; `aspen hook redrive {names[0]}` tries again, "
+        f"and `aspen hook discard {names[0]}` gives them up"
+    )
+    return conditions.HOOK_DEAD_LETTERS(cause, advice, subject=conditions.HOST)
+
+
+def _failing(hooks: _Hooks) -> conditions.Finding | None:
+    names = [name for name, hook in hooks.items() if _is_failing(hook)]
+    if not names:
+        return None
+    cause = f"the deliveries of hooks fail: {first_few(names)}"
+    advice = f"`aspen hook history {names[0]}` shows why; fix the receiver, and the next retry works"
+    return conditions.HOOK_FAILING(cause, advice, subject=conditions.HOST)
+
+
+def _gaps(recent_gaps: Mapping[str, int]) -> conditions.Finding | None:
+    if not recent_gaps:
+        return None
+    cause = f"hooks have had gaps in their events: {format_counts(recent_gaps)}"
+    advice = (
+        "those events are no longer kept: bring the receivers up to date by other means; "
+        "this warning clears a day after the last gap"
+    )
+    return conditions.HOOK_GAPS(cause, advice, subject=conditions.HOST)
+
+
+def _lagging(hooks: _Hooks) -> conditions.Finding | None:
+    lags_s = {name: hook["lag_ms"] // 1000 for name, hook in hooks.items()}
+    names = [name for name in ranked_names(lags_s) if lags_s[name] >= LAGGING_S]
+    if not names:
+        return None
+    lagging = first_few([f"{name} ({lags_s[name]:,} s, {hooks[name]['state']})" for name in names])
+    advice = f"`aspen hook history {names[0]}` shows how long its attempts take, and why they fail"
+    if hooks[names[0]]["state"] == "paused":
+        advice = f"`aspen hook resume {names[0]}` delivers the events that wait"
+    return conditions.HOOK_LAGGING(f"hooks lag: {lagging}", advice, subject=conditions.HOST)
+
+
+def _no_standby(hooks: _Hooks) -> conditions.Finding | None:
+    # `no_standbys` maps each other member that cannot take over to its reason. It is empty on a single node
+    # and for a hook without an owner, which get no warning.
+    names = [name for name, hook in hooks.items() if hook["no_standbys"] and not hook["standbys"]]
+    if not names:
+        return None
+    cause = f"hooks have no standby: {first_few(names)}"
+    advice = "no other node could take them over: `aspen hook list` gives the reasons"
+    return conditions.HOOK_WITHOUT_STANDBY(cause, advice, subject=conditions.HOST)
+
 
 def _is_failing(hook: Mapping[str, Any]) -> bool:
     # A chat's rate limit is routine, and a warning would go to that same chat. If it lasts, the hook lags.
@@ -31,60 +89,16 @@ class HooksMonitor:
         self._last_gap_ns = last_gap_ns
 
     def warnings(self) -> list[conditions.Finding]:
-        """Returns the findings of `_left_behind`, and one for each kind of trouble that any hook has: dead
-        letters, failing deliveries, recent gaps, lag, and no standby.
-        """
+        """Returns one finding for each kind of trouble that any hook has."""
         hooks = {hook["name"]: hook for hook in self._described()}
-        dead = {name: hook["dead"] for name, hook in hooks.items()}
         gaps = self._recent.among(
             {name: hook["gaps"] for name, hook in hooks.items()},
             {name: self._last_gap_ns(name) for name in hooks},
         )
-        lags_s = {name: hook["lag_ms"] // 1000 for name, hook in hooks.items()}
         # These warn of hooks that still name the former path of a renamed repository.
         findings = self._left_behind() if hooks else []
-        if names := ranked_names(dead):
-            advice = (
-                f"`aspen hook dead {names[0]}` shows why; `aspen hook redrive {names[0]}` tries again, "
-                f"and `aspen hook discard {names[0]}` gives them up"
-            )
-            findings.append(
-                conditions.HOOK_DEAD_LETTERS(
-                    f"hooks have dead letters: {format_counts(dead)}", advice, subject=conditions.HOST
-                )
-            )
-        if names := [name for name, hook in hooks.items() if _is_failing(hook)]:
-            cause = f"the deliveries of hooks fail: {first_few(names)}"
-            advice = f"`aspen hook history {names[0]}` shows why; fix the receiver, and the next retry works"
-            findings.append(conditions.HOOK_FAILING(cause, advice, subject=conditions.HOST))
-        if gaps:
-            advice = (
-                "those events are no longer kept: bring the receivers up to date by other means; "
-                "this warning clears a day after the last gap"
-            )
-            findings.append(
-                conditions.HOOK_GAPS(
-                    f"hooks have had gaps in their events: {format_counts(gaps)}",
-                    advice,
-                    subject=conditions.HOST,
-                )
-            )
-        if names := [name for name in ranked_names(lags_s) if lags_s[name] >= LAGGING_S]:
-            lagging = first_few([f"{name} ({lags_s[name]:,} s, {hooks[name]['state']})" for name in names])
-            advice = f"`aspen hook history {names[0]}` shows how long its attempts take, and why they fail"
-            if hooks[names[0]]["state"] == "paused":
-                advice = f"`aspen hook resume {names[0]}` delivers the events that wait"
-            findings.append(conditions.HOOK_LAGGING(f"hooks lag: {lagging}", advice, subject=conditions.HOST))
-        # `no_standbys` maps each other member that cannot take over to its reason. It is empty on a single
-        # node and for a hook without an owner, which get no warning.
-        if names := [name for name, hook in hooks.items() if hook["no_standbys"] and not hook["standbys"]]:
-            advice = "no other node could take them over: `aspen hook list` gives the reasons"
-            findings.append(
-                conditions.HOOK_WITHOUT_STANDBY(
-                    f"hooks have no standby: {first_few(names)}", advice, subject=conditions.HOST
-                )
-            )
-        return findings
+        troubles = (_dead_letters(hooks), _failing(hooks), _gaps(gaps), _lagging(hooks), _no_standby(hooks))
+        return findings + [finding for finding in troubles if finding is not None]
 
     def series(self) -> dict[str, float]:
         series: dict[str, float] = {}

@@ -133,15 +133,16 @@ class HookControl:
         position = StreamPosition(start)
         while left and position.revision <= newest:
             page = await stream.read(position, hook.selection, gaps=True)
-            events = [event for event in page.events if hook.wants(event) and (start or event.type != GAP)][
-                :left
-            ]
+            matching = [event for event in page.events if hook.wants(event)]
+            if not start:  # it reads from the oldest kept event, so nothing counts as lost
+                matching = [event for event in matching if event.type != GAP]
+            events = matching[:left]
             for event in events:
                 await call.item(json.dumps(event.envelope()))
             if page.following == position:
                 break
             position = page.following
-            left = left - len(events)
+            left -= len(events)
             await trio.lowlevel.checkpoint()
         try:
             await running.handlers.prepare(hook, ForwardLink())

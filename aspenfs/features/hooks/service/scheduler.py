@@ -159,22 +159,21 @@ class HookScheduler:
 
     def describe(self, name: str) -> dict[str, Any]:
         """Returns a hook's state and counters as this node sees them. Raises NotFound."""
-        now = self.registry.progress(name)
+        progress = self.registry.progress(name)
         ownership = self._ownership
         members = list(self._resources.node_names()) or [self._store.node_id]
-        owner = 0 if now.paused or ownership.is_vacant(name) else ownership.owner(name)
+        owner = 0 if progress.paused or ownership.is_vacant(name) else ownership.owner(name)
         refusals = {
             self._name_of(node): cause for node in members if (cause := ownership.refusals(node).get(name))
         }
-        if now.paused:
+        if progress.paused:
             state = "paused"
         elif not owner:
-            is_refused = len(refusals) == len(members) or (
-                name in self._refusals and ownership.is_silent(name)
-            )
+            do_all_refuse = len(refusals) == len(members)
+            is_refused = do_all_refuse or (name in self._refusals and ownership.is_silent(name))
             state = "stranded" if is_refused else "starting"
-        elif now.failing:
-            state = "blocked" if now.dead >= rows.DEAD_MAX else "retrying"
+        elif progress.failing:
+            state = "blocked" if progress.dead >= rows.DEAD_MAX else "retrying"
         else:
             state = "active"
         cursor = self.registry.stream.cursor(rows.follower(name))
@@ -183,12 +182,12 @@ class HookScheduler:
             "state": state,
             "node": self._name_of(owner) if owner else None,
             "cursor": cursor.revision if cursor else 0,
-            "delivered": now.delivered,
-            "failed": now.failed,
-            "dead": now.dead,
-            "gaps": now.gaps,
-            "busy_ms": now.busy_ms,
-            "error": now.error,
+            "delivered": progress.delivered,
+            "failed": progress.failed,
+            "dead": progress.dead,
+            "gaps": progress.gaps,
+            "busy_ms": progress.busy_ms,
+            "error": progress.error,
             "refusals": refusals if state == "stranded" else {},
             "lag_ms": self._lag_ms(name, owner, cursor.revision) if cursor else 0,
             **self._standbys(name, owner),
@@ -206,16 +205,15 @@ class HookScheduler:
         return 0 if time_ns is None else max(0, self._resources.clock.time_ns() - time_ns) // 10**6
 
     def _standbys(self, name: str, owner: int) -> dict[str, Any]:
-        """Returns the members that could take over the hook, and for each remaining member the reason why it
-        could not.
-        """
-        causes = {
-            member.name: self._ownership.refusals(node).get(name, "")
-            if member.is_up
-            else "it is not connected"
-            for node, member in self._resources.view().members.items()
-            if owner and node != owner
-        }
+        """Returns the members that could take over the hook, and for each of the others why it could not."""
+        causes = {}  # by a member's name; "" if it could
+        for node, member in self._resources.view().members.items():
+            if not owner or node == owner:
+                continue
+            if member.is_up:
+                causes[member.name] = self._ownership.refusals(node).get(name, "")
+            else:
+                causes[member.name] = "it is not connected"
         return {
             "standbys": [node for node, cause in causes.items() if not cause],
             "no_standbys": {node: cause for node, cause in causes.items() if cause},
@@ -239,11 +237,11 @@ class HookScheduler:
                         f"the hook {name} has no space for more dead letters", advice, subject=conditions.HOST
                     )
                 )
-            elif state == "paused" and (now := self.registry.progress(name)).is_refused:
+            elif state == "paused" and (progress := self.registry.progress(name)).is_refused:
                 advice = f"fix the receiver, then `aspen hook resume {name}`; or `aspen hook remove {name}`"
                 findings.append(
                     conditions.HOOK_REFUSED(
-                        f"the hook {name} was paused by its receiver: {now.error}",
+                        f"the hook {name} was paused by its receiver: {progress.error}",
                         advice,
                         subject=conditions.HOST,
                     )

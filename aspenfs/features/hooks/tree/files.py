@@ -123,8 +123,9 @@ class HookFiles:
     # --- reading ---
 
     async def refresh(self) -> None:
-        """Brings the hooks up to date with a barrier, if possible. Like all of cluster/, they stay readable
-        without a majority.
+        """Brings the hooks up to date with a barrier, if possible.
+
+        Like all of cluster/, they stay readable without a majority.
         """
         if self._store.level > 1 and self._registry.stream.view().leader:
             with suppress(errors.NoQuorum):
@@ -176,7 +177,11 @@ class HookFiles:
         self._numbers = itertools.count(self._last_inherited + 1)
 
     def reopen(self, ino: int, description: bytes | tuple[Any, ...]) -> OpenFile:
-        """Returns an open file with its text. After a crash that is a reader's, and must be unchanged."""
+        """Returns a file that was open under the previous daemon.
+
+        An orderly handover passes a tuple with the text. After a crash there is only a reader's digest, and
+        the hook must still have that text.
+        """
         text = self._text(ino)
         if isinstance(description, tuple):
             record = decode(HookTextRecord, description)
@@ -205,8 +210,9 @@ class HookFiles:
         return self.getattr(ino), self.open(ino, flags, caller)
 
     def setattr(self, ino: int, wanted: SetAttr, caller: Caller) -> Attr:
-        """Refuses truncate(2); ftruncate(2) does not come here. Owner, mode and times, which editors and
-        `cp -p` set, are ignored.
+        """Ignores a new owner, mode or time, which editors and `cp -p` set.
+
+        It refuses truncate(2). ftruncate(2) does not come here.
         """
         self._check(caller)
         if wanted.size is not None:
@@ -247,7 +253,7 @@ class HookFiles:
             self._drafts[name] = replace(self._drafts[name], source=buffer)
 
     async def save(self, ino: int, content: bytes, by: Sequence[int] = (), appended_from: int = 0) -> None:
-        """Stores a text. With `appended_from`, a hook gets only the bytes from there on, after its newest."""
+        """Stores a text. With `appended_from`, only the bytes from there on are appended to the hook."""
         if ino in self._names:  # else it was unlinked
             await self._save(self._names[ino], content, by, appended_from)
 
@@ -334,7 +340,9 @@ class OpenHookFile(DraftFile):
         await self._files.check_start(self.ino, self.buffer.whole())
 
     async def store(self, content: bytes) -> None:
-        appended_from = len(self._stored) if self._stored and content.startswith(self._stored) else 0
+        appended_from = 0
+        if self._stored and content.startswith(self._stored):
+            appended_from = len(self._stored)
         await self._files.save(self.ino, content, self._by, appended_from)
         self._stored = content if appended_from else None
 

@@ -69,8 +69,10 @@ async def void_all(core: AccessCore) -> list[Operation]:
     """Returns the operations that delete all grants, and withdraw those of their tickets that are unused."""
     value, _ = await core.opened().storage_of(SYSTEM).get(_ROW) or (b"{}", 0)
     hashes = map(bytes.fromhex, json.loads(value))
-    unused = [
-        digest for digest in hashes if (stored := tickets.find(core.store, digest)) and not stored[0].node
-    ]
+    unused = []
+    for ticket_hash in hashes:
+        stored = tickets.find(core.store, ticket_hash)
+        if stored and not stored[0].node:  # a used ticket names the node that has joined with it
+            unused.append(ticket_hash)
     row = ENTRIES + bytes.fromhex(SYSTEM.storage) + _ROW.encode()
     return [delete(row), *map(tickets.withdraw, unused[:_WITHDRAWN_MAX])]

@@ -61,13 +61,10 @@ class LoginAddresses:
             for listener in ports.open.get(scheme, ()) if ports else ():
                 bound, _, port = listener.replace("[", "").replace("]", "").rpartition(":")
                 hosts = [*self._advertised(), *self._resources.certificate_names()]
-                urls += (
-                    f"{scheme}://{PeerAddress(host, int(port))}"
-                    for host in (bound, *hosts)
-                    if host not in ("0.0.0.0", "::")
-                    and "*" not in host
-                    and is_loopback(host) == is_loopback(bound)
-                )
+                for host in (bound, *hosts):
+                    is_wildcard = host in ("0.0.0.0", "::") or "*" in host
+                    if not is_wildcard and is_loopback(host) == is_loopback(bound):
+                        urls.append(f"{scheme}://{PeerAddress(host, int(port))}")
         return list(dict.fromkeys(urls))[:_URLS_MAX]
 
     async def to_pass_on(self, visited: str = "") -> LoginAddress:
@@ -112,11 +109,9 @@ class LoginAddresses:
         if not secure:
             return LoginAddress(next(iter(urls), ""))
         others = (chosen.host_name, *self._resources.certificate_names())
-        hosts = [
-            *(chosen.https_names or ()),
-            *(url.hostname or "" for url in secure),
-            *(host for host in others if "*" not in host and not is_loopback(host)),
-        ]
+        hosts = list(chosen.https_names or ())
+        hosts += (url.hostname or "" for url in secure)
+        hosts += (host for host in others if "*" not in host and not is_loopback(host))
         if host := next(filter(served.covers, hosts), None):
             return LoginAddress(f"https://{PeerAddress(host, secure[0].port or 0)}")
         note = (

@@ -86,7 +86,10 @@ def _translate(settings: GlobalOptions, given: str, *times: str | None, destroys
 
 def _in_this_zone(name: str | None) -> str | None:
     """Spells out the time of `@TIME`, since the daemon may have another time zone than its user."""
-    if not name or name[0] != "@" or (time_ns := parse_time_ns(name[1:], time.time_ns())) is None:
+    if not name or not name.startswith("@"):
+        return name
+    time_ns = parse_time_ns(name[1:], time.time_ns())
+    if time_ns is None:
         return name
     try:
         return f"@{datetime.fromtimestamp(time_ns // 10**9, UTC).astimezone().isoformat()}"
@@ -106,7 +109,7 @@ def _for_json(entry: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _count(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'s' * (count != 1)}"
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 @click.group(epilog="Each snapshot is also a read-only directory: ls MOUNTPOINT/.snapshots/")
@@ -146,7 +149,7 @@ def list_(settings: GlobalOptions, no_space: bool, as_json: bool) -> None:
     if as_json:
         print_json(result)
         return
-    columns = 4 - no_space
+    columns = 3 if no_space else 4
     rows = [
         (
             entry["name"],
@@ -282,12 +285,8 @@ def restore(settings: GlobalOptions, /, deletes: bool, as_json: bool, **params: 
     if as_json:
         print_json({**result, **_for_json(paths), "entries": entries, "dry_run": params["dry_run"]})
     else:
-        words = {LEASED: "left alone for their lease"}
-        done = ", ".join(
-            f"{count:,} {words.get(action, action)}" for action, count in counts.items() if count
-        )
         dry_run_note = "a dry run " if params["dry_run"] else ""
-        click.echo(f"{dry_run_note}from {result['snapshot']}: {done or 'nothing'}")
+        click.echo(f"{dry_run_note}from {result['snapshot']}: {_counts_in_words(counts)}")
         if DIFFERS in reasons:
             click.echo("aspen: --overwrite replaces what differs; --to restores it beside", err=True)
             click.echo("aspen: --overwrite discards later edits: run `aspen snapshot create` first", err=True)
@@ -295,6 +294,12 @@ def restore(settings: GlobalOptions, /, deletes: bool, as_json: bool, **params: 
         click.echo(f"aspen: {warning}", err=True)
     if counts[SKIPPED]:
         sys.exit(EXIT_REFUSED)
+
+
+def _counts_in_words(counts: Mapping[str, int]) -> str:
+    words = {LEASED: "left alone for their lease"}
+    parts = [f"{count:,} {words.get(action, action)}" for action, count in counts.items() if count]
+    return ", ".join(parts) or "nothing"
 
 
 def _progress_of(progress: ProgressReporter) -> Callable[[str], None]:

@@ -185,10 +185,11 @@ class SnapshotControl:
             )
         if self._is_restoring:
             raise errors.Busy("another restore is running on this node: wait for it to finish")
-        is_verbose = is_verbose or is_dry_run
-        quiet = [
-            action for action in OF_RESTORES if action == UNCHANGED or not (is_verbose or action == SKIPPED)
-        ]
+        # `quiet` has the actions that are only counted, without naming their paths.
+        if is_verbose or is_dry_run:
+            quiet = [UNCHANGED]
+        else:
+            quiet = [action for action in OF_RESTORES if action != SKIPPED]
         report = Report(call, quiet)
         try:
             self._is_restoring = True
