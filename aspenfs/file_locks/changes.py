@@ -118,6 +118,7 @@ class Reclaim(DelegationEnd):
         return tuple(lock for lock in lapsed if tag_of(lock) != self._tag)
 
     def made(self, table: Table, conditions: list[Compare]) -> Table:
+        # A lock that release 0.3.0 has taken gets its tag here.
         handles = {(lock.host, lock.handle) for wanted in self._choices for lock in wanted}
         table = tuple(
             with_tag(lock, tag_of(lock) or self._tag) if (lock.host, lock.handle) in handles else lock
@@ -168,19 +169,22 @@ class LockRequest(LockChange):
         self.waits = waits
         self.before: Table | None = None  # the file had this table before the request
         self.error: errors.AspenError | None = None
-        self.is_dropped = self.needs_recall = False
+        self.is_dropped = False  # it was undone, and has no effect if it is still queued
+        self.needs_recall = False  # another node's delegation hides whether it conflicts
         self.awaits_delegations = False  # it is woken by every change of the rows, not only by its grant
 
     def made(self, table: Table, conditions: list[Compare]) -> Table:
         if self.is_dropped:
             return table
-        self.before, self.error, wanted = table, None, self.wanted._replace(turn=0)
-        self.wanted = wanted
+        # This resets what an earlier attempt to commit it has left.
+        self.before = table
+        self.error = None
+        self.wanted = wanted = self.wanted._replace(turn=0)
         self.needs_recall = not self.waits and bool(holders_to_recall(table, wanted))
         if self.needs_recall:
             return table
-        blocking_lock = blocking_locks(table, wanted)
-        if not blocking_lock and not (self.waits and earlier_requests(table, wanted)):
+        is_blocked = blocking_locks(table, wanted) or (self.waits and earlier_requests(table, wanted))
+        if not is_blocked:
             after = with_lock(table, wanted)
         else:
             # As on Linux: a stronger flock(2) lock is a new one, and its owner has none meanwhile.
@@ -202,11 +206,11 @@ class LockRequest(LockChange):
     def undo(self) -> LockChange:
         """Drops the request; returns a change that releases the lock if it was granted."""
         self.is_dropped = True
-        return LockChange(
-            lambda table: (
-                table if self.before is None else with_request_undone(table, self.wanted, self.before)
-            )
-        )
+
+        def undone(table: Table) -> Table:
+            return table if self.before is None else with_request_undone(table, self.wanted, self.before)
+
+        return LockChange(undone)
 
 
 class DeadlockCheck(LockChange):

@@ -87,9 +87,8 @@ class DelegationHolder:
         tags = set(map(tag_of, (*before, *mine)))
         if len(tags) != 1:  # a delegation serves either one client or this node's own processes
             return ()
-        entries = tuple(
-            with_tag(entry, *tags) for entry in delegation_of(node_id, is_exclusive, self.volume.now())
-        )
+        untagged = delegation_of(node_id, is_exclusive, self.volume.now())
+        entries = tuple(with_tag(entry, *tags) for entry in untagged)
         is_moving_to_rows = not self.store.alone and self.tables.kept is not None  # others have just joined
         if not self.may_delegate(entries[0]) or is_moving_to_rows:
             return ()

@@ -146,13 +146,7 @@ class LockQueues:
             session = self.session.created
             conditions = list[Compare]()
             rows = self.tables.rows(ino)
-            table = rows.table
-            lapsed = rows.lapsed
-            for change in changes:
-                lapsed = change.take_lapsed(unopposed(lapsed, table))
-                table = change.made(table, conditions)
-            table = with_waiters_granted(table)
-            table += unopposed(lapsed, table)
+            table = _after_changes(rows, changes, conditions)
             stored = table
             delegation = self._delegation_after(rows, table, changes)
             # This is read before the proposal, whose commit settles only the earlier proposals.
@@ -190,16 +184,30 @@ class LockQueues:
             return
 
 
-def _end(queue: list[LockChange], some: list[LockChange], failure: errors.AspenError | None) -> bool:
-    """Removes the attempted changes `some` from the front of a queue and wakes their callers. Returns False
-    if retries or undos were queued in their place.
+def _after_changes(rows: lock_rows.LockRows, changes: list[LockChange], conditions: list[Compare]) -> Table:
+    """Returns a file's table after the changes, which add their compares to `conditions`.
+
+    The waiting requests that have become free are granted, and the lapsed locks stay unless one is opposed.
     """
-    left = list[LockChange]()
+    table = rows.table
+    lapsed = rows.lapsed
+    for change in changes:
+        lapsed = change.take_lapsed(unopposed(lapsed, table))
+        table = change.made(table, conditions)
+    table = with_waiters_granted(table)
+    return table + unopposed(lapsed, table)
+
+
+def _end(queue: list[LockChange], attempted: list[LockChange], failure: errors.AspenError | None) -> bool:
+    """Removes the `attempted` changes from the front of a queue and wakes their callers. Returns False if
+    retries or undos were queued in their place.
+    """
+    retries = list[LockChange]()
     if failure is not None:
-        left = [rest for change in some if (rest := change.failed(failure)) is not None]
+        retries = [retry for change in attempted if (retry := change.failed(failure)) is not None]
         if not isinstance(failure, TRANSIENT):
-            left.clear()
-    queue[: len(some)] = left
-    for change in some:
+            retries.clear()
+    queue[: len(attempted)] = retries
+    for change in attempted:
         change.end()
-    return not left
+    return not retries

@@ -76,9 +76,8 @@ class Reclaims:
             return
         if not session or ino in self._locks.databases_of(self._fences.lapsed - {ino}):
             return  # a database is lost with its journals, so those come first
-        operations = rows.operations(
-            (*(lock for lock in table if lock not in mine), *wanted), node_id, session
-        )
+        others = (lock for lock in table if lock not in mine)
+        operations = rows.operations((*others, *wanted), node_id, session)
         if (await self._volume.txn([self._session.is_ours, *rows.compares()], operations)).succeeded:
             self._fences.tenures[ino].session = session
             self._decided(ino, wanted, session)

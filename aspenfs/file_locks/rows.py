@@ -76,20 +76,15 @@ def has_delegation(value: bytes) -> bool:
 
 
 class LockRows(NamedTuple):
-    """The stored locks of one file.
-
-    By node, `records` has the raw rows, and `sessions` and `parts` the session and locks of each row that is
-    not void. `table` combines the locks of the nodes in `counted`, and the parked ones that have not
-    `lapsed`.
-    """
+    """The stored locks of one file."""
 
     ino: int
-    records: dict[int, Record]
-    sessions: dict[int, int]
-    parts: dict[int, Table]
-    counted: frozenset[int]
-    table: Table
-    lapsed: Table = ()
+    records: dict[int, Record]  # maps a node to its raw row
+    sessions: dict[int, int]  # maps a node whose row is not void to its session
+    parts: dict[int, Table]  # maps the same nodes, and PARKED, to their locks
+    counted: frozenset[int]  # the locks of these nodes are in `table`
+    table: Table  # it also has the parked locks that are in their grace period
+    lapsed: Table = ()  # these parked locks yield to any that conflicts
 
     def delegation(self, host: int) -> Table:
         """Returns the entries of a node's delegation; none if its row has the locks themselves."""
@@ -126,9 +121,8 @@ class LockRows(NamedTuple):
                 continue
             key = lock_key(self.ino, host)
             if locks:
-                operations.append(
-                    put(key, pack(session if host == own else self.sessions.get(host, 0), locks))
-                )
+                its_session = session if host == own else self.sessions.get(host, 0)
+                operations.append(put(key, pack(its_session, locks)))
             elif host in self.records:
                 operations.append(delete(key))
         return operations
@@ -174,7 +168,8 @@ def files(volume: LockHost, *, waited_for: bool = False) -> Iterator[int]:
     last = 0
     for key, record in volume.store.scan(LOCK_PREFIX, prefix_end(LOCK_PREFIX)):
         ino = int.from_bytes(key[3:11], "big")
-        if ino != last and (record.value[1] or not waited_for):
+        has_waiters = record.value[1]  # this is the second field of _HEAD
+        if ino != last and (has_waiters or not waited_for):
             last = ino
             yield ino
 

@@ -151,9 +151,8 @@ class LockWaits:
         node_id = self.store.node_id
         locks = dict[tuple[int, int], Table]()
         tables = (self.tables.rows(ino).table for ino in self.tables.files())
-        for host in sorted(
-            {lock.host for table in tables for lock in table if is_delegation(lock)} - {node_id}
-        ):
+        holders = {lock.host for table in tables for lock in table if is_delegation(lock)}
+        for host in sorted(holders - {node_id}):
             answer = await self.volume.ask_holder(host, LIST_LOCKS, None)
             if answer != FAILED:
                 locks.update({(ino, host): lock_rows.unpack(host, row)[1] for ino, row in answer})

@@ -106,13 +106,15 @@ class Slots:
         self._ledger_memory.madvise(mmap.MADV_REMOVE, start, length)
 
     def _is_waiting(self, unique: int) -> bool:
-        """Whether the kernel waits for the reply to a request. If its caller was interrupted, the kernel
-        sends that news once more: this is the answer EAGAIN to an INTERRUPT.
+        """Whether the kernel still waits for the reply to a request.
+
+        This probes it with the answer EAGAIN to an INTERRUPT of that request. If its caller was interrupted,
+        that also makes the kernel send the INTERRUPT again, which the predecessor may have read.
         """
         if self.device is None or not unique:
             return False
         try:
-            tap.send(self.device, unique | 1, -errno.EAGAIN)
+            tap.send(self.device, unique | 1, -errno.EAGAIN)  # the lowest bit marks an INTERRUPT's id
         except OSError as error:
             return error.errno == errno.EINVAL  # it waits, and was not interrupted
         return True
@@ -134,13 +136,16 @@ class Slots:
         that are always left to the successor, and `reads_left` reads or opens for reading. The write-backs of
         mapped pages count only with `of_write_backs`.
         """
-        reads = [
-            self._only_reads(number, header)
-            for number, header in self._requests()
-            if header.opcode not in _LEFT_TO_SUCCESSOR
-            and (of_write_backs or not self._is_write_back(number, header))
-        ]
-        return all(reads) and (not of_reads or len(reads) <= reads_left)
+        read_count = 0
+        for number, header in self._requests():
+            if header.opcode in _LEFT_TO_SUCCESSOR:
+                continue
+            if not of_write_backs and self._is_write_back(number, header):
+                continue
+            if not self._only_reads(number, header):
+                return False
+            read_count += 1
+        return not of_reads or read_count <= reads_left
 
     def _is_write_back(self, number: int, header: tap.FuseInHeader) -> bool:
         flags, _ = _WRITE_FLAGS.unpack_from(self._memory, self._offset(number) + tap.ARGUMENTS)
@@ -164,7 +169,7 @@ class Slots:
         Returns the names, with their directories, that may have changed without the kernel's knowledge.
         """
         assert self.device is not None
-        repeated = list[tuple[int, int]]()
+        repeated = list[tuple[int, int]]()  # each has a request's id, which gives their order, and its slot
         failed = list[int]()
         names = list[tuple[int, bytes]]()
         used = _SHARED.unpack_from(self._memory)[0]
@@ -177,7 +182,7 @@ class Slots:
                     repeated.append((0, number))
             elif not self._is_waiting(header.unique):
                 continue
-            elif (outcome := self._syncing.get(header.unique, 0)) < 0:
+            elif (outcome := self._syncing.get(header.unique, 0)) < 0:  # its sync has failed
                 tap.reply(header.unique, error=-outcome)
             elif after_crash and opcode != _SETLKW and self._memory[_REPEATED_AT + number]:
                 log.error("a request may have crashed two daemons: opcode=%d inode=%d", opcode, header.inode)

@@ -71,13 +71,14 @@ class WorkerTurns:
         self._holder: _Worker | None = None
         self._serving = False
         self._parked: list[_Worker] = []  # the last one goes on first, since its read buffer is the warmest
+        # pyfuse3 has asked for these workers, and each starts when it is first needed.
         self._unborn: list[tuple[SessionLoop, tuple[object, ...], str | None]] = []
         self._closing = False
         self._runnable = RunnableTasks()
         self._waiter: IdleWaiter | None = None
         self._watching = False  # `_runnable` is installed as an instrument of trio
         self._settling = 0  # after this many further visits, `_runnable` has every runnable task
-        self.direct = False
+        self.direct = False  # the holder waits by `IdleWaiter`, and not through trio
         self.cause: str | None = None  # this explains why `direct` is False
         self._fd = -1
         self.hand_overs = self.visits = self.dozes = 0
@@ -165,6 +166,9 @@ class WorkerTurns:
     # --- the lock that pyfuse3 reads under ---
 
     def acquire(self) -> Awaitable[None]:
+        """Returns the wait of a worker that wants to read. All but the holder are parked until they are
+        needed.
+        """
         worker = self._running
         if self._holder is worker or self._closing:
             self._serving = False

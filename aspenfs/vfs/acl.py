@@ -37,14 +37,12 @@ def parse(value: bytes) -> Acl:
         raise InvalidArgument("not an access control list of version 2")
     acl = [AclEntry(*fields) for fields in _ENTRY.iter_unpack(value[4:])]
     tags = [entry.tag for entry in acl]
-    named = USER in tags or GROUP in tags
-    valid = (
-        all(tags.count(tag) == 1 for tag in (USER_OBJ, GROUP_OBJ, OTHER))
-        and tags.count(MASK) in ((1,) if named else (0, 1))
-        and set(tags) <= {USER_OBJ, USER, GROUP_OBJ, GROUP, MASK, OTHER}
-        and all(entry.permissions <= 7 for entry in acl)
-    )
-    if not valid:
+    has_base_entries = all(tags.count(tag) == 1 for tag in (USER_OBJ, GROUP_OBJ, OTHER))
+    needs_mask = USER in tags or GROUP in tags
+    has_valid_mask = tags.count(MASK) in ((1,) if needs_mask else (0, 1))
+    are_tags_known = set(tags) <= {USER_OBJ, USER, GROUP_OBJ, GROUP, MASK, OTHER}
+    are_bits_known = all(entry.permissions <= 7 for entry in acl)
+    if not (has_base_entries and has_valid_mask and are_tags_known and are_bits_known):
         raise InvalidArgument(
             "an access control list needs one owner, group, other, and a mask if it names others"
         )

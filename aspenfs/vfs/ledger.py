@@ -31,10 +31,20 @@ _COPIED_PER_BYTE: Final = 8  # a compaction copies this many bytes for each that
 _PIECE_ITEMS: Final = 256
 _WARM_BYTES: Final = 1 << 20  # this much of each half stays in memory, which saves page faults
 
-# The words. `fuse/tap.c` writes all but the first: the log's end at the last reply that was sent, and at the
-# one that is being sent, and the request which that one answers; then those of `prepared_read`.
-_END, _REPLIED, _REPLYING, _REQUEST, _READ_HANDLE, _READ_REQUEST = range(6)
-_LOOKUP, _FORGET, _PUT, _DELETE, _ALL_COUNTS, _ALL_ITEMS = range(6)
+# These are the six words at the start of the memory. `fuse/tap.c` writes all but the first.
+_END = 0  # the log ends here
+_REPLIED = 1  # it ended here at the last reply that was sent
+_REPLYING = 2  # it ended here at the reply that is being sent
+_REQUEST = 3  # that reply answers this request
+_READ_HANDLE = 4  # this and the next are for `prepared_read`
+_READ_REQUEST = 5
+# These are the kinds of records. Each comment has the items that follow the kind.
+_LOOKUP = 0  # inode
+_FORGET = 1  # inode, count
+_PUT = 2  # table, key, value
+_DELETE = 3  # table, key
+_ALL_COUNTS = 4  # an array of inodes, an array of their counts
+_ALL_ITEMS = 5  # table, all its items
 _put = dict.__setitem__
 _pop = dict.pop
 
@@ -134,10 +144,10 @@ class Ledger:
         self.is_waiting = is_waiting
         self.answers = memory[_ANSWERS_AT:WORDS_BYTES]
         self._words = memory[: 8 * 6].cast("Q")
-        self._second = WORDS_BYTES + (len(memory) - WORDS_BYTES) // 2
+        self._second = WORDS_BYTES + (len(memory) - WORDS_BYTES) // 2  # the second half begins here
         self._pack = msgpack.Packer(unicode_errors="surrogateescape").pack
         self._end = self._words[_END] or WORDS_BYTES
-        self._limit = 0
+        self._limit = 0  # a compaction begins when the log grows beyond this offset
         self._compaction: Iterator[int] | None = None
         self._due_bytes = 0  # the compaction is behind by this much
         self.known: dict[int, int] = {}  # this is `MountInodes.known`
@@ -145,6 +155,7 @@ class Ledger:
         self._tables: dict[str, LoggedTable] = {}
         # Maps each handle that `_read` has dropped for lack of a reply to its record, until `keep_handles`.
         self._unreplied: dict[int, Any] = {}
+        # If the kernel still waits for the reply that was being sent, that has not arrived.
         self._read(self._words[_REPLIED if is_waiting(self._words[_REQUEST]) else _REPLYING])
         self._handles = self.table(HANDLES)
         self.compact()  # the new log lacks the records that `_read` has dropped
@@ -200,7 +211,7 @@ class Ledger:
             self._continue_compaction(len(data) * _COPIED_PER_BYTE)
 
     def compact(self) -> None:
-        """Replaces the log by the present counts and tables, which then count whatever is replied."""
+        """Replaces the log by the present counts and tables, all of which then count as replied."""
         self._compaction = None
         self._continue_compaction(len(self._memory))
 
@@ -234,7 +245,8 @@ class Ledger:
         words[_REPLIED] = words[_REPLYING] = end
         if self._end > old + _WARM_BYTES:
             self._discard(old + _WARM_BYTES, self._end - old - _WARM_BYTES)
-        self._end, self._limit = end, end + max(GROWTH_BYTES_MIN, end - start)
+        self._end = end
+        self._limit = end + max(GROWTH_BYTES_MIN, end - start)
 
     def _start(self) -> int:
         return self._second if self._end >= self._second else WORDS_BYTES
@@ -258,11 +270,13 @@ class Ledger:
                     if (left := known.pop(subject, 0) - rest[0]) > 0:
                         known[subject] = left
                 elif kind == _PUT:
+                    key, value, *_ = rest
                     table = tables.setdefault(subject, {})
-                    if is_replied or subject not in (HANDLES, REFUSED) or rest[0] in table:
-                        table[rest[0]] = rest[1]
+                    needs_reply = subject in (HANDLES, REFUSED) and key not in table
+                    if is_replied or not needs_reply:
+                        table[key] = value
                     elif subject == HANDLES:
-                        self._unreplied[rest[0]] = rest[1]
+                        self._unreplied[key] = value
                 elif kind == _DELETE:
                     if subject == HANDLES:
                         self._unreplied.pop(rest[0], None)

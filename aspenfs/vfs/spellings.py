@@ -29,9 +29,8 @@ class RepositoryUrl(NamedTuple):
 
 def place_of(path: str, mountpoints: Iterable[str] = ()) -> Place | None:
     """Returns what a path names that begins with its tree, or with one of the mountpoints."""
-    top = next(
-        (mountpoint for mountpoint in mountpoints if mountpoint and path.startswith(f"{mountpoint}/")), None
-    )
+    above = (mountpoint for mountpoint in mountpoints if mountpoint and path.startswith(f"{mountpoint}/"))
+    top = next(above, None)
     match (path[len(top) + 1 :] if top else path).split("/"):
         case ["kv" | "keys", *names] | ["secrets", "keys", *names] if names:
             return _of_key_file(names) if top else Place("kv", "/".join(names))

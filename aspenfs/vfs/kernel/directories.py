@@ -125,21 +125,19 @@ class Directories:
             ]
         common_timeouts = self.coherence.timeouts(tree)
         if tree.is_remote:  # its answers may come from a cache, and have less time left
-            left_s = min(
-                (self.inodes.timeouts(tree, attr.ino)[0] for attr in attributes if attr), default=0.0
-            )
+            present = filter(None, attributes)
+            left_s = min((self.inodes.timeouts(tree, attr.ino)[0] for attr in present), default=0.0)
             common_timeouts = CacheTimeouts(left_s, left_s)
         if tree.checks_paths:
             record_name = self._paths.walks.given
-            return [
-                attr
-                and (
-                    base | attr[0],
-                    record_name((inode, name), base | attr[0], attr.mode, common_timeouts),
-                    attr,
-                )
-                for name, attr in zip(names, attributes, strict=True)
-            ]
+            entries: list[tuple[int, CacheTimeouts, Attr] | None] = []
+            for name, attr in zip(names, attributes, strict=True):
+                if attr is None:
+                    entries.append(None)
+                    continue
+                child = base | attr[0]
+                entries.append((child, record_name((inode, name), child, attr.mode, common_timeouts), attr))
+            return entries
         return [None if attr is None else (base | attr[0], common_timeouts, attr) for attr in attributes]
 
     async def dots(self, inode: int) -> list[tuple[int, CacheTimeouts, bytes, Attr]]:

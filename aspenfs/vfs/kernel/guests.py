@@ -73,7 +73,12 @@ class _Presence:
         cached = self.kept
         if cached is None or (calling_user and calling_user.new_until_ns):
             return True
-        granted = cached.mode >> (6 if cached.uid == caller.uid else 3 if cached.gid == caller.gid else 0)
+        if cached.uid == caller.uid:
+            granted = cached.mode >> 6
+        elif cached.gid == caller.gid:
+            granted = cached.mode >> 3
+        else:
+            granted = cached.mode
         return bool(bits & ~granted) or any(user.new_until_ns > now_ns for user in self.users.values())
 
     def for_all(self, attr: Attr, now_ns: int) -> Attr:
@@ -81,13 +86,16 @@ class _Presence:
         others = [user for uid, user in self.users.items() if uid != attr.uid and user.is_present(now_ns)]
         if not any(user.bits for user in others):
             return attr
+        # The group of the user with the most rights becomes the inode's. The others pass by the bits for
+        # everybody.
         gid = max(others, key=lambda user: user.bits).gid
         of_group = reduce(or_, (user.bits for user in others))
         of_rest = reduce(or_, (user.bits for user in others if user.gid != gid), 0)
         shared = of_group << 3 | of_rest
-        for user in others if stat.S_ISDIR(attr.mode) else ():
-            if not user.bits & _READ:  # it could add an inotify watch, for which no request comes
-                shared &= ~(_READ << 3 if user.gid == gid else _READ)
+        if stat.S_ISDIR(attr.mode):
+            for user in others:
+                if not user.bits & _READ:  # it could add an inotify watch, for which no request comes
+                    shared &= ~(_READ << 3 if user.gid == gid else _READ)
         return attr._replace(gid=gid, mode=attr.mode | shared)
 
 
@@ -134,6 +142,7 @@ class Guests:
         has_size = stat.S_ISDIR(attr.mode) or values.shared.sizes.is_certain(inode, attr.size, now_ns)
         bits = _owner_bits(attr) if attr.uid == caller.uid else 0
         if shared != attr and has_size and file is None and not presence.needs_reply(caller, bits, now_ns):
+            # The kernel admits them all already, so it passes this reply on without keeping it (rule 4).
             reply = await values.for_caller(inode, UNCACHED, attr, caller.pid, None)
             self._inodes.coherence.kernel.drop_attributes(inode)
             return reply
@@ -154,7 +163,8 @@ class Guests:
         is_certain = False
         user.arrival = tasks.event()
         try:
-            if not (is_certain := self.refresh is not None and await self.refresh(inode, mode)):
+            is_certain = self.refresh is not None and await self.refresh(inode, mode)
+            if not is_certain:
                 await tasks.wait(tasks.event(), _ARRIVAL_NS / 1e9)
         finally:
             now_ns = self._host.clock.monotonic_ns()
@@ -163,21 +173,20 @@ class Guests:
             user.arrival.set()
 
     async def _attributes_of(self, users: UserInodes, inode: int, attr: Attr, caller: Caller) -> Attr | None:
-        """A guest who may not see the file gets the inode's own attributes, since fstat(2) of an inherited
-        descriptor must work. That is no refusal, so nothing is audited while the file is open.
+        """Returns an inode's attributes as a guest sees them, or None if it may not see the file.
+
+        That guest then gets the inode's own attributes, since fstat(2) of an inherited descriptor must work.
+        That is no refusal, so nothing is audited while the file is open.
         """
         guest_attr = await users.for_guest(attr, caller, is_audited=inode not in self._inodes.open_counts)
-        if (
-            guest_attr is not None
-            and stat.S_ISDIR(guest_attr.mode)
-            and self._inodes.coherence.opendir_omitted
-        ):
-            return guest_attr._replace(
-                mode=guest_attr.mode & ~0o444
-            )  # the kernel would give it the owner's listing
+        if guest_attr is None:
+            return None
+        if stat.S_ISDIR(guest_attr.mode) and self._inodes.coherence.opendir_omitted:
+            # Without OPENDIR, the kernel would give the guest the owner's listing.
+            return guest_attr._replace(mode=guest_attr.mode & ~0o444)
         return guest_attr
 
-    def _note(self, inode: int, attr: Attr, caller: Caller, own: Attr | None) -> _User | None:
+    def _note(self, inode: int, attr: Attr, caller: Caller, guest_attr: Attr | None) -> _User | None:
         """Records a guest's request, and returns that user unless the kernel admits it anyway. With other
         rights, it arrives anew.
         """
@@ -191,9 +200,9 @@ class Guests:
         if caller.uid in (0, attr.uid):
             return None
         user = presence.users.get(caller.uid)
-        bits = 0 if own is None else _owner_bits(own)
+        bits = 0 if guest_attr is None else _owner_bits(guest_attr)
         if not (user and user.is_present(now_ns) and user.bits == bits):
-            user = presence.users[caller.uid] = _User(caller.gid, bits, 0, _FOREVER)
+            user = presence.users[caller.uid] = _User(caller.gid, bits, 0, new_until_ns=_FOREVER)
         user.gid = caller.gid
         user.present_until_ns = presence.ends_ns
         return user

@@ -15,10 +15,10 @@ from aspenfs.vfs.kernel.ageing import SHORT_TICKS, Ageing, Record
 from aspenfs.vfs.ledger import Tables
 from aspenfs.vfs.tasks import Tasks
 
-# The holders besides threads. Holds of the first kind and of threads end by themselves.
-SETTLING = "settling"
-VALUE = "value"
-READ = "read"
+# A holder is a thread's id, or one of these. The holds of threads and of SETTLING end by themselves.
+SETTLING = "settling"  # a GETATTR is expected, as after new permissions
+VALUE = "value"  # an open key or secret needs its size in the kernel
+READ = "read"  # a READ of the previous daemon is unanswered, and an invalidation would wait for it
 PAUSES_MAX: Final = 100  # this bounds a wait for the kernel, which the caller's own system call may hold up
 _STEP_S: Final = 0.01  # holds are counted in steps, which stand still while the daemon stalls
 _BRIEF_STEPS: Final = 2  # a request that is on its way gets this long to arrive
@@ -64,7 +64,9 @@ class KernelCache(Protocol):
 
 @dataclass(slots=True, eq=False)
 class _Inode(Record):
-    """It is *changed* while it ages. It stays for longer while it `is_resized` or has `holds`."""
+    """The record of one inode. It counts as *changed* until it has aged, and stays for longer while it
+    `is_resized` or has `holds`.
+    """
 
     inode: int
     is_dropped: bool = False  # an open has dropped its attributes since the change
@@ -81,7 +83,10 @@ class _Inode(Record):
 
 
 class KernelInodes:
-    """`pause` sleeps for about as long as one invalidation takes. Without it nothing waits or is timed."""
+    """The records of the changed and the held inodes.
+
+    `pause` sleeps for about as long as one invalidation takes. Without it nothing waits or is timed.
+    """
 
     def __init__(
         self, kernel: KernelCache, ageing: Ageing, pause: Callable[[], Awaitable[None]] | None, table: Tables
@@ -93,8 +98,8 @@ class KernelInodes:
         self._records: dict[int, _Inode] = {}
         # `all_changed` has changed these inodes. Each gets its record if that is needed within SHORT_TICKS.
         self._unrecorded: set[int] = set()
-        self._all = Record()
-        self.permissions_until = 0
+        self._all = Record()  # `_unrecorded` is emptied when this has aged
+        self.permissions_until = 0  # until this tick, some inode has new permissions
         # These inodes were written past their pages since their last open. A page that was read meanwhile
         # lacks those bytes.
         self.bypassed: set[int] = set()
@@ -123,7 +128,7 @@ class KernelInodes:
         return self._records.get(inode)
 
     def is_quiet(self, inode: int) -> bool:
-        """Whether none of the following questions needs to be asked."""
+        """Whether an inode has no recent change and no hold, so that its requests need no further checks."""
         return inode not in self._records and inode not in self._unrecorded
 
     def is_size_in_doubt(self, inode: int, thread: int | None = None) -> bool:
@@ -137,7 +142,7 @@ class KernelInodes:
         return record.permissions[0] if record and record.permissions[1] > self._ageing.now else None
 
     def is_held(self, inode: int, holder: int | str | None = None) -> bool:
-        """Any thread of the daemon may call it."""
+        """Whether an inode has a hold of this holder, or of any. Any thread of the daemon may call it."""
         record = self._records.get(inode)
         return record is not None and (bool(record.holds) if holder is None else holder in record.holds)
 
@@ -157,6 +162,7 @@ class KernelInodes:
         return self._find(inode) or self._records.setdefault(inode, _Inode(inode))
 
     def _mark(self, inode: int) -> _Inode:
+        """Makes an inode count as changed for the next SHORT_TICKS, and returns its record."""
         record = self._record(inode)
         record.is_dropped = False
         record.walkers = ()
@@ -174,10 +180,14 @@ class KernelInodes:
         if not record.holds:
             self._kernel.invalidate_inode(inode, data)
         else:
-            record.due, record.limit = record.due or data, min(record.limit, self._step + _DUE_STEPS_MAX)
+            record.due = record.due or data
+            record.limit = min(record.limit, self._step + _DUE_STEPS_MAX)
 
     def permissions_changed(self, inode: int) -> None:
-        """Call it before `changed`. The hold is for a call that the former permissions have just denied."""
+        """Records that an inode has a new mode, owner or ACL. Call it before `changed`.
+
+        The brief hold is for a call that the former permissions have just denied.
+        """
         self.permissions_until = self._ageing.now + SHORT_TICKS
         record = self._mark(inode)
         record.permissions = (self._ageing.next_change(), self.permissions_until)
@@ -255,12 +265,14 @@ class KernelInodes:
             self._tidy(record)
 
     def _send_due(self, record: _Inode) -> None:
+        """Sends the invalidation that holds have kept back, if there is one."""
         due = record.due
         record.due = None
         record.limit = math.inf
         if due is not None:
             self._mark(record.inode)
-            if due or not self._kernel.drop_attributes(record.inode):  # a thread's would meet later replies
+            # Mere attributes are dropped at once, since a queued invalidation would overtake later replies.
+            if due or not self._kernel.drop_attributes(record.inode):
                 self._kernel.invalidate_inode(record.inode, due)
 
     def begin_getattr(self, inode: int) -> int:
@@ -274,13 +286,14 @@ class KernelInodes:
         return self._step
 
     def end_getattr(self, inode: int, began: int) -> None:
-        (under_way := self._getattrs[inode]).remove(began)
+        """Extends the inode's holds, so that the caller has time for its next request after this reply."""
+        under_way = self._getattrs[inode]
+        under_way.remove(began)
         if not under_way:
             del self._getattrs[inode]
         if self._timed and (record := self._records.get(inode)):
-            record.holds = {
-                holder: max(end, self._step + _CALL_STEPS) for holder, end in record.holds.items()
-            }
+            earliest_end = self._step + _CALL_STEPS
+            record.holds = {holder: max(end, earliest_end) for holder, end in record.holds.items()}
             if began < record.limit:
                 record.settled = self._step + _BRIEF_STEPS
 
@@ -295,14 +308,14 @@ class KernelInodes:
         self._is_stepping = False
 
     def _end_holds(self, record: _Inode) -> None:
-        began = self._getattrs.get(record.inode, (math.inf,))[0]
-        is_overdue = began >= record.limit and self._step >= max(record.limit, record.settled)
+        """Ends the holds whose time is over, and sends an invalidation that they have delayed too long."""
+        oldest_getattr = self._getattrs.get(record.inode, (math.inf,))[0]
+        is_overdue = oldest_getattr >= record.limit and self._step >= max(record.limit, record.settled)
         if is_overdue and math.inf not in record.holds.values():
             self._send_due(record)
-        for holder in [
-            holder for holder, end in record.holds.items() if end <= self._step and began == math.inf
-        ]:
-            self.release(record.inode, holder)
+        if oldest_getattr == math.inf:  # no hold ends while a GETATTR is under way
+            for holder in [holder for holder, end in record.holds.items() if end <= self._step]:
+                self.release(record.inode, holder)
         if min(record.holds.values(), default=math.inf) == math.inf:
             self._timed.remove(record)
 
@@ -329,15 +342,16 @@ class KernelInodes:
 
     async def wait_settled(self, inode: int | None = None) -> None:
         """Hastens the invalidation that timed holds keep back, of an inode or of all, and waits for it."""
-        waited = [
-            record for record in self._timed if record.due is not None and inode in (None, record.inode)
-        ]
+        held_back = (record for record in self._timed if record.due is not None)
+        waited = [record for record in held_back if inode in (None, record.inode)]
         limit = self._step + _BRIEF_STEPS
         for record in waited:
             record.limit = min(record.limit, limit)
-        await self._wait(
-            lambda: all(record not in self._timed or record.limit > limit for record in waited), math.inf
-        )
+
+        def are_sent() -> bool:  # `_send_due` raises the limit
+            return all(record not in self._timed or record.limit > limit for record in waited)
+
+        await self._wait(are_sent, math.inf)
 
     async def wait_all_invalidated(self, inode: int) -> None:
         """Waits until all changes so far have reached the kernel, before a lock on `inode` is granted. A lock

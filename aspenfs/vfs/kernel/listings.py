@@ -109,7 +109,8 @@ class _Directory:
     def begin(self, generation: int, version: int | None) -> None:
         self.generation = generation & _GENERATION
         self.version = version
-        self.mixed = self.closed = False  # closed: the kernel has all of it
+        self.mixed = False  # the replies of this generation do not all show the same version
+        self.closed = False  # a reader has reached the end, so the kernel has all of it
 
 
 class Listings:
@@ -147,29 +148,31 @@ class Listings:
         name. A returned name may have been removed since it was cached.
         """
         key = tree, ino
-        known = self._directories.pop(key, None)
-        if known is None:
-            known = _Directory()
+        directory = self._directories.pop(key, None)
+        if directory is None:
+            directory = _Directory()
             self.names_kept += _DIRECTORY_COST
-        self._directories[key] = known
+        self._directories[key] = directory
         place = position >> GENERATION_BITS
         version = tree.listing_version(ino)
-        for stretch in known.stretches:
-            if stretch.covers(place) and (position or (stretch.version == version is not None)):
+        for stretch in directory.stretches:
+            # A reader that starts must see the present names. One that goes on may use an older stretch.
+            is_current = version is not None and stretch.version == version
+            if stretch.covers(place) and (position or is_current):
                 break
         else:
-            stretch = await self._gather(key, known, place)
+            stretch = await self._gather(key, directory, place)
             version = tree.listing_version(ino)
-        if known.closed:
-            if known.version != version or version is None:
-                self._begin(known, version)
+        if directory.closed:
+            if directory.version != version or version is None:
+                self._begin(directory, version)
             elif position < FIRST:
-                known.closed = False  # the kernel has lost it
-        if known.version != version or stretch.version != version:
-            known.mixed = True
-        generation = known.generation
+                directory.closed = False  # the kernel has lost it
+        if directory.version != version or stretch.version != version:
+            directory.mixed = True
+        generation = directory.generation
         if position >= FIRST and position & _GENERATION != generation:
-            known.mixed = True
+            directory.mixed = True
         first = bisect_left(stretch.places, place + 1)
         last = first + limit
         return [
@@ -184,38 +187,39 @@ class Listings:
         If not, the kernel must drop its listing before the reader gets the end, and later readers get
         positions of a new generation.
         """
-        known = self._directories.get((tree, ino))
+        directory = self._directories.get((tree, ino))
         version = tree.listing_version(ino)
-        if known is None:
+        if directory is None:
             return False
         keep = False
-        if not known.mixed and known.version == version is not None:
-            keep = known.closed and position & _GENERATION == known.generation
-            for stretch in known.stretches:
-                if stretch.is_whole and stretch.version == version and _leads_to(position, stretch, known):
+        if not directory.mixed and version is not None and directory.version == version:
+            keep = directory.closed and position & _GENERATION == directory.generation
+            for stretch in directory.stretches:
+                is_complete = stretch.is_whole and stretch.version == version
+                if is_complete and _leads_to(position, stretch, directory):
                     keep = stretch.used < self._page_bytes  # see `used_after`
         if not keep:
-            self._begin(known, version)
-        known.closed = True
-        self._drop(known)  # it is not read again soon: the kernel has it
+            self._begin(directory, version)
+        directory.closed = True
+        self._drop(directory)  # it is not read again soon: the kernel has it
         return keep
 
     def note_skipped(self, tree: TreeListings, ino: int) -> None:
         """Records that listed names were left out of a reply because they are gone, so that the kernel must
         not cache this listing.
         """
-        known = self._directories.get((tree, ino))
-        if known is not None:
-            known.mixed = True
+        directory = self._directories.get((tree, ino))
+        if directory is not None:
+            directory.mixed = True
 
     def skip_generations(self, count: int) -> None:
         self._generations += count
 
-    def _begin(self, known: _Directory, version: int | None) -> None:
+    def _begin(self, directory: _Directory, version: int | None) -> None:
         self._generations += 1
-        known.begin(self._generations, version)
+        directory.begin(self._generations, version)
 
-    async def _gather(self, key: tuple[TreeListings, int], known: _Directory, place: int) -> _Stretch:
+    async def _gather(self, key: tuple[TreeListings, int], directory: _Directory, place: int) -> _Stretch:
         """Builds a new stretch after `place`. Caches it, unless a reader started the directory anew after
         this pass began.
         """
@@ -223,18 +227,18 @@ class Listings:
         self._passes += 1
         number = self._passes
         stretch = _Stretch(place, tree.listing_version(ino))
-        known.gathering += 1
+        directory.gathering += 1
         try:
             await self._fill(stretch, tree, ino)
         finally:
-            known.gathering -= 1
+            directory.gathering -= 1
         if stretch.version != tree.listing_version(ino):
             stretch.version = None
-        if number > known.begun:
+        if number > directory.begun:
             if not place:
-                known.begun = number
-                self._drop(known)
-            known.stretches.append(stretch)
+                directory.begun = number
+                self._drop(directory)
+            directory.stretches.append(stretch)
             self.names_kept += len(stretch.names) + _STRETCH_COST
             self._trim()
         return stretch
@@ -276,52 +280,52 @@ class Listings:
                 await self._yield_to_loop()
             self._take(stretch, buckets.pop(bucket))
 
-    def _take(self, stretch: _Stretch, found: list[tuple[int, bytes]]) -> None:
+    def _take(self, stretch: _Stretch, placed: list[tuple[int, bytes]]) -> None:
         """Sorts names and appends them to a stretch. They must all come after its present names."""
         low = stretch.low
         places = stretch.places
         names = stretch.names
         last = 0
-        had = len(names)
-        for place, name in sorted(found):
-            last = place if place > last else last + 1
+        former_count = len(names)
+        for place, name in sorted(placed):
+            last = place if place > last else last + 1  # names with equal hashes are numbered
             if last > low:
                 places.append(last)
                 names.append(name)
-        stretch.used = used_after(stretch.used, names[had:], self._page_bytes)
+        stretch.used = used_after(stretch.used, names[former_count:], self._page_bytes)
 
     # --- what is kept ---
 
-    def _drop(self, known: _Directory) -> None:
-        while known.stretches:
-            self._drop_first(known)
+    def _drop(self, directory: _Directory) -> None:
+        while directory.stretches:
+            self._drop_first(directory)
 
-    def _drop_first(self, known: _Directory) -> None:
-        self.names_kept -= len(known.stretches.pop(0).names) + _STRETCH_COST
+    def _drop_first(self, directory: _Directory) -> None:
+        self.names_kept -= len(directory.stretches.pop(0).names) + _STRETCH_COST
 
     def _trim(self) -> None:
         """Evicts stretches until the cache is within its limit: least recently used directory first, and its
         oldest stretch first.
         """
         while self.names_kept > self._names_max:
-            key, known = next(iter(self._directories.items()))
-            if known.stretches:
-                self._drop_first(known)
-            if not known.stretches:
+            key, directory = next(iter(self._directories.items()))
+            if directory.stretches:
+                self._drop_first(directory)
+            if not directory.stretches:
                 del self._directories[key]
-                if known.gathering:
-                    self._directories[key] = known  # a pass under way still needs this record
+                if directory.gathering:
+                    self._directories[key] = directory  # a pass under way still needs this record
                 else:
                     self.names_kept -= _DIRECTORY_COST
 
 
-def _leads_to(position: int, stretch: _Stretch, known: _Directory) -> bool:
+def _leads_to(position: int, stretch: _Stretch, directory: _Directory) -> bool:
     """Whether `position` is where a reader stands after receiving the whole stretch in the current
     generation.
     """
     if not stretch.names:
         return position < FIRST
-    return position == stretch.places[-1] << GENERATION_BITS | known.generation
+    return position == stretch.places[-1] << GENERATION_BITS | directory.generation
 
 
 __all__ = ["FIRST", "Listings", "place_of"]

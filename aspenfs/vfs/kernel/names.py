@@ -51,8 +51,10 @@ class Entry(Record):
 
 
 class KernelNames:
-    """`directories` has the name under which the kernel has each directory, for as long as it knows the
-    inode. `is_full` means that the last absent name could not be recorded.
+    """The records of all names that the kernel has.
+
+    `directories` has the name under which the kernel has each directory, for as long as it knows the inode.
+    `is_full` means that the last absent name could not be recorded.
     """
 
     def __init__(self, coherence: Coherence, knows: Callable[[int], bool], table: Tables) -> None:
@@ -69,7 +71,7 @@ class KernelNames:
         self.outdated: set[Entry] = set()
         self.is_full = False
         self._absent_count = 0
-        self._any_absent_until = 0
+        self._any_absent_until = 0  # until this tick, the kernel may have absent names that have no record
         self.directories: dict[int, Name] = table("paths.directories")
         # Maps a directory to the number of its children in `directories`, while it has any.
         self.subdirectory_counts = Counter(parent for parent, _ in self.directories.values())
@@ -113,9 +115,9 @@ class KernelNames:
         """
         entries = self._by_inode.get(inode, ())
         removed = entries and [entry for entry in entries if entry.is_removed]
-        return (
-            removed if removed and all(entry.is_removed or entry.state != CACHED for entry in entries) else ()
-        )
+        if removed and all(entry.is_removed or entry.state != CACHED for entry in entries):
+            return removed
+        return ()
 
     def of(self, inode: int) -> Sequence[Entry]:
         return self._by_inode.get(inode, ())
@@ -149,7 +151,8 @@ class KernelNames:
         """Records an entry that is sent to the kernel. Call `cache` next if it has a timeout."""
         entry = self.get(name)
         if entry is None or entry.inode != inode:
-            former, entry = entry, Entry(name, inode)
+            former = entry
+            entry = Entry(name, inode)
             if former is not None:
                 entry.contended_until = former.contended_until
                 self.dropped(name)
@@ -198,12 +201,11 @@ class KernelNames:
             self._leave(entry.inode)
 
     def moved(self, entries: dict[Name, Entry | None]) -> None:
-        """Records that the kernel moves entries to other names, with their timeouts."""
-        before = {
-            entry: (entry.state, entry is self.directory_at(entry.name))
-            for entry in entries.values()
-            if entry
-        }
+        """Records that the kernel moves entries with their timeouts. `entries` maps each new name to its
+        entry.
+        """
+        sources = filter(None, entries.values())
+        before = {source: (source.state, source is self.directory_at(source.name)) for source in sources}
         for name in (*entries, *(entry.name for entry in before)):
             self.dropped(name)
         for name, source in entries.items():
@@ -254,6 +256,7 @@ class KernelNames:
                 self.changed(entry.name, is_certain=directory is not None)
 
     def contend(self, entry: Entry) -> None:
+        """Keeps a name from getting a timeout for a while, so that each walk through it sends a LOOKUP."""
         entry.contended_until = self._ageing.now + WALK_TICKS
 
     def outdate(self, entry: Entry, change: int) -> None:
@@ -271,6 +274,7 @@ class KernelNames:
         self._ageing.keep(entry, ticks, self._ended)
 
     def _end(self, entry: Entry) -> None:
+        """Passes an entry whose state has aged to the next state, or removes it."""
         if entry.state == ABSENT:
             self._absent_count -= 1
             self._long_absent.pop(entry.name, None)
@@ -297,7 +301,8 @@ class KernelNames:
         if self.get(entry.name) is entry:
             del self._by_name[entry.name]
         if entry.inode:
-            (others := self._by_inode[entry.inode]).remove(entry)
+            others = self._by_inode[entry.inode]
+            others.remove(entry)
             if not others:
                 del self._by_inode[entry.inode]
 
@@ -334,7 +339,8 @@ class KernelNames:
         """Removes the names from the ledger whose invalidation is finished. Call it often."""
         while self._invalidating:
             if self._batch_mark is None:
-                self._batch, self._batch_mark = self._batch + 1, self._coherence.kernel.mark()
+                self._batch += 1
+                self._batch_mark = self._coherence.kernel.mark()
             if not self._coherence.kernel.is_finished(self._batch_mark):
                 return
             self._batch_mark = None

@@ -84,7 +84,8 @@ class LockGuards:
                     above.add(ino)
                     ino = tree.parent_of(ino)
         places = ((caller.uid, self._inodes.inode_of(tree, ino)) for ino in above)
-        checks = [check for at in places for fh in self._handles.get(at, ()) if (check := self._check(fh))]
+        handles = (fh for place in places for fh in self._handles.get(place, ()))
+        checks = [check for check in map(self._check, handles) if check]
 
         def check_all() -> Sequence[Compare]:
             return list(dict.fromkeys(compare for check in checks for compare in check()))

@@ -70,7 +70,7 @@ class PathCall(Record):
     # Holds all names and inodes of the walk, also those that are cached again.
     walked: set[int | Name] = field(default_factory=set)
 
-    # What the refusing check needs to recognise the repetition. After `check_permissions` that mostly
+    # By these fields the refusing check recognises the repetition. After `check_permissions` that mostly
     # ends with EACCES in the kernel, so the next request may belong to another call.
     target: frozenset[int | bytes] = frozenset()  # `check_permissions` has refused a request for these
     removed: frozenset[Name] = frozenset()  # that request removes these; its repetition looks them up last
@@ -146,26 +146,25 @@ class PathCall(Record):
         return any(name is None or name in names or name[1] in last_names for name in self.refused)
 
     def has_missed(self, above: Sequence[Entry], *, unused: set[Entry]) -> bool:
-        """Whether it has found a name absent through which its request has come, as the target of a rename
-        can be. A repeated walk would have ended there.
+        """Whether the repeated walk has found a name absent through which the request has come.
+
+        That walk would have ended there, so the request is another call's. The target of a rename can be such
+        a name.
         """
         seen_inodes = {*self.renewed.values(), *self.walked}
-        return any(
-            self.renewed.get(entry.name) == 0
-            for entry in above
-            if not (entry in unused or entry.inode in seen_inodes)
-        )
+        used = (entry for entry in above if entry not in unused and entry.inode not in seen_inodes)
+        return any(self.renewed.get(entry.name) == 0 for entry in used)
 
     def repeats(self, names: Sequence[Name] = (), outdated: Sequence[Entry] = ()) -> bool:
         """Whether a request for `names` repeats the refused one, and has not used these outdated names."""
         if not self.is_refused or not (self.absent is None or self.absent in names):
             return False
-        later = [
-            entry
-            for entry in outdated
-            if entry.change > self.refused_at or (entry.inode and not self.is_certain)
-        ]
-        return all(entry.name in self.renewed or entry.inode in self.renewed.values() for entry in later)
+        for entry in outdated:
+            # A refusal excuses the changes before it, unless the call is only suspected to be repeated.
+            is_unexcused = entry.change > self.refused_at or (entry.inode and not self.is_certain)
+            if is_unexcused and not (entry.name in self.renewed or entry.inode in self.renewed.values()):
+                return False
+        return True
 
 
 class Refusals:
@@ -202,13 +201,14 @@ class Refusals:
         Unless that `is_certain`, they are still refused for changed names that they have not looked up.
         `name` is set for a LOOKUP.
         """
-        call = PathCall(
-            caller.pid, refused_at=self._ageing.changes if is_certain else 0, must_wait=not is_certain
-        )
-        call.step("refuse" if is_certain else "suspect")
-        call.refused = frozenset(
-            [name, *(self.calls[call.thread].refused if self.was_refused(call.thread) else ())]
-        )
+        if is_certain:
+            call = PathCall(caller.pid, refused_at=self._ageing.changes)
+            call.step("refuse")
+        else:
+            call = PathCall(caller.pid, must_wait=True)
+            call.step("suspect")
+        refused_before = self.calls[call.thread].refused if self.was_refused(call.thread) else ()
+        call.refused = frozenset([name, *refused_before])
         if caller.pid:
             self.threads[caller.pid] = self._ageing.now
             self.walks.pop(caller.pid, None)
@@ -282,15 +282,15 @@ class Refusals:
             del self.threads[thread]
         for thread in threads:
             walk = walks.get(thread, WalkRecord({}))
-            left = (
-                CallRecord((), 0, walk.renewed, walk.absent) if calls is None else CallRecord(*calls[thread])
-            )
-            call = self.keep(
-                PathCall(thread, symlinks=left.symlinks, renewed=left.renewed, absent=left.absent)
-            )
+            if calls is None:
+                record = CallRecord((), 0, walk.renewed, walk.absent)
+            else:
+                record = CallRecord(*calls[thread])
+            call = PathCall(thread, symlinks=record.symlinks, renewed=record.renewed, absent=record.absent)
+            self.keep(call)
             call.request = frozenset(requests.get(thread, walk.request))
-            if left.refused_at is not None:
-                call.refused_at = left.refused_at
+            if record.refused_at is not None:
+                call.refused_at = record.refused_at
                 call.step("refuse")
                 if walk.is_restarted:
                     call.step("restart")

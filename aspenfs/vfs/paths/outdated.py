@@ -70,19 +70,20 @@ class OutdatedNames:
         # These are collected now, since the state OUTDATED may expire while the barrier waits.
         outdated = [entry for entry in entries if entry.state == OUTDATED]
         # A client mount's tree is remote: the member that serves the call waits instead (`check_path`).
-        if self._coherence.mode != STALE and not tree.is_remote:
-            # A symbolic link may have led the walk from one tree into another.
-            by_tree: dict[Tree, list[Step]] = {} if read is None else {tree: []}
-            for parent, name, child in _cached_steps(entries):
-                owner, ino = locate(parent)
-                by_tree.setdefault(owner, []).append((ino, name, locate(child)[1]))
-            for owner, cached in by_tree.items():
-                reads = () if read is None or owner is not tree else (locate(read)[1],)
-                if not only_reads or self._coherence.reads_wait:  # `outage_reads` lets a read skip it
-                    # A tree without a barrier for single paths returns None, and needs the whole store's.
-                    barrier = owner.before_path(cached, reads) or self._coherence.barrier()
-                    await (self._coherence.for_read(barrier) if only_reads else barrier)
-            outdated += [entry for entry in entries if entry.state == OUTDATED]
+        if self._coherence.mode == STALE or tree.is_remote:
+            return outdated
+        # A symbolic link may have led the walk from one tree into another.
+        by_tree: dict[Tree, list[Step]] = {} if read is None else {tree: []}
+        for parent, name, child in _cached_steps(entries):
+            walked_tree, ino = locate(parent)
+            by_tree.setdefault(walked_tree, []).append((ino, name, locate(child)[1]))
+        for walked_tree, steps in by_tree.items():
+            reads = (locate(read)[1],) if read is not None and walked_tree is tree else ()
+            if not only_reads or self._coherence.reads_wait:  # `outage_reads` lets a read skip it
+                # A tree without a barrier for single paths returns None, and needs the whole store's.
+                barrier = walked_tree.before_path(steps, reads) or self._coherence.barrier()
+                await (self._coherence.for_read(barrier) if only_reads else barrier)
+        outdated += [entry for entry in entries if entry.state == OUTDATED]
         return outdated
 
     async def with_cached_path(
@@ -100,8 +101,8 @@ class OutdatedNames:
         checked = CHECKED_NOTICES.set(notices)
         try:
             return await operation()
-        except PathChanged as found:
-            for name in found.names:
+        except PathChanged as error:
+            for name in error.names:
                 self._names.changed(name)
             raise
         finally:

@@ -69,18 +69,19 @@ class PermissionChecks:
         """Whether the kernel may have admitted a user to an inode by outdated permissions."""
         if uid and inode in self._changed.unsure_modes:
             return True
-        if not (
-            uid and self.has_new_permissions and self._coherence.checks_paths(self._inodes.locate(inode)[0])
-        ):
+        if not (uid and self.has_new_permissions):
+            return False
+        if not self._coherence.checks_paths(self._inodes.locate(inode)[0]):
             return False
         passed = inode, *(entry.name[0] for entry in self._names.above([inode]))
         return any(self._permissions_change(checked) is not None for checked in passed)
 
     async def check_mode(self, inode: int, access: int, caller: Caller, *, or_owner: bool = False) -> None:
-        """Raises AccessDenied for an access that the kernel has allowed by former permissions. It discards
-        all attributes during a local write or truncation, so repeating the call would not help. A hidden
-        caller counts as having no capabilities, so only a certain change of an open file denies it.
-        `or_owner` means that the file's owner needs no permission for this call.
+        """Raises AccessDenied for an access that the kernel has allowed by former permissions.
+
+        The kernel discards all attributes during a local write or truncation, so repeating the call would not
+        help. A hidden caller counts as having no capabilities, so only a certain change of an open file
+        denies it. `or_owner` means that the file's owner needs no permission for this call.
         """
         unsure = self._changed.unsure_modes
         is_open = inode in self._inodes.open_counts
@@ -232,18 +233,19 @@ class PermissionChecks:
         return self._host.callers.is_capable(caller.pid, capabilities, uid, gid) is False
 
     async def renew_modes(self, directories: Sequence[int], caller: Caller) -> None:
-        """Precedes the refusal of a walk in these directories. The repeated call cannot be refused for the
-        permissions that have changed by now, so the kernel must judge it by the new ones.
+        """Makes the kernel drop the changed modes that would deny a walk through these directories.
+
+        Call it before that walk is refused. The repeated call cannot be refused for the permissions that have
+        changed by now, so the kernel must judge it by the new ones.
         """
         if not (caller.uid and caller.pid and self.has_new_permissions):
             return
         symlinks = call.symlinks if (call := self._refusals.calls.get(caller.pid)) else ()
         passed = {entry.name[0]: os.X_OK for entry in self._names.above([*directories, *symlinks])}
         for directory, bits in (passed | dict.fromkeys(directories, os.W_OK | os.X_OK)).items():
-            is_changed = self._permissions_change(directory) is not None
-            if is_changed and await seems_denied(
-                *self._inodes.locate(directory), bits, caller, self._inodes.view
-            ):
+            if self._permissions_change(directory) is None:
+                continue
+            if await seems_denied(*self._inodes.locate(directory), bits, caller, self._inodes.view):
                 await self._drop_mode(directory, caller.pid)
 
     async def _drop_mode(self, inode: int, thread: int) -> None:
@@ -357,9 +359,8 @@ class PermissionChecks:
         call = self._refusals.calls[thread]
         if stat.S_ISDIR(attr.mode) or not call.walked:
             return True
-        file_names = [
-            entry for entry in outdated if entry.inode == inode
-        ]  # a repeated walk has looked its file up
+        # A repeated walk has looked its file up.
+        file_names = [entry for entry in outdated if entry.inode == inode]
         return call.repeats((), file_names)
 
 
@@ -381,5 +382,5 @@ def _judged_by_kernel(repeated: PathCall | None, inode: int | None) -> set[int]:
 
 
 def _has_walked_since(repeated: PathCall, inode: int, change: int) -> bool:
-    """Whether a change came before a repeated call's LOOKUP of an inode, or without one, its refusal."""
+    """Whether a repeated call has looked an inode up after a change. Without a LOOKUP, its refusal counts."""
     return change <= repeated.renewed_at.get(inode, repeated.refused_at)

@@ -76,9 +76,8 @@ class KernelRenames:
         """Waits until the entries have been valid for a while. Only subdirectories are worth that."""
         tasks = self._host.tasks
         parents = self._names.subdirectory_counts
-        ends_ns = (
-            max(entry.expired_until_ns if entry.inode in parents else 0 for entry in directories) + _RENAME_NS
-        )
+        renewed_ns = max(entry.expired_until_ns if entry.inode in parents else 0 for entry in directories)
+        ends_ns = renewed_ns + _RENAME_NS
         if 0 < (left_ns := ends_ns - self._host.clock.time_ns()) <= _RENAME_NS:
             await tasks.wait(tasks.event(), left_ns / 1e9)
 

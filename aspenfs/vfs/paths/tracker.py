@@ -26,7 +26,7 @@ from aspenfs.vfs.paths.permissions import PermissionChecks
 from aspenfs.vfs.paths.renames import KernelRenames
 from aspenfs.vfs.paths.walks import WalkChecks
 from aspenfs.vfs.records import CallRecord
-from aspenfs.vfs.tree import Caller, PathChanged, Tree
+from aspenfs.vfs.tree import Caller, PathChanged, Step, Tree
 from aspenfs.vfs.values.host import ValueHost
 from aspenfs.vfs.values.whole_values import LeftToSuccessorError
 
@@ -263,6 +263,7 @@ class PathTracker:
             has_other_target = False  # a crash has lost the refused file's name, which may lead here now
         if has_other_target or not call.may_end_with(request):
             call.step("end")
+        # A request with two subjects is a rename or a link, which has two paths.
         if len(request) > 1 and not call.may_have_restarted(names, self._names.above(reached)):
             call.step("end")
             call.renewed = {}
@@ -279,9 +280,8 @@ class PathTracker:
         """
         changed = self._changed
         tree = self._inodes.locate(inode)[0]
-        is_resized = not (tree.has_values or inode in self._names.directories) and changed.is_size_in_doubt(
-            inode
-        )
+        is_plain_file = not (tree.has_values or inode in self._names.directories)
+        is_resized = is_plain_file and changed.is_size_in_doubt(inode)
         is_last = is_last or not thread or self.refusals.is_repeated(thread, inode)
         if not (is_resized or (is_last and changed.new_permissions(inode))):
             return changed.is_held(inode)
@@ -297,7 +297,9 @@ class PathTracker:
         """
         changed = self._changed
         thread = caller.pid
-        is_walked = is_repeated if thread else self._coherence.is_uncached or changed.is_held(inode, 0)
+        is_walked = is_repeated
+        if not thread:  # a hidden caller has no record, but its LOOKUP has left a hold for the thread 0
+            is_walked = self._coherence.is_uncached or changed.is_held(inode, 0)
         if not is_walked and changed.is_size_in_doubt(inode, thread):
             error = await self.refusals.error(caller, f"the size of inode {inode}")
             await self.expect_open(inode, thread, is_last=True)
@@ -314,58 +316,65 @@ class PathTracker:
         their timeout. Each has its inode, and whether it is one of `keep_inherited`. The calls go with them,
         because the successor must not refuse a repeated one.
         """
-        usual = self._ageing.now + WALK_TICKS
+        usual_end = self._ageing.now + WALK_TICKS  # only `keep_inherited` keeps a name for longer
         outdated = sorted(
             self._names.outdated - {self.outdated.unknown}, key=lambda entry: (entry.change, entry.name)
         )
         cached = () if self._coherence.alone else self._names.in_state(CACHED)
-        names = {entry.name: (entry.inode, entry.ends > usual) for entry in (*outdated, *cached)}
-        numbers = {(*entry.name, entry.inode): entry.change for entry in outdated}
-        calls = {
-            call.thread: CallRecord(
-                call.symlinks, call.refused_at if call.is_refused else None, call.renewed, call.absent
-            )
-            for call in self.calls.values()
-        }
-        left = self._inodes.table("paths")
-        left.update({"names": names, "calls": (self._ageing.changes, numbers, calls)})
-        left["follows crash"] = self.outdated.follows_crash
-        left["requests"] = {call.thread: (*call.request,) for call in self.calls.values()}
+        names = {entry.name: (entry.inode, entry.ends > usual_end) for entry in (*outdated, *cached)}
+        change_numbers = {(*entry.name, entry.inode): entry.change for entry in outdated}
+        calls = {}
+        for call in self.calls.values():
+            refused_at = call.refused_at if call.is_refused else None
+            calls[call.thread] = CallRecord(call.symlinks, refused_at, call.renewed, call.absent)
+        table = self._inodes.table("paths")
+        table.update({"names": names, "calls": (self._ageing.changes, change_numbers, calls)})
+        table["follows crash"] = self.outdated.follows_crash
+        table["requests"] = {call.thread: (*call.request,) for call in self.calls.values()}
 
     def take_over(self) -> None:
         """Tracks the names that the previous daemon has left, and finds those that have changed since.
         A crash leaves none, so each path counts as outdated.
         """
-        names = self._names
-        left = self._inodes.table("paths")
-        locate = self._inodes.locate
-        self._ageing.changes, numbers, calls = left.pop("calls", (0, {}, {}))
-        if (left.pop("follows crash", False) or "names" not in left) and not self._coherence.is_uncached:
-            names.outdate(self.outdated.unknown, 0)
-        self.refusals.take_over(calls if "names" in left else None, left.pop("requests", {}))
+        table = self._inodes.table("paths")
+        has_crashed = "names" not in table
+        self._ageing.changes, change_numbers, calls = table.pop("calls", (0, {}, {}))
+        follows_crash = table.pop("follows crash", False) or has_crashed
+        if follows_crash and not self._coherence.is_uncached:
+            self._names.outdate(self.outdated.unknown, 0)
+        self.refusals.take_over(None if has_crashed else calls, table.pop("requests", {}))
         self._inodes.table("paths.left").clear()  # release 0.4.0 has filled this table
         self.permissions.all_permissions_changed()
-        saved_names = left.pop("names", {})
+        self._restore_names(table.pop("names", {}), change_numbers)
+
+    def _restore_names(self, saved: dict[Name, tuple[int, bool]], change_numbers: dict[Step, int]) -> None:
+        """Records the names of `hand_over`. `change_numbers` has the outdated ones, each with its inode."""
+        names = self._names
+        locate = self._inodes.locate
         directories = dict(names.directories)
-        replaced = [
-            (step[:2], (step[2], False)) for step in numbers if saved_names.get(step[:2], (0,))[0] != step[2]
-        ]
-        for name, (inode, is_long) in (*replaced, *saved_names.items()):
+        # An outdated name may have been given another inode since. Its former entry is recorded first.
+        replaced = []
+        for directory, part, inode in change_numbers:
+            newest_inode, _ = saved.get((directory, part), (0, False))
+            if newest_inode != inode:
+                replaced.append(((directory, part), (inode, False)))
+        for name, (inode, is_long) in (*replaced, *saved.items()):
             entry = names.given(name, inode, is_directory=directories.get(inode) == name)
             entry.expires_ns = 1  # its timeout may end at any moment
             tree, parent = locate(name[0])
             names.cache(entry, LONG_TICKS if is_long else WALK_TICKS)
             # `check_renamed` relies on the invalidation of a changed file's name, which may be unfinished.
-            is_changed = numbers.get(step := (*name, inode)) and inode not in directories
+            step = (*name, inode)
+            is_changed = change_numbers.get(step) and inode not in directories
             # If the state is damaged, every cache is invalidated after its repair.
             with suppress(errors.AspenError):
                 # A client cannot know, and counts all its names as outdated when it connects.
                 if is_changed or tree.entry_is(parent, name[1], locate(inode)[1]) is False:
                     self._coherence.kernel.invalidate_entry(*name)
                     names.changed(name)
-            if step in numbers:  # an invalidation would detach the mounts inside, so it is only outdated
+            if step in change_numbers:  # it is only outdated, since an invalidation would detach mounts
                 names.contend(entry)
-                names.outdate(entry, numbers[step])
+                names.outdate(entry, change_numbers[step])
         for inode, name in directories.items():
             if names.inode_of(name) != inode:  # an outdated entry that it had replaced has just displaced it
                 names.given(name, inode, is_directory=True)

@@ -62,20 +62,15 @@ class WalkChecks:
             is_cached = False
             if thread:
                 call = self._refusals.keep(call or PathCall(thread))
-                call.symlinks = (*(link for link in call.symlinks if link != inode), inode)[-_SYMLINKS_MAX:]
-        elif thread and not is_cached:
-            for former in names.of(inode):  # the kernel moves a directory's only entry to this name
-                if is_directory and former.state == OUTDATED:
+                earlier_links = (link for link in call.symlinks if link != inode)
+                call.symlinks = (*earlier_links, inode)[-_SYMLINKS_MAX:]
+        elif thread and is_directory and not is_cached:
+            # The kernel moves a directory's only entry to this name, so this thread is past the former one.
+            for former in names.of(inode):
+                if former.state == OUTDATED:
                     former.bypassers |= {thread}
         if call is not None and call.is_refused:
-            if call.renew(name, inode):  # it must not become outdated before the repeated request
-                is_cached = False
-                call.renewed_at[inode] = self._ageing.changes
-            elif is_cached:
-                # The thread has looked this name up before, or is in another call by now. The name may get a
-                # timeout and become outdated, and then the earlier LOOKUP must not excuse its use.
-                call.renewed.pop(name, None)
-            self._refusals.note_walked(call, name, inode)
+            is_cached = self._add_to_repeated_walk(call, name, inode, may_cache=is_cached)
         # A directory that is about to be renamed keeps its timeout (`KernelRenames._want_timeouts`).
         if not is_cached and entry.wanted_until <= self._ageing.now:
             timeouts = timeouts._replace(entry_timeout_s=0.0)
@@ -88,6 +83,18 @@ class WalkChecks:
             entry.expires_ns = now_ns + int(timeouts.entry_timeout_s * 1e9)
         return timeouts
 
+    def _add_to_repeated_walk(self, call: PathCall, name: Name, inode: int, *, may_cache: bool) -> bool:
+        """Records the LOOKUP of a thread that has been refused. Returns whether the name may be cached."""
+        if call.renew(name, inode):  # it must not become outdated before the repeated request
+            may_cache = False
+            call.renewed_at[inode] = self._ageing.changes
+        elif may_cache:
+            # The thread has looked this name up before, or is in another call by now. The name may get a
+            # timeout and become outdated, and then the earlier LOOKUP must not excuse its use.
+            call.renewed.pop(name, None)
+        self._refusals.note_walked(call, name, inode)
+        return may_cache
+
     def will_check(self, name: Name, inode: int, mode: int, thread: int) -> bool:
         """Whether `given` would record an entry as cached, so that the calls which come through it are
         checked. Any other entry must be current.
@@ -97,13 +104,15 @@ class WalkChecks:
         return not self._refusals.was_refused(thread) and self._may_cache(name, inode, thread)
 
     def _may_cache(self, name: Name, inode: int, thread: int) -> bool:
-        """A name that a repeated call has looked up gets no timeout from other threads either. That call may
-        have ended in the kernel, and its thread's next one would pass through the name.
+        """Whether a name may get a timeout in the reply to a thread.
+
+        One that another thread's repeated call has looked up gets none. That call may have ended in the
+        kernel, and its thread's next one would pass through the name.
         """
-        if self._refusals.walks and any(
-            name in call.renewed for other, call in self._refusals.walks.items() if other != thread
-        ):
-            return False
+        if self._refusals.walks:  # there are mostly none, and each LOOKUP passes here
+            for other_thread, walk in self._refusals.walks.items():
+                if other_thread != thread and name in walk.renewed:
+                    return False
         return self._names.may_cache(name, inode)
 
     async def check_absent(self, name: Name, caller: Caller) -> None:
@@ -234,8 +243,10 @@ class WalkChecks:
         directory, that is the only request before it takes its locks again.
         """
         if self._refusals.was_refused(thread) and self._host.callers.is_renaming(thread):
-            request = (call := self._refusals.calls[thread]).request or call.revalidated
-            if not call.walked and any(isinstance(part, tuple) and part[0] == inode for part in request):
+            call = self._refusals.calls[thread]
+            request = call.request or call.revalidated
+            directories = (part[0] for part in request if isinstance(part, tuple))  # a `Name` is a tuple
+            if not call.walked and inode in directories:
                 self._refusals.note_request(call, request, is_restarted=True)
             await self._refusals.before_walk(thread)
         elif thread in self._refusals.calls and self._refusals.calls[thread].revalidated:
@@ -253,11 +264,16 @@ class WalkChecks:
         tree, ino = self._inodes.locate(inode)
         if tree.has_keys:
             outdated = self._outdated.above(inode)
-            if not (outdated and (entries := self._names.of(inode))) or (call and call.repeats((), outdated)):
+            if not (outdated and (entries := self._names.of(inode))):
                 return None
-            attr = await self._outdated.look_up(*(name := entries[-1].name))
-            if attr.ino == ino if attr else not await self._outdated.exists_elsewhere(name):
+            if call and call.repeats((), outdated):
+                return None
+            name = entries[-1].name
+            attr = await self._outdated.look_up(*name)
+            if attr is not None and attr.ino == ino:
                 return attr
+            if attr is None and not await self._outdated.exists_elsewhere(name):
+                return None
         await self._permissions.renew_modes([entry.name[0] for entry in self._names.of(inode)], caller)
         # If no recent walk can have led to the inode, the call is mostly fstat(2).
         is_walk = self._outdated.follows_crash or bool(self._names.above([inode]))

@@ -15,24 +15,14 @@ from aspenfs import errors
 from aspenfs.vfs import acl
 from aspenfs.vfs.changes import MountChanges
 from aspenfs.vfs.inodes import MountInodes
-from aspenfs.vfs.kernel.coherence import (
-    STRICT,
-    UNCACHED,
-    CacheTimeouts,
-    retry_refusal,
-)
+from aspenfs.vfs.kernel.coherence import STRICT, UNCACHED, CacheTimeouts, retry_refusal
 from aspenfs.vfs.kernel.generated import GeneratedFiles
 from aspenfs.vfs.kernel.guests import Guests
 from aspenfs.vfs.paths.tracker import PathTracker
 from aspenfs.vfs.permissions import check_owner
 from aspenfs.vfs.requests.lookups import Lookups
 from aspenfs.vfs.requests.namespace import NameChanges
-from aspenfs.vfs.tree import (
-    Attr,
-    Caller,
-    SetAttr,
-    Tree,
-)
+from aspenfs.vfs.tree import Attr, Caller, SetAttr, Tree
 from aspenfs.vfs.values.whole_values import WholeValues
 from aspenfs.vfs.values.writer import WriterHandle
 
@@ -57,7 +47,7 @@ class AttributeRequests:
     async def getattr(
         self, inode: int, caller: Caller | None = None, fh: int = 0
     ) -> tuple[CacheTimeouts, Attr]:
-        """`fh` is given if the kernel itself needs the size of that open file."""
+        """Answers a GETATTR. `fh` is given if the kernel itself needs the size of that open file."""
         if caller and self.paths.calls:
             await self.paths.walks.before_getattr(inode, caller.pid)
         began = self._changed.begin_getattr(inode)
@@ -92,9 +82,9 @@ class AttributeRequests:
                 await self.paths.permissions.before_denial(tree, attr, caller, may_lag=may_lag)
                 attr = await tree.getattr_by(ino, caller)
         except errors.NotFound:
-            if (left := await self._attr_of_gone(tree, inode, caller)) is None:
+            if (last_attr := await self._attr_of_gone(tree, inode, caller)) is None:
                 raise
-            return UNCACHED, left
+            return UNCACHED, last_attr
         except errors.Stale:
             # After ESTALE the kernel may repeat the call, and a repetition must not be refused again.
             self._suspect_refusal(tree, caller, fh)
@@ -163,12 +153,14 @@ class AttributeRequests:
             await self.values.wait_for_late()
         tree, ino = self.inodes.locate(inode)
         await self.coherence.before_change()
-        if wanted.mode is not None and caller.uid and {wanted.size, wanted.uid, wanted.gid} == {None}:
+        # The kernel adds a mode to a truncation or chown(2) by itself, in order to clear set-ID bits.
+        is_chmod = wanted.mode is not None and {wanted.size, wanted.uid, wanted.gid} == {None}
+        if is_chmod and caller.uid:
             await retry_refusal(self.coherence, partial(self._check_chmod, inode, caller))
         if not tree.has_values:
             await self.paths.permissions.check_touch(inode, wanted, caller)
         change = partial(tree.setattr, ino, wanted, caller)
-        if inode in self.values.views:
+        if inode in self.values.views:  # it is an open key or secret, whose draft may take the change
             file = None if fh is None else self.handles.file(fh)
             size = wanted.size
             if size is not None and isinstance(file, WriterHandle) and await file.truncate(size, caller):
@@ -187,8 +179,8 @@ class AttributeRequests:
             return self.lookups.for_kernel(tree, inode, self.inodes.timeouts(tree, ino), attr)
         except errors.AspenError as error:
             is_gone = isinstance(error, errors.NotFound) and wanted.size is None
-            if is_gone and (left := self.values.of_removed(inode)):  # a secret keeps no attributes anyway
-                return UNCACHED, left
+            if is_gone and (last_attr := self.values.of_removed(inode)):  # a secret stores no attributes
+                return UNCACHED, last_attr
             self.coherence.inode_changed(inode, True)  # some of it may have happened
             raise
         finally:
@@ -207,10 +199,8 @@ class AttributeRequests:
             with suppress(errors.NotFound):  # the change reports it
                 check_owner(await tree.getattr(ino), caller)
         except errors.NotPermitted:
-            if not any(
-                handle.inode == inode and handle.target.may_clear_set_ids()
-                for handle in self.handles.values()
-            ):
+            files = (handle.target for handle in self.handles.values() if handle.inode == inode)
+            if not any(file.may_clear_set_ids() for file in files):
                 raise
 
     async def _truncate(self, inode: int, caller: Caller, change: Callable[[], Awaitable[Attr]]) -> Attr:

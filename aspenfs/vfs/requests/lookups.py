@@ -13,21 +13,12 @@ from functools import partial
 
 from aspenfs import errors
 from aspenfs.vfs.inodes import ROOT_INODE, SNAPSHOTS_NAME, MountInodes
-from aspenfs.vfs.kernel.coherence import (
-    SHARED_TIMEOUT_S,
-    UNCACHED,
-    CacheTimeouts,
-)
+from aspenfs.vfs.kernel.coherence import SHARED_TIMEOUT_S, UNCACHED, CacheTimeouts
 from aspenfs.vfs.kernel.generated import GeneratedFiles
 from aspenfs.vfs.kernel.guests import Guests
 from aspenfs.vfs.kernel.names import Entry, Name
 from aspenfs.vfs.paths.tracker import PathTracker
-from aspenfs.vfs.tree import (
-    Attr,
-    Caller,
-    PathChanged,
-    Tree,
-)
+from aspenfs.vfs.tree import Attr, Caller, PathChanged, Tree
 from aspenfs.vfs.values.whole_values import WholeValues
 
 
@@ -140,9 +131,8 @@ class Lookups:
         if caller and self.names.outdated:
             checking = self.paths.walks.check_renamed(place, inode, attr, caller)
             needs_getattr = await self.inodes.before_entry(inode, checking)  # a wait may outdate `attr`
-        timeouts = self.paths.walks.given(
-            place, inode, attr.mode, self.inodes.timeouts(tree, attr.ino), thread
-        )
+        timeouts = self.inodes.timeouts(tree, attr.ino)
+        timeouts = self.paths.walks.given(place, inode, attr.mode, timeouts, thread)
         is_changed = caller is not None and not self._changed.is_quiet(inode) and not self.coherence.alone
         if is_changed:
             # An invalidation may overtake this reply, and an OPEN would go on with a former size or mode.
@@ -263,6 +253,7 @@ class Lookups:
             self.inodes.doubtful.discard(inode)
 
     def entry(self, tree: Tree, attr: Attr) -> tuple[int, CacheTimeouts, Attr]:
+        """Counts a lookup of an inode, and returns the reply that gives it to the kernel."""
         inode = self.inodes.inode_of(tree, attr.ino)
         self.inodes.remember(inode)
         return inode, self.inodes.timeouts(tree, attr.ino), attr

@@ -53,7 +53,9 @@ class KernelView(Generic[H]):
 
     raised_to = stored_count = unlocking = 0
     access: tuple[int, int, int] | None = None
-    has_old_pages = _is_deferring = _is_showing = False
+    has_old_pages = False  # the kernel has got pages of a former value, and a task will drop them
+    _is_deferring = False  # the inode has the hold VALUE, which keeps its invalidations back
+    _is_showing = False  # `show` is running
     _signal: Signal | None = None
 
     def __init__(self, inode: int, shared: Shared, now_ns: int) -> None:
@@ -96,14 +98,11 @@ class KernelView(Generic[H]):
         if not any(map(counts, self.handles)):
             return 0
         now_ns = self._host.clock.monotonic_ns()
-        return max(
-            (
-                handle.claim_ends_ns - now_ns
-                for handle in self.handles
-                if handle.claim_ends_ns > now_ns and counts(handle)
-            ),
-            default=0,
-        )
+        longest_ns = 0
+        for handle in self.handles:
+            if handle.claim_ends_ns > now_ns and counts(handle):
+                longest_ns = max(longest_ns, handle.claim_ends_ns - now_ns)
+        return longest_ns
 
     async def wait_for(self, counts: Callable[[H], object], end_ns: int = 0) -> bool:
         """Waits for the claims that count, until `end_ns` at the latest. Returns whether it has waited."""
@@ -195,9 +194,9 @@ class KernelView(Generic[H]):
 
     def shown_size(self, stored_size: int) -> int:
         """Returns the size that the kernel should have. A secret's last reader keeps it beyond its claim."""
-        shown = self.claimant() or next(
-            (handle for handle in reversed(self.handles) if not handle.is_key), None
-        )
+        shown = self.claimant()
+        if shown is None:
+            shown = next((handle for handle in reversed(self.handles) if not handle.is_key), None)
         return stored_size if shown is None or shown.size is None else shown.size
 
     def has_access_of(self, attr: Attr) -> bool:
@@ -247,7 +246,8 @@ class KernelView(Generic[H]):
                 await coherence.kernel.extend(self.inode, content, is_open=is_open)
         finally:
             self._is_showing = False
-        reader.needs_quiet, reader.claim_ends_ns = True, clock.monotonic_ns() + CLAIM_NS
+        reader.needs_quiet = True
+        reader.claim_ends_ns = clock.monotonic_ns() + CLAIM_NS
         self._shared.start_timer(reader, partial(self._wake_at_end, reader))
 
     async def _wake_at_end(self, reader: H) -> None:
@@ -255,11 +255,15 @@ class KernelView(Generic[H]):
         self.changed()
 
     async def wait_until_quiet_ends(self) -> None:
-        """Waits before the attributes are dropped; see `show`."""
+        """Waits for the claims during which the attributes must not be dropped (`show`)."""
         await self.wait_for(_needs_quiet)
 
     async def wait_to_tell(self, size: int, stored_size: int) -> None:
-        """Waits only while a reply with this size would drop them: its caller may have a claim too."""
+        """Waits until a GETATTR may report `size`. Another size than the shown one needs a drop of the
+        attributes.
+
+        It does not wait otherwise, since the caller may have such a claim itself.
+        """
         await self.wait_for(lambda handle: handle.needs_quiet and size != self.shown_size(stored_size))
 
     def draft_ended(self, *, changes_permissions: bool = False) -> None:

@@ -132,15 +132,13 @@ class Shared:
         """Raises TooManyFiles if an open file would keep one large value too many for its user."""
         if size > SMALL_BYTES:
             large = self.large.setdefault(handle.uid, set())
-            if len(large) * MIB >= USER_BYTES_MAX:
-                reader_sizes = {
-                    id(other.reader.content): other.reader.size for other in large if other.reader
-                }
-                if (
-                    sum(reader_sizes.values()) + sum(other.draft_size or 0 for other in large) + size
-                    > USER_BYTES_MAX
-                ):
-                    raise errors.TooManyFiles(
-                        f"a user has at most {USER_BYTES_MAX // MIB} MiB of values open"
-                    )
+            may_be_full = len(large) * MIB >= USER_BYTES_MAX  # a value has at most 1 MiB
+            if may_be_full and _bytes_of(large) + size > USER_BYTES_MAX:
+                raise errors.TooManyFiles(f"a user has at most {USER_BYTES_MAX // MIB} MiB of values open")
             large.add(handle)
+
+
+def _bytes_of(files: set[OpenValue]) -> int:
+    """Returns the size of these files' values and drafts. A value that several readers share counts once."""
+    value_sizes = {id(file.reader.content): file.reader.size for file in files if file.reader}
+    return sum(value_sizes.values()) + sum(file.draft_size or 0 for file in files)

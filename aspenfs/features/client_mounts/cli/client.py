@@ -162,6 +162,19 @@ def rotate(
     print_line(rotated, rotated["export"], quiet=quiet, as_json=as_json, owner=owner)
 
 
+def _session_row(session: Mapping[str, Any]) -> tuple[str, ...]:
+    return (
+        session["client"] or "?",
+        session["export"] or "?",
+        "connected" if session["connected"] else "away",
+        session["member"],
+        session["host"] or "-",
+        session["address"] or "-",
+        str(session["open_files"]),
+        session["id"],
+    )
+
+
 def _session_json(session: Mapping[str, Any]) -> dict[str, Any]:
     since = utc(session["since_ns"]) if session["since_ns"] else None
     return {name: value for name, value in session.items() if name != "since_ns"} | {"since": since}
@@ -193,34 +206,12 @@ def list_(settings: GlobalOptions, as_json: bool) -> None:
     if as_json:
         print_json({**listing, "sessions": [_session_json(session) for session in listing["sessions"]]})
         return
-    rows: list[tuple[str, ...]] = [
-        (
-            *(
-                session["client"] or "?",
-                session["export"] or "?",
-                "connected" if session["connected"] else "away",
-            ),
-            *(
-                session["member"],
-                session["host"] or "-",
-                session["address"] or "-",
-                str(session["open_files"]),
-                session["id"],
-            ),
-        )
-        for session in listing["sessions"]
-    ]
+    rows = [_session_row(session) for session in listing["sessions"]]
     connected = {session["client"] for session in listing["sessions"]}
-    rows += [
-        (
-            client["name"],
-            client["export"],
-            "not connected" if client["expires"] else "token invalid",
-            *"-----",
-        )
-        for client in listing["clients"]
-        if client["name"] not in connected
-    ]
+    for client in listing["clients"]:
+        if client["name"] not in connected:
+            state = "not connected" if client["expires"] else "token invalid"
+            rows.append((client["name"], client["export"], state, "-", "-", "-", "-", "-"))
     head: tuple[str, ...] = ("CLIENT", "EXPORT", "STATE", "MEMBER", "HOST", "ADDRESS", "FILES", "SESSION")
     if owners := {client["name"]: client["owner"] for client in listing["clients"] if client.get("owner")}:
         head = (*head, "OWNER")

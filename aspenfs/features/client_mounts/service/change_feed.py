@@ -69,9 +69,8 @@ class ChangeFeed:
 
     def follow(self, follower: Follower) -> None:
         if not self._complete_s:
-            self._store.observe(
-                self._observe, {keyspace for tree in self._trees for keyspace in tree.keyspaces}
-            )
+            keyspaces = {keyspace for tree in self._trees for keyspace in tree.keyspaces}
+            self._store.observe(self._observe, keyspaces)
             self._fronts.observers.append(self._note_author)
             self._fronts.gaps.append(self._lose_all)
         if not self.followers:
@@ -127,19 +126,12 @@ class ChangeFeed:
         for position, revision in enumerate(self.since(self.end), self.end):
             for tree, source in self._sources.items():
                 by_event = (source.changes(revision.number, event, _ANY_INODE) for event in revision.events)
-                changes = [
-                    change
-                    for change in dict.fromkeys(chain.from_iterable(by_event))
-                    if change.old != change.new
-                ]
+                distinct = dict.fromkeys(chain.from_iterable(by_event))
+                changes = [change for change in distinct if change.old != change.new]
                 revision.changes[tree] = changes
                 named = (self._named.get((tree, *change[:2])) or {} for change in changes)
-                fronts = {
-                    by
-                    for authors in named
-                    for by, at_s in authors.items()
-                    if at_s > revision.at_s - _AUTHOR_S
-                }
+                oldest_s = revision.at_s - _AUTHOR_S
+                fronts = {front for authors in named for front, at_s in authors.items() if at_s > oldest_s}
                 if len(fronts) == 1 and revision.origin is tree.origin:
                     revision.authors[tree] = fronts.pop()
             self.end = max(self.end, position + 1)

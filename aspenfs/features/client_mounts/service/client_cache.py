@@ -75,7 +75,8 @@ class ClientCache:
         # Maps the number of a known key to its size, from its removal until it leaves `known`. The oldest is
         # first.
         self._removed: dict[int, int] = {}
-        self._removed_bytes = self.permission_notices = 0
+        self._removed_bytes = 0
+        self.permission_notices = 0  # this many notices PERMISSIONS were sent
         for opened in session.handles.values():
             if opened.path.tree == KV:
                 self.weigh(self.keep(opened.path, opened.ino).number)
@@ -86,9 +87,8 @@ class ClientCache:
         if not description:
             return b""
         key = self._session.grant.stored.key
-        return (
-            path.id + hmac.digest(key, path.path + b"\0" + description, "sha256")[:_MAC_BYTES] + description
-        )
+        mac = hmac.digest(key, path.path + b"\0" + description, "sha256")[:_MAC_BYTES]
+        return path.id + mac + description
 
     def keep(self, path: ExportPath, ino: int) -> Known:
         """Records an inode that was found below `path`, for an answer. From now on it gets notices."""
@@ -114,19 +114,22 @@ class ClientCache:
     async def find(self, reference: Reference) -> Known:
         """Returns the inode of a call. Raises Stale unless it was given to a client of this export."""
         number, ticket = reference
-        if number in self.known and len(ticket) == PATH_ID_BYTES and not await self._is_top(number, ticket):
+        names_path = len(ticket) == PATH_ID_BYTES  # such a ticket stands for whatever has an exported path
+        if number in self.known and names_path and not await self._is_top(number, ticket):
             number = 0
         if number in self.known:
             return self.known[number]
+        # `present` differs from `path` if that was absorbed by an exported directory above it.
         path, present = self._session.paths.get(ticket[:PATH_ID_BYTES], (None, None))
         description = ticket[DESCRIPTION_AT:]
         # For an absorbed path of kv/ its client would have two inodes, which take the number from each other.
-        is_root = len(ticket) == PATH_ID_BYTES and path and (path == present or path.tree == FILES)
+        is_root = names_path and path and (path == present or path.tree == FILES)
         if path is None or not (is_root or hmac.compare_digest(ticket, self._ticket(path, description))):
             raise errors.Stale("this ticket is not one of this export")
         await self._session.member.coherence.barrier()  # another member may have given it a moment ago
         scope = self._session.scopes[path.tree]
-        known = self.keep(present or path, await scope.root(path) if is_root else scope.resolve(description))
+        ino = await scope.root(path) if is_root else scope.resolve(description)
+        known = self.keep(present or path, ino)
         self._notify((Notice.BOUND, known.number, ticket))
         if path.tree == KV:
             self.weigh(known.number)
@@ -141,12 +144,16 @@ class ClientCache:
         return False
 
     def forget(self, numbers: Iterable[int]) -> None:
-        """Drops inodes at the client's wish. It is told, since an answer on its way may give it one again."""
+        """Drops the inodes that the client has forgotten, once they are closed.
+
+        It gets a notice for each, since an answer on its way may give it one again.
+        """
         self._unwanted.update(number for number in numbers if number in self.known)
         self.drop_unwanted()
 
     def drop_unwanted(self) -> None:
-        for number in [unwanted for unwanted in self._unwanted if unwanted not in self._session.open_counts]:
+        closed = [number for number in self._unwanted if number not in self._session.open_counts]
+        for number in closed:
             self._unbind(number)
 
     def _unbind(self, number: int) -> None:
@@ -168,9 +175,9 @@ class ClientCache:
         inodes = self._filesystem.inodes
         if path.tree != SECRETS:
             inodes.drop_if_unused(inodes.inode_of(tree, ino))
-        elif (
-            number := path.tree << TREE_SHIFT | ino
-        ) not in self.known and number not in self._session.open_counts:
+            return
+        number = path.tree << TREE_SHIFT | ino
+        if number not in self.known and number not in self._session.open_counts:
             tree.forgotten(ino)
 
     def close(self) -> None:
@@ -208,11 +215,12 @@ class ClientCache:
         }
 
     async def keep_unnamed(self, *, files: bool = True, keys: bool = True) -> None:
-        """Has the open files without a name outlast this member."""
+        """Stores the rows by which the open files and keys without a name outlast this member."""
 
         def give_ticket(number: int, row: bytes) -> None:
             if (known := self.known.get(number)) is not None and not known.is_kept:
-                known.is_kept, known.ticket = True, self._ticket(known.path, kv.describe_parked(row))
+                known.ticket = self._ticket(known.path, kv.describe_parked(row))
+                known.is_kept = True
                 self._notify((Notice.TICKET, number, known.ticket))
 
         session = self._session
@@ -224,7 +232,9 @@ class ClientCache:
                 await session.kept.copy(self._unlinked_keys, give_ticket)
 
     async def park_removed(self) -> None:
-        """Gives the open ones tickets for the client's next member. Call it after the last call."""
+        """Gives the open keys that are removed tickets for the client's next member. Call it after the last
+        call.
+        """
         if self._session.slots is not None:
             with suppress(errors.AspenError):  # its client then gets ESTALE
                 await self.keep_unnamed()
@@ -250,6 +260,7 @@ class ClientCache:
         self._invalidated.clear()
 
     def changed(self, known: Known, data: bool, *, permissions: bool = False) -> None:
+        """Sends the notice INODE, unless the client has had an equal one since its last answer."""
         known.changes += 1
         told_data = self._invalidated.get(known.number)
         if told_data is None or (data and not told_data):
@@ -268,8 +279,9 @@ class ClientCache:
                 self.weigh(base | ino)
         elif parent is not None:
             directory = self.known[base | parent]
-            # Its kernel caches no absent name. And it must not learn the names of a directory that has left.
-            if (child is None or base | child in self.known) and self._is_inside(directory, invalidation):
+            may_be_cached = child is None or base | child in self.known  # a client caches no absent name
+            # The client must not learn the names in a directory that has left the export.
+            if may_be_cached and self._is_inside(directory, invalidation):
                 self._notify((Notice.NAME, directory.number, name))
             self.changed(directory, True)
 

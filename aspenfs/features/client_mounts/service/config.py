@@ -9,15 +9,11 @@ from aspenfs.host.setting import CLUSTER, Setting, settings_of
 async def cluster_settings(resources: Resources, server: ClientServer) -> list[Setting]:
     if resources.part(AccessCore).seal.config is None:
         return []
-    settings = [
-        Setting(
-            f"client.{client['name']}.export",
-            client["export"],
-            CLUSTER,
-            f"aspen client revoke {client['name']}",
-        )
-        for client in await server.registry.clients()
-    ]
+    settings = []
+    for client in await server.registry.clients():
+        name = client["name"]
+        command = f"aspen client revoke {name}"
+        settings.append(Setting(f"client.{name}.export", client["export"], CLUSTER, command))
     for export in await server.registry.exports():
         values = export.described()
         command = f"aspen export create --replace {export.name} PATH... [OPTIONS]"

@@ -29,9 +29,9 @@ def read(path: Path) -> ClientCredentials:
         with path.open("rb") as file:
             word, _, login = file.read(FILE_BYTES_MAX).partition(_LOGIN.encode())
             decoded = credentials.decode(word)
-            return (
-                decoded if decoded.token else decoded._replace(login=_login(login, os.fstat(file.fileno())))
-            )
+            if decoded.token:
+                return decoded
+            return decoded._replace(login=_login(login, os.fstat(file.fileno())))
     except OSError as error:
         raise errors.InvalidArgument(f"{path}: {error.strerror}; `aspen attach` writes such a file") from None
     except errors.InvalidArgument as error:
@@ -67,10 +67,9 @@ def update(path: Path, saved: ClientCredentials) -> bool:
     """
     try:
         status = path.lstat()
-        is_own = (
-            stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid() and status.st_mode & stat.S_IWUSR
-        )
-        if is_own and ((former := read(path)).token, former.login) == (saved.token, saved.login):
+        is_own = stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid()
+        may_replace = is_own and status.st_mode & stat.S_IWUSR
+        if may_replace and ((former := read(path)).token, former.login) == (saved.token, saved.login):
             write(path, saved)
             return True
     except (OSError, errors.InvalidArgument) as error:

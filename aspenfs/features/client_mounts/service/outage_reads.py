@@ -39,8 +39,8 @@ class ClientOutageReads:
         self._mountpoint = os.path.join(os.fsencode(mountpoint), b"")
         self._remote = remote
         self._cache = remote.cache
-        self._polls = 0
-        self._current_s = -math.inf
+        self._polls = 0  # this many have passed since the last confirmation
+        self._current_s = -math.inf  # all kept answers were true at this time
         self._waiting: set[trio.CancelScope] = set()  # the start of an outage cancels these waits
 
     @property
@@ -98,11 +98,7 @@ class ClientOutageReads:
         began_s = cache.now_s()
         if not self._remote.export.outage_s or self._has_begun or not self._remote.link.is_connected:
             return None
-        while due := [
-            answer
-            for answer in cache.answers
-            if (self._is_due(answer) or _is_new_link(answer)) and answer not in seen
-        ]:
+        while due := [answer for answer in cache.answers if answer not in seen and self._needs_work(answer)]:
             seen.update(due)
             for answer in sorted(due, key=lambda answer: _FIRST.get(answer.question.call, len(_FIRST))):
                 tree = self._remote.tables[answer.inode.table.tree][0]
@@ -154,7 +150,8 @@ class ClientOutageReads:
                 ino = below
             else:
                 answer = inode and self._cache.find(inode, Question("lookup", name))
-                child = table.tops.get(below.id) if below else answer and answer.child
+                cached_child = answer and answer.child
+                child = table.tops.get(below.id) if below else cached_child  # `below` is an exported path
                 ino = child.ino if child else 0
         return table.by_ino.get(ino)
 
@@ -164,7 +161,8 @@ class ClientOutageReads:
         ino = link.inode.parent
         target = link.value
         if target.startswith(self._mountpoint):
-            (root, ino), target = self._remote.filesystem.inodes.root, target.removeprefix(self._mountpoint)
+            root, ino = self._remote.filesystem.inodes.root
+            target = target.removeprefix(self._mountpoint)
             if root is not tree:
                 top, _, below = target.partition(b"/")
                 ino = tree.root
@@ -173,7 +171,11 @@ class ClientOutageReads:
             return 0, []
         return ino, [name for name in target.split(b"/") if name not in (b"", b".")]
 
+    def _needs_work(self, answer: Answer) -> bool:
+        return self._is_due(answer) or _is_new_link(answer)
+
     def _is_due(self, answer: Answer) -> bool:
+        """Whether an answer must be fetched again, since a notice about its known inode superseded it."""
         inode = answer.inode
         is_known = answer.is_superseded and inode.table.by_ino.get(inode.ino) is inode
         return is_known and self._cache.keeps(inode) and not self._cache.is_valid(answer)

@@ -26,23 +26,23 @@ from aspenfs.vfs.tree import Tree
 WATCHES_MAX: Final = 8192  # one connection has at most this many watches
 WATCHED_NAMES_MAX: Final = 65_536  # all watches of a connection together show at most this many names
 
+# Maps a tree, an inode and a name to the position of their last change that passes `_is_move`.
+_Moves = dict[tuple[Tree, int, bytes], int]
+
 
 @dataclass(slots=True, eq=False)
 class _Watch:
-    """`path` is that of a directory or secret, and `since` the position of the first revision to send.
-    `is_behind` means that `shown` includes changes which are yet to be sent. `weight` is what it adds in
-    `count_watch`.
-    """
+    """One watch of the client on one inode."""
 
     key: int
     known: Known
     source: ChangeSource
-    has_names: bool
-    path: Sequence[bytes]
-    since: int
-    shown: dict[bytes, Entry]
-    is_behind: bool
-    weight: int
+    has_names: bool  # it shows a directory's entries too
+    path: Sequence[bytes]  # only a directory or a secret has one
+    since: int  # this is the position of the first revision to send
+    shown: dict[bytes, Entry]  # the client has these entries, by name
+    is_behind: bool  # `shown` includes changes that are yet to be sent
+    weight: int  # it adds this much in `count_watch`
 
     @property
     def tree(self) -> Tree:
@@ -67,7 +67,8 @@ class WatchedInodes:
         # Maps an inode to its own watches, and in files/ to its names in watched directories.
         # `_keep` updates it with each change of a watch's `shown`.
         self._places: dict[tuple[Tree, int], set[tuple[_Watch, bytes]]] = {}
-        self._position = self._name_count = 0
+        self._position = 0  # the feed's revisions before this one are sent
+        self._name_count = 0  # all watches together show this many names
         self._lock = trio.Lock()
 
     def close(self) -> None:
@@ -107,14 +108,15 @@ class WatchedInodes:
             shown = await watch.read(WATCHED_NAMES_MAX - self._name_count)
             if not shown or not known.is_inside():
                 raise errors.NotFound("this inode is gone")
-            self._watches[key], self._position = watch, min(self._position or now, watch.since)
+            self._watches[key] = watch
+            self._position = min(self._position or now, watch.since)
             source.count_watch(known.ino, weight)
             for name, entry in shown.items():
                 self._keep(watch, name, entry)
             pairs = list(shown.items())
             for at in range(0, len(pairs), NAMES_MAX):
                 self._send(watch, Watched.SHOWN, key, path, pairs[at : at + NAMES_MAX])
-            if since is None:
+            if since is None:  # the feed no longer has all changes since then
                 self._doubt(watch)
             else:
                 events = chain.from_iterable(revision.events for revision in feed.since(since))
@@ -123,16 +125,13 @@ class WatchedInodes:
 
     def _doubt(self, watch: _Watch) -> None:
         """Reports everything as changed."""
-        self._send_differences(
-            watch, {name: entry._replace(content=(0,)) for name, entry in watch.shown.items()}
-        )
+        unlike_any = {name: entry._replace(content=(0,)) for name, entry in watch.shown.items()}
+        self._send_differences(watch, unlike_any)
 
     def _send_differences(self, watch: _Watch, before: dict[bytes, Entry]) -> None:
-        changes = [
-            change
-            for change in differences(watch.key, before, watch.shown)
-            if watch.has_names or not change.name
-        ]
+        changes = differences(watch.key, before, watch.shown)
+        if not watch.has_names:
+            changes = [change for change in changes if not change.name]
         for at in range(0, len(changes), NAMES_MAX):
             self._send(watch, Watched.CHANGED, changes[at : at + NAMES_MAX], False)
 
@@ -144,8 +143,10 @@ class WatchedInodes:
         for key, name, age_ms in places:
             if (watch := self._watches.get(key)) is None or name not in watch.shown:
                 raise errors.Conflict("the client has yet to hear of a change")
-            names.append((tree := watch.known.path.tree, watch.source.shared_name(watch.known.ino, name)))
-            changed_s.setdefault(tree, {})[names[-1][1]] = now_s - age_ms / 1000
+            tree = watch.known.path.tree
+            shared_name = watch.source.shared_name(watch.known.ino, name)
+            names.append((tree, shared_name))
+            changed_s.setdefault(tree, {})[shared_name] = now_s - age_ms / 1000
         open_names = {
             tree: await self._feed.writers.find(TREES[tree], times) for tree, times in changed_s.items()
         }
@@ -181,31 +182,17 @@ class WatchedInodes:
         See `test_a_watch_shows_no_name_that_its_client_may_not_list`.
         """
         keyspaces = {event.key[:2] for revision in revisions for event in revision.events}
-        # This maps a tree, an inode and a name to the position of their last change that passes `_is_move`.
-        moves = {
-            (tree, *change[:2]): position
+        moves: _Moves = {
+            (tree, change.ino, change.name): position
             for position, revision in enumerate(revisions, start)
             for tree, changes in revision.changes.items()
             for change in filter(_is_move, changes)
         }
         moved = {tree for tree, _, _ in moves}
         for count, watch in enumerate(list(self._watches.values()), 1):
-            known = watch.known
-            source = watch.source
             try:
-                holds = known.number in self._cache.known
-                if holds and known.path.tree == SECRETS and source.depends_on(known.ino, keyspaces):
-                    # Secrets have no list of changes. Any difference makes the client watch anew and compare.
-                    holds = await watch.read(WATCHED_NAMES_MAX) == watch.shown
-                elif holds and watch.tree in moved:
-                    # The move of any directory above the inode may have taken it out of the export.
-                    holds = await source.entry(known.ino, ITSELF) is not None and known.is_inside()
-                    if holds and watch.has_names:
-                        # A change of the directory itself may have ended the right to list it.
-                        holds = moves.get((watch.tree, known.ino, ITSELF), 0) < watch.since
-                        if (path := source.path_of(known.ino)) != watch.path:
-                            watch.path = path
-                            self._send(watch, Watched.SHOWN, watch.key, path, ())
+                may_have_moved = watch.tree in moved
+                holds = await self._still_holds(watch, keyspaces, moves, may_have_moved=may_have_moved)
             except errors.AspenError:
                 holds = False
             if not holds:
@@ -213,6 +200,29 @@ class WatchedInodes:
             watch.is_behind = False
             if not count % PAGE_NAMES:
                 await trio.lowlevel.checkpoint()
+
+    async def _still_holds(
+        self, watch: _Watch, keyspaces: set[bytes], moves: _Moves, *, may_have_moved: bool
+    ) -> bool:
+        """Whether a watch may go on after some revisions. It sends the new path of a moved directory."""
+        known = watch.known
+        source = watch.source
+        if known.number not in self._cache.known:
+            return False
+        if known.path.tree == SECRETS and source.depends_on(known.ino, keyspaces):
+            # Secrets have no list of changes. Any difference makes the client watch anew and compare.
+            return await watch.read(WATCHED_NAMES_MAX) == watch.shown
+        if not may_have_moved:
+            return True
+        # The move of any directory above the inode may have taken it out of the export.
+        holds = await source.entry(known.ino, ITSELF) is not None and known.is_inside()
+        if holds and watch.has_names:
+            # A change of the directory itself may have ended the right to list it.
+            holds = moves.get((watch.tree, known.ino, ITSELF), 0) < watch.since
+            if (path := source.path_of(known.ino)) != watch.path:
+                watch.path = path
+                self._send(watch, Watched.SHOWN, watch.key, path, ())
+        return holds
 
     def _pass(self, tree: Tree, changes: Sequence[Change], position: int, *, is_own: bool) -> None:
         """Sends the changes of one revision that concern watches, with the other ends of their renames."""
@@ -256,23 +266,22 @@ class WatchedInodes:
         """
         assert tree.inotify is not None
         key = tree.inotify.rename_key
-        ends = {
-            key(entry) for change in seen if change.name for entry in (change.old, change.new) if entry
-        } - {None}
+        seen_entries = (entry for change in seen if change.name for entry in (change.old, change.new))
+        ends = {key(entry) for entry in seen_entries if entry} - {None}
         other_ends = []
         for change in unseen:
             for entry, pair in ((change.old, (change.old, None)), (change.new, (None, change.new))):
                 if not entry:
                     continue
                 places = self._places.get((tree, entry.number), ()) if tree.inotify.has_links else ()
-                own_watch = next(
-                    (watch for watch, name in places if not name and position >= watch.since), None
-                )
+                own_watches = (watch for watch, name in places if not name and position >= watch.since)
+                own_watch = next(own_watches, None)
                 if own_watch or key(entry) in ends:
                     other_ends.append((Change(*NOWHERE, *pair), own_watch))
         return other_ends
 
     def _keep(self, watch: _Watch, name: bytes, entry: Entry | None) -> None:
+        """Sets or removes one entry of a watch's `shown`, and updates `_places` and `_name_count`."""
         old = watch.shown.pop(name, None)
         is_listed = watch.source.has_links or not name
         if old is not None:

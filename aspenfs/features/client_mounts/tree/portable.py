@@ -36,9 +36,8 @@ def encode(name: str, arguments: Any, host: object = HOST) -> Any:
     if host and name in _WITH_FLAGS:
         return arguments._replace(flags=_translate(arguments.flags, host, sends=True))
     if name in _WITH_TIMES:
-        return arguments._replace(
-            fields=[NOW if isinstance(field, Now) else field for field in arguments.fields]
-        )
+        fields = [NOW if isinstance(field, Now) else field for field in arguments.fields]
+        return arguments._replace(fields=fields)
     return arguments
 
 

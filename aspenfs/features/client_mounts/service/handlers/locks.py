@@ -28,6 +28,7 @@ log = logging.getLogger(__name__)
 
 
 def _lock(call: ClientCall, handle: int, fields: WireLock) -> tuple[Opened, Tree, Lock]:
+    """Checks a client's lock. Returns its file and tree, and the lock with this member's ids and the tag."""
     opened = call.file(handle)
     owner, is_flock, is_exclusive, start, end, _ = fields
     if not call.member.has_locks:
@@ -75,9 +76,8 @@ async def test_lock(call: ClientCall, handle: int, fields: WireLock) -> tuple[bo
     if (blocker := await tree.test_lock(opened.ino, lock)) is None:
         return None
     is_here = blocker.host == call.member.files.tree.store.node_id
-    pids = (
-        file.pid for file in call.session.handles.values() if is_here and file.target.handle == blocker.handle
-    )
+    files = call.session.handles.values() if is_here else ()
+    pids = (file.pid for file in files if file.target.handle == blocker.handle)
     return blocker.is_exclusive, blocker.start, blocker.end, next(pids, 0)
 
 
@@ -173,7 +173,7 @@ async def reclaimed(call: ClientCall) -> None:
 
 
 def _check_kind(opened: Opened, lock: Lock) -> None:
-    if not lock.is_flock and opened.flags & os.O_ACCMODE == (
-        os.O_RDONLY if lock.is_exclusive else os.O_WRONLY
-    ):
+    """Raises BadHandle as fcntl(2) does: an exclusive lock needs a writer, and a shared one a reader."""
+    wrong_mode = os.O_RDONLY if lock.is_exclusive else os.O_WRONLY
+    if not lock.is_flock and opened.flags & os.O_ACCMODE == wrong_mode:
         raise errors.BadHandle("the file is not open for this kind of lock")
