@@ -27,9 +27,10 @@ EngineFactory = Callable[["EngineMount"], SecretsEngine]
 
 
 class Tuning(NamedTuple):
-    """The TTL limits and the token type of a mount. `bound_s` is its `max_lease_ttl` if one was set, else 0.
-    Only an explicit limit shortens what would otherwise outlive the system's limit: issuers, and secret IDs
-    without a TTL.
+    """The TTL limits and the token type of a mount.
+
+    `bound_s` is its `max_lease_ttl` if one was set, else 0. Only such an explicit limit shortens what would
+    otherwise outlive the system's limit: issuers, and secret IDs without a TTL.
     """
 
     default_s: int = LEASE_TTL_S
@@ -95,6 +96,7 @@ class MountTable:
         self._content: set[bytes] = set()  # the prefixes for `is_content`
 
     async def table(self) -> Mapping[str, EngineMount]:
+        """Returns the mounts by path. After a change, it drops the engines of removed or changed mounts."""
         stat = self._storage.stat(TABLE)
         if (stat.revision if stat is not None else 0) != self._revision:
             entry = await self._storage.get(TABLE)
@@ -137,7 +139,7 @@ class MountTable:
     async def has(self, mount: EngineMount) -> bool:
         """Whether the mount still exists, at whatever path."""
         table = await self.table()
-        same = table.get(mount.path)
+        same = table.get(mount.path)  # tried first, since it has usually not moved
         return any(other.storage == mount.storage for other in chain([same] if same else [], table.values()))
 
     async def is_free(self, path: str) -> bool:
@@ -190,8 +192,7 @@ class MountTable:
         """Removes the mount at `path` from the table and returns it, or None. The caller must delete its
         rows.
         """
-        removed: list[EngineMount] = []
-
+        removed: list[EngineMount] = []  # by the last attempt
         if path in self._fixed and self._is_fixed((await self.table())[path]):
             raise errors.InvalidArgument(f"{path}/ cannot be removed")
 
@@ -260,16 +261,16 @@ def _check_config(mount: EngineMount, changed: Mapping[str, Any]) -> None:
     """
     default_s = mount.config.get("default_lease_ttl") or 0
     tuning = mount.tuning
-    if changed.keys() & {"default_lease_ttl", "max_lease_ttl"} and default_s > tuning.bound_s > 0:
+    changes_ttl = changed.keys() & {"default_lease_ttl", "max_lease_ttl"}
+    if changes_ttl and 0 < tuning.bound_s < default_s:
         raise errors.InvalidArgument(
             f"default_lease_ttl of {fields.show_duration(default_s)} is greater than the mount's "
             f"max_lease_ttl of {fields.show_duration(tuning.max_s)}: set both"
         )
     if tuning.token_type not in TOKEN_TYPES:
         raise errors.InvalidArgument(f"token_type: is not one of {', '.join(TOKEN_TYPES)}")
-    if tuning.token_type != TOKEN_TYPES[0] and (
-        not mount.path.startswith("auth/") or mount.type in ("token", "unix")
-    ):
+    has_login = mount.path.startswith("auth/") and mount.type not in ("token", "unix")
+    if tuning.token_type != TOKEN_TYPES[0] and not has_login:
         raise errors.InvalidArgument("token_type: can only be set for an auth method with a login")
 
 

@@ -57,16 +57,17 @@ class Fields:
         unknown: list[str] = []
         supported = self._sort({name: data[name] for name in data if name not in repeated}, "", unknown)
         differing = [name for name in repeated if not _is_default(data[name], in_path[name])]
-        return supported, [
-            f"{text}: {listed(names)}"
-            for text, names in (
-                ("these fields are unknown and were ignored", unknown),
-                ("these fields were ignored, because the path gives their values", differing),
+        warnings = []
+        if unknown:
+            warnings.append(f"these fields are unknown and were ignored: {listed(unknown)}")
+        if differing:
+            warnings.append(
+                f"these fields were ignored, because the path gives their values: {listed(differing)}"
             )
-            if names
-        ]
+        return supported, warnings
 
     def _sort(self, data: JSON, prefix: str, unknown: list[str]) -> JSON:
+        """Returns the supported fields, and adds the names of unknown ones to `unknown`, after `prefix`."""
         supported: dict[str, Any] = {}
         for name, value in data.items():
             if name in self.taken:
@@ -191,9 +192,8 @@ class RouteTable:
 
     def __init__(self, *routes: ApiRoute) -> None:
         self._routes = routes
-        self._by_first: dict[
-            str, list[ApiRoute]
-        ] = {}  # by the first segment; "" has those with a parameter there
+        # The routes that can match, by a path's first segment. "" has those with a parameter there.
+        self._by_first: dict[str, list[ApiRoute]] = {}
         firsts = [route.path.partition("/")[0] for route in routes]
         for first in {"", *(first for first in firsts if "{" not in first)}:
             self._by_first[first] = [

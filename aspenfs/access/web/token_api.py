@@ -8,6 +8,7 @@ import json
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Final
 
 import trio
@@ -72,7 +73,7 @@ class Permit:
         await self.check()
 
     async def check(self) -> None:
-        """Is `renew` for a caller that has waited for a barrier."""
+        """Checks the token and its policies again, like `renew`, if the caller has waited for a barrier."""
         self.authorizer = await self._check()
 
 
@@ -103,7 +104,8 @@ class ApiExchange:
         vault.check_headers(self.headers)
         query = self._scope["query_string"]
         is_post = method == "POST"
-        if query if is_post else body:
+        misplaced = query if is_post else body
+        if misplaced:
             raise errors.InvalidArgument(f"fields belong in the {'body, as JSON' if is_post else 'query'}")
         self.fields = parse(body) if is_post else vault.parse_query(query)
 
@@ -111,16 +113,17 @@ class ApiExchange:
         self, operation: SecretsOperation, path: str, allows: Callable[[Authorizer], bool]
     ) -> Permit:
         """Checks and audits the caller, as `AccessCore.permit` does."""
-        request = self.credentials, operation, path, allows
+        credentials = self.credentials
+        permit = partial(self._secrets.permit, credentials, operation, path, allows)
 
         async def check() -> Authorizer:
-            known = rechecks.authenticated()
-            key = (request[0], self._secrets.store.revision)
+            known = rechecks.authenticated()  # so that a token with many streams is authenticated once
+            key = (credentials, self._secrets.store.revision)
             if key not in known or not allows(known[key]):
-                known[key] = await self._secrets.permit(*request, is_repeated=True, barrier=False)
+                known[key] = await permit(is_repeated=True, barrier=False)
             return known[key]
 
-        return Permit(await self._secrets.permit(*request), check, lambda: rechecks.catch_up(self._secrets))
+        return Permit(await permit(), check, lambda: rechecks.catch_up(self._secrets))
 
     @asynccontextmanager
     async def lasting(self, permit: Permit) -> AsyncIterator[None]:

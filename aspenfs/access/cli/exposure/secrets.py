@@ -93,7 +93,7 @@ class SecretComparison:
                 self._touched[secret].append(record)
             elif record["version"] and not self._evidence.mount_of(path) and "/" in path:
                 unknown[path] = "its engine was moved or removed"
-        self._findings.unknown += (Exposed(*path_and_why) for path_and_why in unknown.items())
+        self._findings.unknown += (Exposed(path, why) for path, why in unknown.items())
 
     def _secret_at(self, path: str) -> _Secret | None:
         top = self._evidence.mount_of(path)
@@ -219,14 +219,11 @@ class SecretComparison:
 
     def _texts_until(self, secret: _Secret, until_ns: int) -> set[str]:
         """Returns the texts of the kept versions up to a time. The oldest stands for those that are gone."""
-        numbers = (
-            self._evidence.read(secret.path("metadata")).get("versions", ()) if secret.has_versions else ()
-        )
-        versions = [
-            version
-            for number in (*sorted(map(int, numbers)), 0)
-            if (version := self._version(secret, number))
-        ]
+        numbers = []
+        if secret.has_versions:
+            numbers = sorted(map(int, self._evidence.read(secret.path("metadata")).get("versions", ())))
+        # 0 is the present version.
+        versions = [version for number in (*numbers, 0) if (version := self._version(secret, number))]
         earlier = [version for version in versions if version.created_ns <= until_ns] or versions[:1]
         return {text for version in earlier for text in texts_in(version.parts)}
 

@@ -151,6 +151,7 @@ class AuditScope:
 
 
 def unrecorded(operation: str, path: str) -> AuditScope:
+    """Returns a scope whose record is discarded."""
     return AuditScope(NoAudit(), int, AuditRecord(operation, path))
 
 
@@ -169,12 +170,12 @@ class PathHashes:
     def __init__(self, storage: EngineStorage, entropy: Entropy) -> None:
         self._storage = storage
         self._entropy = entropy
-        self._made: Callable[[str], HashedPath] | None = None
+        self._hash: Callable[[str], HashedPath] | None = None  # set by `load`
         self._content_key = self._paths_key = b""
 
     async def load(self) -> Callable[[str], str]:
         """Returns the function that hashes a path. Creates the HMAC key if the cluster has none yet."""
-        if self._made is None:
+        if self._hash is None:
             while (entry := await self._storage.get(KEY)) is None:
                 try:
                     await self._storage.commit({KEY: self._entropy.random_bytes(KEY_BYTES)}, {KEY: 0})
@@ -183,8 +184,8 @@ class PathHashes:
             key = entry.value
             self._content_key = hmac.digest(key, _CONTENT, "sha256")
             self._paths_key = hmac.digest(key, _PATHS, "sha256")
-            self._made = lru_cache(_HASHES_KEPT)(partial(_hashed, key, self._paths_key))
-        return self._made
+            self._hash = lru_cache(_HASHES_KEPT)(partial(_hashed, key, self._paths_key))
+        return self._hash
 
     def decrypt(self, hashed: str, encrypted: str) -> str:
         """Returns the path of a hash, or "" if `encrypted` does not belong to it. Call `load` first."""
@@ -196,8 +197,9 @@ class PathHashes:
 
     def conceal(self, path: str) -> str:
         """Returns a path's hash and, after a space, its encrypted copy. Call `load` first."""
-        assert self._made is not None
-        return f"{(hashed := self._made(path))} {hashed.encrypted()}"
+        assert self._hash is not None
+        hashed = self._hash(path)
+        return f"{hashed} {hashed.encrypted()}"
 
     async def digest(self, path: str, content: bytes) -> bytes:
         """Returns a digest of a file's content, with which nobody can test a guess without the key."""

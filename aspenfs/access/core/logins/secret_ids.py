@@ -64,9 +64,7 @@ class SecretIds:
         self._digests = digests
 
     async def handle(self, role: str, most: SecretId, path: str, request: SecretsRequest) -> SecretsResponse:
-        """Handles the secret ID paths below `role/NAME/`. `most` holds the role's limits for its
-        secret IDs.
-        """
+        """Handles the paths of secret IDs below `role/NAME/`. `most` has the role's limits for them."""
         operation = request.operation
         data = request.data
         if operation is SecretsOperation.LIST and path.rstrip("/") == "secret-id":
@@ -93,10 +91,10 @@ class SecretIds:
         return DONE
 
     async def use(self, role: str, shown: str, remote: str) -> tuple[SecretId, str] | None:
-        """Consumes one use of the secret ID `shown` for a login, and returns it with the text of its row
-        `maker/`; None if it is unknown or expired.
+        """Consumes one use of the secret ID `shown` for a login.
 
-        Raises InvalidArgument if the address `remote` is not allowed.
+        Returns it with the text of its row `maker/`, or None if it is unknown or expired. Raises
+        InvalidArgument if the address `remote` is not allowed.
         """
         digest = await self._digests.of(shown)
         retry = Retry("too many log in with this secret ID at once: try again")
@@ -113,9 +111,9 @@ class SecretIds:
             maker = row.value.decode() if row else ""
             if not secret.uses:
                 return secret, maker
-            left = replace(secret, uses=secret.uses - 1, used_ns=self._clock.time_ns())
-            changes: dict[str, bytes | None] = {f"secret/{role}/{digest}": _packed(left)}
-            if not left.uses:
+            used = replace(secret, uses=secret.uses - 1, used_ns=self._clock.time_ns())
+            changes: dict[str, bytes | None] = {f"secret/{role}/{digest}": _packed(used)}
+            if not used.uses:  # that was its last use, so it is deleted
                 changes = dict.fromkeys(_rows(role, digest, secret))
             try:
                 await self._storage.commit(changes, {f"secret/{role}/{digest}": revision})
@@ -212,21 +210,20 @@ class SecretIds:
 
     async def _remove(self, wanted: Sequence[tuple[str, str]]) -> None:
         entries = await self._storage.get_many([f"secret/{role}/{digest}" for role, digest in wanted])
-        await self._storage.commit(
-            dict.fromkeys(
-                row
-                for (role, digest), entry in zip(wanted, entries, strict=True)
-                if entry is not None
-                for row in _rows(role, digest, SecretId(**json.loads(entry.value)))
-            )
-        )
+        rows = []
+        for (role, digest), entry in zip(wanted, entries, strict=True):
+            if entry is not None:
+                rows += _rows(role, digest, SecretId(**json.loads(entry.value)))
+        await self._storage.commit(dict.fromkeys(rows))
 
     async def tidy(self) -> None:
         """Deletes expired secret IDs. Their expiry never changes, so this cannot race with a renewal."""
         end = f"expiry/{self._clock.time_ns() // SECOND_NS:012d}-"
-        while rows := list(
-            islice(takewhile(lambda path: path <= end, self._storage.walk("expiry/")), _BATCH)
-        ):
+
+        def due_rows() -> list[str]:
+            return list(islice(takewhile(lambda path: path <= end, self._storage.walk("expiry/")), _BATCH))
+
+        while rows := due_rows():
             parts = [row.partition("-")[2].rpartition("/") for row in rows]
             await self._remove([(role, digest) for role, _, digest in parts])
             await self._storage.commit(dict.fromkeys(rows))
@@ -273,7 +270,8 @@ def _needed(data: JSON, name: str) -> str:
 def _metadata(data: JSON) -> dict[str, str]:
     """Parses the field `metadata`, which Vault's clients send as an object, as JSON text or as "a=b,c=d"."""
     metadata = data.get("metadata") or {}
-    if isinstance(text := metadata, str):
+    if isinstance(metadata, str):
+        text = metadata
         try:
             metadata = json.loads(text) if len(text) <= TEXT_MAX else None
         except (ValueError, RecursionError):

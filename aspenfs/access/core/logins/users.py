@@ -43,8 +43,10 @@ _CHANGED: Final = "changed"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UnixUser:
-    """A rule that gives policies to one uid or one gid. `hosts` are patterns of node names, which may contain
-    '*'. With an `account`, it does not hold on a host where that number has another name.
+    """A rule that gives policies to one uid or one gid.
+
+    `hosts` are patterns of node names, which may contain '*'. With an `account`, the rule does not hold on a
+    host where that number has another name.
     """
 
     name: str
@@ -75,12 +77,14 @@ class UnixUser:
         return any(fnmatchcase(host.lower(), pattern) for pattern in self.hosts)
 
     def holds(self, host: str, look_up: LookUp) -> bool:
+        """Whether it is for `host`, and the host does not know its number under another account's name."""
         named = self.account_name if self.account else None
         return self.is_for(host) and not (named and named.is_foreign(look_up(*named)))
 
     def mismatch(self, host: str, found: HostAnswer) -> str:
         """Returns a warning if a host, which has answered `found`, numbers the rule's account otherwise."""
-        if not (name := self.account_name) or not (words := name.mismatch(found)):
+        name = self.account_name
+        if not name or not (words := name.mismatch(found)):
             return ""
         effect = f"{name.name} lacks the grant {self.name}"
         if name.is_foreign(found):
@@ -153,7 +157,8 @@ class UnixUsers:
         while self._revision < (changed.revision if changed is not None else 0):
             former = self._revision
             revision, changes = await self._changes()
-            if any(before == former for before, _ in changes):
+            lists_all_since = any(before == former for before, _ in changes)
+            if lists_all_since:
                 stale = {name for before, name in changes if before >= former}
             else:
                 stale = {ROOT_USER.name, *self._users, *self._storage.names("user/")}
@@ -164,8 +169,9 @@ class UnixUsers:
                 self._revision = revision
 
     async def _changes(self) -> tuple[int, list[tuple[int, str]]]:
-        """Returns the revision of the row `changed`, and its list of (previous revision, name of the changed
-        rule).
+        """Returns the revision of the row `changed`, and its list.
+
+        Each entry has the revision before a change, and the name of the changed rule.
         """
         entry = await self._storage.get(_CHANGED)
         return (entry.revision, json.loads(entry.value or b"[]")) if entry is not None else (0, [])
@@ -228,6 +234,7 @@ class UnixUsers:
             with suppress(errors.Conflict):
                 await self._storage.commit(rows, expected)
                 return
+        # Others keep winning. An empty list needs no condition, and makes all nodes reread all rules.
         await self._storage.commit({**rows, _CHANGED: b""})
 
     @property
@@ -236,12 +243,14 @@ class UnixUsers:
         return changed.revision if (changed := self._storage.stat(_CHANGED)) else 0
 
     async def rows(self, rules: Mapping[str, UnixUser | None], since: int | None = None) -> GuardedChanges:
-        """Returns the commit that stores rules, and deletes those that are None, unless any rule has changed
-        after the revision `since`. A deleted `root` leaves a tombstone, or the built-in rule would return.
+        """Returns the commit that stores rules, and deletes those that are None.
+
+        It fails if any rule has changed after the revision `since`. A deleted `root` leaves a tombstone, or
+        the built-in rule would return.
         """
         revision, changes = await self._changes()
         listed = [*changes, *((revision, name) for name in rules)][-CHANGES_LISTED:]
-        # The end of a list could cut several changes of one revision apart.
+        # Several rules at once empty the list, since trimming it later could drop only some of them.
         rows: dict[str, bytes | None] = {_CHANGED: json.dumps(listed).encode() if len(rules) == 1 else b""}
         for name, user in rules.items():
             is_gone = user is None and name != ROOT_USER.name
@@ -270,10 +279,10 @@ def changed_rule(user: UnixUser, data: JSON) -> UnixUser:
         changes["policies"] = names.policies(fields.texts(data, "policies"), default=False)
     if "hosts" in data:
         changes["hosts"] = [host.lower() for host in fields.texts(data, "hosts")]
-    if "account" in data or (changes.get("uid", user.uid), changes.get("gid", user.gid)) != user.ids:
-        changes["account"] = (account := fields.text(data, "account", "")) and names.checked(
-            account, "account"
-        )
+    changes_number = (changes.get("uid", user.uid), changes.get("gid", user.gid)) != user.ids
+    if "account" in data or changes_number:  # another number does not keep the former one's account
+        account = fields.text(data, "account", "")
+        changes["account"] = names.checked(account, "account") if account else ""
     user = replace(user, **changes)
     if user.uid is None and user.gid is None:
         raise errors.InvalidArgument("missing uid or gid")

@@ -47,7 +47,7 @@ _USERS: Final = ENTRIES + bytes.fromhex(USERS.storage) + b"changed"
 _IDENTITIES: Final = ENTRIES + bytes.fromhex(IDENTITY.storage)
 _CHANGED: Final = _IDENTITIES + b"changed"
 _EDITED: Final = _IDENTITIES + b"edited"  # by every change but a login's
-_MARKS: Final = frozenset((ROWS, _USERS, _CHANGED, _EDITED))
+_MARKS: Final = frozenset((ROWS, _USERS, _CHANGED, _EDITED))  # rows whose revisions show that others changed
 _Rules = list[tuple[str, int]]
 
 
@@ -71,8 +71,10 @@ def read(store: Store, kind: str) -> dict[str, Any]:
 
 
 class Denials:
-    """Keeps the rows up to date. Every unsealed node does, so a change is copied also if the node that made
-    it has failed, or runs an older release.
+    """Keeps the rows up to date.
+
+    Every unsealed node does, so a change is copied also if the node that made it has failed, or runs an older
+    release.
     """
 
     def __init__(self, store: Store, opened: Callable[[], UnsealedCore]) -> None:
@@ -106,7 +108,8 @@ class Denials:
         retry = Retry("policies are changed by too many at once: try again")
         while retry.attempt():
             revisions = self._revisions()
-            if _without(revisions, _MARKS - self._sources.keys()) == self._sources:
+            unused_marks = _MARKS - self._sources.keys()  # the last copy did not depend on them
+            if _without(revisions, unused_marks) == self._sources:
                 return
             last = revisions[ROWS]
             marks, derived = await _derive(self._opened(), await self._local_rules(revisions))
@@ -114,11 +117,12 @@ class Denials:
             for operations in self._commits(wanted):
                 unchanged = compare_mod_revision(ROWS, EQUAL, last)
                 result = await store.txn([unchanged], [*operations, put(ROWS, b"")])
-                if not result.succeeded:
+                if not result.succeeded:  # another node has published meanwhile
                     await store.barrier()
                     break
-                await store.committed(last := result.revision)
-            else:
+                last = result.revision
+                await store.committed(last)
+            else:  # all parts are committed
                 self._sources = _without(revisions, _MARKS - {*marks}) | {ROWS: last}
                 return
 
@@ -154,7 +158,7 @@ async def _derive(opened: UnsealedCore, rules: dict[str, _Rules]) -> tuple[tuple
     identities = opened.identities
     users = await opened.users.all()
     holders = await _local_holders(identities)
-    held = {"default"}.union(*(holder.policies for holder in users), *(holder.policies for holder in holders))
+    held = {"default"}.union(*(user.policies for user in users), *(holder.policies for holder in holders))
     if not held & denying:
         return (_USERS, _EDITED), {}
 

@@ -57,10 +57,11 @@ class PolicyStore:
         self._require_additive = require_additive
         self._present_path = present_path
         self._work = work
-        self._jobs = dict[Hashable, Callable[[], Any]]()
+        self._jobs = dict[Hashable, Callable[[], Any]]()  # those that `_once` is running
         self._storage = storage
         self._takes_new_syntax = takes_new_syntax
-        self._parsed: Lru[str, tuple[int, AclPolicy]] = Lru(POLICIES_KEPT)
+        self._parsed: Lru[str, tuple[int, AclPolicy]] = Lru(POLICIES_KEPT)  # by name, with the row's revision
+        # By the keys of `_combined`, with the revisions of the policies that were merged.
         self._acls: Lru[Hashable, tuple[Sequence[int], Acl]] = Lru(ACLS_KEPT)
 
     def names(self) -> Sequence[str]:
@@ -156,6 +157,7 @@ class PolicyStore:
         return Acl(policies, identity.entity, identity.person.values, present.limit)
 
     async def _combined(self, policies: Sequence[str], identity: CallerIdentity, moves: _Moves = ()) -> Acl:
+        """Returns the merged rules of `policies` and of those of the caller's person, from a cache."""
         held = (*policies, *identity.person.policies)
         values = identity.person.values
         limit = None
@@ -201,10 +203,9 @@ class PolicyStore:
                 policies.append(known[1])
             elif (text := await self.text(name)) is not None:
                 parse = partial(_parse_stored, name, text)
-                parsed_bytes = parsed_bytes + len(text)
-                policy = (
-                    await self._once((name, text), parse) if parsed_bytes > _INLINE_BYTES_MAX else parse()
-                )
+                parsed_bytes += len(text)
+                is_large = parsed_bytes > _INLINE_BYTES_MAX
+                policy = await self._once((name, text), parse) if is_large else parse()
                 self._parsed.keep(name, (revision, policy))
                 policies.append(policy)
         return policies, revisions

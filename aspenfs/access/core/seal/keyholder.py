@@ -30,8 +30,9 @@ _CHECK_INFO: Final = b"aspenfs secrets new shares 1\0"
 
 
 class GeneratedKeys(NamedTuple):
-    """The result of an init or a rekey: the shares, the root key sealed by the key they combine to, and the
-    sealed keyring.
+    """The result of an init or a rekey.
+
+    `root` is the root key, sealed by the key that `shares` combine to. `keyring` is sealed by the root key.
     """
 
     shares: Sequence[bytes]
@@ -47,8 +48,8 @@ class KeyHolder:
         self._root: bytes | None = None
         self._keyring: Keyring | None = None
         self._identity = b""  # the secret of `recipient`
-        self._offered: dict[bytes, None] = {}
-        self._proving: dict[str, dict[bytes, None]] = {}
+        self._offered: dict[bytes, None] = {}  # the shares of the current unseal attempt, as an ordered set
+        self._proving: dict[str, dict[bytes, None]] = {}  # likewise for `prove`, by purpose
 
     def __repr__(self) -> str:
         return f"<KeyHolder {'open' if self._keyring else 'sealed'}>"  # never a key
@@ -63,6 +64,7 @@ class KeyHolder:
         return len(self._offered)
 
     def _open(self) -> tuple[bytes, Keyring]:
+        """Returns the root key and the keyring. Raises Sealed."""
         if self._root is None or self._keyring is None:
             raise errors.Sealed
         return self._root, self._keyring
@@ -85,8 +87,9 @@ class KeyHolder:
         self._keyring = Keyring.new(self._entropy)
 
     def share_anew(self, shares: int, threshold: int) -> GeneratedKeys:
-        """Seals the root key with a new unseal key, and splits that into shares. The old shares do not open
-        the result.
+        """Seals the root key with a new unseal key, and splits that into shares.
+
+        The old shares do not open the result.
         """
         return self._sealed_by(*self._unseal_key(shares, threshold))
 
@@ -96,7 +99,8 @@ class KeyHolder:
         return key, [key] if shares == 1 else split(key, shares, threshold, self._entropy)
 
     def _sealed_by(self, key: bytes, parts: Sequence[bytes]) -> GeneratedKeys:
-        (root, keyring), nonce = self._open(), self._entropy.random_bytes(_NONCE_BYTES)
+        root, keyring = self._open()
+        nonce = self._entropy.random_bytes(_NONCE_BYTES)
         sealed = nonce + AESGCM(key).encrypt(nonce, root, _ROOT_AAD)
         return GeneratedKeys(parts, sealed, keyring.seal(root, self._entropy))
 
@@ -108,10 +112,11 @@ class KeyHolder:
         return parts, _check(key, shares, threshold, former)
 
     def recipient(self) -> str:
-        """Returns the age recipient at which this holder gets the next root key. Its identity is never
-        stored, and is discarded after that use.
+        """Returns the age recipient at which this holder gets the next root key.
+
+        Its identity is never stored, and is discarded after that use.
         """
-        self._open()
+        self._open()  # raises Sealed
         self._identity = self._identity or self._entropy.random_bytes(KEY_BYTES)
         return str(X25519Identity(self._identity).recipient)
 
@@ -123,12 +128,15 @@ class KeyHolder:
         openers: Mapping[str, str],
         members: Sequence[str],
     ) -> tuple[GeneratedKeys, Mapping[str, bytes], bytes]:
-        """Generates a root key and a term. Returns the keys as `shares` seal them, the root key for each of
-        the `openers`, and the root key for this holder and `members`. It takes effect by `load`.
+        """Generates a new root key and a new term, which take effect by `load`.
+
+        Returns the keys as `shares` seal them, the root key for each of the `openers`, and the root key for
+        this holder and `members`.
 
         Raises InvalidArgument unless `shares` and `check` are all that `next_shares` returned for `former`.
         """
-        (root, keyring), new = self._open(), KeyHolder(self._entropy)
+        root, keyring = self._open()
+        new = KeyHolder(self._entropy)
         new._root, new._keyring = self._entropy.random_bytes(KEY_BYTES), keyring.rotated(self._entropy)
         keys = new._sealed_by(_verified_key(shares, check, former), [])
         # Anybody can encrypt for a recipient. The inner layer shows that the sender was unsealed.
@@ -151,10 +159,10 @@ class KeyHolder:
     # --- opening ---
 
     def offer_share(self, share: bytes, threshold: int, root: bytes, keyring: bytes) -> int:
-        """Adds a key share, and unseals at the threshold. Returns the number of shares so far; 0 once
-        unsealed.
+        """Adds a key share, and unseals at the threshold.
 
-        Raises AccessDenied, and discards all submitted shares, if together they do not decrypt `root`.
+        Returns the number of shares so far, or 0 once unsealed. Raises AccessDenied, and discards all
+        submitted shares, if together they do not decrypt `root`.
         """
         if self._keyring is not None:
             return 0
@@ -199,9 +207,7 @@ class KeyHolder:
         self._keyring = opened
 
     def wrap_root(self, recipient: str) -> bytes:
-        """Returns the root key encrypted for an age recipient, whose identity can then unseal
-        without shares.
-        """
+        """Returns the root key encrypted for an age recipient, whose identity can then unseal."""
         root, _ = self._open()
         return b"".join(age.encrypt([root], read_recipients(recipient), self._entropy))
 
@@ -279,6 +285,7 @@ def _verified_key(shares: Sequence[bytes], check: bytes, former: bytes) -> bytes
         count, threshold = check[:2]
         check_shares(count, threshold)
         if len(shares) == len(set(shares)) == count:
+            # Groups of `threshold` shares that together cover all. The unpacking fails if their keys differ.
             starts = (*range(0, count - threshold, threshold), count - threshold)
             (key,) = {_combined(shares[start : start + threshold]) for start in starts}
             if len(key) == KEY_BYTES and hmac.compare_digest(check, _check(key, count, threshold, former)):

@@ -46,9 +46,7 @@ async def list_mounts(opened: UnsealedCore, prefix: str) -> dict[str, JSON]:
 async def handle_mount(
     store: Store, opened: UnsealedCore, request: SecretsRequest, prefix: str, name: str
 ) -> SecretsResponse:
-    """Reads, adds or removes a mount: sys/auth/NAME if `prefix` is `AUTH`, or sys/mounts/NAME if it
-    is empty.
-    """
+    """Reads, adds or removes a mount: sys/auth/NAME if `prefix` is `AUTH`, or else sys/mounts/NAME."""
     path = prefix + name
     if request.operation is SecretsOperation.READ:
         return SecretsResponse(data=_show(await _existing(opened, path)))
@@ -76,7 +74,8 @@ async def handle_tune(
     if mount.type == "identity":  # for personal tokens; older releases cannot read a table that has it
         await store.require_level(LOGINS)
     config = {**_config(data), **await _lockout(store, mount.type, mount.tuning.lockout or {}, data)}
-    tuned = _tuned_options(opened, mount, new_options) if (new_options := _options(data)) else None
+    new_options = _options(data)
+    tuned = _tuned_options(opened, mount, new_options) if new_options else None
     description = fields.text(data, "description") if data.get("description") is not None else None
     await opened.mounts.tune(path, config, description, tuned)
     return DONE
@@ -98,7 +97,8 @@ def _tuned_options(opened: UnsealedCore, mount: EngineMount, given: Options) -> 
 
 
 async def _new_mount(store: Store, opened: UnsealedCore, path: str, data: JSON) -> EngineMount:
-    kind, options = fields.text(data, "type"), _options(data)
+    kind = fields.text(data, "type")
+    options = _options(data)
     engines = {name: engine for name, engine in sorted(opened.engine_types.items()) if not engine.built_in}
     settle = next(
         (engine.settle for name, engine in engines.items() if kind in (name, *engine.aliases)), None
@@ -174,9 +174,8 @@ async def remount(opened: UnsealedCore, data: JSON) -> SecretsResponse:
 
 async def remount_status(opened: UnsealedCore, migration_id: str) -> SecretsResponse:
     storage, _, encoded = migration_id.partition("-")
-    mount = next(
-        (other for other in (await opened.mounts.table()).values() if other.storage == storage), None
-    )
+    table = await opened.mounts.table()
+    mount = next((other for other in table.values() if other.storage == storage), None)
     try:
         source = bytes.fromhex(encoded).decode()
     except ValueError:
@@ -190,8 +189,7 @@ async def remount_status(opened: UnsealedCore, migration_id: str) -> SecretsResp
 async def preflight(
     opened: UnsealedCore, caller: CallerIdentity, path: str, data: JSON = NO_DATA
 ) -> SecretsResponse:
-    """Describes the mount that contains `path`, or all mounts if it is empty. Clients request this before KV
-    commands.
+    """Describes the mount that contains `path`, or all mounts if it is empty, as KV commands need first.
 
     A caller sees only mounts on which its policies allow something, or for which they allow this very
     request. With the field `way`, which Vault lacks, it also gets `Folders.way` for that path. With
@@ -200,16 +198,11 @@ async def preflight(
     """
     acl = await opened.policies.acl(caller)
     if not path:
-        return SecretsResponse(
-            data={
-                part: {
-                    name: shown
-                    for name, shown in (await list_mounts(opened, prefix)).items()
-                    if acl.reaches(prefix + name)
-                }
-                for part, prefix in (("secret", ""), ("auth", AUTH))
-            }
-        )
+        visible = {}
+        for part, prefix in (("secret", ""), ("auth", AUTH)):
+            listed = await list_mounts(opened, prefix)
+            visible[part] = {name: shown for name, shown in listed.items() if acl.reaches(prefix + name)}
+        return SecretsResponse(data=visible)
     mounted, sees_all = await _visible_mount(opened, acl, path)
     is_unambiguous = sees_all
     is_pasted = fields.boolean(data, "pasted")
@@ -237,13 +230,15 @@ async def preflight(
 async def _visible_mount(
     opened: UnsealedCore, acl: Acl, path: str
 ) -> tuple[tuple[EngineMount, str] | None, bool]:
-    """Returns the mount of `path` and the rest of the path, or None if it is absent or hidden; and whether
-    the caller would see any mount there.
+    """Looks up the mount of `path` as far as the caller may see it.
+
+    Returns the mount with the rest of the path, or None if it is absent or hidden; and whether the caller
+    would see any mount there.
     """
     mounted = await opened.mounts.find(path)
     sees_all = acl.allows(SecretsOperation.READ, f"sys/internal/ui/mounts/{path}")
     is_visible = mounted is not None and (sees_all or acl.reaches(mounted[0].path))
-    return mounted if is_visible else None, sees_all
+    return (mounted if is_visible else None), sees_all
 
 
 def _show(mount: EngineMount) -> dict[str, Any]:

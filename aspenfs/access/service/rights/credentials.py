@@ -39,8 +39,9 @@ async def known_users(core: AccessCore) -> set[str]:
 async def all_credentials(
     core: AccessCore, hosts: Sequence[str], users: Iterable[str], scanned: ScannedTokens | None = None
 ) -> list[Credential]:
-    """Returns the credentials; on a sealed node only its local users. `hosts` are the members' names, and
-    `users` are the names, uids or @gids of the local users to include.
+    """Returns the credentials of the cluster; on a sealed node only those of its local users.
+
+    `hosts` are the members' names, and `users` are the names, uids or @gids of the local users to include.
     """
     credentials = await user_credentials(core, {core.host(), *hosts}, users)
     credentials.append(Credential("anonymous", "anonymous", "no credential", core.stranger("")))
@@ -61,7 +62,8 @@ async def all_credentials(
         if mount.type in _ROLES:
             credentials += await _of_logins(core, mount, entities)
     async for stored, known in stored_tokens(core, scanned):
-        if names.INTERNAL_POLICY not in (token := stored.token).policies and token.uses != SPENT:
+        token = stored.token
+        if names.INTERNAL_POLICY not in token.policies and token.uses != SPENT:
             credentials.append(await _of_token(core, token, known, token_label(token), token.display_name))
     return credentials
 
@@ -77,9 +79,8 @@ async def provider_groups(core: AccessCore) -> list[tuple[Credential, set[str]]]
     stand_ins = []
     for mount in list((await opened.mounts.table()).values()):
         for key in index.below("group-alias", mount.accessor) if mount.type in _ROLES else ():
-            groups = await opened.identities.with_parents(
-                [id_ := index.one("group-alias", mount.accessor, key)]
-            )
+            id_ = index.one("group-alias", mount.accessor, key)
+            groups = await opened.identities.with_parents([id_])
             if id_ in groups and (alias := groups[id_].alias_in(mount.accessor)):
                 label = f"{mount.path.removeprefix('auth/')}:{alias.name}"
                 member = await group_member(core, id_, groups[id_].listed_name, label)
@@ -140,6 +141,7 @@ async def _of_logins(
     folder = _ROLES[mount.type]
     credentials = list[Credential]()
     is_shared = mount.type in SHARED_ROLES
+    # The ids of the entities that have logged in here: by their last role if many share one, else by alias.
     by_role: dict[str, list[str]] = {}
     for entity in entities:
         if alias := entity.alias_in(mount.accessor):
@@ -177,10 +179,14 @@ async def _of_logins(
             alias_name = (await ask(SecretsOperation.READ, f"{path}/role-id")).get("role_id")
             role_entity = f"approle:{name}"
         ids = by_role.pop(alias_name, [])
-        for id_ in [*ids, ""] if is_shared or not ids else ids:
+        if is_shared or not ids:
+            ids = [*ids, ""]  # somebody who has no entity yet can log in with this role
+        for id_ in ids:
             await add(path, role, id_, f"{mount.path.removeprefix('auth/')}:{name}", role_entity)
-    for id_ in (id_ for ids in by_role.values() for id_ in ids if is_shared):  # whose role is not known
-        await add("", {}, id_, "")
+    if is_shared:
+        for ids in by_role.values():  # the entities whose role is not known
+            for id_ in ids:
+                await add("", {}, id_, "")
     return credentials
 
 
@@ -190,20 +196,14 @@ async def user_credentials(core: AccessCore, hosts: Set[str], named: Iterable[st
     credentials = list[Credential]()
     for user, name in (await trio.to_thread.run_sync(_local_users, set(named))).items():
         await trio.lowlevel.checkpoint()
-        label = (
-            f"uid {user.uid}"
-            if user.uid != ID_MAX
-            else "its uid"
-            if user.gid == ID_MAX
-            else f"gid {user.gid}"
-        )
-        subjects = {
-            host: await core.user_subject(user.uid, user.gid, host)
-            if is_open
-            else core.local.subject(user.uid, user.gid)
-            for host in sorted(hosts)
-        }
-        alike: dict[tuple[str, ...], list[str]] = {}
+        label = _user_label(user)
+        subjects = {}
+        for host in sorted(hosts):
+            if is_open:
+                subjects[host] = await core.user_subject(user.uid, user.gid, host)
+            else:
+                subjects[host] = core.local.subject(user.uid, user.gid)
+        alike: dict[tuple[str, ...], list[str]] = {}  # the hosts, by the name and policies that it has there
         for host, subject in subjects.items():
             alike.setdefault((subject.identity.entity, *subject.identity.policies), []).append(host)
         for its_hosts in alike.values():
@@ -216,6 +216,12 @@ async def user_credentials(core: AccessCore, hosts: Set[str], named: Iterable[st
     return credentials
 
 
+def _user_label(user: LocalUser) -> str:
+    if user.uid != ID_MAX:
+        return f"uid {user.uid}"
+    return "its uid" if user.gid == ID_MAX else f"gid {user.gid}"
+
+
 def _local_users(wanted: set[str]) -> dict[LocalUser, str]:
     """Returns the ids and names of users of this host. It may wait for a directory service.
 
@@ -224,9 +230,8 @@ def _local_users(wanted: set[str]) -> dict[LocalUser, str]:
     users = {}
     for name in sorted(wanted):
         if account := find_account(name):
-            users[LocalUser.of(account.uid, *(int(gid) for gid in account.groups if gid.isdecimal()))] = (
-                account.name
-            )
+            gids = (int(group) for group in account.groups if group.isdecimal())
+            users[LocalUser.of(account.uid, *gids)] = account.name
         elif name.isdecimal() and int(name) <= ID_MAX:
             users[LocalUser.of(int(name), int(name))] = OTHER_USERS if int(name) == ID_MAX else name
         elif name.startswith("@") and name[1:].isdecimal() and int(name[1:]) < ID_MAX:

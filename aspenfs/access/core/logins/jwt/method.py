@@ -94,7 +94,10 @@ class JwtMethod:
         return await self._admit(name, role, token_claims)
 
     async def _admit(self, name: str, role: JwtRole, token_claims: JSON) -> Login:
-        """Returns the login of a valid token. The groups that it lacks end first, since it may be refused."""
+        """Returns the login of a valid token.
+
+        First the user leaves the groups that the token no longer claims, also if the login is then refused.
+        """
         if self._context.events and role.groups_claim and (user := claims.user_of(role, token_claims)):
             await self._context.events.claimed(
                 self._context.mount(), user, claims.groups_of(role, token_claims)
@@ -117,7 +120,10 @@ class JwtMethod:
         return None
 
     async def _auth_url(self, data: JSON) -> str:
-        """Returns "" for a role or a redirect URI that is not allowed: Vault's clients expect that."""
+        """Begins a login in a browser, and returns the provider's URL.
+
+        It returns "" for a role or a redirect URI that is not allowed, since Vault's clients expect that.
+        """
         name, uri, client_nonce = _texts(data, "role redirect_uri client_nonce")
         issuer = await self._browser_issuer()
         name = _role_name(issuer, name)

@@ -142,10 +142,15 @@ class OidcFlow:
         """Removes the rows of expired states, somewhat late because the nodes' clocks differ."""
         storage = self._context.storage
         end = f"{_USED}{now_ns // 10**9 - STATE_S:012}"
-        while page := list(islice(takewhile(end.__gt__, storage.walk(_USED)), limits.TXN_OPS_MAX)):
+
+        def is_expired(row: str) -> bool:
+            return row < end
+
+        while page := list(islice(takewhile(is_expired, storage.walk(_USED)), limits.TXN_OPS_MAX)):
             await storage.commit(dict.fromkeys(page))
 
     async def _exchange(self, issuer: Issuer, provider: Provider, begun: BegunLogin, code: str) -> JSON:
+        """Sends the code to the provider's token endpoint, and returns its answer. Raises LoginRefusal."""
         form = {
             "grant_type": "authorization_code",
             "code": code,
@@ -185,7 +190,9 @@ class OidcFlow:
         if id_claims.get("exp") is None or not isinstance(id_claims.get("sub"), str):
             raise LoginRefusal("the ID token lacks exp or sub")
         audiences = as_list(id_claims.get("aud"))
-        if client not in audiences or id_claims.get("azp", client if len(audiences) == 1 else None) != client:
+        # With several audiences, the claim `azp` must name this client.
+        authorized_party = id_claims.get("azp", client if len(audiences) == 1 else None)
+        if client not in audiences or authorized_party != client:
             raise LoginRefusal("the ID token is for another client")
         nonce = _text(await self._derive("nonce", begun.seed))
         if not hmac.compare_digest(ascii(id_claims.get("nonce")), ascii(nonce)):
