@@ -67,6 +67,7 @@ def _folder(name: bytes) -> bytes:
 
 
 def _join_renames(changes: list[Change]) -> list[Change]:
+    """Does step 1. A rename's *arrival* is the write that it has caused at its target."""
     by_name = _by_name(changes)
     dropped: set[Change] = set()
     joined = []
@@ -97,7 +98,11 @@ def _around(time_ns: int, changes: list[Change]) -> list[Change]:
 
 
 def _is_step_of_save(rename: Change, arrival: Change | None) -> bool:
-    """A download may take a while before it replaces a value, but a person also corrects a new name."""
+    """Whether a rename puts a temporary file into place, judging by the file's age.
+
+    If it replaces a value, the file may be older, as after a download. A rename to a new name must come at
+    once, since it could also be a person's correction.
+    """
     replaces_value = arrival is not None and arrival.action == CHANGED
     age_ns_max = _TEMPORARY_NS if replaces_value else SAVE_NS
     return rename.time_ns - rename.created_ns <= age_ns_max and rename.name not in _originals(rename.target)
@@ -219,9 +224,10 @@ def _join_removals(changes: list[Change]) -> list[Change]:
 
     lines = [change for change in changes if not is_removal(change)]
     removals = filter(is_removal, changes)
-    for group in _grouped(
+    by_top_folder = _grouped(
         removals, lambda change: (change.kind, change.action, change.name.partition(b"/")[0])
-    ).values():
+    )
+    for group in by_top_folder.values():
         bursts = [[group[0]]]
         for removal in group[1:]:
             if _is_near(removal, bursts[-1][-1]):

@@ -68,7 +68,8 @@ T = TypeVar("T")
 def _parse(body: bytes, kind: Any) -> Iterator[Any]:
     """Yields the messages of a body. Raises EtcdError, also for a field that the message does not have."""
     try:
-        text, decoder = body.decode().strip() or "{}", json.JSONDecoder()
+        text = body.decode().strip() or "{}"
+        decoder = json.JSONDecoder()
         while text:
             fields, end = decoder.raw_decode(text)
             if not isinstance(fields, dict):
@@ -174,27 +175,24 @@ class GatewayConnection:
         await self._send(head, h11.Data(body), h11.EndOfMessage())
 
     async def _answer(self, request: h11.Request) -> None:
-        path = request.target.partition(b"?")[0]
+        path, _, query = request.target.partition(b"?")
         headers = dict(request.headers)
-        api = self._api
         if b"origin" in headers:  # any page in a browser on this host could otherwise change keys
             raise EtcdError(StatusCode.PERMISSION_DENIED, "aspenfs: requests from web pages are refused")
-        if request.method == b"GET" and path in (b"/version", b"/health"):
+        if request.method == b"GET" and path == b"/version":
             await self._body()
-            if path == b"/version":
-                return await self._respond(200, {"etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION})
-            options = request.target.partition(b"?")[2].decode("latin-1").split("&")
-            if alarms := [alarm for alarm in api.alarms if f"exclude={alarm}" not in options]:
-                return await self._respond(503, {"health": "false", "reason": f"ALARM {alarms[0]}"})
-            is_local = "serializable=true" in options
-            has_failed = await api.probe("serializable_read") if is_local else api.is_leaderless
-            status, word = (503, "false") if has_failed else (200, "true")
-            return await self._respond(status, {"health": word})
+            return await self._respond(200, {"etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION})
+        if request.method == b"GET" and path == b"/health":
+            return await self._health(query.decode("latin-1"))
         if request.method == b"GET" and path in _PROBES:
-            return await self._probe(_PROBES[path], request.target.partition(b"?")[2].decode("latin-1"))
+            return await self._probe(_PROBES[path], query.decode("latin-1"))
         if request.method != b"POST" or path not in _ROUTES:
             raise unimplemented(f"{request.method.decode()} {path.decode(errors='replace'):.100}")
-        name = _ROUTES[path]
+        return await self._call(_ROUTES[path], headers)
+
+    async def _call(self, name: str, headers: dict[bytes, bytes]) -> None:
+        """Serves a method of the API. It reads the body only once the caller is admitted."""
+        api = self._api
         needs_leader = headers.get(b"grpc-metadata-hasleader") == b"true"
         token = headers.get(b"authorization", b"").decode(errors="replace")
         caller = api.caller(self._client, token, needs_leader=needs_leader)
@@ -210,7 +208,20 @@ class GatewayConnection:
             return await self._while_connected(self._stream(name, message, caller))
         call = api.call(name, message, caller)
         may_wait = name in ("Lock", "Campaign")
-        return await self._respond(200, _fields(await (self._while_connected(call) if may_wait else call)))
+        response = await (self._while_connected(call) if may_wait else call)
+        return await self._respond(200, _fields(response))
+
+    async def _health(self, query: str) -> None:
+        await self._body()
+        api = self._api
+        options = query.split("&")
+        if alarms := [alarm for alarm in api.alarms if f"exclude={alarm}" not in options]:
+            return await self._respond(503, {"health": "false", "reason": f"ALARM {alarms[0]}"})
+        is_local = "serializable=true" in options
+        has_failed = await api.probe("serializable_read") if is_local else api.is_leaderless
+        if has_failed:
+            return await self._respond(503, {"health": "false"})
+        return await self._respond(200, {"health": "true"})
 
     async def _probe(self, checks: Sequence[str], query: str) -> None:
         await self._body()
@@ -255,8 +266,10 @@ class GatewayConnection:
         return working.result()
 
     async def _wait_for_end(self) -> None:
+        """Returns when the client leaves, or has sent too much ahead."""
         with suppress(OSError):
-            while len(self._http.trailing_data[0]) < _BODY_BYTES_MAX and (
-                data := await self._reader.read(_READ_BYTES)
-            ):
+            while len(self._http.trailing_data[0]) < _BODY_BYTES_MAX:
+                data = await self._reader.read(_READ_BYTES)
+                if not data:
+                    return
                 self._http.receive_data(data)  # the next request

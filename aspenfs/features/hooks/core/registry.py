@@ -58,15 +58,15 @@ class HookRegistry:
         return self.row(DECLARATION, name).value.decode()
 
     def hook(self, name: str) -> declaration.HookDeclaration:
-        """Raises InvalidArgument if only a newer release can read the declaration."""
+        """Returns a hook's parsed declaration. Raises InvalidArgument if only a newer release can read it."""
         row = self.row(DECLARATION, name)
         return declaration.parse(row.value.decode(), editor_files=_SKIPS_EDITOR_FILES not in row.attributes)
 
     def progress(self, name: str) -> HookProgress:
         if record := self.store.get(rows.key(PROGRESS, name)):
             return HookProgress.decode(record.value)
-        self.row(DECLARATION, name)
-        return HookProgress()  # until `restore`
+        self.row(DECLARATION, name)  # raises NotFound
+        return HookProgress()  # a repair has dropped the row, and `restore` will rebuild it
 
     def entries(self, kind: bytes, name: str) -> Iterator[dict[str, Any]]:
         """Returns a hook's history or its dead letters, according to `kind`, oldest first."""
@@ -96,7 +96,7 @@ class HookRegistry:
                 return True
         if self.text(name) != text:
             written = update(key, text.encode(), 0, {"mtime": now_ns})
-            await self._change(name, lambda now: replace(now, failing=""), [written])
+            await self._change(name, lambda progress: replace(progress, failing=""), [written])
         return False
 
     async def append(self, name: str, added: str, now_ns: int) -> None:
@@ -132,8 +132,9 @@ class HookRegistry:
             raise errors.NoSpace(f"a cluster has {rows.HOOKS_MAX} hooks at most: remove one")
 
     async def restore(self, name: str) -> bool:
-        """Rebuilds a hook's progress row or cursor if `aspen check --repair` has dropped it. Returns whether
-        one was missing.
+        """Rebuilds a hook's progress row or cursor if `aspen check --repair` has dropped it.
+
+        Returns whether one was missing.
         """
         key = rows.key(PROGRESS, name)
         follower = rows.follower(name)
@@ -167,36 +168,40 @@ class HookRegistry:
         await self.store.committed(self.store.revision)
 
     async def pause(self, name: str, paused: bool) -> None:
-        await self._change(name, lambda now: replace(now, paused=paused, is_refused=False))
+        await self._change(name, lambda progress: replace(progress, paused=paused, is_refused=False))
 
     async def replay(self, name: str, revision: int) -> None:
         """Moves a hook's cursor back or ahead to `revision`. Raises Compacted or FutureRevision if that is
         out of range.
         """
-        if revision > (newest := await self.store.barrier()) + 1:
+        newest = await self.store.barrier()
+        if revision > newest + 1:
             raise errors.FutureRevision(f"revision {revision} lies ahead: the newest is {newest}")
-        await self.stream.read(
-            StreamPosition(revision), declaration.parse(self.text(name)).selection, gaps=False
-        )
+        selection = declaration.parse(self.text(name)).selection
+        await self.stream.read(StreamPosition(revision), selection, gaps=False)  # raises Compacted
         await self._change(
             name,
-            lambda now: replace(now, replays=now.replays + 1, failing=""),
+            lambda progress: replace(progress, replays=progress.replays + 1, failing=""),
             cursor=StreamPosition(revision),
         )
 
     async def redrive(self, name: str) -> int:
         """Schedules all of a hook's dead letters for another delivery. Returns their number."""
-        return (await self._change(name, lambda now: replace(now, redrive_to=now.attempts), stops=False)).dead
+        before = await self._change(
+            name, lambda progress: replace(progress, redrive_to=progress.attempts), stops=False
+        )
+        return before.dead
 
     async def discard(self, name: str) -> int:
         """Deletes all of a hook's dead letters. Returns their number."""
         await self.store.barrier()
         stops = self.due_letter(name) is not None  # else the running handler has nothing to do with them
 
-        def emptied(now: HookProgress) -> HookProgress:
-            return replace(now, dead=0, failing="" if stops else now.failing)
+        def emptied(progress: HookProgress) -> HookProgress:
+            return replace(progress, dead=0, failing="" if stops else progress.failing)
 
-        return (await self._change(name, emptied, [delete_range(*rows.span(DEAD, name))], stops=stops)).dead
+        before = await self._change(name, emptied, [delete_range(*rows.span(DEAD, name))], stops=stops)
+        return before.dead
 
     async def _change(
         self,
@@ -229,4 +234,5 @@ class HookRegistry:
             if done:
                 await self.store.committed(self.store.revision)
                 return before
-            await self.store.txn(same[:1], stop)  # else a hook with a backlog could win every round
+            # The running handler was faster. It is stopped, or with a backlog it could win every round.
+            await self.store.txn(same[:1], stop)

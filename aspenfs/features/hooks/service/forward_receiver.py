@@ -61,11 +61,11 @@ class ForwardReceiver:
         self._handlers = handlers
         self._source = source
         self.trouble = ""
-        self._listening = ""
-        self._scope = trio.CancelScope()
-        self._strangers: dict[trio.CancelScope, None] = {}
-        self._links: Counter[bytes] = Counter()
-        self._tls: tuple[object, ssl.SSLContext] | None = None
+        self._listening = ""  # the address, as the host's file has it
+        self._scope = trio.CancelScope()  # of the listener and its connections
+        self._strangers: dict[trio.CancelScope, None] = {}  # the handshakes under way, the oldest first
+        self._links: Counter[bytes] = Counter()  # the number of connections, by a ticket's certificate
+        self._tls: tuple[object, ssl.SSLContext] | None = None  # with what it was built from
 
     @property
     def _key_file(self) -> Path:
@@ -141,8 +141,9 @@ class ForwardReceiver:
     # --- listening ---
 
     async def adjust(self, nursery: trio.Nursery) -> None:
-        """Starts, moves or stops the listener to match the host's file. It listens only while there are
-        tickets and the file is valid.
+        """Starts, moves or stops the listener to match the host's file.
+
+        It listens only while there are tickets and the file is valid.
         """
         try:
             wanted = (await self._handlers.allowance()).listen if self.tickets() else ""
@@ -164,7 +165,8 @@ class ForwardReceiver:
     def _close(self) -> None:
         """Ends the listener and its connections."""
         self._scope.cancel()
-        self._listening, self._scope = "", trio.CancelScope()
+        self._listening = ""
+        self._scope = trio.CancelScope()
 
     async def _serve(self, listeners: Sequence[trio.abc.Listener[Any]], scope: trio.CancelScope) -> None:
         with scope:
@@ -236,7 +238,7 @@ class ForwardReceiver:
                         [control_protocol.encode({"error": control_protocol.encode_error(error)})]
                     )
         finally:
-            self._links -= Counter([certificate])
+            self._links -= Counter([certificate])  # which also drops a count of 0
 
     async def _publish(self, certificate: bytes, request: Mapping[str, Any]) -> None:
         if self._links[certificate] > LINKS_MAX:

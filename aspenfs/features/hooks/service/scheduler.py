@@ -1,5 +1,6 @@
-"""Schedules the hooks on one node: a task for each hook competes for its ownership, and runs it while this
-node owns it.
+"""Schedules the hooks on one node.
+
+A task for each hook competes for its ownership, and runs it while this node owns it.
 """
 
 import logging
@@ -41,11 +42,12 @@ class HookScheduler:
         self._resources = resources
         self._store = resources.store
         self._ownership = HookOwnership(resources.store)
-        self._tasks: dict[str, trio.CancelScope] = {}
-        self._working: dict[str, tuple[int, trio.CancelScope]] = {}  # with the owner's token
+        # All of these are by a hook's name.
+        self._tasks: dict[str, trio.CancelScope] = {}  # of `_attend`, for each declared hook
+        self._working: dict[str, tuple[int, trio.CancelScope]] = {}  # of `_work`, with the owner's token
         self._workers: dict[str, HookWorker] = {}
-        self._refusals: dict[str, str] = {}
-        self._checked: dict[str, tuple[object, float]] = {}  # by `_stand_by`: under what, and when
+        self._refusals: dict[str, str] = {}  # why this node cannot run it
+        self._checked: dict[str, tuple[object, float]] = {}  # the basis and time of `_stand_by`'s last check
 
     async def run(self) -> None:
         """Runs the hooks' tasks, the heartbeat and the forward receiver, until cancelled."""
@@ -57,16 +59,15 @@ class HookScheduler:
             )
 
     async def hand_over(self) -> None:
-        """Releases this node's hooks after `run` has ended, so that other nodes can take them without waiting
-        for a timeout.
-        """
+        """Releases this node's hooks after `run` has ended, so that other nodes need not await a timeout."""
         with trio.move_on_after(1), suppress(errors.ClusterError, errors.NoSpace):
             for name in self.registry.names():
                 await self._ownership.release(name)
 
     async def _follow(self, nursery: trio.Nursery) -> None:
-        """Starts and cancels tasks to match the declared hooks and their owners. It never waits, so a lost
-        majority does not delay it.
+        """Starts and cancels tasks to match the declared hooks and their owners.
+
+        It never waits, so a lost majority does not delay it.
         """
         names = self.registry.names()
         self._ownership.notice(names)
@@ -92,6 +93,7 @@ class HookScheduler:
         self._refusals.pop(name, None)
 
     async def _step(self, name: str) -> float | None:
+        """Does what is due for a hook: repair, release, run, claim or stand by. May return a longer pause."""
         ownership = self._ownership
         try:
             if await self.registry.restore(name):
@@ -194,8 +196,9 @@ class HookScheduler:
         }
 
     def _lag_ms(self, name: str, owner: int, cursor: int) -> int:
-        """Returns the age of a hook's oldest undelivered event. Without an owner, any change after the cursor
-        counts as one.
+        """Returns the age of a hook's oldest undelivered event.
+
+        Without an owner, any change after the cursor counts as one.
         """
         first = cursor
         if owner:

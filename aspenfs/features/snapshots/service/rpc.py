@@ -157,19 +157,20 @@ class SnapshotControl:
         later = None if call.params.get("later") is None else self._find(call, "later")
         if later is not None and later.revision < earlier.revision:
             raise errors.InvalidArgument(f"{later.name} is older than {earlier.name}: name it first")
-        paths = (
-            [(tree, ()) for tree in self._supported]
-            if call.params.get("path") is None
-            else [self._path(call, "path")]
-        )
-        changed = set[bytes]()
+        paths: list[tuple[bytes, Sequence[bytes]]]
+        if call.params.get("path") is None:
+            paths = [(tree, ()) for tree in self._supported]
+        else:
+            paths = [self._path(call, "path")]
+        changed = set[bytes]()  # the keys of the earlier snapshot's rows that were replaced or deleted since
         last = store.revision if later is None else later.revision
         async for _, entries in space.kept_between(store, earlier.revision, last, report.pause):
             changed.update(entry.key for entry in entries if entry.birth <= earlier.revision)
-        old, new = earlier.reader(store), PresentRows(store) if later is None else later.reader(store)
+        old = earlier.reader(store)
+        new = PresentRows(store) if later is None else later.reader(store)
         for tree, names in paths:
             await self._supported[tree].diff(Diff(earlier, later, old, new, changed, names, report))
-        old.check()  # a deletion has taken from the lists of kept rows
+        old.check()  # raises if the snapshot was deleted meanwhile, which may have left `changed` incomplete
         await report.flush()
         return {"from": earlier.name, "to": later and later.name}
 
