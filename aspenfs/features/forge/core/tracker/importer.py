@@ -19,8 +19,9 @@ msgpack.
 
 The rows need feature level 4, because release 0.2.0 would leave them behind when it deletes a repository.
 
-Rights follow from the name of an author. The names of accounts, entities and aliases cannot contain a colon,
-and those that the forge makes begin with `approle:` or `entity:`. So `gitea:` and `migrated:` match nobody.
+An import gives nobody rights by accident. Authors have rights in their items, but an imported author such as
+`gitea:ann` or `migrated:ann` matches nobody: the names of accounts, entities and aliases cannot contain a
+colon, and those that the forge makes begin with `approle:` or `entity:`.
 An imported verdict is an event, and never enters the `reviews` of a patch, which are all that a rule reads.
 """
 
@@ -137,22 +138,29 @@ class _Recorded(NamedTuple):
     stamp: bytes = b""
 
 
+class _ImportedComment(NamedTuple):
+    key: bytes  # of the import's row, after the repository's id
+    comment: ItemComment
+    is_unchanged: bool  # it has the text that was last imported
+
+
 class Importer(IssueStore):
-    """One request of an import. Each method raises NotPermitted unless `who` is an admin."""
+    """Serves one request of an import. Each method raises NotPermitted unless `who` is an admin."""
 
     def __init__(self, repository: Repository, who: Principal, now_ns: int) -> None:
         super().__init__(repository)
         self._who = who
         self._now_ns = now_ns
         self._start = rows.IMPORT + repository.id
-        self.notes: list[str] = []
-        self.changed = 0  # refs, items or entries
+        self.notes: list[str] = []  # what was not imported; each text follows `not imported:` in the report
+        self.changed = 0  # the number of refs, items or entries that were written
 
     async def _commit(self, build: Callable[[TxnBuilder], Awaitable[None]]) -> None:
+        """Commits the transaction that `build` fills, and builds it anew if a concurrent write interferes."""
         retry = retry_of("the repository")
-        known = len(self.notes)
+        note_count = len(self.notes)
         while retry.attempt():
-            del self.notes[known:]
+            del self.notes[note_count:]  # those of the failed attempt
             self.repository.settings.check_exists()
             self.repository.settings.check_admin(self._who, "import into it")
             plan = TxnBuilder([self.repository.same_settings()])
@@ -175,7 +183,7 @@ class Importer(IssueStore):
     # --- the repository ---
 
     async def begin(self, identity: str, address: str, last_number: int, *, adopt: bool) -> None:
-        """Ties the repository to a source, and keeps the numbers up to `last_number` from new local items.
+        """Ties the repository to a source, and reserves the numbers up to `last_number` for its items.
 
         Raises AlreadyExists if it has another source, or none unless `adopt`, and UpgradeNeeded below
         `levels.FORGE_IMPORTS`.
@@ -200,12 +208,13 @@ class Importer(IssueStore):
     async def remember(self, login: str, name: str) -> None:
         """Stores the local name of a person of the source, for this import and the later ones."""
 
+        key = _PERSON + check_line("login", login).encode()
+        name = check_label("name", name)
+
         async def build(plan: TxnBuilder) -> None:
             if self._read(plan, key) != name:
                 self._record(plan, key, name)
 
-        key = _PERSON + check_line("login", login).encode()
-        name = check_label("name", name)
         await self._commit(build)
 
     def people(self) -> Mapping[str, str]:
@@ -224,13 +233,19 @@ class Importer(IssueStore):
     async def import_setting(
         self, name: str, value: str, local: Callable[[], str], change: Callable[[], Awaitable[object]]
     ) -> None:
-        """Calls `change` if the source has a new value for a setting, and it still has the imported one."""
+        """Calls `change` if a setting has a new `value` in the source, and nobody has changed it here.
+
+        `local` returns its present value here. A value is recorded only once both sides have it.
+        """
+        key = _SETTING + name.encode()
 
         async def build(plan: TxnBuilder) -> None:
-            recorded = self._read(plan, key := _SETTING + name.encode())
-            if local() == recorded != value:
+            recorded = self._read(plan, key)
+            if value == recorded:
+                return
+            if local() == recorded:
                 await change()
-            if local() == value != recorded:
+            if local() == value:
                 self._record(plan, key, value)
 
         await self._commit(build)
@@ -239,14 +254,19 @@ class Importer(IssueStore):
         """Returns how many of these entries are comments of an item, or None if the item is not here."""
         self.repository.settings.check_admin(self._who, "import into it")
         try:
-            number = self.item(self._recorded(TxnBuilder([]), source_number)[1].number).number
+            _, recorded = self._recorded(TxnBuilder([]), source_number)
+            number = self.item(recorded.number).number
         except errors.NotFound:
             return None
         ids = {key[-COMMENT_ID_BYTES:] for key in self.comment_keys(number)}
         return sum(_digest(key)[:COMMENT_ID_BYTES] in ids for key in keys)
 
     async def import_ref(self, name: bytes, value: bytes, *, only_new: bool) -> None:
-        """Creates or moves a ref, under the repository's rules. It loses no commit that was pushed here."""
+        """Creates or moves a ref, under the repository's rules.
+
+        It loses no commit that was pushed here: a ref that has changed here moves only by a fast-forward.
+        With `only_new`, it leaves alone a ref that exists or was imported before.
+        """
 
         async def build(plan: TxnBuilder) -> None:
             recorded = self._read(plan, _REF + name)
@@ -281,7 +301,8 @@ class Importer(IssueStore):
 
         A new item gets another number only if its own is taken.
         """
-        source, key = _checked_item(source), _ITEM + source.number.to_bytes(4)
+        source = _checked_item(source)
+        key = _ITEM + source.number.to_bytes(4)
         number = source.number
         is_new = False
 
@@ -289,19 +310,22 @@ class Importer(IssueStore):
             nonlocal number, is_new
             held = [await self._hold(commit) for commit, _ in source.versions]
             stored = self._read(plan, key)
-            if is_new := stored is None:
+            is_new = stored is None
+            if is_new:
                 if self.store.get(self.key(rows.ITEM, number)) is not None:
                     number = await self.take_number()
                 self._create(plan, key, source, number)
             else:
-                number = stored[0]
-                self._update(plan, key, source, _Recorded(*stored))
-            plan.compares += dict.fromkeys(held)
+                recorded = _Recorded(*stored)
+                number = recorded.number
+                self._update(plan, key, source, recorded)
+            plan.compares += dict.fromkeys(held)  # without repetitions
 
         await self._commit(build)
         return number, is_new
 
     async def _hold(self, commit: str) -> kv.Compare:
+        """Checks that a commit is stored with its history. Returns a compare that protects it from gc."""
         await check_commit(self.repository, commit.encode())
         await check_complete(self.repository, [commit.encode()])
         if (held := await self.repository.hold(bytes.fromhex(commit))) is None:
@@ -327,6 +351,7 @@ class Importer(IssueStore):
         )
 
     def _may_follow(self, plan: TxnBuilder, patch: TrackerItem) -> bool:
+        """Returns whether the patch may follow its source branch, or has none."""
         try:
             if patch.source:
                 self.check_may_follow(plan, patch)
@@ -338,8 +363,10 @@ class Importer(IssueStore):
         """Returns the patch with the source's new versions, and adds the operations for its refs."""
         revisions = list(patch.revisions)
         known = {revision.commit for revision in patch.revisions}
+        head, _ = source.versions[-1]
         for commit, time_ns in source.versions:
-            if commit not in known or commit == source.versions[-1][0]:
+            # The head must be the last revision, also if a forced push has gone back to an earlier commit.
+            if commit not in known or commit == head:
                 revisions.append(
                     PatchRevision(len(revisions) + 1, commit, source.base, patch.author, time_ns)
                 )
@@ -357,21 +384,26 @@ class Importer(IssueStore):
         return revised
 
     def _update(self, plan: TxnBuilder, key: bytes, source: SourceItem, recorded: _Recorded) -> None:
+        """Gives an imported item the source's changes, in those fields that nobody has changed here."""
         item = former = self.item(recorded.number)
         events = []
         body = None
-        now = recorded._asdict()
+        imported = recorded._asdict()  # by field: the source's value as of its last successful import
 
-        def follows(field: str, local: object, theirs: object, *, may: bool = True) -> bool:
-            if theirs == now[field]:
+        def follows(field: str, local: object, in_source: object, *, may_change: bool = True) -> bool:
+            """Returns whether the field must take the source's value. It updates `imported` or the notes."""
+            if in_source == imported[field]:
                 return False
-            if theirs != local and (local != now[field] or not may):
+            if in_source == local:  # both sides have made the same change
+                imported[field] = in_source
+                return False
+            if local != imported[field] or not may_change:
                 self.notes.append(
                     f"the new {field} of #{source.number}: {item.kind} {item.number} was changed"
                 )
                 return False
-            now[field] = theirs
-            return theirs != local
+            imported[field] = in_source
+            return True
 
         def event(action: str, **details: str) -> None:
             events.append(ItemEvent(action, self._who.name, source.updated_ns, details))
@@ -382,69 +414,73 @@ class Importer(IssueStore):
         if follows("body", _digest(self.body(item.number)), _digest(source.body)):
             body = source.body
             event("edited")
+        # These two are sets, so the source's additions and removals are applied beside the local ones.
         for field, action in (("labels", "labeled"), ("assignees", "assigned")):
-            local, old, new = {*getattr(item, field)}, {*now[field]}, {*getattr(source, field)}
+            local = set(getattr(item, field))
+            old = set(imported[field])
+            new = set(getattr(source, field))
             added = sorted(new - old - local)
             removed = sorted((old - new) & local)
             names: Any = tuple(sorted(local.union(added).difference(removed)))
             if len(names) > LABELS_MAX:
                 self.notes.append(f"the new {field} of #{source.number}: it would have over {LABELS_MAX}")
                 continue
-            now[field] = getattr(source, field)
+            imported[field] = getattr(source, field)
             if added or removed:
                 item = item._replace(**{field: names})
                 event(action, added=", ".join(added), removed=", ".join(removed))
         if item.revisions and source.versions:
-            # Approvals were given for the branch that the patch has.
-            if follows("branch", item.branch, source.branch, may=item.state != MERGED and not item.reviews):
+            # A review was given for the present target, so a patch that has one keeps that target.
+            may_retarget = item.state != MERGED and not item.reviews
+            if follows("branch", item.branch, source.branch, may_change=may_retarget):
                 item = item._replace(branch=source.branch)
                 event("edited")
-            may = item.state != MERGED and len(item.revisions) + len(source.versions) <= REVISIONS_MAX
-            if follows("head", item.head, source.versions[-1][0], may=may):
+            may_revise = item.state != MERGED and len(item.revisions) + len(source.versions) <= REVISIONS_MAX
+            source_head, _ = source.versions[-1]
+            if follows("head", item.head, source_head, may_change=may_revise):
                 item = self._revised(plan, item, source)
                 details = {"revision": str(len(item.revisions)), "commit": item.head}
                 events.append(ItemEvent("revised", item.author, source.updated_ns, details))
         if events:
             self.write(plan, former, item, events, body)
-        if now != recorded._asdict():
-            self._record(plan, key, _Recorded(**now)._replace(stamp=b""))
+        if imported != recorded._asdict():
+            # Without its stamp, the item is read again if the import ends before `finish`.
+            self._record(plan, key, _Recorded(**imported)._replace(stamp=b""))
 
     async def import_review_state(self, source_number: int, is_draft: bool, reviewers: Sequence[str]) -> None:
         """Applies the source's changes to an open patch's draft state and requested reviewers."""
+        source_reviewers = {check_label("reviewer", name) for name in reviewers}
 
         async def build(plan: TxnBuilder) -> None:
-            former = self.item(self._recorded(plan, source_number)[1].number)
+            _, recorded = self._recorded(plan, source_number)
+            former = self.item(recorded.number)
             key = _entry_key(source_number, "review state")
-            was_draft, recorded_reviewers = self._read(plan, key) or (False, ())
-            if (
-                (was_draft, {*recorded_reviewers}) == (is_draft, source_reviewers)
-                or former.state != OPEN
-                or not former.revisions
-            ):
+            was_draft, recorded_names = self._read(plan, key) or (False, ())
+            recorded_reviewers = set(recorded_names)
+            is_unchanged = was_draft == is_draft and recorded_reviewers == source_reviewers
+            is_open_patch = former.state == OPEN and former.revisions
+            if is_unchanged or not is_open_patch:
                 return
             if self.store.level < levels.DRAFTS:
                 await self.store.require_level(levels.DRAFTS)
-            local = {*former.requested_reviewers}
-            added = source_reviewers - {*recorded_reviewers} - local
-            removed = ({*recorded_reviewers} - source_reviewers) & local
+            local = set(former.requested_reviewers)
+            added = source_reviewers - recorded_reviewers - local
+            removed = (recorded_reviewers - source_reviewers) & local
             item = former.with_requested_reviewers((local | added) - removed)
             if len(item.requested_reviewers) > LABELS_MAX:
                 raise errors.TooLarge(f"it would have over {LABELS_MAX} reviewers")
-            changes = {"review-requested": added, "review-unrequested": removed}
-            details_by_action = {
-                name: {"reviewers": ", ".join(sorted(names))} for name, names in changes.items() if names
-            }
-            if is_draft not in (was_draft, former.is_draft):
+            events = []
+            for action, names in (("review-requested", added), ("review-unrequested", removed)):
+                if names:
+                    details = {"reviewers": ", ".join(sorted(names))}
+                    events.append(ItemEvent(action, self._who.name, self._now_ns, details))
+            if is_draft != was_draft and is_draft != former.is_draft:
                 item = item.with_draft(is_draft)
-                details_by_action["drafted" if is_draft else "ready"] = {}
-            if events := [
-                ItemEvent(name, self._who.name, self._now_ns, more)
-                for name, more in details_by_action.items()
-            ]:
+                events.append(ItemEvent("drafted" if is_draft else "ready", self._who.name, self._now_ns, {}))
+            if events:
                 self.write(plan, former, item, events)
             self._record(plan, key, (is_draft, sorted(source_reviewers)))
 
-        source_reviewers = {check_label("reviewer", name) for name in reviewers}
         try:
             await self._commit(build)
         except (errors.UpgradeNeeded, errors.TooLarge) as error:
@@ -487,23 +523,26 @@ class Importer(IssueStore):
 
         await self._commit(build)
 
-    def _imported_comments(
-        self, source_number: int, number: int
-    ) -> Iterator[tuple[bytes, ItemComment, bool]]:
-        """Yields for each imported comment of an item: its record's key, itself, and if it is unchanged."""
+    def _imported_comments(self, source_number: int, number: int) -> Iterator[_ImportedComment]:
+        """Yields those comments of the local item `number` that an import has written."""
         start = self._start + _ENTRY + source_number.to_bytes(4)
         ids = (key[-COMMENT_ID_BYTES:] for key in self.comment_keys(number))
         comments = dict(zip(ids, self.comments(number), strict=True))
         for key, row in self.store.range(start, kv.prefix_end(start)):
             if comment := comments.get(key.removeprefix(start)[:COMMENT_ID_BYTES]):
-                yield key.removeprefix(self._start), comment, unpack(row.value) == _digest(comment.text)
+                is_unchanged = unpack(row.value) == _digest(comment.text)
+                yield _ImportedComment(key.removeprefix(self._start), comment, is_unchanged)
 
     async def deleted_comments(self, source_number: int, keys: Sequence[str], *, prune: bool) -> list[int]:
-        """Returns the numbers of an item's imported comments with a text that the source's `keys` lack.
+        """Returns the numbers of an item's imported comments that the source no longer lists.
 
-        With `prune`, those that are unchanged lose their text instead. They keep their places, which number
-        the later comments.
+        `keys` are those of the entries that it does list. With `prune`, an unlisted comment is emptied and
+        not returned, unless it was changed here. It is not removed, since a comment's number is its position.
         """
+        self.repository.settings.check_admin(self._who, "import into it")
+        _, recorded = self._recorded(TxnBuilder([]), source_number)
+        number = recorded.number
+        listed_keys = {_entry_key(source_number, key) for key in keys}
 
         async def empty(key: bytes, former: ItemComment, plan: TxnBuilder) -> None:
             if self.comment(number, former.number) == former:
@@ -514,20 +553,18 @@ class Importer(IssueStore):
                 )
                 self._record(plan, key, _digest(""))
 
-        def find() -> list[tuple[bytes, ItemComment, bool]]:
+        def find_unlisted() -> list[_ImportedComment]:
             return [
                 imported
                 for imported in self._imported_comments(source_number, number)
-                if imported[1].text and imported[0] not in listed_keys
+                if imported.comment.text and imported.key not in listed_keys
             ]
 
-        self.repository.settings.check_admin(self._who, "import into it")
-        number = self._recorded(TxnBuilder([]), source_number)[1].number
-        listed_keys = {_entry_key(source_number, key) for key in keys}
-        for key, comment, is_unchanged in find() if prune else ():
-            if is_unchanged:
-                await self._commit(partial(empty, key, comment))
-        return sorted(comment.number for _, comment, _ in find())
+        if prune:
+            for imported in find_unlisted():
+                if imported.is_unchanged:
+                    await self._commit(partial(empty, imported.key, imported.comment))
+        return sorted(imported.comment.number for imported in find_unlisted())
 
     async def prune_item(self, source_number: int) -> None:
         """Deletes an item with all its rows and refs, unless somebody has changed or discussed it here."""
@@ -536,16 +573,21 @@ class Importer(IssueStore):
             key, recorded = self._recorded(plan, source_number)
             item = self.item(recorded.number)
             fields = item.title, _digest(self.body(item.number)), item.labels, item.assignees
-            comments = sum(is_same for _, _, is_same in self._imported_comments(source_number, item.number))
+            comments = self._imported_comments(source_number, item.number)
+            untouched_count = sum(imported.is_unchanged for imported in comments)
             local = _Recorded(item.number, *fields, item.branch, item.head, item.state, recorded.stamp)
-            if local != recorded or item.reviews or comments != item.comment_count:
+            was_discussed = item.reviews or untouched_count != item.comment_count
+            if local != recorded or was_discussed:
                 self.notes.append(f"the deletion of #{source_number}: {item.kind} {item.number} was changed")
                 return
             self.remove(plan, item)
-            if changes := [
-                RefChange(*ref, None) for ref in item.own_refs.items() if self.repository.refs.get(ref[0])
-            ]:
-                plan.operations += reflog.record(self.repository, changes, self._who, self._now_ns)
+            deletions = [
+                RefChange(name, commit, None)
+                for name, commit in item.own_refs.items()
+                if self.repository.refs.get(name)
+            ]
+            if deletions:
+                plan.operations += reflog.record(self.repository, deletions, self._who, self._now_ns)
             entries = self._start + _ENTRY + source_number.to_bytes(4)
             plan.operations += [
                 kv.delete(self._start + key),
@@ -586,13 +628,16 @@ class Importer(IssueStore):
 
     def _end(self, plan: TxnBuilder, item: TrackerItem, recorded: _Recorded, entry: SourceEntry) -> bool:
         """Closes, merges or reopens an item. Returns False if a local change forbids that."""
-        state = items.CLOSED if (item.kind, entry.state) == (items.ISSUE, MERGED) else entry.state
+        state = entry.state
+        if item.kind == items.ISSUE and state == MERGED:  # a pull request whose commits the source had lost
+            state = items.CLOSED
         if state == item.state:
             return True
         if item.state == MERGED or item.head != recorded.head:
             return False
         if state == OPEN and item.revisions:
-            if not all(map(self.repository.refs.get, item.own_refs)) or not self._may_follow(plan, item):
+            has_its_refs = all(map(self.repository.refs.get, item.own_refs))  # a purge deletes them
+            if not has_its_refs or not self._may_follow(plan, item):
                 return False
             plan.compares.append(unchanged(self.store, rows.CHANGES + self.repository.id))
         merged_as = (entry.commit or item.head) if state == MERGED else ""
@@ -605,20 +650,22 @@ class Importer(IssueStore):
     def _comment_on(
         self, plan: TxnBuilder, item: TrackerItem, source_number: int, entry: SourceEntry
     ) -> None:
-        identity = _digest(entry.key)[:COMMENT_ID_BYTES]
-        text = _digest(entry.text)
+        """Adds a comment or verdict to an item, or follows an edit of its text."""
+        comment_id = _digest(entry.key)[:COMMENT_ID_BYTES]
+        text_digest = _digest(entry.text)
         key = _entry_key(source_number, entry.key)
-        comment_key = self.key(rows.COMMENT, item.number) + identity
+        comment_key = self.key(rows.COMMENT, item.number) + comment_id
         recorded = self._read(plan, key)
-        thread = self._thread_of(plan, item, source_number, entry)
-        if recorded == text:
+        thread = self._thread_of(plan, item, source_number, entry)  # also an unchanged comment may resolve it
+        if recorded == text_digest:
             return
         if recorded is None and entry.verdict:
             details = {"verdict": entry.verdict, "commit": entry.commit}
             self.write(plan, item, item, [ItemEvent("reviewed", entry.author, entry.created_ns, details)])
         if self.store.get(comment_key) is not None:
-            local = self._comment(comment_key, self.comment_keys(item.number).index(comment_key) + 1)[1]
-            if _digest(local.text) not in (recorded, text):
+            comment_number = self.comment_keys(item.number).index(comment_key) + 1
+            local = self._comment(comment_key, comment_number)[1]
+            if _digest(local.text) not in (recorded, text_digest):
                 self.notes.append(f"an edit in #{source_number}: comment {local.number} was changed")
                 return
             plan.compares.append(unchanged(self.store, comment_key))
@@ -630,15 +677,20 @@ class Importer(IssueStore):
                 0, entry.author, entry.text, entry.created_ns, entry.edited_ns, entry.verdict, commit, thread
             )
             self.write_comment(plan, item.number, comment_key, comment)
-        self._record(plan, key, text)
+        self._record(plan, key, text_digest)
 
     def _thread_of(self, plan: TxnBuilder, item: TrackerItem, source_number: int, entry: SourceEntry) -> int:
-        """Returns the number of the entry's thread, or 0. Its first comment opens and resolves it."""
+        """Returns the number of the entry's thread, or 0 if it has none.
+
+        A thread's first comment has the anchor. For that one, it also adds the operations that open, resolve
+        or reopen the thread.
+        """
         if not entry.thread or not item.revisions:
             return 0
         key = _entry_key(source_number, entry.thread)
         number, resolved_by = self._read(plan, key) or (0, "")
-        if entry.anchor is None or (number and bool(resolved_by) == bool(entry.resolved_by)):
+        is_up_to_date = number and bool(resolved_by) == bool(entry.resolved_by)
+        if entry.anchor is None or is_up_to_date:
             return int(number)
         if number:
             thread = self.thread(item.number, number)
@@ -647,11 +699,8 @@ class Importer(IssueStore):
             event = ItemEvent(f"thread-{action}", author, self._now_ns, {"thread": str(number)})
         else:
             number = self.thread_count(item.number) + 1
-            revision = max(
-                (candidate.number for candidate in item.revisions if candidate.commit == entry.commit),
-                default=0,
-            )
-            anchor = entry.anchor._replace(revision=revision)
+            matching = [revision.number for revision in item.revisions if revision.commit == entry.commit]
+            anchor = entry.anchor._replace(revision=max(matching, default=0))
             thread = ReviewThread(number, anchor, entry.author, entry.created_ns)
             place = {"path": printable_ref(anchor.path), "side": anchor.side, "line": str(anchor.line)}
             event = ItemEvent(
