@@ -95,7 +95,7 @@ class HttpConnection:
         self._plain = stream
         self._transport = _Transport(stream)
         self._stream: _Transport | trio.SSLStream[_Transport] = self._transport
-        self._turn = trio.Lock()
+        self._turn = trio.Lock()  # one write at a time
 
     def expect_request(self) -> None:
         """Protects the connection from eviction for HTTP_SILENT_S, after it has connected or begun to send a
@@ -154,7 +154,8 @@ class HttpConnection:
         stream = self._stream
         size = self._receive_bytes
         pieces = [await stream.receive_some(size)]
-        if size == _BULK_BYTES and isinstance(stream, trio.SSLStream):
+        is_bulk = size == _BULK_BYTES
+        if is_bulk and isinstance(stream, trio.SSLStream):
             # trio decrypts one record of 16 KiB for each turn of the loop, and has no public way to the
             # others that it has received. After an error its next call fails too.
             with suppress(ssl.SSLError, AttributeError):  # without that name, uploads are only slower
@@ -175,13 +176,18 @@ class HttpConnection:
 
     async def _write(self, data: bytes) -> None:
         rest = memoryview(data)
-        while rest := rest if self.is_secured else rest[self._write_now(rest) :]:
+        while True:
+            if not self.is_secured:  # most answers fit the socket's buffer, and then need no timer
+                rest = rest[self._write_now(rest) :]
+            if not rest:
+                return
             with trio.move_on_after(HTTP_SEND_S) as time_limit:
                 await self._stream.send_all(rest[:HTTP_SEND_BYTES])
             if time_limit.cancelled_caught:
                 self.abort()
                 raise trio.BrokenResourceError("the client reads nothing")
-            if not (rest := rest[HTTP_SEND_BYTES:]):
+            rest = rest[HTTP_SEND_BYTES:]
+            if not rest:
                 return
 
     def _write_now(self, data: memoryview) -> int:

@@ -124,15 +124,16 @@ def _count_delimiters(text: str) -> int:
 
 
 def _is_deep(value: Any) -> bool:
-    level = [value]
+    """Returns whether lists and objects are nested beyond HTTP_JSON_DEPTH_MAX. It walks level by level."""
+    containers = [value]
     for _ in range(HTTP_JSON_DEPTH_MAX):
-        level = [
+        containers = [
             child
-            for item in level
-            for child in (item.values() if isinstance(item, dict) else item)
+            for container in containers
+            for child in (container.values() if isinstance(container, dict) else container)
             if isinstance(child, dict | list)
         ]
-    return bool(level)
+    return bool(containers)
 
 
 def _is_encodable(value: Any) -> bool:

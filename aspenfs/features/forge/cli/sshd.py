@@ -3,6 +3,7 @@
 import os
 import pwd
 import re
+import stat
 import sys
 from pathlib import Path
 from typing import Final
@@ -102,6 +103,8 @@ def _account(name: str) -> pwd.struct_passwd:
 
 def _is_closed(directory: Path, user: pwd.struct_passwd) -> bool:
     status = directory.stat()
-    return not status.st_mode & (
-        0o100 if status.st_uid == user.pw_uid else 0o010 if status.st_gid == user.pw_gid else 1
-    )
+    if status.st_uid == user.pw_uid:
+        return not status.st_mode & stat.S_IXUSR
+    if status.st_gid == user.pw_gid:
+        return not status.st_mode & stat.S_IXGRP
+    return not status.st_mode & stat.S_IXOTH

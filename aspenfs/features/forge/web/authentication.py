@@ -104,7 +104,10 @@ class Visitor:
         )
 
     def folders(self) -> list[str]:
-        """Returns how the names of repositories may begin that the client's policies let it create."""
+        """Returns the prefixes of the repositories that the client may create: `team/` for `forge/team/*`.
+
+        A pattern that is no simple prefix gives "".
+        """
         paths = self.authorizer.sudo_paths(SecretsOperation.CREATE) if self.authorizer else []
         names = (
             path.removeprefix(f"{_PATH}/") for path in paths if path == "*" or path.startswith(f"{_PATH}/")
@@ -202,8 +205,10 @@ async def visitor(service: ForgeService, request: "HTTPConnection", token: str |
 async def identify_by_headers(service: ForgeService, peer: HttpPeer, headers: "Headers") -> Visitor:
     """Identifies a client by a token or a password of userpass. Raises like `identify`."""
     name, secret = _credentials(headers)
-    if name and secret and not secret.startswith(_TOKEN_PREFIXES) and service.secrets.seal.is_open:
-        place, _, name = name.rpartition("/")
+    if not name or not secret or secret.startswith(_TOKEN_PREFIXES):
+        return await identify(service, peer, secret)
+    if service.secrets.seal.is_open:
+        place, _, name = name.rpartition("/")  # the user name may be MOUNT/NAME
         mounts = service.secrets.opened().mounts
         mount = (await mounts.table()).get(f"auth/{place or 'userpass'}")
         if name and mount is not None and isinstance(users := mounts.engine(mount), PasswordUsers):
@@ -387,6 +392,6 @@ def _credentials(headers: "Headers") -> tuple[str, str | None]:
         user, _, password = base64.b64decode(value.strip(), validate=True).partition(b":")
     except ValueError:
         raise errors.AccessDenied("the header Authorization is not in base64") from None
-    return user.decode(errors="replace") if password else "", (password or user).decode(
-        errors="replace"
-    ) or None
+    if not password:  # as from https://TOKEN@host/
+        return "", user.decode(errors="replace") or None
+    return user.decode(errors="replace"), password.decode(errors="replace")

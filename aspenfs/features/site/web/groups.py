@@ -80,18 +80,20 @@ class GroupPages:
         page = visit.paged(sorted(members))
         may_edit = all(who.may(SecretsOperation.UPDATE, path) for path in _EDITS)
         names = await names_for(self._core, who.subject, page["rows"]) if may_see_names else {}
+        is_editable = may_edit and may_see_names and group["type"] == "internal"
+        is_administrators = group["name"] == ADMINISTRATORS
         values = {
             "group": group,
             "labels": people_labels(names),
             "inner_groups": sorted(map(index.name_of, group["member_group_ids"] or ())),
             "outer_groups": sorted(map(index.name_of, group["parent_group_ids"] or ())),
-            "may_edit": may_edit and may_see_names and group["type"] == "internal",
+            "may_edit": is_editable,
             "is_recent": visit.is_recent,
-            "kept_id": who.identity.person.id if group["name"] == ADMINISTRATORS else "",
+            "kept_id": who.identity.person.id if is_administrators else "",
             "others": [],
             "rights": None,
         }
-        if values["may_edit"]:
+        if is_editable:
             other_ids = set(index.below(ENTITY)) - set(group["member_entity_ids"])
             values["others"] = sorted(map(index.name_of, other_ids))
         if who.may_sudo(SecretsOperation.READ, POLICY_PATH):

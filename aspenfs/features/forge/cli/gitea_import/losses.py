@@ -72,9 +72,9 @@ def _is_known(kind: str, field: str) -> bool:
 
 
 def _other_fields(kind: str, answers: Iterable[Json]) -> list[str]:
-    return sorted(
-        {name for answer in answers for name in answer if answer[name] and not _is_known(kind, name)}
-    )
+    """Returns the fields that are set in any of the answers, and that the import does not know."""
+    set_fields = {name for answer in answers for name in answer if answer[name]}
+    return sorted(name for name in set_fields if not _is_known(kind, name))
 
 
 class Losses:

@@ -60,7 +60,8 @@ async def answer(exchange: HttpExchange, visitor: Visitor, repository: Repositor
         result = {"lock": describe_lock(await locks.unlock(repository, matched[1], who, force=force))}
     else:
         raise errors.NotFound("Git LFS has no such request")
-    if method != "GET" and path not in ("objects/batch", "locks/verify"):
+    has_written = method != "GET" and path not in ("objects/batch", "locks/verify")
+    if has_written:
         await repository.store.committed(repository.store.revision)
     await exchange.begin(MEDIA_TYPE, status)
     await exchange.end(json.dumps(result).encode())
@@ -156,11 +157,18 @@ async def _download(exchange: HttpExchange, visitor: Visitor, repository: Reposi
         raise missing_error(repository, oid)
     reader = LfsReader(repository.lfs, stored)
     tag = f'"{oid}"'
-    part = _range(headers.get("range", ""), stored.size) if headers.get("if-range", tag) == tag else None
-    status, span = (200, range(stored.size)) if part is None else (206 if part else 416, part)
+    is_same_object = headers.get("if-range", tag) == tag
+    part = _range(headers.get("range", ""), stored.size) if is_same_object else None
+    span = range(stored.size) if part is None else part
     more = {"content-length": str(len(span)), "accept-ranges": "bytes", "etag": tag}
-    if part is not None:
-        more["content-range"] = f"bytes {f'{part[0]}-{part[-1]}' if part else '*'}/{stored.size}"
+    if part is None:
+        status = 200
+    elif part:
+        status = 206
+        more["content-range"] = f"bytes {part[0]}-{part[-1]}/{stored.size}"
+    else:  # the range has none of the object's bytes
+        status = 416
+        more["content-range"] = f"bytes */{stored.size}"
     step = _ANONYMOUS_PIECE_BYTES if visitor.is_anonymous else CHUNK_BYTES_MAX
     await exchange.read_all(0)
     await exchange.begin(
@@ -175,7 +183,7 @@ def _range(header: str, size: int) -> range | None:
     """Returns the bytes that a Range header asks for, or None if it is to be ignored (RFC 9110 §14.1.2)."""
     matched = _RANGE.fullmatch(header)
     first, last = matched.groups() if matched else ("", "")
-    if not first:
+    if not first:  # `bytes=-500` asks for the last 500
         return range(max(size - int(last), 0), size) if last else None
     if last and int(last) < int(first):
         return None
@@ -214,7 +222,9 @@ def list_locks(given: Json, repository: Repository) -> Json:
         page_locks, more = _page(given, repository)
         return {"locks": list(map(describe_lock, page_locks)), **more}
     lock = locks.of_path(repository, path) if path else locks.of_id(repository, str(identity))
-    return {"locks": [describe_lock(lock)] if lock is not None and identity in (None, "", lock.id) else []}
+    if lock is None or identity not in (None, "", lock.id):  # with both a path and an id, both must fit
+        return {"locks": []}
+    return {"locks": [describe_lock(lock)]}
 
 
 def _verify_locks(given: Json, who: Principal, repository: Repository) -> Json:

@@ -33,9 +33,7 @@ from aspenfs.limits import CHUNK_BYTES_MAX, HTTP_SMALL_BODY_BYTES
 from aspenfs.state_machine import levels
 
 _DELIMITER: Final = b"0001"
-# A batch has no error for one object. git-lfs takes "noop" for a successful fetch, and "download" for leave
-# to prune its own copy. After an expired action it fetches the other objects, and asks for this one again.
-_EXPIRED: Final = " expires-at=2000-01-01T00:00:00Z"
+_EXPIRED: Final = " expires-at=2000-01-01T00:00:00Z"  # for a missing object; the docstring above says why
 
 
 async def transfer(session: SshSession, visitor: Visitor, repository: Repository, operation: str) -> None:
@@ -149,7 +147,8 @@ class _Transfer:
                 missing.add(oid)
                 action += _EXPIRED
             answers.append(f"{oid} {size} {action}")
-        if missing and len(missing) == len(answers) and missing <= self._missing:
+        is_all_missing = missing and len(missing) == len(answers)
+        if is_all_missing and missing <= self._missing:  # git-lfs asks again after the expired actions
             raise lfs.missing_error(repository, min(missing))
         self._missing = missing
         return _message(200, {"hash-algo": "sha256"}, answers)
@@ -174,13 +173,13 @@ class _Transfer:
         who = visitor.who
         for lock in listing["locks"]:
             fields = _fields(lock)
-            held = locks.of_id(self._repository, identity := fields.pop("id"))
+            identity = fields.pop("id")
+            held = locks.of_id(self._repository, identity)
             is_own = held is not None and locks.is_held_by(held, who)
             lines += [f"lock {identity}", *(f"{name} {identity} {value}" for name, value in fields.items())]
             lines.append(f"owner {identity} {'ours' if is_own else 'theirs'}")
-        return _message(
-            200, {"next-cursor": listing["next_cursor"]} if "next_cursor" in listing else {}, lines
-        )
+        arguments = {"next-cursor": listing["next_cursor"]} if "next_cursor" in listing else {}
+        return _message(200, arguments, lines)
 
     # --- reading a request; ProtocolError ends the session ---
 
@@ -189,16 +188,19 @@ class _Transfer:
         head = await self._session.read(pkt_line.HEAD_BYTES)
         self._mark = head if head in (pkt_line.FLUSH, _DELIMITER) else b""
         with suppress(errors.InvalidArgument):
-            if len(data := await self._session.read(size := pkt_line.data_size(head))) == size:
+            size = pkt_line.data_size(head)
+            data = await self._session.read(size)
+            if len(data) == size:
                 return data
         raise errors.ProtocolError("this is not the protocol of git-lfs-transfer")
 
     async def _read_lines(self) -> list[str]:
         """Returns the lines up to the next delimiter or flush."""
         lines = list[str]()
-        left = HTTP_SMALL_BODY_BYTES
+        bytes_left = HTTP_SMALL_BODY_BYTES
         while self._mark != pkt_line.FLUSH and (data := await self._packet()):
-            if (left := left - len(data) - pkt_line.HEAD_BYTES) < 0:
+            bytes_left -= len(data) + pkt_line.HEAD_BYTES
+            if bytes_left < 0:
                 raise errors.ProtocolError("the request is too long: lower lfs.transfer.batchSize")
             lines.append(data.decode(errors="replace").removesuffix("\n"))
         await trio.lowlevel.checkpoint()
