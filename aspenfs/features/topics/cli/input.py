@@ -18,9 +18,7 @@ _START_BYTES: Final = 16  # suffice to tell the encoding
 
 
 class InputRecord(NamedTuple):
-    """One line, NUL-ended record or argument of the input. `unit` and `number` identify it in an error, as in
-    "line 7".
-    """
+    """One line, NUL-ended record or argument of the input. An error names it as in "line 7"."""
 
     content: bytes
     unit: str
@@ -31,8 +29,9 @@ class InputRecord(NamedTuple):
 
 
 class MessageFormat(NamedTuple):
-    """Turns input records into messages. With a `separator`, each record begins with its own key; otherwise
-    all get `key`.
+    """Turns input records into messages.
+
+    With a `separator`, each record begins with its own key; otherwise all get `key`.
     """
 
     key: bytes
@@ -41,14 +40,17 @@ class MessageFormat(NamedTuple):
 
     def messages(self, records: Iterable[InputRecord]) -> Iterator[model.TopicMessage]:
         for record in records:
-            if (parts := self._split(record)) is not None:
-                message = model.TopicMessage(parts[1], parts[0], self.headers)
-                if len(message.key) > model.KEY_BYTES_MAX or len(message.payload) > model.PAYLOAD_BYTES_MAX:
-                    try:
-                        model.check_message(message)
-                    except errors.TooLarge as error:
-                        raise record.failure(str(error), name="TooLarge") from None
-                yield message
+            parts = self._split(record)
+            if parts is None:
+                continue  # a blank line
+            key, payload = parts
+            message = model.TopicMessage(payload, key, self.headers)
+            if len(key) > model.KEY_BYTES_MAX or len(payload) > model.PAYLOAD_BYTES_MAX:
+                try:
+                    model.check_message(message)  # for the text of its error
+                except errors.TooLarge as error:
+                    raise record.failure(str(error), name="TooLarge") from None
+            yield message
 
     def _split(self, record: InputRecord) -> tuple[bytes, bytes] | None:
         if not self.separator:
@@ -66,9 +68,7 @@ class MessageFormat(NamedTuple):
 
 
 def null_ended(descriptor: int) -> Iterator[list[InputRecord]]:
-    """Yields the NUL-ended records of a stream, as many at a time as have arrived. The last one
-    needs no NUL.
-    """
+    """Yields the NUL-ended records of a stream, as many at a time as have arrived. The last needs no NUL."""
     return _records(((data, True) for data in _pieces(descriptor, b"")), b"\0", "record")
 
 
@@ -87,12 +87,21 @@ def lines(descriptor: int, *, is_text: bool, has_keys: bool) -> Iterator[list[In
     if codec or is_text:
         for records in _records(map(text_encoding.Recoder(codec).recode, pieces), b"\n", "line"):
             yield _text_lines(records)
-        return
-    oddity = "the input looks like UTF-16, and is published as bytes" if apparent else ""
+    else:
+        yield from _raw_lines(pieces, looks_like_utf16=bool(apparent), has_keys=has_keys)
+
+
+def _raw_lines(
+    pieces: Iterable[bytes], *, looks_like_utf16: bool, has_keys: bool
+) -> Iterator[list[InputRecord]]:
+    """Yields lines with all their bytes, and prints at most one note if they seem to be meant as text."""
+    oddity = "the input looks like UTF-16, and is published as bytes" if looks_like_utf16 else ""
     last = None
     for records in _records(((data, True) for data in pieces), b"\n", "line"):
-        if last is None and (oddity := oddity or _oddity(records[0].content, has_keys=has_keys)):
-            note(f"{oddity}; --text reads the input as text")
+        if last is None:
+            oddity = oddity or _oddity(records[0].content, has_keys=has_keys)
+            if oddity:
+                note(f"{oddity}; --text reads the input as text")
         last = records[-1]
         yield records
     if last is not None and not (last.content or oddity or has_keys):
@@ -100,9 +109,7 @@ def lines(descriptor: int, *, is_text: bool, has_keys: bool) -> Iterator[list[In
 
 
 def _shows_encoding(start: bytes) -> bool:
-    """Returns whether `start` suffices to detect the encoding, so that a short typed line need not wait for
-    the next one.
-    """
+    """Whether `start` suffices to detect the encoding, so that a short typed line need not wait."""
     return b"\n" in start and (b"\0" not in start or len(start) % 2 == 0)
 
 
@@ -112,8 +119,8 @@ def _oddity(first: bytes, *, has_keys: bool) -> str:
     return "line 1 has a carriage return, which stays in its payload" if b"\r" in first else ""
 
 
-def _text_lines(found: list[InputRecord]) -> list[InputRecord]:
-    cleaned = [line._replace(content=line.content.removeprefix(codecs.BOM_UTF8)) for line in found]
+def _text_lines(records: list[InputRecord]) -> list[InputRecord]:
+    cleaned = [line._replace(content=line.content.removeprefix(codecs.BOM_UTF8)) for line in records]
     for line in cleaned:
         if b"\0" in line.content:
             raise line.failure("a NUL byte is no text", "save the input as UTF-8, or publish it with --file")

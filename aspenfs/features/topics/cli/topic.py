@@ -57,21 +57,19 @@ def _change(settings: "GlobalOptions", as_json: bool, method: str, **params: Any
         print_json(options.given(params))
 
 
-def _table(found: Sequence[dict[str, Any]], columns: str, as_json: bool, empty: str = "") -> None:
+def _table(records: Sequence[dict[str, Any]], columns: str, as_json: bool, empty: str = "") -> None:
     def cell(name: str, value: Any) -> str:
         if name == "timeout_ms":
             return exact_time(value)
-        return (
-            output.format_size(value)
-            if name == "bytes"
-            else str(len(value) if isinstance(value, list) else value)
-        )
+        if name == "bytes":
+            return output.format_size(value)
+        return str(len(value) if isinstance(value, list) else value)
 
     if as_json:
-        for record in found:
+        for record in records:
             print_json(record)
     else:
-        rows = [[cell(name, record[name]) or "-" for name in columns.split()] for record in found]
+        rows = [[cell(name, record[name]) or "-" for name in columns.split()] for record in records]
         print_table(columns.replace("_ms", "").upper().split(), rows, empty=empty)
 
 
@@ -236,15 +234,12 @@ def publish(
                 for batch in model.batches(form.messages(records)):
                     for message in batch:
                         model.check_message(message)
-                    answer = link.publish(
-                        [message._asdict() for message in batch], identity, (sequence or 0) + done
-                    )
-                    done, skipped = done + len(batch), skipped + answer["repeated"]
-                    for index, place in enumerate(answer["places"] if as_json else ()):
-                        partition, offset = place or (None, None)
-                        print_json(
-                            {"partition": partition, "offset": offset, "repeated": index < answer["repeated"]}
-                        )
+                    first_number = (sequence or 0) + done
+                    answer = link.publish([message._asdict() for message in batch], identity, first_number)
+                    done += len(batch)
+                    skipped += answer["repeated"]
+                    if as_json:
+                        _print_places(answer["places"], answer["repeated"])
                     output.flush()
     except Failure as failure:
         if done:
@@ -252,6 +247,13 @@ def publish(
         raise
     if skipped and producer and not as_json:
         messages.note(f"skipped {skipped} of {done} messages: this producer has used their numbers before")
+
+
+def _print_places(places: Sequence[Sequence[int] | None], repeated: int) -> None:
+    """Prints where each message of a batch is. The first `repeated` had been published before."""
+    for index, place in enumerate(places):
+        partition, offset = place or (None, None)
+        print_json({"partition": partition, "offset": offset, "repeated": index < repeated})
 
 
 def _input(
@@ -357,10 +359,8 @@ def consume(
             return
         link = TopicClient(client, name, lambda: follow, note=messages.note)
         topic = link.call("show").result
-        starts = [
-            bounds["end" if from_end else "first"] if offset is None else offset
-            for bounds in topic["partitions"]
-        ]
+        edge = "end" if from_end else "first"
+        starts = [bounds[edge] if offset is None else offset for bounds in topic["partitions"]]
         if partition is not None and partition >= len(starts):
             raise Failure(f"topic {name} has the partitions 0 to {len(starts) - 1}", name="NotFound")
         offsets = [start if partition in (None, index) else None for index, start in enumerate(starts)]
@@ -479,7 +479,11 @@ def seek_group(
     """
     if to_start + to_end + (offset is not None) != 1:
         raise click.UsageError("give one of --to-start, --to-end and --offset")
-    to = model.START if to_start else model.END if to_end else offset
+    to: int | str | None = offset
+    if to_start:
+        to = model.START
+    elif to_end:
+        to = model.END
     moves = _call(settings, "seek", topic=name, group=group, to=to, **options.given({"partition": partition}))
     _table(moves.result, "partition from to", as_json)
 

@@ -125,30 +125,36 @@ class TopicCatalog:
         """
         state, spans = self.group(topic, group)
         pending = Counter(lane for lane, _ in state.pending)
-        lanes: list[dict[str, Any]] = [
-            {
-                "committed": committed,
-                "end": span.end,
-                "lag": span.end - max(lane.next, span.first) + pending[index],
-                "owner": state.members[lane.owner].name if lane.owner in state.members else "",
-            }
-            for index, (lane, span, committed) in enumerate(
-                zip(state.lanes, spans, state.committed(), strict=True)
+        lanes: list[dict[str, Any]] = []
+        for index, committed in enumerate(state.committed()):
+            lane = state.lanes[index]
+            span = spans[index]
+            unread = span.end - max(lane.next, span.first)
+            owner = state.members[lane.owner].name if lane.owner in state.members else ""
+            lanes.append(
+                {"committed": committed, "end": span.end, "lag": unread + pending[index], "owner": owner}
             )
-        ]
-        dead = self.find(model.dead_topic(topic, group))
-        dead_from = max(dead.partitions[0].first if dead else 0, state.redriven)
-        row = self.store.get(rows.overdue_key(rows.group_key(spans[0].topic_id, group))) if dead else None
-        overdue = rows.unpack_overdue(row.value if row else None)
-        dead_withdrawn = withdrawn(overdue, dead_from, dead.partitions[0].end) if dead else []
-        lanes[-1]["lag"] -= len(withdrawn(overdue, max(state.lanes[-1].next, spans[-1].first), spans[-1].end))
+
+        # The dead letters from `dead_from` on wait for a redrive, except those that are withdrawn.
+        dead_from = state.redriven
+        dead_withdrawn: list[int] = []
+        dead_count = 0
+        if dead := self.find(model.dead_topic(topic, group)):
+            letters = dead.partitions[0]
+            dead_from = max(letters.first, state.redriven)
+            row = self.store.get(rows.overdue_key(rows.group_key(spans[0].topic_id, group)))
+            overdue = rows.unpack_overdue(row.value if row else None)
+            dead_withdrawn = withdrawn(overdue, dead_from, letters.end)
+            dead_count = letters.end - dead_from - len(dead_withdrawn)
+            next_redriven = max(state.lanes[-1].next, spans[-1].first)
+            lanes[-1]["lag"] -= len(withdrawn(overdue, next_redriven, spans[-1].end))
         return {
             "topic": topic,
             "group": group,
             **state.settings._asdict(),
             "lag": sum(lane["lag"] for lane in lanes),
             "leased": sum(bool(message.token) for message in state.pending.values()),
-            "dead": dead.partitions[0].end - dead_from - len(dead_withdrawn) if dead else 0,
+            "dead": dead_count,
             "dead_from": dead_from,
             "dead_withdrawn": dead_withdrawn,
             "redriven": lanes[-1]["lag"],

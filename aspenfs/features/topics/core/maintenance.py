@@ -16,19 +16,22 @@ from aspenfs.state_machine.types import Event
 
 _TURN_S: Final = 0.2
 _IDLE_S: Final = 2.0  # between turns in a cluster that never had a topic
-_STAMP_MS: Final = 60_000  # while a deadline is ahead, log time is written so often: a restart loses no more
+# While a deadline is ahead, log time is written this often. A restart goes on from the written time.
+_STAMP_MS: Final = 60_000
 
 
 class TopicMaintenance:
     def __init__(self, topics: Topics, failed: Callable[[errors.AspenError], object]) -> None:
-        """Starts observing the rows of topics. `failed` is called with the error of a request, which is
-        retried in the next round.
+        """Starts observing the rows of topics.
+
+        `failed` is called with the error of a request, which is retried in the next round.
         """
         self._topics = topics
         self._store = topics.store
         self._report = failed
         self._has_failed = False
-        self._due_ms: dict[str, int] | None = None  # by topic; None while this node does not lead
+        # By topic, the log time at which it must be read again. None while this node does not lead.
+        self._due_ms: dict[str, int] | None = None
         self._names: dict[bytes, str] = {}  # of topics, by the prefix of their groups' keys
         self._first_row = topics.host.event()
         self._store.observe(self._note, (rows.KEYSPACE,))
@@ -75,10 +78,22 @@ class TopicMaintenance:
             self._due_ms = None
             self._names.clear()
             return False
-        if self._due_ms is None:
-            self._due_ms = dict.fromkeys(topics.names(), 0)
+        more = False
+        for request in self._due_requests(now_ms):
+            try:
+                more |= bool(await topics.batching_client.ask(*request))
+            except (errors.NotFound, errors.Corrupt, errors.NoSpace) as error:
+                self._failed(error)
+        return more
+
+    def _due_requests(self, now_ms: int) -> list[tuple[Any, ...]]:
+        """Returns the requests that are due, and notes when each topic that it has read is due again."""
+        store = self._store
+        if self._due_ms is None:  # this node has just become the leader
+            self._due_ms = dict.fromkeys(self._topics.names(), 0)
         due: list[tuple[Any, ...]] = [("trim", key) for key, _ in rows.under(store, rows.DELETED)]
-        for name in [name for name, due_ms in self._due_ms.items() if due_ms <= now_ms]:
+        due_topics = [name for name, due_ms in self._due_ms.items() if due_ms <= now_ms]
+        for name in due_topics:
             del self._due_ms[name]
             with suppress(errors.NotFound, errors.Corrupt):  # deleted; or damaged, and the others go on
                 maintenance = list(self._scheduled_requests(name))
@@ -87,17 +102,12 @@ class TopicMaintenance:
         if len(self._names) > len(self._due_ms):
             self._names = {prefix: name for prefix, name in self._names.items() if name in self._due_ms}
         sweep_ms = retention.sweep_due_ms(store)
-        if min([sweep_ms, *self._due_ms.values()]) < NEVER:
-            sweep_ms = min(sweep_ms, topics.sequencer.time.written_ms() + _STAMP_MS)
+        has_deadline = min([sweep_ms, *self._due_ms.values()]) < NEVER
+        if has_deadline:  # a sweep, like any request, writes the log time
+            sweep_ms = min(sweep_ms, self._topics.sequencer.time.written_ms() + _STAMP_MS)
         if sweep_ms <= now_ms or retention.has_old_producers(store, now_ms):
             due.append(("sweep",))
-        more = False
-        for request in due:
-            try:
-                more |= bool(await topics.batching_client.ask(*request))
-            except (errors.NotFound, errors.Corrupt, errors.NoSpace) as error:
-                self._failed(error)
-        return more
+        return due
 
     def _scheduled_requests(self, name: str) -> Iterator[tuple[int, tuple[Any, ...]]]:
         """Yields the maintenance requests for a topic, each as (log time at which it is due, request)."""

@@ -121,13 +121,13 @@ class TopicSettings(NamedTuple):
     consumers: Sequence[str] = ()
 
     def allows(self, act: Literal["publish", "consume"], uid: int, in_group: Callable[[int], bool]) -> bool:
-        """Returns whether a user of the mount is on the list for `act`. Root and the daemon's user need not
-        be listed.
-        """
-        return any(
-            user in ("all", f"uid:{uid}") or (user.startswith("gid:") and in_group(int(user[4:])))
-            for user in (self.publishers if act == "publish" else self.consumers)
-        )
+        """Whether a user of the mount is on the list for `act`. Root and the daemon's user need not be."""
+        for user in self.publishers if act == "publish" else self.consumers:
+            if user in ("all", f"uid:{uid}"):
+                return True
+            if user.startswith("gid:") and in_group(int(user.removeprefix("gid:"))):
+                return True
+        return False
 
 
 class GroupSettings(NamedTuple):

@@ -45,11 +45,12 @@ class PendingTxn:
         self._token: int = token
         self.now_ms: int = max(now_ms, written_ms)
         self.chunks: dict[bytes, int] = defaultdict(int)  # changes of their reference counts
-        self._relied_on = {rows.CLOCK: clock.mod_revision if clock else 0}
-        self._read: dict[bytes, bytes | None] = {}
-        self._rows: dict[bytes, bytes | TopicState | ConsumerGroup | None] = {}
+        self._relied_on = {rows.CLOCK: clock.mod_revision if clock else 0}  # the revisions to compare, by key
+        self._read: dict[bytes, bytes | None] = {}  # the stored value of each row that was touched
+        self._rows: dict[bytes, bytes | TopicState | ConsumerGroup | None] = {}  # their values now
         self._skipped_before: dict[bytes, int] = {}  # the stored counter of each group that was read, by key
-        self._ranges: list[Operation] = []
+        self._ranges: list[Operation] = []  # deletions of ranges
+        # By topic id and partition: the offset, the weight and the stored fields of each new message.
         self._appended: dict[tuple[int, int], list[tuple[int, int, tuple[Any, ...]]]] = {}
 
     def new_token(self) -> int:
@@ -104,9 +105,7 @@ class PendingTxn:
         self._rows[key] = value
 
     def drop(self, start: bytes, end: bytes) -> None:
-        """Deletes a range of rows, after all other changes. No later request in this transaction may read the
-        range.
-        """
+        """Deletes a range of rows, after all other changes. No later request may read that range."""
         self._ranges.append(delete_range(start, end))
 
     def require_space(self) -> None:
@@ -115,9 +114,7 @@ class PendingTxn:
             raise errors.NoSpace(self._no_space)
 
     def message_keys(self, span: rows.MessageSpan, offset: int) -> Iterator[tuple[bytes, int]]:
-        """Yields the key and weight of each message of `span` from `offset` on, including those appended in
-        this transaction.
-        """
+        """Yields the key and weight of each message of `span` from `offset` on, also of new ones."""
         appended = self._appended.get(span[:2], [])
         stored_end = min(appended[0][0], span.end) if appended else span.end
         for message in rows.messages(self.state, span._replace(end=stored_end), offset):
@@ -143,9 +140,8 @@ class PendingTxn:
         if value is None:
             return 0  # damage, which `aspen check` reports; it must not stop retention
         count, size = rows.UPLOAD_HEAD.unpack_from(value)
-        self.set(
-            rows.UPLOAD + upload, rows.UPLOAD_HEAD.pack(count + delta, size) + value[rows.UPLOAD_HEAD.size :]
-        )
+        digests = value[rows.UPLOAD_HEAD.size :]
+        self.set(rows.UPLOAD + upload, rows.UPLOAD_HEAD.pack(count + delta, size) + digests)
         self.set(rows.UNUSED + upload, None if count + delta else rows.pack(self.now_ms))
         return int(size)
 
@@ -156,14 +152,10 @@ class PendingTxn:
             self.set(rows.last_skip_key(key), rows.pack(group.skipped, self._time_ns))
 
     def transaction(self) -> tuple[list[Compare], list[Operation]]:
+        """Returns the compares and operations that store all changes so far."""
         self._note_tokens()
+        self._set_group_side_rows()
         operations = [put(rows.CLOCK, rows.pack(self.now_ms, self._token))]
-        for key, value in list(self._rows.items()):
-            if key.startswith(rows.GROUP):
-                group = value if isinstance(value, ConsumerGroup) else None
-                self.set(rows.notes_key(key), rows.pack_notes(group) if group else None)
-                self.set(rows.overdue_key(key), rows.pack_overdue(group) if group else None)
-                self._note_last_skip(key, group)
         for key, value in self._rows.items():
             if isinstance(value, TopicState):
                 value = rows.pack_topic(value)
@@ -171,17 +163,32 @@ class PendingTxn:
                 value = rows.pack_group(value)
             if value != self._read[key]:
                 operations.append(delete(key) if value is None else put(key, value))
-        for place, appended in self._appended.items():
-            entries = []
-            size = 0
-            last = appended[-1][0]
-            for offset, more, entry in appended:
-                entries.append(entry)
-                size += more
-                if size >= SEGMENT_BYTES or offset == last:
-                    segment = rows.pack(self._time_ns, self.now_ms, entries)
-                    operations.append(put(rows.segment_key(*place, offset), segment))
-                    entries = []
-                    size = 0
+        operations += self._segments()
         compares = [compare_mod_revision(key, EQUAL, revision) for key, revision in self._relied_on.items()]
         return compares, operations + self._ranges
+
+    def _set_group_side_rows(self) -> None:
+        """Updates the rows that have the further fields of each touched group, or deletes them with it."""
+        for key, value in list(self._rows.items()):
+            if key.startswith(rows.GROUP):
+                group = value if isinstance(value, ConsumerGroup) else None
+                self.set(rows.notes_key(key), rows.pack_notes(group) if group else None)
+                self.set(rows.overdue_key(key), rows.pack_overdue(group) if group else None)
+                self._note_last_skip(key, group)
+
+    def _segments(self) -> list[Operation]:
+        """Returns the puts of the new messages, in rows of about SEGMENT_BYTES."""
+        operations: list[Operation] = []
+        for (topic_id, partition), appended in self._appended.items():
+            entries = []
+            size = 0
+            last_offset = appended[-1][0]
+            for offset, message_weight, entry in appended:
+                entries.append(entry)
+                size += message_weight
+                if size >= SEGMENT_BYTES or offset == last_offset:
+                    segment = rows.pack(self._time_ns, self.now_ms, entries)
+                    operations.append(put(rows.segment_key(topic_id, partition, offset), segment))
+                    entries = []
+                    size = 0
+        return operations

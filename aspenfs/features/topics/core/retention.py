@@ -24,8 +24,11 @@ _SWEEP_OPS_MAX: Final = 100  # of a transaction's operations; the largest upload
 
 
 def _expiry_ms(settings: TopicSettings, partition: Partition, oldest: StoredMessage) -> int:
+    """Returns the log time at which a partition's oldest message must go, or 0 if it is over a limit."""
     count = partition.end - partition.first
-    if 0 < settings.max_messages < count or (0 < settings.max_bytes < partition.size and count > 1):
+    has_too_many = 0 < settings.max_messages < count
+    is_too_large = 0 < settings.max_bytes < partition.size and count > 1  # the newest message always stays
+    if has_too_many or is_too_large:
         return 0
     return oldest.log_ms + settings.max_age_ms if settings.max_age_ms else NEVER
 
@@ -41,16 +44,15 @@ def trim_due_ms(state: RowReader, topic: TopicState) -> int:
 
 
 def trim(draft: PendingTxn, key: bytes) -> bool:
-    """Removes the oldest messages of the topic in the row `key`, as far as they have expired. Returns whether
-    more may be due.
-    """
+    """Removes the expired messages of the topic in the row `key`. Returns whether more may be due."""
     topic = draft.topic(key)
     deleted = key.startswith(rows.DELETED)
     if topic is None:
         return False
     count = size = 0
     for partition, span in zip(topic.partitions, rows.spans(topic), strict=True):
-        for message in (_surviving if deleted else rows.messages)(draft.state, span):
+        messages = _surviving(draft.state, span) if deleted else rows.messages(draft.state, span)
+        for message in messages:
             is_kept = not deleted and _expiry_ms(topic.settings, partition, message) > draft.now_ms
             if is_kept or count >= _REMOVED_MAX or size >= _REMOVED_BYTES_MAX:
                 break
@@ -71,13 +73,12 @@ def trim(draft: PendingTxn, key: bytes) -> bool:
 
 
 def _surviving(state: RowReader, span: rows.MessageSpan) -> Iterator[StoredMessage]:
-    """Yields the messages of `span`, skipping lost and unreadable rows, so that a damaged topic can be
-    deleted too.
-    """
+    """Yields the readable messages of `span`, so that a damaged topic can be deleted too."""
     for key, row in state.scan(rows.segment_key(*span[:3]), rows.segment_key(*span[:2], span.end)):
-        end = int.from_bytes(key[-8:], "big") + 1
+        end = int.from_bytes(key[-8:], "big") + 1  # a segment's key ends in the offset of its last message
         with suppress(errors.Corrupt):
-            yield from rows.messages(state, span._replace(end=end), end - len(rows.unpack(row.value)[-1]))
+            entries = rows.unpack(row.value)[-1]
+            yield from rows.messages(state, span._replace(end=end), end - len(entries))
 
 
 def sweep_due_ms(state: RowReader) -> int:
@@ -94,8 +95,9 @@ def _producers_end(now_ms: int) -> bytes:
 
 
 def sweep(draft: PendingTxn) -> bool:
-    """Removes some producers that were inactive for a whole day, and some expired unused uploads. Returns
-    whether more may be due.
+    """Removes some producers that were inactive for a whole day, and some expired unused uploads.
+
+    Returns whether more may be due.
     """
     old = list(islice(draft.state.scan(rows.PRODUCER, _producers_end(draft.now_ms)), _REMOVED_MAX))
     if old:

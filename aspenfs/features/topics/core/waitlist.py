@@ -1,5 +1,4 @@
-"""The leader's list of waiting consumers, which get their messages in the same transaction that publishes
-them.
+"""The leader's list of waiting consumers, which get their messages in the transaction that publishes them.
 
 The list is in memory and only saves a commit: a consumer that is missing from it requests its messages
 itself. The consumers' side is in `long_poll.py`.
@@ -35,34 +34,38 @@ class WaitingConsumer(NamedTuple):
     limit: int
 
 
+class _Entry(NamedTuple):
+    waiter: WaitingConsumer
+    node: int
+    until_ns: int
+
+
 class Waitlist:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        # By id, oldest first; node, expiry in ns.
-        self._listed: dict[int, tuple[WaitingConsumer, int, int]] = {}
-        self._served: OrderedDict[int, None] = OrderedDict()  # an announcement may be older than a delivery
+        self._listed: dict[int, _Entry] = {}  # by the waiter's id, the oldest first
+        # The ids of the waiters that were served last, since a late announcement may still list one.
+        self._served: OrderedDict[int, None] = OrderedDict()
 
     async def replace(self, node: int, announced: Sequence[Any]) -> None:
-        """Replaces the waiting consumers of `node`. Each comes with the nanoseconds for which it stays
-        listed.
-        """
+        """Replaces the waiting consumers of `node`. Each comes with the nanoseconds that it stays listed."""
         now_ns = self._clock.monotonic_ns()
-        new = {
-            fields[0]: (WaitingConsumer(*fields), node, now_ns + valid_ns) for fields, valid_ns in announced
-        }
-        self._listed = {
-            key: (waiter, at, until_ns)
-            for key, (waiter, at, until_ns) in (self._listed | new).items()
-            if (at != node or key in new) and until_ns > now_ns and key not in self._served
-        }
+        new = {}
+        for fields, valid_ns in announced:
+            waiter = WaitingConsumer(*fields)
+            new[waiter.id] = _Entry(waiter, node, now_ns + valid_ns)
+        listed = {}
+        for key, entry in (self._listed | new).items():  # one that is announced again keeps its place
+            has_left = entry.node == node and key not in new
+            if not has_left and entry.until_ns > now_ns and key not in self._served:
+                listed[key] = entry
+        self._listed = listed
 
     def lease(self, draft: PendingTxn) -> None:
-        """Delivers messages to the consumers of the topics that the transaction publishes to, the longest
-        waiting first.
-        """
+        """Delivers to the consumers of the topics that `draft` publishes to, the longest waiting first."""
         now_ns = self._clock.monotonic_ns()
         attempts = 0
-        drained = set()
+        drained = set()  # the groups that have nothing more to deliver
         for waiter, _, until_ns in self._listed.values():
             group = waiter.topic, waiter.group
             is_waiting = until_ns > now_ns and waiter.id not in draft.served
