@@ -49,13 +49,14 @@ NAMESPACES: Final = (b"user.", b"trusted.", b"security.")
 PERMISSIONS: Final = 0o7777
 CAPABILITY: Final = b"security.capability"
 GroupMembership = Callable[[int], bool]  # whether the calling process belongs to the group with this id
+AttributeChange = Mapping[str, int]  # mode, uid, gid, atime, mtime, ctime: those that are set
 # An inode stores times in ns, which covers the years 1677 to 2262. Times outside are clamped, as the kernel
 # does for file systems that declare their range.
-AttributeChange = Mapping[str, int]  # mode, uid, gid, atime, mtime, ctime: those that are set
 TIME_MIN: Final = -(1 << 63)
 TIME_MAX: Final = (1 << 63) - 1
 
 
+# For each attribute, its offset in an inode's row and the function that encodes it.
 _FIELDS: Final[dict[str, tuple[int, Callable[[int], bytes]]]] = {
     "mode": (MODE, U32), "uid": (UID, U32), "gid": (GID, U32),
     "atime": (ATIME, I64), "mtime": (MTIME, I64), "ctime": (CTIME, I64),
@@ -85,9 +86,9 @@ def row_edits(inode: Inode, change: AttributeChange) -> list[Edit]:
 def acl_operations(store: Store, ino: int, inode: Inode, change: AttributeChange) -> list[Operation]:
     """Returns the operation that updates the inode's access ACL for a new mode, if it has such an ACL."""
     if "mode" in change and inode.flags & HAS_XATTRS:
-        held = store.get(xattr_key(ino, acl.ACCESS))
-        if held is not None:
-            value = acl.pack(acl.with_mode(acl.parse(held.value), change["mode"]))
+        access_acl = store.get(xattr_key(ino, acl.ACCESS))
+        if access_acl is not None:
+            value = acl.pack(acl.with_mode(acl.parse(access_acl.value), change["mode"]))
             return [put(xattr_key(ino, acl.ACCESS), value)]
     return []
 
@@ -120,8 +121,9 @@ class AttributeOperations:
         self._invalidate = invalidate
 
     def _row(self, ino: int) -> tuple[Record, Inode]:
-        """Returns an inode's row, raw and decoded. Raises Stale if it is gone, for example replaced by a
-        rename; the kernel then repeats its lookup.
+        """Returns an inode's row, raw and decoded.
+
+        Raises Stale if it is gone, for example replaced by a rename; the kernel then repeats its lookup.
         """
         record = self.store.get(inode_key(ino))
         if record is None:
@@ -129,8 +131,9 @@ class AttributeOperations:
         return record, unpack_inode(record.value)
 
     async def change(self, ino: int, change: AttributeChange, owner: int | None = None) -> Inode:
-        """Changes attributes in one transaction and returns the updated inode. Raises NotPermitted if `owner`
-        is given and does not own the inode.
+        """Changes attributes in one transaction, and returns the updated inode.
+
+        Raises NotPermitted if `owner` is given and does not own the inode.
         """
         key = inode_key(ino)
         retry = Retry()
@@ -157,35 +160,39 @@ class AttributeOperations:
     async def drop_privileges(
         self, ino: int, *, set_ids: bool, is_member: GroupMembership = lambda _: False
     ) -> None:
-        """Removes a file's capabilities(7) and, with `set_ids`, its set-user-ID and set-group-ID bits, as
-        Linux does in file_remove_privs. Raises Stale if the inode is gone.
+        """Removes a file's capabilities(7) and, with `set_ids`, its set-user-ID and set-group-ID bits.
+
+        Linux does the same in file_remove_privs. Raises Stale if the inode is gone.
         """
         key = inode_key(ino)
         retry = Retry()
         while retry.attempt():
             record, inode = self._row(ino)
             mode = without_set_ids(inode, is_member) if set_ids else inode.mode
-            held = self.has_capabilities(ino, inode)
-            if mode == inode.mode and not held:
+            has_capabilities = self.has_capabilities(ino, inode)
+            if mode == inode.mode and not has_capabilities:
                 return
             edits = row_edits(inode, {"mode": mode, "ctime": self.volume.now()})
-            operations = [merge(key, *edits), *([delete(xattr_key(ino, CAPABILITY))] if held else [])]
+            operations: list[Operation] = [merge(key, *edits)]
+            if has_capabilities:
+                operations.append(delete(xattr_key(ino, CAPABILITY)))
             same = compare_mod_revision(key, EQUAL, record.mod_revision)
             if (await self.volume.txn((same,), operations)).succeeded:
                 self._invalidate(ino)  # the kernel did not request this change
                 return
 
     async def write_atimes(self, atimes: dict[int, int]) -> bool:
-        """Writes up to TXN_OPS_MAX access times that were kept in memory, skipping deleted inodes. Returns
-        False if an inode was deleted during the call, which must then be repeated.
+        """Writes up to TXN_OPS_MAX access times that were kept in memory, skipping deleted inodes.
+
+        Returns False if an inode was deleted during the call, which must then be repeated.
 
         Advancing an access time commutes with a holder's changes, so it needs no delegation. It is ordered
         after this node's uncommitted changes only on inodes that have some.
         """
         inos = [ino for ino in atimes if self.store.get(inode_key(ino)) is not None]
-        behind = [ino for ino in inos if self.volume.delegations.is_under_way(ino)]
-        direct = [ino for ino in inos if ino not in behind]
-        for ino in behind:
+        uncommitted = [ino for ino in inos if self.volume.delegations.is_under_way(ino)]
+        direct = [ino for ino in inos if ino not in uncommitted]
+        for ino in uncommitted:
             if not (await self.volume.txn(*_atime_txn([ino], atimes))).succeeded:
                 return False
         return not direct or (await self.store.txn(*_atime_txn(direct, atimes), origin=self.volume)).succeeded
@@ -193,9 +200,7 @@ class AttributeOperations:
     # --- extended attributes ---
 
     def get(self, ino: int, name: bytes) -> bytes:
-        """Returns the value of an extended attribute. Raises NoAttribute if it is absent, NotSupported for an
-        unsupported namespace.
-        """
+        """Returns an extended attribute. Raises NoAttribute, or NotSupported for an unknown namespace."""
         if not name.startswith(NAMESPACES) and name not in (acl.ACCESS, acl.DEFAULT):
             raise errors.NotSupported(f"extended attributes are kept in {NAMESPACES}")
         if not self._row(ino)[1].flags & HAS_XATTRS:
@@ -220,8 +225,8 @@ class AttributeOperations:
     async def set(self, ino: int, name: bytes, value: bytes, *, cleared: int = 0) -> None:
         """Sets an extended attribute.
 
-        An access ACL also sets the mode, and is not stored if the mode alone expresses it. It also takes the
-        set-ID bits `cleared` from it. Raises NotSupported outside user., trusted., security. and the two
+        An access ACL also sets the mode, and is not stored if the mode alone expresses it. The mode then
+        loses the set-ID bits `cleared`. Raises NotSupported outside user., trusted., security. and the two
         ACLs, and NoSpace if the names would exceed 64 KiB or the values 1 MiB.
         """
         if not name.startswith(NAMESPACES) and name not in (acl.ACCESS, acl.DEFAULT):
@@ -235,21 +240,25 @@ class AttributeOperations:
             record, inode = self._row(ino)
             self._check_room(ino, name, value)
             edits: list[Edit] = [patch(CTIME, I64(self.volume.now()))]
-            keep = True
+            is_stored = True
             if name in (acl.ACCESS, acl.DEFAULT):
                 entries = acl.parse(value)
                 if name == acl.ACCESS:
                     kept_bits = ~(0o777 | cleared)
                     edits.append(patch(MODE, U32(inode.mode & kept_bits | acl.mode_bits(entries))))
-                    keep = not acl.is_minimal(entries)
+                    is_stored = not acl.is_minimal(entries)
                 elif inode.mode & 0o170000 != 0o040000:
                     raise errors.AccessDenied("only a directory has a default access control list")
             key = xattr_key(ino, name)
-            if keep:
+            if is_stored:
                 edits.append(patch(FLAGS, bytes([inode.flags | HAS_XATTRS])))
             result = await self.volume.txn(
                 [compare_mod_revision(inode_key(ino), EQUAL, record.mod_revision)],
-                [put(key, value) if keep else delete(key), merge(inode_key(ino), *edits), *slots.outcome()],
+                [
+                    put(key, value) if is_stored else delete(key),
+                    merge(inode_key(ino), *edits),
+                    *slots.outcome(),
+                ],
             )
             if result.succeeded:
                 return
@@ -263,7 +272,8 @@ class AttributeOperations:
         prefix = XATTR_PREFIX + pack_u64(ino)
         sizes = {key[11:]: len(record.value) for key, record in self.store.range(prefix, prefix_end(prefix))}
         sizes[name] = len(value)
-        if sum(map(len, sizes)) + len(sizes) > XATTR_LIST_BYTES_MAX or sum(sizes.values()) > XATTR_BYTES_MAX:
+        list_bytes = sum(map(len, sizes)) + len(sizes)  # listxattr(2) ends each name with a NUL
+        if list_bytes > XATTR_LIST_BYTES_MAX or sum(sizes.values()) > XATTR_BYTES_MAX:
             raise errors.NoSpace("too many extended attributes")
 
     async def remove(self, ino: int, name: bytes) -> None:
@@ -272,7 +282,7 @@ class AttributeOperations:
             await self.volume.delegations.ask((ino,))
         retry = Retry()
         while retry.attempt():
-            self.get(ino, name)
+            self.get(ino, name)  # raises if it is absent
             touch = merge(inode_key(ino), patch(CTIME, I64(self.volume.now())))
             result = await self.volume.txn(
                 [exists(inode_key(ino)), exists(xattr_key(ino, name))],

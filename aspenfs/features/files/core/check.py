@@ -29,7 +29,8 @@ from aspenfs.state_machine.types import Operation, Record, add, delete, merge, p
 LOST_AND_FOUND = b"lost+found"
 DIRECTORY: Final = stat.S_IFDIR >> 12
 NAMES_KEPT: Final = 16  # directories whose names are kept for paths
-UNKNOWN, ROOTED, UNROOTED, DETACHED = range(4)  # what is known of where an inode's chain of parents ends
+# Where an inode's chain of parents ends: not known yet, at the root, in a loop, or at an inode without name.
+UNKNOWN, ROOTED, UNROOTED, DETACHED = range(4)
 
 
 NO_OTHERS: Final[Mapping[bytes, ChunksOf]] = {}
@@ -41,22 +42,22 @@ class _InodeColumns:
     def __init__(self) -> None:
         self.ids = array("Q")
         self.kinds = bytearray()  # type bits of the mode, shifted right by 12
-        self.names = array("I")  # entries that name it
-        self.parents = array("Q")  # the directory of the last of them
-        self.entries = array("I")  # of a directory, and how many of them are directories
-        self.directories = array("I")
-        self.bytes = array("Q")  # in extents
+        self.names = array("I")  # the number of entries that name it
+        self.parents = array("Q")  # the directory of the last of those
+        self.entries = array("I")  # the number of a directory's entries
+        self.directories = array("I")  # the number of its subdirectories
+        self.bytes = array("Q")  # the total length of a file's extents
 
-    def add(self, identifier: int, kind: int) -> None:
-        self.ids.append(identifier)
+    def add(self, ino: int, kind: int) -> None:
+        self.ids.append(ino)
         self.kinds.append(kind)
         for column in (self.names, self.parents, self.entries, self.directories, self.bytes):
             column.append(0)
 
-    def find(self, identifier: int) -> int:
+    def find(self, ino: int) -> int:
         """Returns the index of an inode in the arrays, or -1 if it is absent."""
-        at = bisect_left(self.ids, identifier)
-        return at if at < len(self.ids) and self.ids[at] == identifier else -1
+        at = bisect_left(self.ids, ino)
+        return at if at < len(self.ids) and self.ids[at] == ino else -1
 
 
 class FilesystemCheck:
@@ -75,6 +76,7 @@ class FilesystemCheck:
         self.table = _InodeColumns()
         self.references: dict[bytes, int] = {}  # digest -> extents that name it
         self._home = 0  # the id of lost+found, once an inode needs it
+        # For the last directories that `path` has read: the name of each child, by its inode number.
         self._names: dict[int, dict[int, bytes]] = {}
 
     @property
@@ -109,36 +111,36 @@ class FilesystemCheck:
         yield from self._chunks()
         yield from self._grants()
         yield from self._totals()
-        for ino, text, mend in check.faults(self.state, self._named_in):
-            yield Problem(self.path(ino), text, mend)
+        for ino, text, repair in check.faults(self.state, self._named_in):
+            yield Problem(self.path(ino), text, repair)
 
     def _rows(self, prefix: bytes) -> Iterator[tuple[bytes, Record]]:
         return self.state.scan(prefix, prefix_end(prefix))
 
-    def _inode(self, identifier: int) -> Inode:
-        record = self.state.get(inode_key(identifier))
+    def _inode(self, ino: int) -> Inode:
+        record = self.state.get(inode_key(ino))
         assert record is not None, "the state stands still"
         return layout.unpack_inode(record.value)
 
-    def _named_in(self, identifier: int) -> int:
-        return self.table.parents[self.table.find(identifier)]
+    def _named_in(self, ino: int) -> int:
+        return self.table.parents[self.table.find(ino)]
 
-    def _has_item(self, identifier: int) -> bool:
+    def _has_item(self, ino: int) -> bool:
         """Whether the trash has an item for this inode."""
-        return next(self.state.scan(*trash_rows.span(identifier)), None) is not None
+        return next(self.state.scan(*trash_rows.span(ino)), None) is not None
 
     # --- names ---
 
     def _entries(self) -> Iterator[Problem]:
         table = self.table
         parent = 0
-        above = -1
+        parent_row = -1
         for key, record in self._rows(layout.DIRENT_PREFIX):
-            identifier = int.from_bytes(key[3:11], "big")
-            if identifier != parent:
-                parent = identifier
-                above = table.find(identifier)
-            if above < 0 or table.kinds[above] != DIRECTORY:
+            ino = int.from_bytes(key[3:11], "big")
+            if ino != parent:
+                parent = ino
+                parent_row = table.find(ino)
+            if parent_row < 0 or table.kinds[parent_row] != DIRECTORY:
                 text = f"entry in inode {parent}, which is not a directory"
                 yield Problem(self._entry(key), text, [delete(key)])
                 continue
@@ -146,29 +148,29 @@ class FilesystemCheck:
                 yield Problem(self._entry(key), "not an entry of a known format", None)
                 continue
             child, kind = layout.DIRENT.unpack(record.value)
-            below = table.find(child)
-            if below < 0:
+            child_row = table.find(child)
+            if child_row < 0:
                 yield Problem(self._entry(key), f"names inode {child}, which is not there", [delete(key)])
                 continue
-            table.entries[above] += 1
-            table.names[below] += 1
-            table.parents[below] = parent
-            right = table.kinds[below]
-            if right != kind:
-                mend = [put(key, layout.DIRENT.pack(child, right))]
-                yield Problem(self._entry(key), "the entry's type is not the inode's", mend)
-            if right == DIRECTORY:
-                table.directories[above] += 1
-                yield from self._directory(key, parent, child, below)
+            table.entries[parent_row] += 1
+            table.names[child_row] += 1
+            table.parents[child_row] = parent
+            inode_kind = table.kinds[child_row]
+            if inode_kind != kind:
+                repair = [put(key, layout.DIRENT.pack(child, inode_kind))]
+                yield Problem(self._entry(key), "the entry's type is not the inode's", repair)
+            if inode_kind == DIRECTORY:
+                table.directories[parent_row] += 1
+                yield from self._directory(key, parent, child, child_row)
 
-    def _directory(self, key: bytes, parent: int, child: int, below: int) -> Iterator[Problem]:
-        if self.table.names[below] > 1:
+    def _directory(self, key: bytes, parent: int, child: int, child_row: int) -> Iterator[Problem]:
+        if self.table.names[child_row] > 1:
             yield Problem(self._entry(key), "a directory with a second name", None)
             return
         recorded = self._inode(child).parent
         if recorded != parent:
-            mend = [merge(inode_key(child), patch(layout.PARENT, pack_u64(parent)[::-1]))]
-            yield Problem(self._entry(key), f"its parent is recorded as {recorded}", mend)
+            repair = [merge(inode_key(child), patch(layout.PARENT, pack_u64(parent)[::-1]))]
+            yield Problem(self._entry(key), f"its parent is recorded as {recorded}", repair)
 
     def _reachable(self) -> Iterator[Problem]:
         """Checks that every inode has a name and that every chain of parents ends at the root."""
@@ -178,22 +180,22 @@ class FilesystemCheck:
             yield Problem(f"orphan {gone}", "its inode is not there", [delete(orphan_key(gone))])
         ends = bytearray(self.inodes)
         ends[table.find(layout.ROOT)] = ROOTED
-        for row, identifier in enumerate(table.ids):
-            if identifier == layout.ROOT or identifier in orphans:
+        for row, ino in enumerate(table.ids):
+            if ino == layout.ROOT or ino in orphans:
                 continue
             if not table.names[row]:
-                if self._inode(identifier).flags & layout.IN_TRASH and self._has_item(identifier):
+                if self._inode(ino).flags & layout.IN_TRASH and self._has_item(ino):
                     continue
-                yield Problem(f"inode {identifier}", "has no name", self._adopt(identifier, table.kinds[row]))
+                yield Problem(f"inode {ino}", "has no name", self._adopt(ino, table.kinds[row]))
             elif self._end(row, ends) == UNROOTED:
-                yield Problem(f"inode {identifier}", "is in a loop of directories", None)
+                yield Problem(f"inode {ino}", "is in a loop of directories", None)
 
     def _end(self, row: int, ends: bytearray) -> int:
         """Returns where an inode's chain of parents ends, and caches that in `ends` for each inode on it."""
         table = self.table
         chain = []
         while row >= 0 and ends[row] == UNKNOWN and table.names[row]:
-            ends[row] = UNROOTED  # unless the way ends elsewhere than on itself
+            ends[row] = UNROOTED  # for now: if the chain comes back here, it is a loop
             chain.append(row)
             row = table.find(table.parents[row])
         end = DETACHED if row < 0 or ends[row] == UNKNOWN else ends[row]
@@ -201,7 +203,7 @@ class FilesystemCheck:
             ends[at] = end
         return end
 
-    def _adopt(self, identifier: int, kind: int) -> list[Operation]:
+    def _adopt(self, ino: int, kind: int) -> list[Operation]:
         """Returns the operations that link a nameless inode into /lost+found, creating that if necessary."""
         operations: list[Operation] = []
         if not self._home:
@@ -210,13 +212,13 @@ class FilesystemCheck:
         edits = [add(layout.ENTRIES, 1)]
         if kind == DIRECTORY:
             edits.append(add(layout.NLINK, 1))
-            operations.append(merge(inode_key(identifier), patch(layout.PARENT, pack_u64(home)[::-1])))
+            operations.append(merge(inode_key(ino), patch(layout.PARENT, pack_u64(home)[::-1])))
         else:
-            operations.append(merge(inode_key(identifier), patch(layout.NLINK, layout.I64(1))))
-        name = b"#%d" % identifier
+            operations.append(merge(inode_key(ino), patch(layout.NLINK, layout.I64(1))))
+        name = b"#%d" % ino
         return [
             *operations,
-            put(dirent_key(home, name), layout.DIRENT.pack(identifier, kind)),
+            put(dirent_key(home, name), layout.DIRENT.pack(ino, kind)),
             merge(inode_key(home), *edits),
         ]
 
@@ -247,82 +249,82 @@ class FilesystemCheck:
 
     def _extents(self) -> Iterator[Problem]:
         table = self.table
-        last = 0
+        last_ino = 0
         row = -1
         end = 0
         size = 0
         for key, record in self._rows(layout.EXTENT_PREFIX):
-            identifier = int.from_bytes(key[3:11], "big")
-            if identifier != last:
-                last = identifier
-                row = table.find(identifier)
+            ino = int.from_bytes(key[3:11], "big")
+            if ino != last_ino:
+                last_ino = ino
+                row = table.find(ino)
                 end = 0
-                size = self._inode(identifier).size if row >= 0 else 0
+                size = self._inode(ino).size if row >= 0 else 0
             if row < 0:
-                yield Problem(f"inode {identifier}", "bytes of an inode that is not there", [delete(key)])
+                yield Problem(f"inode {ino}", "bytes of an inode that is not there", [delete(key)])
                 continue
             try:
                 extent = layout.unpack_extent(key, record.value)
             except (struct.error, IndexError):
-                yield Problem(self.path(identifier), f"not an extent of a known format: {key.hex()}", None)
+                yield Problem(self.path(ino), f"not an extent of a known format: {key.hex()}", None)
                 continue
             if extent.offset < end:
-                yield Problem(self.path(identifier), f"extents overlap at {extent.offset}", None)
+                yield Problem(self.path(ino), f"extents overlap at {extent.offset}", None)
             end = extent.offset + extent.length
             if end > size:
                 text = f"extent {extent.offset}+{extent.length} beyond size {size}"
-                mend = [merge(inode_key(identifier), patch(layout.SIZE, layout.I64(end)))]
-                yield Problem(self.path(identifier), text, mend)
+                repair = [merge(inode_key(ino), patch(layout.SIZE, layout.I64(end)))]
+                yield Problem(self.path(ino), text, repair)
             table.bytes[row] += extent.length
             if extent.data is None:
-                yield from self._named(identifier, extent)
+                yield from self._named(ino, extent)
 
-    def _named(self, identifier: int, extent: Extent) -> Iterator[Problem]:
+    def _named(self, ino: int, extent: Extent) -> Iterator[Problem]:
         digest = extent.digest
         self.references[digest] = self.references.get(digest, 0) + 1
         if self.has_chunk is not None and not self.has_chunk(digest):
             text = f"bytes {extent.offset}+{extent.length} are lost: no blob {digest.hex()}"
-            yield Problem(self.path(identifier), text, None)
+            yield Problem(self.path(ino), text, None)
 
     def _counts(self) -> Iterator[Problem]:
         table = self.table
         for key, record in self._rows(layout.INODE_PREFIX):
-            identifier = int.from_bytes(key[3:11], "big")
-            row = table.find(identifier)
+            ino = int.from_bytes(key[3:11], "big")
+            row = table.find(ino)
             # An inode without a name gets its counts with its new name.
-            if row < 0 or (identifier != layout.ROOT and not table.names[row]):
+            if row < 0 or (ino != layout.ROOT and not table.names[row]):
                 continue
             inode = layout.unpack_inode(record.value)
             if inode.flags & layout.IN_TRASH:
-                mend = [trash_rows.set_flags(identifier, inode.flags & ~layout.IN_TRASH)]
-                yield Problem(self.path(identifier), "has a name, but is flagged as in the trash", mend)
+                repair = [trash_rows.set_flags(ino, inode.flags & ~layout.IN_TRASH)]
+                yield Problem(self.path(ino), "has a name, but is flagged as in the trash", repair)
             if table.kinds[row] == DIRECTORY:
                 counts = [("nlink", inode.nlink, 2 + table.directories[row], layout.NLINK)]
                 counts.append(("entries", inode.entries, table.entries[row], layout.ENTRIES))
             else:
                 counts = [("allocated", inode.allocated, table.bytes[row], layout.ALLOCATED)]
                 counts.append(("nlink", inode.nlink, table.names[row], layout.NLINK))
-            for what, stored_count, right, field in counts:
-                if stored_count != right:
-                    mend = [merge(key, patch(field, layout.I64(right)))]
-                    yield Problem(self.path(identifier), f"{what} is {stored_count}, should be {right}", mend)
+            for what, stored_count, expected, field in counts:
+                if stored_count != expected:
+                    repair = [merge(key, patch(field, layout.I64(expected)))]
+                    yield Problem(self.path(ino), f"{what} is {stored_count}, should be {expected}", repair)
 
     def _attributes(self) -> Iterator[Problem]:
-        last = 0
+        last_ino = 0
         flags = 0
         for key, _ in self._rows(layout.XATTR_PREFIX):
-            identifier = int.from_bytes(key[3:11], "big")
-            if self.table.find(identifier) < 0:
-                if not self._has_item(identifier):  # a directory in the trash keeps them
+            ino = int.from_bytes(key[3:11], "big")
+            if self.table.find(ino) < 0:
+                if not self._has_item(ino):  # a directory in the trash keeps them
                     text = "attribute of an inode that is not there"
-                    yield Problem(f"inode {identifier}", text, [delete(key)])
+                    yield Problem(f"inode {ino}", text, [delete(key)])
                 continue
-            if identifier != last:
-                last = identifier
-                flags = self._inode(identifier).flags
+            if ino != last_ino:
+                last_ino = ino
+                flags = self._inode(ino).flags
             if not flags & layout.HAS_XATTRS:
-                mend = [merge(inode_key(identifier), patch(layout.FLAGS, bytes([flags | layout.HAS_XATTRS])))]
-                yield Problem(self.path(identifier), "has hidden extended attributes", mend)
+                repair = [merge(inode_key(ino), patch(layout.FLAGS, bytes([flags | layout.HAS_XATTRS])))]
+                yield Problem(self.path(ino), "has hidden extended attributes", repair)
 
     def _others(self) -> Iterator[Problem]:
         """Counts the chunk references in the rows of other trees, and reports missing chunks."""
@@ -337,24 +339,24 @@ class FilesystemCheck:
         counted = 0
         for key, record in self._rows(CHUNK_PREFIX):
             stored_count = int.from_bytes(record.value[:8], "little", signed=True)
-            right = self.references.get(key[3:], 0)
-            if right > 0:
+            expected = self.references.get(key[3:], 0)
+            if expected > 0:
                 counted += 1
-            if stored_count != right:
-                text = f"counted {stored_count} times, named {right} times"
-                mend = merge(key, patch(0, layout.I64(right)))  # the chunk's location follows the count
-                yield Problem(f"blob {key[3:].hex()}", text, [mend])
+            if stored_count != expected:
+                text = f"counted {stored_count} times, named {expected} times"
+                repair = merge(key, patch(0, layout.I64(expected)))  # the chunk's location follows the count
+                yield Problem(f"blob {key[3:].hex()}", text, [repair])
         if counted == len(self.references):
             return
-        for digest, right in self.references.items():
+        for digest, expected in self.references.items():
             key = CHUNK_PREFIX + digest
             if self.state.get(key) is None:
-                yield Problem(f"blob {digest.hex()}", f"not counted, named {right} times", [_set(key, right)])
+                yield Problem(
+                    f"blob {digest.hex()}", f"not counted, named {expected} times", [_set(key, expected)]
+                )
 
     def _grants(self) -> Iterator[Problem]:
-        """Checks that each grant is attached to the lease of its holder's writer epoch. Otherwise it could
-        not be revoked.
-        """
+        """Checks that each grant has the lease of its holder's writer epoch, by which it is revoked."""
         for key, record in self._rows(layout.GRANT_PREFIX):
             is_whole = len(record.value) >= grants.ROW.size
             writer = writers.find(self.state, grants.unpack(key, record).holder) if is_whole else None
@@ -364,8 +366,9 @@ class FilesystemCheck:
     def _totals(self) -> Iterator[Problem]:
         usage = self._stored_integer(layout.USAGE_KEY)
         if usage != self.inodes:
-            mend = [_set(layout.USAGE_KEY, self.inodes + (1 if self._home > self.table.ids[-1] else 0))]
-            yield Problem("usage", f"{usage} inodes counted, {self.inodes} are there", mend)
+            makes_lost_and_found = self._home > self.table.ids[-1]  # an earlier repair adds that inode
+            repair = [_set(layout.USAGE_KEY, self.inodes + (1 if makes_lost_and_found else 0))]
+            yield Problem("usage", f"{usage} inodes counted, {self.inodes} are there", repair)
         greatest = self.table.ids[-1]
         counter = self._stored_integer(layout.COUNTER_KEY)
         if greatest > counter:
@@ -397,11 +400,11 @@ class FilesystemCheck:
     def _entry(self, key: bytes) -> str:
         return f"{self.path(int.from_bytes(key[3:11], 'big')).rstrip('/')}/{_text(key[11:])}"
 
-    def _parent(self, identifier: int) -> int:
-        row = self.table.find(identifier)
+    def _parent(self, ino: int) -> int:
+        row = self.table.find(ino)
         if row < 0:
             return 0
-        return self.table.parents[row] or self._inode(identifier).parent
+        return self.table.parents[row] or self._inode(ino).parent
 
     def _children(self, parent: int) -> dict[int, bytes]:
         names = self._names.get(parent)
@@ -415,8 +418,9 @@ class FilesystemCheck:
 
 
 def unreferenced_chunks(state: Scannable, digests: Iterable[bytes]) -> Iterator[bytes]:
-    """Yields the digests that have no reference count row. A crash between storing a chunk and referencing it
-    leaves such chunks.
+    """Yields the digests that have no reference count row.
+
+    A crash between storing a chunk and referencing it leaves such chunks.
     """
     for digest in digests:
         if state.get(CHUNK_PREFIX + digest) is None:

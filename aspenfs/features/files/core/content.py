@@ -54,8 +54,8 @@ from aspenfs.state_machine.types import (
     put,
 )
 
-# Limits on what one transaction frees; the first one reached ends the step.
 _FETCH_ROUNDS_MAX: Final = 64  # of one read, while others change the file's chunks
+# Limits on what one transaction frees; the first one reached ends the step.
 REFERENCES_A_STEP: Final = 96  # an operation each
 EXTENTS_A_STEP: Final = 2_048  # in one range; some ms of the loop
 INLINE_BYTES_A_STEP: Final = 2 * MIB  # read to be released
@@ -87,13 +87,15 @@ class FileContent:
     def read(
         self, ino: int, offset: int, size: int, file_size: int, chunks: Mapping[bytes, bytes] = NO_CHUNKS
     ) -> bytes | memoryview:
-        """Returns up to `size` bytes of a file of `file_size` bytes; fewer only at its end. `chunks`
-        supplies, by digest, chunks that cannot be read locally. Raises Corrupt if a chunk is missing or
-        damaged.
+        """Returns up to `size` bytes of a file of `file_size` bytes; fewer only at its end.
+
+        `chunks` supplies, by digest, chunks that cannot be read locally. Raises Corrupt if a chunk is missing
+        or damaged.
         """
         end = min(offset + size, file_size)
         if offset >= end:
             return b""
+        # Most small files are one inline extent at offset 0, whose row has a type byte and then the data.
         first = self.store.get(EXTENT_PREFIX + pack_u64(ino) + b"\0\0\0\0\0\0\0\0") if offset == 0 else None
         if first is not None and first.value[0] == EXTENT_INLINE and len(first.value) > end:
             return first.value[1 : end + 1]
@@ -129,8 +131,9 @@ class FileContent:
     async def read_through(
         self, ino: int, offset: int, size: int, problem: errors.Corrupt
     ) -> bytes | memoryview:
-        """Repeats a `read` that failed with `problem`, fetching the missing chunks from other nodes or the
-        object store. Raises Unavailable or BucketError if a fetch fails.
+        """Repeats a `read` that failed with `problem`, after fetching the missing chunks.
+
+        They come from other nodes or the object store. Raises Unavailable or BucketError if a fetch fails.
         """
         replicas = self.volume.chunks.replicas
         if not replicas.is_clustered and replicas.objects is None:
@@ -143,7 +146,8 @@ class FileContent:
                 return self.read(ino, offset, size, file_size, chunks)
             end = min(offset + size, file_size)
             wanted = self._absent(ino, offset, end)
-            low, high = end, end + CHUNK_FETCH_AHEAD_BYTES
+            low = end  # [low, high) is fetched ahead
+            high = end + CHUNK_FETCH_AHEAD_BYTES
             if replicas.objects is not None:
                 low, high = self._read_ahead.advance(ino, offset, end)
             ahead = self._absent(ino, low, min(high, file_size))
@@ -156,8 +160,9 @@ class FileContent:
         raise problem
 
     def _absent(self, ino: int, start: int, end: int) -> list[bytes]:
-        """Returns the digests of the chunks in [start, end) that this node lacks, in file order. Looks at
-        about CHUNK_FETCH_AHEAD_MAX extents at most.
+        """Returns the digests of the chunks in [start, end) that this node lacks, in file order.
+
+        It looks at about CHUNK_FETCH_AHEAD_MAX extents at most.
         """
         if start >= end:
             return []
@@ -172,26 +177,18 @@ class FileContent:
                     yield from self._absent(ino, 0, size)
 
     def overlapping(self, ino: int, start: int, end: int, limit: int = 0) -> list[Extent]:
-        """Returns the extents that overlap [start, end), in order; with a `limit`, about that many
-        at most.
-        """
+        """Returns the extents that overlap [start, end), in order; with a `limit`, at most about so many."""
         preceding = self.store.range(extent_key(ino, 0), extent_key(ino, start + 1), limit=1, reverse=True)
         extents = [unpack_extent(key, record.value) for key, record in preceding]
         if extents and extents[0].offset + extents[0].length <= start:
             extents.clear()
         if end - start > 1:
-            extents += [
-                unpack_extent(key, record.value)
-                for key, record in self.store.range(
-                    extent_key(ino, start + 1), extent_key(ino, end), limit=limit
-                )
-            ]
+            following = self.store.range(extent_key(ino, start + 1), extent_key(ino, end), limit=limit)
+            extents += [unpack_extent(key, record.value) for key, record in following]
         return extents
 
     def extents(self, ino: int, start: int, end: int) -> Iterator[Extent]:
-        """Yields the extents that overlap [start, end), reading them in pages. The file must not change
-        during the iteration.
-        """
+        """Yields the extents that overlap [start, end). The file must not change meanwhile."""
         while start < end:
             page = self.overlapping(ino, start, end, PAGE)
             yield from page
@@ -204,33 +201,33 @@ class FileContent:
     def carve(
         self, ino: int, overlaps: Sequence[Extent], start: int, end: int, references: References
     ) -> tuple[list[Operation], int]:
-        """Returns the operations that cut [start, end) out of the extents `overlaps`, and the resulting
-        change in allocated bytes (zero or negative).
+        """Returns the operations that cut [start, end) out of the extents `overlaps`.
+
+        It also returns the resulting change in allocated bytes, which is zero or negative.
         """
         operations: list[Operation] = [delete_range(extent_key(ino, start), extent_key(ino, end))]
         freed = 0
         for extent in overlaps:
             stop = extent.offset + extent.length
             freed += min(stop, end) - max(extent.offset, start)
-            pieces = 0
+            remainders = 0  # of this extent, each of which refers to its chunk
             if extent.offset < start:
-                operations.append(
-                    put(
-                        extent_key(ino, extent.offset),
-                        pack_extent(slice_extent(extent, extent.offset, start)),
-                    )
-                )
-                pieces += 1
+                head = slice_extent(extent, extent.offset, start)
+                operations.append(put(extent_key(ino, extent.offset), pack_extent(head)))
+                remainders += 1
             if stop > end:
-                operations.append(put(extent_key(ino, end), pack_extent(slice_extent(extent, end, stop))))
-                pieces += 1
+                tail = slice_extent(extent, end, stop)
+                operations.append(put(extent_key(ino, end), pack_extent(tail)))
+                remainders += 1
             if extent.data is None:
-                references.change(extent.digest, pieces - 1)
+                references.change(extent.digest, remainders - 1)
         return operations, -freed
 
     async def truncate(self, ino: int, size: int, fence: Fence = None) -> Inode:
-        """Sets a file's size and returns the updated inode. A long tail is cut from its end in several
-        transactions, each of which leaves a size between the old and the new one.
+        """Sets a file's size, and returns the updated inode.
+
+        A long tail is cut from its end in several transactions, each of which leaves a size between the old
+        and the new one.
         """
         if size > FILE_BYTES_MAX:
             raise errors.TooLarge(f"a file has at most {FILE_BYTES_MAX} bytes")
@@ -260,11 +257,10 @@ class FileContent:
         fence: Fence,
         what: str,
     ) -> tuple[Inode, FreeStep]:
-        """Commits the steps that `plan` builds until one reaches the offset `goal`. Returns the inode before
-        that last step, and the step.
+        """Commits the steps that `plan` builds, until one reaches the offset `goal`.
 
         `plan` receives the offset reached so far, and is called again if the inode changed concurrently.
-        Raises Stale if the inode is gone.
+        Returns the inode before the last step, and that step. Raises Stale if the inode is gone.
         """
         key = inode_key(ino)
         retry = Retry(f"{what} inode {ino}: changed by others all the time")
@@ -290,31 +286,33 @@ class FileContent:
     def _cut_tail(
         self, ino: int, end: int, size: int, references: References
     ) -> tuple[list[Operation], int, int]:
-        """Plans one step of shrinking a file from `end` to `size` bytes. Returns the operations, the bytes
-        freed, and the file's size after the step.
+        """Plans one step of shrinking a file from `end` to `size` bytes.
+
+        Returns the operations, the bytes freed, and the file's size after the step.
         """
         freed, reached = self._tail(ino, end, size, references)
         operations = [delete_range(extent_key(ino, reached), extent_key(ino, end))] if freed else []
-        if size and reached == size:
+        if size and reached == size:  # the last step also shortens the extent that crosses the new end
             for extent in self.overlapping(ino, size - 1, size):
                 surplus = extent.offset + extent.length - size
                 if surplus > 0:
                     freed += surplus
                     head = slice_extent(extent, extent.offset, size)
                     key = extent_key(ino, extent.offset)
-                    operations.append(
-                        merge(key, cut(1 + head.length))
-                        if head.data is not None
-                        else put(key, pack_extent(head))
-                    )
+                    if head.data is not None:
+                        operations.append(merge(key, cut(1 + head.length)))  # 1 for the type byte
+                    else:
+                        operations.append(put(key, pack_extent(head)))
         return operations, freed, reached
 
     def _tail(self, ino: int, end: int, size: int, references: References) -> tuple[int, int]:
-        """Selects, backwards from the file's `end`, as many extents starting at or after `size` as one step
-        may delete. Returns their total bytes and the offset of the first, or `size` if none remain.
+        """Selects as many extents as one step may delete, backwards from the file's `end` to `size`.
+
+        Returns their total bytes, and the offset of the first, or `size` if none remain.
         """
         # Not from beyond the end: what earlier steps have deleted there costs time until it is applied.
-        low, high = extent_key(ino, size), extent_key(ino, end)
+        low = extent_key(ino, size)
+        high = extent_key(ino, end)
         freed = 0
         while page := self.store.range(low, high, limit=PAGE, reverse=True):
             for key, record in page:
@@ -337,8 +335,9 @@ class FileContent:
         return freed, size
 
     def release_operations(self, ino: int, size: int) -> tuple[list[Operation], References] | None:
-        """Returns the operations and reference changes that delete all extents of a file of `size` bytes, or
-        None if they do not fit in one transaction.
+        """Returns the operations and reference changes that delete all extents of a file of `size` bytes.
+
+        Returns None if they do not fit into one transaction.
         """
         references = References()
         freed, reached = self._tail(ino, size, 0, references)

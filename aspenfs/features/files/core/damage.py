@@ -1,5 +1,4 @@
-"""Damaged rows of a state: describes them as paths and keys, reads the rest of the state around them, and
-builds replacement rows.
+"""Describes the damaged rows of a state, reads the rest around them, and builds rows to replace them.
 
 Detecting the damage and deciding on a repair happen elsewhere.
 """
@@ -41,12 +40,10 @@ _OF_INODES: Final = {
 
 
 class RowDescription(NamedTuple):
-    """Describes a row for a user. `where` is a path below the mountpoint, or empty; `what` names the affected
-    part of that path, or of the store.
-    """
+    """Describes a row for a user."""
 
-    where: str
-    what: str
+    where: str  # a path below the mountpoint, or empty
+    what: str  # the affected part of that path, or of the store
 
     def __str__(self) -> str:
         return f"{self.where} ({self.what})" if self.where else self.what
@@ -80,9 +77,7 @@ class UndamagedRows:
 
 
 def describe_rows(state: Scannable, damaged: Collection[bytes]) -> dict[bytes, RowDescription]:
-    """Describes each damaged key, using the readable rest of `state`. Scans all directory entries
-    of files/.
-    """
+    """Describes each damaged key by the readable rest of `state`. It scans all entries of files/."""
     rows = UndamagedRows(state)
     inodes = {_inode(key) for key in damaged if key[:3] in _OF_INODES or key[:3] == layout.DIRENT_PREFIX}
     paths = _paths(rows, inodes) if inodes else {}
@@ -93,8 +88,14 @@ def key_range(low: bytes, high: bytes | None) -> str:
     """Describes the key range [low, high) for a user. `high` is None for an unbounded range."""
     if not low and high is None:
         return f"anywhere; this concerns {', '.join(_TREES.values())}"
-    span = f"from {_bound(low) if low else 'the first row'} to {_bound(high) if high else 'the last row'}"
-    trees = [name for start, name in _TREES.items() if low < prefix_end(start) and (not high or start < high)]
+    first = _bound(low) if low else "the first row"
+    last = _bound(high) if high else "the last row"
+    span = f"from {first} to {last}"
+    trees = []
+    for prefix, name in _TREES.items():
+        overlaps = low < prefix_end(prefix) and (not high or prefix < high)
+        if overlaps:
+            trees.append(name)
     return f"{span}; this concerns {', '.join(trees)}" if trees else span
 
 
@@ -179,12 +180,34 @@ def _text(name: bytes) -> str:
 
 
 def replacement_rows(state: Scannable, lost: Collection[bytes], revision: int) -> list[tuple[bytes, Record]]:
-    """Returns rows to write in place of lost ones, so that intact data stays reachable and lost data does not
-    read as zeros.
+    """Returns rows to write in place of lost ones.
 
-    A file that lost its inode gets a new one, owned by root with mode 0600. Lost ranges become extents of a
-    chunk that does not exist, so reading them gives EIO. `FilesystemCheck` repairs the counts afterwards.
+    With them intact data stays reachable, and lost data does not read as zeros. A file that lost its inode
+    gets a new one, owned by root with mode 0600. Lost ranges become extents of a chunk that does not exist,
+    so reading them gives EIO. `FilesystemCheck` repairs the counts afterwards.
     """
+    new_rows = _replacement_inodes(state, lost)
+    lost_offsets: dict[int, list[int]] = {}  # by inode, those of the lost extents whose keys are known
+    for key in sorted(lost):
+        if key.startswith(layout.EXTENT_PREFIX) and state.get(key) is None:
+            lost_offsets.setdefault(_inode(key), []).append(int.from_bytes(key[11:19], "big"))
+    stored = state.scan(layout.INODE_PREFIX, prefix_end(layout.INODE_PREFIX))
+    stored_inodes = ((key, record.value) for key, record in stored)
+    for key, value in chain(list(new_rows.items()), stored_inodes):
+        if len(value) < layout.INODE.size:
+            continue
+        ino = _inode(key)
+        inode = layout.unpack_inode(value)
+        if stat.S_ISREG(inode.mode):
+            for start, end in _losses(state, ino, inode, lost_offsets.get(ino, ())):
+                new_rows.update(_lost_bytes(ino, start, end))
+    return [
+        (key, Record(value, revision, revision, 1, 0, 0, NO_ATTRIBUTES)) for key, value in new_rows.items()
+    ]
+
+
+def _replacement_inodes(state: Scannable, lost: Collection[bytes]) -> dict[bytes, bytes]:
+    """Returns a new row, by key, for each missing inode that still has a name, and for a missing root."""
     new_rows: dict[bytes, bytes] = {}
     has_names = False
     for key, entry in state.scan(layout.DIRENT_PREFIX, prefix_end(layout.DIRENT_PREFIX)):
@@ -195,23 +218,13 @@ def replacement_rows(state: Scannable, lost: Collection[bytes], revision: int) -
     root = layout.inode_key(layout.ROOT)
     if (has_names or root in lost) and state.get(root) is None:
         new_rows[root] = _new_inode(state, layout.ROOT, DIRECTORY, layout.ROOT)
-    starts: dict[int, list[int]] = {}  # of the lost extents whose keys are known
-    for key in sorted(lost):
-        if key.startswith(layout.EXTENT_PREFIX) and state.get(key) is None:
-            starts.setdefault(_inode(key), []).append(int.from_bytes(key[11:19], "big"))
-    stored = state.scan(layout.INODE_PREFIX, prefix_end(layout.INODE_PREFIX))
-    for key, value in chain(list(new_rows.items()), ((key, record.value) for key, record in stored)):
-        if len(value) >= layout.INODE.size and stat.S_ISREG((inode := layout.unpack_inode(value)).mode):
-            for start, end in _losses(state, _inode(key), inode, starts.get(_inode(key), ())):
-                new_rows.update(_lost_bytes(_inode(key), start, end))
-    return [
-        (key, Record(value, revision, revision, 1, 0, 0, NO_ATTRIBUTES)) for key, value in new_rows.items()
-    ]
+    return new_rows
 
 
 def _losses(state: Scannable, ino: int, inode: layout.Inode, starts: Sequence[int]) -> list[tuple[int, int]]:
-    """Returns the lost byte ranges of a file: from each offset in `starts` to the next extent. If the inode
-    counts more bytes than that explains, returns all holes, since any may be a lost extent.
+    """Returns the lost byte ranges of a file: from each offset in `starts` to the next extent.
+
+    If the inode counts more bytes than that explains, it returns all holes, since any may be a lost extent.
     """
     prefix = layout.EXTENT_PREFIX + pack_u64(ino)
     holes = []
@@ -224,12 +237,12 @@ def _losses(state: Scannable, ino: int, inode: layout.Inode, starts: Sequence[in
         end = max(end, extent.offset + extent.length)
         missing = missing - extent.length
     holes.append((end, inode.size))
-    named = [
-        (min(at for at in starts if start <= at), stop)
-        for start, stop in holes
-        if any(start <= at < stop for at in starts)
-    ]
-    return named if sum(stop - start for start, stop in named) >= missing else holes
+    known_losses = []
+    for start, stop in holes:
+        if inside := [offset for offset in starts if start <= offset < stop]:
+            known_losses.append((min(inside), stop))
+    explained = sum(stop - start for start, stop in known_losses)
+    return known_losses if explained >= missing else holes
 
 
 def _lost_bytes(ino: int, start: int, end: int) -> Iterator[tuple[bytes, bytes]]:

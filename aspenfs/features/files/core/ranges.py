@@ -1,5 +1,4 @@
-"""Operations on byte ranges of files: punching holes, finding holes, and copying without moving data
-(fallocate(2), lseek(2), copy_file_range(2)).
+"""Punches holes, finds holes, and copies without moving data: fallocate(2), lseek(2), copy_file_range(2).
 
 A hole is a range that no extent covers. A copy references the chunks of its source, so it costs one row per
 MiB; only inline bytes are really copied. Long operations run in steps, each one transaction that also updates
@@ -31,9 +30,7 @@ BLOCK_BYTES: Final = 4096
 
 
 class FileRanges:
-    """Finds holes, punches holes and copies ranges in one volume's files. Offsets and lengths are
-    in bytes.
-    """
+    """Finds holes, punches holes and copies ranges in one volume's files. All units are bytes."""
 
     def __init__(self, volume: Volume, content: FileContent, writer: FileWriter) -> None:
         self.volume = volume
@@ -44,18 +41,14 @@ class FileRanges:
     # --- finding ---
 
     def seek_data(self, ino: int, offset: int, size: int) -> int:
-        """Returns the offset of the next data at or after `offset` in a file of `size` bytes, or `size` if
-        there is none.
-        """
+        """Returns the offset of the next data from `offset` on in a file of `size` bytes, or else `size`."""
         first = next(self.content.extents(ino, _floor(offset), size), None)
         return size if first is None else max(offset, _floor(first.offset))
 
     async def seek_hole(self, ino: int, offset: int, size: int) -> int:
-        """Returns the offset of the next hole at or after `offset` in a file of `size` bytes, or `size` if
-        there is none.
-        """
+        """Returns the offset of the next hole from `offset` on in a file of `size` bytes, or else `size`."""
         if self.volume.opened(ino).allocated == size:
-            return size  # however many extents there are: whoever copies a file asks this first
+            return size  # it has no hole; cp asks this first, and need not wait for a scan of all extents
         while True:
             for count, extent in enumerate(self.content.extents(ino, _floor(offset), size), 1):
                 if _floor(extent.offset) > offset:
@@ -72,8 +65,9 @@ class FileRanges:
     async def clear(
         self, ino: int, start: int, end: int, fence: Fence = None, *, extends: bool = False
     ) -> None:
-        """Punches a hole at [start, end). With `extends`, a shorter file also grows to `end`. Raises Stale or
-        TooLarge.
+        """Punches a hole at [start, end). With `extends`, a shorter file also grows to `end`.
+
+        Raises Stale or TooLarge.
         """
         if extends and end > FILE_BYTES_MAX:
             raise errors.TooLarge(f"a file has at most {FILE_BYTES_MAX} bytes")
@@ -84,7 +78,7 @@ class FileRanges:
             edits = [patch(MTIME, TIMES2(now, now))]
             if freed:
                 edits.append(add(ALLOCATED, -freed))
-            if extends and reached == end > inode.size:
+            if extends and reached == end and end > inode.size:
                 edits.append(patch(SIZE, I64(end)))
             return FreeStep([*operations, merge(inode_key(ino), *edits)], freed, reached, now)
 
@@ -93,9 +87,7 @@ class FileRanges:
     def _cleared(
         self, ino: int, inode: Inode, start: int, end: int, references: References
     ) -> tuple[list[Operation], int, int]:
-        """Plans one step of punching a hole at [start, end). Returns the operations, the bytes freed, and the
-        offset that the step reaches.
-        """
+        """Plans one step of punching a hole. Returns the operations, the bytes freed and the end reached."""
         if start >= min(end, inode.size) or not inode.allocated:
             return [], 0, end
         overlaps: list[Extent] = []
@@ -131,9 +123,9 @@ class FileRanges:
         fence: Fence = None,
         origin: FileContent | None = None,
     ) -> int:
-        """Copies up to `length` bytes from offset `start` of `source` to offset `at` of `ino`, and returns
-        the number copied. Within one file the ranges must not overlap. `origin` has the source if that is in
-        a snapshot.
+        """Copies up to `length` bytes from `start` of `source` to `at` of `ino`, and returns their number.
+
+        Within one file the ranges must not overlap. `origin` has the source if that is in a snapshot.
 
         The copy is short at the end of the source, beyond COPY_BYTES_MAX, or if a step after the first fails.
         The first step may raise Stale, TooLarge or NoSpace.
@@ -147,9 +139,8 @@ class FileRanges:
         done = start
         while done < end:
             try:
-                done = await self._copy_some(
-                    _runs(origin, source, done, end), done, end, ino, at - start, fence
-                )
+                runs = _runs(origin, source, done, end)
+                done = await self._copy_some(runs, done, end, ino, at - start, fence)
             except errors.AspenError:
                 if done == start:
                     raise
@@ -160,17 +151,19 @@ class FileRanges:
     async def _copy_some(
         self, runs: Iterator[Extent], start: int, end: int, ino: int, shift: int, fence: Fence
     ) -> int:
-        """Copies the first part of [start, end), whose extents are `runs`, to the offsets `shift` bytes
-        further on in `ino`. Returns the source offset reached.
+        """Copies the first part of [start, end), and returns the source offset reached.
+
+        `runs` are the extents of that range, and `shift` is the target's offset minus the source's.
         """
         pieces: list[WritePiece] = []
+        # The pieces end at `reached`. From there to `stop` the source has a hole, which is punched last.
         reached = stop = start
         inline_bytes = 0
         try:
             for extent in runs:
                 stop = extent.offset
                 if reached < stop and self._has_data(ino, reached + shift, stop + shift):
-                    break
+                    break  # the target has data where the source has a hole
                 pieces.append(self._piece(extent, stop + shift))
                 reached = stop = extent.offset + extent.length
                 inline_bytes += len(extent.data or b"")
@@ -199,18 +192,14 @@ class FileRanges:
 
 
 def _runs(content: FileContent, ino: int, start: int, end: int) -> Iterator[Extent]:
-    """Yields the extents in [start, end), clipped to that range. Adjacent inline extents are merged, up
-    to CHUNK_BYTES_MAX.
-    """
+    """Yields the extents in [start, end), clipped to it. Adjacent inline ones are merged up to a chunk."""
     pieces: list[bytes] = []
     begin = reached = start
     for extent in content.extents(ino, start, end):
         clipped = slice_extent(extent, max(start, extent.offset), min(end, extent.offset + extent.length))
-        if pieces and (
-            clipped.data is None
-            or clipped.offset != reached
-            or clipped.offset + clipped.length - begin > CHUNK_BYTES_MAX
-        ):
+        is_adjacent_inline = clipped.data is not None and clipped.offset == reached
+        fits = clipped.offset + clipped.length - begin <= CHUNK_BYTES_MAX
+        if pieces and not (is_adjacent_inline and fits):
             yield Extent(begin, reached - begin, b"".join(pieces), 0, b"")
             pieces = []
         if clipped.data is None:

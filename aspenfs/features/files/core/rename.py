@@ -45,6 +45,8 @@ from aspenfs.state_machine.types import (
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT
 
 RENAME_LOCK: Final = b"f/r"  # changed by every move of a directory to another parent
+# One side of a rename: a directory, a name in it, and the inode and kind that the name has, or 0 and 0.
+_Side = tuple[int, bytes, int, int]
 _RENAME_FLAGS: Final = (
     0,
     RENAME_NOREPLACE,
@@ -63,9 +65,7 @@ async def rename(
     flags: int,
     owner: tuple[int, int] = (0, 0),
 ) -> UnlinkedInode | None:
-    """Performs renameat2(2) and returns the replaced inode, if any. `owner` is the user and group of a
-    whiteout.
-    """
+    """Performs renameat2(2), and returns the replaced inode, if any. `owner` is that of a whiteout."""
     check_name_length(new_name)
     if flags not in _RENAME_FLAGS:
         raise errors.InvalidArgument(f"rename flags {flags:#x} are not supported")
@@ -76,7 +76,7 @@ async def rename(
     retry = Retry()
     while retry.attempt():
         ino, kind = names.find(parent, name)
-        names.volume.directory(new_parent)
+        names.volume.directory(new_parent)  # raises unless it is one
         try:
             victim, victim_kind = names.find(new_parent, new_name)
         except errors.NotFound:
@@ -88,17 +88,15 @@ async def rename(
             raise errors.AlreadyExists(new_name)
         now = names.volume.now()
         change = Transaction()
+        source = parent, name, ino, kind
+        target = new_parent, new_name, victim, victim_kind
         if flags & RENAME_EXCHANGE:
             if not victim:
                 raise errors.NotFound(new_name)
-            _exchange(
-                names, change, (parent, name, ino, kind), (new_parent, new_name, victim, victim_kind), now
-            )
+            _exchange(names, change, source, target, now)
             removed = None
         else:
-            removed = add_move(
-                names, change, (parent, name, ino, kind), (new_parent, new_name, victim, victim_kind), now
-            )
+            removed = add_move(names, change, source, target, now)
             if whiteout:
                 _leave_whiteout(names, change, parent, name, whiteout, owner, now)
         if await names.apply(change):
@@ -126,9 +124,8 @@ async def replace_together(
             if name not in victims and names.store.get(dirent_key(new_parent, name)):
                 raise errors.AlreadyExists(name)
             target = new_parent, name, *victims.pop(name, (0, 0))
-            removed.append(
-                add_move(names, change, (parent, name, *names.find(parent, name)), target, now, keep=True)
-            )
+            source = parent, name, *names.find(parent, name)
+            removed.append(add_move(names, change, source, target, now, keep=True))
         for name, (ino, kind) in victims.items():
             if kind == DIRECTORY:
                 raise errors.IsADirectory(name)
@@ -147,12 +144,14 @@ def _leave_whiteout(
     owner: tuple[int, int],
     now: int,
 ) -> None:
-    """Adds a whiteout, a character device 0/0, at the old name of a rename. In an upper layer of overlayfs it
-    hides that name in all lower layers.
+    """Adds a whiteout, a character device 0/0, at the old name of a rename.
+
+    In an upper layer of overlayfs it hides that name in all lower layers.
     """
-    compares, mode, gid, quota, inherited = names.inheritance(parent, ino, stat.S_IFCHR, owner[1])
+    uid, gid = owner
+    compares, mode, gid, quota, inherited = names.inheritance(parent, ino, stat.S_IFCHR, gid)
     flags = HAS_XATTRS if inherited else 0
-    inode = Inode(1, 0, 0, now, now, now, now, mode, owner[0], gid, 0, quota, FORMAT, flags)
+    inode = Inode(1, 0, 0, now, now, now, now, mode, uid, gid, 0, quota, FORMAT, flags)
     change.compares += compares
     change.then += (
         put(dirent_key(parent, name), DIRENT.pack(ino, stat.S_IFCHR >> 12)),
@@ -167,8 +166,8 @@ def _leave_whiteout(
 def add_move(
     names: Namespace,
     change: Transaction,
-    source: tuple[int, bytes, int, int],
-    target: tuple[int, bytes, int, int],
+    source: _Side,
+    target: _Side,
     now: int,
     *,
     keep: bool = False,
@@ -186,27 +185,29 @@ def add_move(
             raise errors.NotADirectory(new_name)
         if not directory and victim_kind == DIRECTORY:
             raise errors.IsADirectory(new_name)
-        # An open by the old name may be under way with an inode that the kernel has looked up: rename
-        # must look atomic to it, so it finds the old file, not none.
+        # An open(2) of the target may be under way, with the inode that the kernel has looked up. The rename
+        # must look atomic to it, so it must still find the replaced file.
         keep = keep or names.is_known(victim)
         removed = names.drop_name(
             change, new_parent, new_name, victim, victim_kind, now, keep, is_replaced=True
         )
-        if not (removed.gone or removed.inode.nlink):
+        if not (removed.gone or removed.inode.nlink):  # an orphan, whose share of the quota will be freed
             change.allowance[removed.inode.quota] = quota_rows.weight(removed.inode)
     else:
         change.compares.append(absent(new_key))
     change.compares.append(compare_value(name_key, EQUAL, entry))
     change.then += (delete(name_key), put(new_key, entry))
     _moved(names, change, ino, kind, parent, new_parent, now)
+    # The new parent gains an entry, and perhaps a subdirectory, unless the entry replaces one of its kind.
+    gained_entries = 0 if victim else 1
+    gained_directories = 0 if victim else directory
     if parent == new_parent:
-        change.then.append(
-            merge(inode_key(parent), *parent_edits(-1 if victim else 0, -directory if victim else 0, now))
-        )
+        edits = parent_edits(gained_entries - 1, gained_directories - directory, now)
+        change.then.append(merge(inode_key(parent), *edits))
     else:
         change.then += (
             merge(inode_key(parent), *parent_edits(-1, -directory, now)),
-            merge(inode_key(new_parent), *parent_edits(0 if victim else 1, 0 if victim else directory, now)),
+            merge(inode_key(new_parent), *parent_edits(gained_entries, gained_directories, now)),
         )
     return removed
 
@@ -214,11 +215,13 @@ def add_move(
 def _exchange(
     names: Namespace,
     change: Transaction,
-    one: tuple[int, bytes, int, int],
-    other: tuple[int, bytes, int, int],
+    first: _Side,
+    second: _Side,
     now: int,
 ) -> None:
-    for (parent, name, ino, kind), (new_parent, new_name, _, new_kind) in ((one, other), (other, one)):
+    for source, target in ((first, second), (second, first)):
+        parent, name, ino, kind = source
+        new_parent, new_name, _, new_kind = target
         entry = DIRENT.pack(ino, kind)
         change.compares.append(compare_value(dirent_key(parent, name), EQUAL, entry))
         change.then.append(put(dirent_key(new_parent, new_name), entry))
@@ -226,10 +229,12 @@ def _exchange(
         if parent != new_parent:
             gained = (new_kind == DIRECTORY) - (kind == DIRECTORY)
             change.then.append(merge(inode_key(parent), *parent_edits(0, gained, now)))
-    # No entry has an empty name. A full disk admits only transactions that delete, as other renames do.
-    change.then.append(delete(dirent_key(one[0], b"")))
-    if one[0] == other[0]:
-        change.then.append(merge(inode_key(one[0]), *parent_edits(0, 0, now)))
+    # A full disk admits only transactions that delete, as other renames do. So this one deletes the empty
+    # name, which no entry has.
+    first_parent = first[0]
+    change.then.append(delete(dirent_key(first_parent, b"")))
+    if first_parent == second[0]:
+        change.then.append(merge(inode_key(first_parent), *parent_edits(0, 0, now)))
 
 
 def _moved(
@@ -239,6 +244,7 @@ def _moved(
     edits: list[Edit] = [patch(CTIME, I64(now))]
     if kind == DIRECTORY and parent != new_parent:
         _refuse_loop(names, ino, new_parent)
+        # Two moves that are each harmless could make a loop together, so each compares and changes one row.
         lock = names.store.get(RENAME_LOCK)
         revision = 0 if lock is None else lock.mod_revision
         if not change.locked:

@@ -43,13 +43,11 @@ _NS_PER_MS: Final = 1_000_000
 
 
 class PeerSession(NamedTuple):
-    """Another node's session: the revision that created it, and the revision up to which it has acknowledged
-    orphans.
-    """
+    """Another node's session."""
 
     key: bytes
-    created: int
-    acknowledged: int
+    created: int  # the revision that created it
+    acknowledged: int  # the revision up to which it has acknowledged orphans
 
 
 class MountSession:
@@ -82,7 +80,8 @@ class MountSession:
         created, self.lease, self._ttl_ms = self._record.get("session", (0, 0, 0))
         row = self.store.get(self.key)
         if row is not None and row.create_revision == created:
-            self.created, self._must_move = created, row.lease != self.lease or not self.store.alone
+            self.created = created
+            self._must_move = row.lease != self.lease or not self.store.alone
 
     async def hand_over(self) -> None:
         """Moves the session to a lease that outlasts the pause."""
@@ -96,7 +95,10 @@ class MountSession:
         return [ino for key, ino in inos if key == hold_key(ino, holder or self.store.node_id)]
 
     def _began(self, created: int, lease: int, ttl_ms: int, now_ns: int) -> None:
-        self.created, self.lease, self._ttl_ms = self._record["session"] = created, lease, ttl_ms
+        self._record["session"] = created, lease, ttl_ms
+        self.created = created
+        self.lease = lease
+        self._ttl_ms = ttl_ms
         self._kept_alive_ns = now_ns
         self._must_move = False
         self.volume.quorum.confirm()
@@ -134,9 +136,7 @@ class MountSession:
         return []
 
     async def _open(self, in_use: Sequence[int]) -> list[int]:
-        """Creates the session's row, with hold rows for the orphans in `in_use` that still exist. Returns the
-        orphans held.
-        """
+        """Creates the session's row, with hold rows for the live orphans in `in_use`, and returns those."""
         now = self.volume.monotonic_ns()
         ttl_ms = LEASE_TTL_MS_MAX if self.store.alone else self._timeout_ms
         lease = await self.store.lease_grant(ttl_ms)
@@ -167,8 +167,10 @@ class MountSession:
         return [put(hold_key(ino, self.store.node_id), b"", lease) for ino in inos]
 
     async def _move(self, ttl_ms: int) -> None:
-        """Moves the session's row and its hold rows to a new lease: after other nodes have joined or the lock
-        timeout has changed, and before and after a takeover.
+        """Moves the session's row and its hold rows to a new lease.
+
+        That is needed after other nodes have joined or the lock timeout has changed, and before and after a
+        takeover.
         """
         row = self.store.get(self.key)
         created = self.created

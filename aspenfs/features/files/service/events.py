@@ -35,8 +35,9 @@ def decoder(store: Store, directory: Path) -> EventDecoder:
 
 
 class _Revision:
-    """Derives the file events of one revision. In this class a *name* is the parent's inode number (8 bytes)
-    followed by the entry's name.
+    """Derives the file events of one revision.
+
+    In this class a *name* is the parent's inode number (8 bytes) followed by the entry's name.
     """
 
     def __init__(self, names: NameIndex, entry: JournalEntry) -> None:
@@ -47,6 +48,8 @@ class _Revision:
         self._dirents = [change for change in entry.changes if change.key.startswith(DIRENT_PREFIX)]
 
     def of_names(self) -> Iterator[StreamEvent]:
+        # A `dirent` is an entry's value, which has the inode. One that loses a name and gains one was
+        # renamed.
         lost = [(change.old, change.key[3:]) for change in self._dirents if change.old]
         added = [(change.new, change.key[3:]) for change in self._dirents if change.new]
         sources = dict(lost)
@@ -72,34 +75,38 @@ class _Revision:
         parents = {change.key[3:11] for change in self._dirents}  # their times change with their entries
         for change in self._changes:
             number = change.key[3:]
-            if not change.key.startswith(INODE_PREFIX) or change.new is None or number in parents:
-                continue
-            new = _inode(change.new)
-            old = _inode(change.old or change.new)
-            is_written = EXTENT_PREFIX + number in self._keys or new.size != old.size
-            changed = [name for name in ("mode", "uid", "gid") if getattr(new, name) != getattr(old, name)]
-            if new.mtime != old.mtime and not is_written:
-                changed.append("mtime")
-            if change.old and XATTR_PREFIX + number in self._keys:
-                changed.append("xattrs")
-            paths = self._paths(number) if is_written or changed else []
-            if paths and is_written:
-                yield _event("write", paths, new.mode, size=new.size)
-            if paths and changed:
-                mode = f"{stat.S_IMODE(new.mode):04o}"
-                yield _event(
-                    "attributes", paths, new.mode, changed=changed, mode=mode, uid=new.uid, gid=new.gid
-                )
+            if change.key.startswith(INODE_PREFIX) and change.new is not None and number not in parents:
+                yield from self._of_inode(number, change.old, change.new)
+
+    def _of_inode(self, number: bytes, old_row: bytes | None, new_row: bytes) -> Iterator[StreamEvent]:
+        new = _inode(new_row)
+        old = _inode(old_row or new_row)
+        is_written = EXTENT_PREFIX + number in self._keys or new.size != old.size
+        changed = [name for name in ("mode", "uid", "gid") if getattr(new, name) != getattr(old, name)]
+        if new.mtime != old.mtime and not is_written:
+            changed.append("mtime")
+        if old_row and XATTR_PREFIX + number in self._keys:
+            changed.append("xattrs")
+        if not is_written and not changed:
+            return
+        paths = self._paths(number)
+        if paths and is_written:
+            yield _event("write", paths, new.mode, size=new.size)
+        if paths and changed:
+            mode = f"{stat.S_IMODE(new.mode):04o}"
+            yield _event("attributes", paths, new.mode, changed=changed, mode=mode, uid=new.uid, gid=new.gid)
 
     def _paths(self, number: bytes) -> list[bytes]:
         """Returns the paths of an inode at this revision; none for a file without a name."""
         if number == pack_u64(layout.ROOT):
             return [b""]
-        return [self._path(name, self._revision) for name in self._of(number, self._revision)[:_LINKS_MAX]]
+        return [
+            self._path(name, self._revision) for name in self._names_of(number, self._revision)[:_LINKS_MAX]
+        ]
 
     def _path(self, name: bytes, revision: int) -> bytes:
         parts = [name[8:]]
-        while above := self._of(name[:8], revision):
+        while above := self._names_of(name[:8], revision):
             if len(parts) == _DEPTH_MAX:
                 parts.append(b"")  # no name is empty, so the rest cannot pass for another file's path
                 break
@@ -107,7 +114,7 @@ class _Revision:
             parts.append(name[8:])
         return b"/".join(reversed(parts))
 
-    def _of(self, number: bytes, revision: int) -> list[bytes]:
+    def _names_of(self, number: bytes, revision: int) -> list[bytes]:
         return self._names.at(number[::-1], revision)  # big-endian in keys, little-endian in values
 
 
@@ -120,9 +127,7 @@ def _mode(dirent: bytes) -> int:
 
 
 def _event(action: str, paths: list[bytes], file_mode: int, **more: Any) -> StreamEvent:
-    """Builds a `files.*` event. `paths` has the subject first, then the old path of a rename or the file's
-    other names.
-    """
+    """Builds a `files.*` event. After the subject, `paths` has a rename's old path, or other hard links."""
     if any(len(path) > _PATH_BYTES_MAX or path.startswith(b"/") for path in paths):
         paths = [path[:_PATH_BYTES_MAX] for path in paths]
         more["truncated"] = True

@@ -79,8 +79,9 @@ class FileChanges:
         return True
 
     async def make(self, parent: int, name: bytes, source: Entry, target: Entry, linked: int = 0) -> int:
-        """Gives the name to a copy of `source`, or to the inode `linked`, in place of `target` if that
-        exists. Returns its inode.
+        """Gives the name to a copy of `source`, or to the inode `linked`, and returns that inode.
+
+        It replaces `target` if that exists.
         """
         if self._is_dry_run:
             return 0
@@ -93,10 +94,9 @@ class FileChanges:
             else:
                 await self._copy(parent, temporary, source.ino, ino)
             self._check_losses()
+            move: Callable[[], Awaitable[object]]
             if target.ino:
-                move: Callable[[], Awaitable[object]] = partial(
-                    tree.rename, parent, temporary, parent, name, 0
-                )
+                move = partial(tree.rename, parent, temporary, parent, name, 0)
             else:
                 move = partial(rename, tree.names, parent, temporary, parent, name, RENAME_NOREPLACE)
             await self._filesystem.change_names(
@@ -106,14 +106,14 @@ class FileChanges:
 
     @asynccontextmanager
     async def _temporary(self, parent: int, ino: int, target: Entry) -> AsyncIterator[bytes]:
-        """Yields the temporary name of an inode. After an error it removes that, and names `target`."""
+        """Yields an inode's temporary name. After an error it removes that, and puts `target` in the text."""
         try:
             yield TEMPORARY + b"%d" % ino
         except BaseException as error:
             await self._abandon(parent, ino)
             path = path_text(target.path)
             cause = error
-            if isinstance(error.__cause__, type(error)):  # it has named a file in this stage
+            if isinstance(error.__cause__, type(error)):  # an inner `_temporary` has reworded it already
                 cause = error.__cause__
             if isinstance(error, errors.QuotaExceeded):
                 both = ", and for the present one until it is replaced" if target.ino else ""
@@ -138,6 +138,7 @@ class FileChanges:
         offset = 0
         while offset < size:
             hole = old.ranges.seek_data(source, offset, size) - offset
+            # A hole costs nothing, so it does not count towards the step.
             copied = await ranges.copy(source, offset, ino, offset, hole + _COPY_BYTES, origin=old.content)
             offset += copied
             self._report.bytes += copied
@@ -166,7 +167,8 @@ class FileChanges:
     async def set_times(self, source: int, directory: int) -> None:
         """Gives a directory its former times, if it has as many entries as it had."""
         if not self._is_dry_run:
-            old, new = self._old.inode(source), self._live.inode(directory)
+            old = self._old.inode(source)
+            new = self._live.inode(directory)
             if old.entries == new.entries and old.mtime != new.mtime:
                 await self._tree.attributes.change(directory, {"atime": old.atime, "mtime": old.mtime})
                 self._filesystem.announce(self._tree, Invalidation(directory), self._front)
@@ -197,18 +199,24 @@ class FileChanges:
 
     async def publish_directory(self, stage: int, parent: int, name: bytes, target: Entry) -> None:
         """Exchanges the directory in a stage with `target`, whose quotas it takes over."""
+        if target.is_directory:
+            await self._copy_quotas(stage, target)
+        await self.sync()
+        await self._rename(stage, STAGED, parent, name, RENAME_EXCHANGE if target.ino else RENAME_NOREPLACE)
+
+    async def _copy_quotas(self, stage: int, target: Entry) -> None:
+        """Gives each quota at or below `target` to the directory that has the same path in the stage."""
         quotas = self._tree.quotas
         paths = DirectoryPaths(self._tree.names)
-        for quota in quotas.directories() if target.is_directory else ():
+        for quota in quotas.directories():
             path = await paths.path(quota)
             top = await paths.path(target.ino)
             if is_within(path, top) and (limits := limits_of(self._tree.store, quota)):
-                copy = reduce(self._live.child, (STAGED + path.removeprefix(top)).split(b"/"), stage)
+                staged_path = STAGED + path.removeprefix(top)
+                copy = reduce(self._live.child, staged_path.split(b"/"), stage)
                 if entry_at(self._live, copy, path).is_directory:
                     await quotas.set(copy, *limits)
                     await quotas.walk(lambda _: self._report.pause())
-        await self.sync()
-        await self._rename(stage, STAGED, parent, name, RENAME_EXCHANGE if target.ino else RENAME_NOREPLACE)
 
     async def _rename(self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int) -> None:
         move = partial(self._tree.rename, parent, name, new_parent, new_name, flags)
@@ -236,8 +244,10 @@ class FileChanges:
             return
         inode = self._live.inode(ino)
         entry = entry_at(self._live, ino, b"")
-        # By the name alone, a user could have another's tree removed.
-        if (inode.mode & ~stat.S_ISGID, inode.uid) == (stat.S_IFDIR, 0):
+        # A user could give another's tree such a name. Only a stage, which is root's and has no permission
+        # bits, is removed with its contents.
+        is_stage = (inode.mode & ~stat.S_ISGID, inode.uid) == (stat.S_IFDIR, 0)
+        if is_stage:
             with suppress(errors.NotFound):  # so that a restore on another node cannot publish half of it
                 await self._rename(ino, STAGED, ino, _DISCARDED, 0)
             await self.delete(parent, name, entry, HeldReport(pause))

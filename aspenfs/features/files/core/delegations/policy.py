@@ -42,12 +42,16 @@ class DelegationPolicy:
         self._store = store
         self._now = monotonic_ns
         self._locked = locked
-        self._yields: dict[int, int] = {}  # recalled inode -> until when no run of changes takes it back
-        self._contended: dict[int, int] = {}  # inode -> when it is quiet again
-        self._runs: dict[int, int] = {}  # of contended inodes: own changes since the last foreign one
-        self._conflicts: dict[int, int] = {}  # of contended inodes
-        self._backoff_ns = 0
-        self._paused_until_ns = self._backoff_until_ns = self._series_until_ns = self._series = 0
+        # All four are by inode, and `forget_quiet` drops the entries that are over.
+        self._contended: dict[int, int] = {}  # when it will count as quiet again
+        self._yields: dict[int, int] = {}  # after a recall: until when own changes do not win it back
+        self._runs: dict[int, int] = {}  # while contended: own changes since the last one of another node
+        self._conflicts: dict[int, int] = {}  # while contended: own changes that have failed in a row
+        self._paused_until_ns = 0
+        self._backoff_ns = 0  # the length of the last back-off
+        self._backoff_until_ns = 0
+        self._series = 0  # the number of files in the current series
+        self._series_until_ns = 0
 
     def note_contended(self, inodes: Iterable[int]) -> None:
         """Records that another node has changed these inodes, so that they are not acquired for a while."""
@@ -70,9 +74,7 @@ class DelegationPolicy:
         return self._conflicts.get(ino, 0) >= _CONFLICTS_MAX
 
     def note_result(self, ino: int, succeeded: bool) -> bool:
-        """Records the outcome of a proposed change of one inode. Returns True if it has failed so often that
-        the inode should be acquired now.
-        """
+        """Records the outcome of a proposed change. True means that its inode should be acquired now."""
         conflicts = self._conflicts.pop(ino, 0) + 1
         if succeeded or ino not in self._contended:
             return False
@@ -80,9 +82,7 @@ class DelegationPolicy:
         return self.is_losing(ino) and self._now() >= self._paused_until_ns
 
     def _count_change(self, ino: int) -> None:
-        """Counts a local change of a contended inode. After enough in a row it no longer counts as
-        contended.
-        """
+        """Counts a local change of a contended inode, which after enough in a row is no longer contended."""
         row = self._store.get(inode_key(ino))
         if row is not None and (ino in self._locked or self._yields.get(ino, 0) <= self._now()):
             self._runs[ino] = run = self._runs.get(ino, 0) + 1
@@ -101,8 +101,9 @@ class DelegationPolicy:
         self._paused_until_ns = max(self._paused_until_ns, self._now() + duration_ms * NS_PER_MS)
 
     def back_off(self) -> None:
-        """Acquires only directories and frequently changed files for a while; the time doubles if this
-        recurs. For when other nodes recall file after file, as the consumers of a spool directory do.
+        """Acquires only directories and frequently changed files for a while, which doubles if this recurs.
+
+        Call it when other nodes recall file after file, as the consumers of a spool directory do.
         """
         now = self._now()
         first_ns = TAKE_BACKOFF_MS * NS_PER_MS
@@ -117,15 +118,13 @@ class DelegationPolicy:
         return self._now() >= max(self._paused_until_ns, self._backoff_until_ns)
 
     def choose(self, footprint: Footprint, then: Sequence[Operation]) -> list[int]:
-        """Returns the existing inodes to acquire with this transaction: those that it touches, then
-        neighbours.
-        """
+        """Returns the existing inodes to acquire with this transaction: its own, and then neighbours."""
         now = self._now()
         if now < self._paused_until_ns:
             return []
         backs_off = now < self._backoff_until_ns
         chosen = list[int]()
-        file = 0
+        file = 0  # the last chosen inode that is no directory
         for ino in footprint.existing:
             if ino in self._contended:
                 self._count_change(ino)
@@ -169,8 +168,9 @@ class DelegationPolicy:
 
     @staticmethod
     def _created_with(ino: int) -> range:
-        """Returns the inode numbers near `ino`, which one node created in a row, mostly in one tree. The
-        windows are aligned, so that a walk in any order acquires each of them once.
+        """Returns the inode numbers near `ino`, which one node created in a row, mostly in one tree.
+
+        The windows are aligned, so that a walk in any order acquires each of them once.
         """
         first = ino - ino % NEIGHBOURS_MAX
         return range(first, first + NEIGHBOURS_MAX)

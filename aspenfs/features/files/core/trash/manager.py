@@ -51,8 +51,8 @@ class Trash:
         self.orphans = orphans
         self._volume = names.volume
         self._store = names.store
-        self._due_ns = 0  # of the next search for expired items
-        self._retention_ns = 0  # at the last search
+        self._due_ns = 0  # the time of the next search for expired items
+        self._retention_ns = 0  # the retention at the last search
 
     async def keep(self, retention_ns: int) -> None:
         """Sets the retention of names that are removed from now on; 0 turns the trash off."""
@@ -104,13 +104,14 @@ class Trash:
     async def empty(
         self, top: bytes, before_ns: int | None, progress: Callable[[int], Awaitable[None]]
     ) -> None:
-        """Deletes the items at and below `top` that were removed before `before_ns` (None: all). `progress`
-        receives each batch's count.
+        """Deletes the items at and below `top` that were removed before `before_ns`, or all for None.
+
+        `progress` receives each batch's count.
         """
         directories: list[TrashItem] = []  # they go last, because the paths of other items depend on them
 
-        async def visit(found: TrashListing) -> None:
-            items = [item for _, item in found if before_ns is None or item.removed_ns < before_ns]
+        async def visit(listing: TrashListing) -> None:
+            items = [item for _, item in listing if before_ns is None or item.removed_ns < before_ns]
             directories.extend(item for item in items if item.directory_row)
             await progress(await self.delete_items([item for item in items if not item.directory_row]))
 
@@ -120,9 +121,7 @@ class Trash:
             await self._volume.yield_to_loop()
 
     async def expire(self) -> None:
-        """Deletes the expired items. It is cheap to call often, because it scans only when an item is
-        overdue.
-        """
+        """Deletes the expired items. It scans only when an item is overdue, so it is cheap to call often."""
         if self._store.get(layout.PRUNING_PAUSED_KEY):
             return
         now = self._volume.now()
@@ -156,26 +155,29 @@ class Trash:
         while retry.attempt():
             items = [trash_rows.unpack(item.key, row) for item in items if (row := self._store.get(item.key))]
             count = sum(trash_rows.inode_of(self._store, item) is not None for item in items)
-            change = Transaction()
-            for item in items:
-                change.require_unchanged(self._volume, item.key)
-                change.then.append(delete(item.key))
-                if _has_attribute_rows(item):
-                    change.then.append(delete_range(xattr_key(item.ino, b""), xattr_key(item.ino + 1, b"")))
-            if next_version is not None and self._store.get(next_version.key):
-                # In the same transaction, since a full disk takes only those that delete.
-                change.require_unchanged(self._volume, next_version.key)
-                change.then.append(next_version._replace(older_expired=True).written())
-            files = Counter(item.ino for item in items if not item.directory_row)
-            orphaned = [ino for ino, ended in files.items() if self._release(change, ino, ended)]
+            change = self._deleting(items, next_version)
+            items_by_file = Counter(item.ino for item in items if not item.directory_row)
+            orphaned = [ino for ino, ended in items_by_file.items() if self._release(change, ino, ended)]
             if not items or await change.apply(self._volume, is_maintenance=True):
                 self.orphans.to_delete.update(dict.fromkeys(orphaned))
                 return count
 
+    def _deleting(self, items: Sequence[TrashItem], next_version: TrashItem | None) -> Transaction:
+        """Returns a transaction that deletes the rows of these items."""
+        change = Transaction()
+        for item in items:
+            change.require_unchanged(self._volume, item.key)
+            change.then.append(delete(item.key))
+            if _has_attribute_rows(item):
+                change.then.append(delete_range(xattr_key(item.ino, b""), xattr_key(item.ino + 1, b"")))
+        if next_version is not None and self._store.get(next_version.key):
+            # In the same transaction, since a full disk takes only those that delete.
+            change.require_unchanged(self._volume, next_version.key)
+            change.then.append(next_version._replace(older_expired=True).written())
+        return change
+
     def _release(self, change: Transaction, ino: int, ended: int) -> bool:
-        """Adds to `change` the effect on a file of deleting `ended` of its items. Returns True if the file
-        becomes an orphan.
-        """
+        """Adds to `change` what deleting `ended` of a file's items does to it. True means an orphan."""
         row = self._store.get(inode_key(ino))
         flags = 0 if row is None else layout.unpack_inode(row.value).flags
         if not flags & IN_TRASH:
@@ -196,7 +198,5 @@ def _has_attribute_rows(item: TrashItem) -> bool:
 
 
 def _overdue_ns(item: TrashItem) -> int:
-    """Returns the time at which an expired item triggers a scan. It lies after the expiry, so that one scan
-    of all items deletes several.
-    """
+    """Returns when an item triggers a scan. That is after its expiry, so that one scan deletes several."""
     return item.expires_ns + (item.expires_ns - item.removed_ns) // TRASH_LATE_SHARE
