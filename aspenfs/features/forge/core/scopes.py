@@ -18,11 +18,11 @@ def capabilities(reads: Sequence[str], writes: Sequence[str], checks: Sequence[s
     grants = [(f"{PATH}/{_pattern(text)}", "read") for text in (*reads, *writes, *checks)]
     grants += [(f"{PATH}/{_pattern(text)}", "update") for text in writes]
     grants += [(f"{CHECKS_PATH}/{_pattern(text)}", "update") for text in checks]
-    # Only the narrowest rule counts, so it repeats what the wider ones allow.
-    return {
-        path: sorted({word for wide, word in grants if fnmatchcase(path, wide)})
-        for path in sorted({path for path, _ in grants})
-    }
+    by_path = {}
+    for path in sorted({path for path, _ in grants}):
+        # Only the narrowest rule counts, so it repeats what the wider ones allow.
+        by_path[path] = sorted({capability for pattern, capability in grants if fnmatchcase(path, pattern)})
+    return by_path
 
 
 def _pattern(given: str) -> str:

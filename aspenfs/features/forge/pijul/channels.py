@@ -49,7 +49,7 @@ class PijulRepository:
         return None if record is None else records.read_channel(record.value)
 
     def channel(self, name: str) -> Channel:
-        """Raises NotFound."""
+        """Returns the channel of this name. Raises NotFound."""
         if (channel := self.find_channel(name)) is None:
             advice = f"`aspen forge channel create {self.repository.settings.name} NAME` makes one"
             raise errors.NotFound(f"there is no channel {name[:100]!r}: {advice}")
@@ -63,7 +63,7 @@ class PijulRepository:
         return None if record is None else records.read_change(record.value)
 
     def change(self, name: bytes) -> Change:
-        """Raises NotFound."""
+        """Returns the stored change of this name. Raises NotFound."""
         if (change := self.find_change(name)) is None:
             raise errors.NotFound(f"there is no change {spell(name)}")
         return change
@@ -139,10 +139,11 @@ class PijulRepository:
         size = 0
         moved = RefChange(title.encode(), None, spell(name).encode())
         with recorded_push(self.repository.settings.name, who, [moved], act="pijul.push"):
-            self._conditions(who, title)
+            self._conditions(who, title)  # refuses before anything is received
             try:
                 while piece := await receive(CHUNK_BYTES_MAX):
-                    change_file.check_size(size := size + len(piece))
+                    size += len(piece)
+                    change_file.check_size(size)
                     digests.append(self._chunks.put(piece))
                 change = await self._verify(name, digests, size)
                 change = change._replace(pusher=who.name, pushed_ns=now_ns, digests=tuple(digests))
@@ -155,19 +156,18 @@ class PijulRepository:
             await self._store.committed(self._store.revision)
 
     async def _add(self, title: str, name: bytes, change: Change, who: Principal) -> bool:
+        """Makes one attempt to add a change to a channel. Returns False if a compare has failed."""
         txn = TxnBuilder(self._conditions(who, title))
         channel = self.channel(title)
         if name in channel.log or name in channel.replaced:
             return True
         leaving = channel.log.keys() & change.replaces
-        if missing := [
-            needed for needed in change.dependencies if needed not in channel.log or needed in leaving
-        ]:
-            raise errors.Conflict(f"{spell(name)} depends on {spell(missing[0])}, which {title} lacks")
-        if others := [
-            other for other in await self._with_dependents(channel, leaving) if other not in leaving
-        ]:
-            raise errors.Conflict(f"{spell(others[0])} on {title} depends on what {spell(name)} replaces")
+        for needed in change.dependencies:
+            if needed not in channel.log or needed in leaving:
+                raise errors.Conflict(f"{spell(name)} depends on {spell(needed)}, which {title} lacks")
+        for other in await self._with_dependents(channel, leaving):
+            if other not in leaving:
+                raise errors.Conflict(f"{spell(other)} on {title} depends on what {spell(name)} replaces")
         key = self._channel_key(title)
         replaced = channel.replaced.union(change.replaces)
         if len(channel.log) - len(leaving) + len(replaced) >= CHANGES_MAX:
@@ -185,19 +185,20 @@ class PijulRepository:
         """Runs a transaction that also stores a change.
 
         Files of one name can differ where no hash covers them. The stored one stays while a channel has it.
-        Then a push replaces it, so that a file which breaks clones does not spoil its name.
+        Otherwise a push replaces it, so that a file which breaks clones does not spoil its name.
         """
         key = self._changes + name
         former = self.find_change(name)
-        named = Counter[bytes]()
+        refcounts = Counter[bytes]()
         same = unchanged(self._store, key)
         if former is None or (former.digests != change.digests and not await self._is_on_a_channel(name)):
-            named.update(change.digests)
-            named.subtract(former.digests if former else ())
-            growth = add(0, int(former is None)), add(8, change.size - (former.size if former else 0))
+            refcounts.update(change.digests)
+            refcounts.subtract(former.digests if former else ())
+            added_bytes = change.size - (former.size if former else 0)
+            growth = add(0, int(former is None)), add(8, added_bytes)  # the totals of changes and of bytes
             txn.compares.append(same)
             txn.operations += [put(key, change.pack()), merge(rows.CHANGES + self.repository.id, *growth)]
-        return (await self._chunks.txn(txn.compares, txn.operations, named)).succeeded
+        return (await self._chunks.txn(txn.compares, txn.operations, refcounts)).succeeded
 
     async def _is_on_a_channel(self, name: bytes) -> bool:
         for title in self.channel_names():
@@ -216,8 +217,9 @@ class PijulRepository:
         return list(affected)
 
     async def unrecord(self, title: str, start: str, who: Principal) -> list[bytes]:
-        """Takes the change whose name begins with `start` off a channel, with all that depend on it, and
-        returns their names. What they have replaced can be pushed again.
+        """Takes the change whose name begins with `start` off a channel, with all that depend on it.
+
+        Returns their names. What they have replaced can be pushed again.
         """
         retry = retry_of(f"the channel {title}")
         while retry.attempt():
@@ -249,9 +251,7 @@ class PijulRepository:
                 return
 
     def check_set(self, title: str, who: Principal, *, is_new: bool) -> list[Compare]:
-        """Returns the compares for `set_channel`. Raises AlreadyExists or TooLarge if a channel that `is_new`
-        exists or has no room.
-        """
+        """Returns the compares for `set_channel`. With `is_new` it may raise AlreadyExists or TooLarge."""
         compares = self._conditions(who, title)
         titles = self.channel_names()
         if is_new and title in titles:
@@ -262,7 +262,6 @@ class PijulRepository:
 
     async def adopt(self, name: bytes, change: Change, keeps_chunks: Compare) -> None:
         """Stores a change of a snapshot, whose chunks last while `keeps_chunks` holds. Raises Stale."""
-        if not await self._commit_with(
-            TxnBuilder([self.repository.still_exists(), keeps_chunks]), name, change
-        ):
+        txn = TxnBuilder([self.repository.still_exists(), keeps_chunks])
+        if not await self._commit_with(txn, name, change):
             raise errors.Stale("the snapshot or the repository has changed meanwhile: restore it again")

@@ -78,10 +78,16 @@ def _change(repository: str, entry: reflog.ReflogEntry) -> Change:
     detail = shown + b" " + b"..".join(value if is_symbolic else value[:_ID_CHARS] for value in ids)
     user = storable(entry.user)
     writer = Writer(person=user) if entry.uid == NO_UID else Writer(entry.uid, account=user)
+    if not new:
+        action = DELETED
+    elif old:
+        action = "pushed"
+    else:
+        action = CREATED
     return Change(
         BRANCH,
         repository.encode(),
-        "pushed" if old and new else CREATED if new else DELETED,
+        action,
         entry.time_ns,
         writer._replace(host=storable(entry.host)),
         detail=detail.decode(errors="backslashreplace"),

@@ -35,9 +35,9 @@ def decoder(store: Store) -> EventDecoder:
 
     async def decode(entry: JournalEntry) -> list[StreamEvent]:
         await names.reach(entry.revision)
-        events = list(
-            _of_repositories([change for change in entry.changes if change.key.startswith(rows.NAME)])
-        )
+        name_changes = [change for change in entry.changes if change.key.startswith(rows.NAME)]
+        events = list(_of_repositories(name_changes))
+        # Who has changed a ref is only in the reflog's row of the same revision.
         logged = [change.new for change in entry.changes if change.key.startswith(rows.REFLOG) and change.new]
         user = _leading(logged[0], 2)[1] if logged else None
         for change in entry.changes:
@@ -56,9 +56,7 @@ def decoder(store: Store) -> EventDecoder:
 
 
 def _leading(start: bytes, count: int) -> list[Any]:
-    """Returns the first `count` fields of a msgpack array that may be truncated, with None for
-    missing ones.
-    """
+    """Returns the first `count` fields of a msgpack array that may be cut off; None for missing ones."""
     unpacker = msgpack.Unpacker()
     fields = [None] * count
     unpacker.feed(start)
@@ -72,8 +70,14 @@ def _of_repositories(changes: Sequence[Change]) -> Iterator[StreamEvent]:
     old = {change.old: change.key[3:].decode() for change in changes if change.old}
     new = {change.new: change.key[3:].decode() for change in changes if change.new}
     for identity, name in (old | new).items():
-        action = "created" if identity not in old else "renamed" if identity in new else "deleted"
-        data = {"repository": name} | ({"old_repository": old[identity]} if action == "renamed" else {})
+        data = {"repository": name}
+        if identity not in old:
+            action = "created"
+        elif identity not in new:
+            action = "deleted"
+        else:
+            action = "renamed"
+            data["old_repository"] = old[identity]
         folders = [f"forge/{path}/" for path in data.values()]
         yield StreamEvent(f"forge.repository.{action}", f"forge/{name}", data, also=folders, below=folders)
 

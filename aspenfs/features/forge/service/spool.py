@@ -100,7 +100,8 @@ def leave(succession: Succession | None, spools: Sequence[FileSpool]) -> list[by
     """
     try:
         held = [spool.held() for spool in spools]
-        if succession and (descriptors := [content for content in held if isinstance(content, int)]):
+        descriptors = [content for content in held if isinstance(content, int)]
+        if succession and descriptors:
             sender, queue = socket.socketpair(type=socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
             with sender, queue:
                 for start in range(0, len(descriptors), _DESCRIPTORS_MAX):

@@ -109,16 +109,18 @@ async def _changes(
         async for key, before, after in paired(*both):
             if before is not None and after is not None and before.value == after.value:
                 continue
-            action = ADDED if before is None else REMOVED if after is None else MODIFIED
+            if before is None:
+                action = ADDED
+            elif after is None:
+                action = REMOVED
+            else:
+                action = MODIFIED
             if kind == rows.REF:
                 if not key.startswith(PATCHES):
                     yield action, key, key
             elif kind == rows.CHANNEL:
-                if (
-                    before is None
-                    or after is None
-                    or read_channel(before.value).log != read_channel(after.value).log
-                ):
+                is_same = before and after and read_channel(before.value).log == read_channel(after.value).log
+                if not is_same:
                     yield action, b"%b/%b" % (CHANNELS, key), b"%b/%b/" % (CHANNELS, key)
             elif row := job.new.get(rows.ITEM + new_id + key) or job.old.get(rows.ITEM + old_id + key):
                 item = read_item(row.value)

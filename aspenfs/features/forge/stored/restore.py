@@ -8,6 +8,9 @@
   counts as deleted, so its rows cause no events. Each transaction compares its settings and puts the time
   into them; after five minutes without one, the forge's maintenance changes the settings and removes the
   rows.
+
+A *subject* is a path within a repository, such as `refs/heads/main` or `policy.toml`; it is empty for the
+whole repository.
 """
 
 import os
@@ -71,16 +74,16 @@ class RepositoriesRestore:
 
     async def run(self) -> None:
         job = self._job
-        before = await ids_by_name(job.old, self._report)
-        now = await ids_by_name(PresentRows(self._forge.store), self._report)
-        subjects = {name: part for name in before if (part := subject_of(name, job.names)) is not None}
+        old_ids = await ids_by_name(job.old, self._report)
+        live_ids = await ids_by_name(PresentRows(self._forge.store), self._report)
+        subjects = {name: part for name in old_ids if (part := subject_of(name, job.names)) is not None}
         if job.names and not subjects:
             raise self._not_found()
-        if any(subjects.values()):
+        if any(subjects.values()):  # the path lies within one repository
             [(name, subject)] = subjects.items()
-            await self._restore_part(self._old.by_id(before[name]), subject, now)
+            await self._restore_part(self._old.by_id(old_ids[name]), subject, live_ids)
         else:
-            await self._restore_all({name: before[name] for name in subjects}, now)
+            await self._restore_all({name: old_ids[name] for name in subjects}, live_ids)
         await self._forge.store.committed()
 
     def _not_found(self, advice: str = "") -> errors.NotFound:
@@ -120,7 +123,7 @@ class RepositoriesRestore:
 
     # --- whole repositories ---
 
-    async def _restore_all(self, sources: Mapping[bytes, bytes], now: dict[bytes, bytes]) -> None:
+    async def _restore_all(self, sources: Mapping[bytes, bytes], live_ids: dict[bytes, bytes]) -> None:
         job = self._job
         forge = self._forge
         top, to = (b"/".join(names).removesuffix(SUFFIX.encode()) for names in (job.names, job.to))
@@ -129,26 +132,29 @@ class RepositoriesRestore:
             target = b"/".join(filter(None, (to, name.removeprefix(top).lstrip(b"/"))))
             targets[check_repository(os.fsdecode(target)).encode()] = identity
         if job.deletes and top not in sources:
-            await self._rename_back(to, targets, now)
+            await self._rename_back(to, targets, live_ids)
         for name, identity in targets.items():
             old = self._old.by_id(identity)
             path = path_of(name)
-            if name not in now:
+            if name not in live_ids:
                 if reason := forge.obstacle(name.decode()):
                     await self._report.note(SKIPPED, path, reason=f"{reason}: choose another name with --to")
                 else:
                     await self._restore_missing(old, name)
-            elif (live := forge.by_id(now[name])).settings.created_ns != old.settings.created_ns:
+            elif (live := forge.by_id(live_ids[name])).settings.created_ns != old.settings.created_ns:
                 reason = "another repository has this name now: rename or delete that, or use --to"
                 await self._report.note(SKIPPED, path, reason=reason)
             else:
-                if live.settings.kind == PIJUL:
-                    await self._restore_channels(old, CHANNELS, live, CHANNELS)
-                else:
-                    for subject in (REFS, HEAD):  # a new branch may become the default one
-                        await self._restore_refs(old, subject, live, subject)
-                await self._restore_setting(old, live, DESCRIPTION, job.overwrites)
-                await self._restore_setting(old, live, POLICY, False)
+                await self._restore_existing(old, live)
+
+    async def _restore_existing(self, old: Repository, live: Repository) -> None:
+        if live.settings.kind == PIJUL:
+            await self._restore_channels(old, CHANNELS, live, CHANNELS)
+        else:
+            for subject in (REFS, HEAD):  # HEAD last, since a new branch may become the default one
+                await self._restore_refs(old, subject, live, subject)
+        await self._restore_setting(old, live, DESCRIPTION, self._job.overwrites)
+        await self._restore_setting(old, live, POLICY, overwrites=False)
 
     async def _restore_missing(self, old: Repository, name: bytes) -> None:
         copy = RepositoryCopy(self._job, self._forge, old)
@@ -161,26 +167,31 @@ class RepositoriesRestore:
             )
 
     async def _rename_back(
-        self, folder: bytes, targets: Mapping[bytes, bytes], now: dict[bytes, bytes]
+        self, folder: bytes, targets: Mapping[bytes, bytes], live_ids: dict[bytes, bytes]
     ) -> None:
-        """Gives the renamed repositories of a folder their names back. The others that are no targets stay:
-        deleting a repository cannot be undone, so it needs the confirmation of its own command.
+        """Gives the renamed repositories of a folder their names back.
+
+        Others that the snapshot lacks stay: deleting a repository cannot be undone, so it needs the
+        confirmation of its own command.
         """
         forge = self._forge
         names = {identity: name for name, identity in targets.items()}
-        others = [name for name in now if name not in targets and name != folder and is_within(name, folder)]
-        for name in others:
-            if (former := names.get(now[name])) is None:
+        inside = [name for name in live_ids if name != folder and is_within(name, folder)]
+        for name in inside:
+            if name in targets:
+                continue
+            former = names.get(live_ids[name])
+            if former is None:
                 reason = f"a restore deletes no repository; `aspen forge delete {name.decode()}` does"
                 await self._report.note(SKIPPED, path_of(name), reason=reason)
-            elif await self._change(
-                RESTORED, path_of(former), partial(forge.rename, name.decode(), former.decode(), self._who)
-            ):
-                now[former] = now[name]
+                continue
+            rename = partial(forge.rename, name.decode(), former.decode(), self._who)
+            if await self._change(RESTORED, path_of(former), rename):
+                live_ids[former] = live_ids[name]
 
     # --- parts of a repository that exists ---
 
-    async def _restore_part(self, old: Repository, subject: bytes, now: Mapping[bytes, bytes]) -> None:
+    async def _restore_part(self, old: Repository, subject: bytes, live_ids: Mapping[bytes, bytes]) -> None:
         job = self._job
         source = shown(KIND, self._job.names)
         top = shown(KIND, [old.settings.name.encode()])
@@ -195,19 +206,17 @@ class RepositoriesRestore:
             )
         if is_ref and subject.count(b"/") > 1 and not _refs_within(old, subject):
             raise self._not_found(" as a ref: restore a whole branch, or copy its files with cp")
-        targets = [(name, part) for name in now if (part := subject_of(name, job.to)) is not None]
+        targets = [(name, part) for name in live_ids if (part := subject_of(name, job.to)) is not None]
         if not targets:
             raise errors.NotFound(
                 f"{shown(KIND, job.to)} is in no repository that exists now: restore {top} as a whole, or "
                 "name a path in another repository with --to"
             )
-        live = self._forge.by_id(now[targets[0][0]])
-        to = targets[0][1]
-        if (
-            to != subject
-            and not (is_ref and is_within(to, REFS))
-            and not (is_channel and dirname(to) == dirname(subject) == CHANNELS)
-        ):
+        live_name, to = targets[0]
+        live = self._forge.by_id(live_ids[live_name])
+        is_other_ref = is_ref and is_within(to, REFS)
+        is_other_channel = is_channel and dirname(to) == dirname(subject) == CHANNELS
+        if not (to == subject or is_other_ref or is_other_channel):
             raise errors.InvalidArgument(
                 f"{source} cannot become {shown(KIND, job.to)}: name one of its kind"
             )
@@ -224,11 +233,10 @@ class RepositoriesRestore:
         job = self._job
         source = PijulRepository(old)
         target = PijulRepository(live)
+        # `titles` has the channel of the snapshot that each live one is restored from.
         if subject == CHANNELS:
-            titles = {
-                title: title
-                for title in (*(target.channel_names() if job.deletes else ()), *source.channel_names())
-            }
+            live_titles = target.channel_names() if job.deletes else []
+            titles = {title: title for title in (*live_titles, *source.channel_names())}
         else:
             titles = {os.fsdecode(basename(to)): os.fsdecode(basename(subject))}
             if source.find_channel(*titles.values()) is None:
@@ -253,7 +261,7 @@ class RepositoriesRestore:
             elif wanted and present and not job.overwrites:
                 await self._report.note(SKIPPED, path, reason=DIFFERS)
             else:
-                action = DELETED if wanted is None else OVERWRITTEN if present else RESTORED
+                action = _action(is_wanted=wanted is not None, is_present=bool(present))
                 await self._change(action, path, partial(store, title, wanted, present is None))
 
     async def _restore_setting(
@@ -308,7 +316,7 @@ class RepositoriesRestore:
             values = {change.new for change in changes if change.new and OBJECT_ID.fullmatch(change.new)}
             await self._reporting(partial(self._bring_objects, old, live, values))
         for change in changes:
-            action = DELETED if change.new is None else OVERWRITTEN if change.old else RESTORED
+            action = _action(is_wanted=change.new is not None, is_present=bool(change.old))
             update = partial(change_refs, live, [change], self._who, self._forge.clock.time_ns())
             await self._change(action, path(change.name), update, _WAY_OUT)
 
@@ -331,7 +339,7 @@ class RepositoriesRestore:
         async with host.git.of(old) as source, host.git.receiving(live, old.object_format) as path:
             (path / "objects/info").mkdir()
             (path / "objects/info/alternates").write_bytes(bytes(source.absolute() / "objects"))
-            both = ScratchRepository(path)
+            both = ScratchRepository(path)  # it has the live refs, and the objects of both repositories
             packs = list[Path]()
             tips = b"".join(missing) + await both.git("for-each-ref", "--format=^%(objectname)")
 
@@ -349,23 +357,30 @@ class RepositoriesRestore:
                 self._report.bytes += pack_path.stat().st_size
 
 
+def _action(*, is_wanted: bool, is_present: bool) -> str:
+    if not is_wanted:
+        return DELETED
+    return OVERWRITTEN if is_present else RESTORED
+
+
 def _refs_within(repository: Repository, subject: bytes) -> dict[bytes, bytes]:
     refs = repository.refs
     return {name: refs.known[name] for name in refs.below(subject) if is_within(name, subject)}
 
 
 async def _is_protected(old: Repository, live: Repository, change: RefChange) -> bool:
-    """Whether a change would take history from a protected ref. `change_refs` finds that too, but only after
-    the objects are back, and not in a dry run.
+    """Whether a change would take history from a protected ref.
+
+    `change_refs` finds that too, but only after the objects are back, and not in a dry run.
     """
     name, present, wanted = change
     if present is None or not any(rule.keeps_history for rule in rules_of(live, live.settings, name)):
         return False
     if wanted is None or name.startswith(TAGS):
         return True
+    if not all(map(OBJECT_ID.fullmatch, (present, wanted))):
+        return False
     try:
-        return all(map(OBJECT_ID.fullmatch, (present, wanted))) and not await is_ancestor(
-            old, present, wanted
-        )
+        return not await is_ancestor(old, present, wanted)
     except (errors.NotFound, errors.InvalidArgument):  # the present commit came after the snapshot
         return True

@@ -32,8 +32,9 @@ Permit = Callable[[Caller, SecretsOperation, str], Awaitable[None]]
 
 
 class RepositoryFolder(ForgeNode):
-    """A directory that lists repositories. `area` returns a `MountedRepository` by name; `fresh` is a
-    barrier.
+    """A directory that lists repositories.
+
+    `area` returns a `MountedRepository` by name, and `fresh` waits for a barrier.
     """
 
     def __init__(
@@ -50,7 +51,8 @@ class RepositoryFolder(ForgeNode):
         self.key = ("folder", path)
         self.below = f"{path}/" if path else ""
         self._made_ns = forge.clock.time_ns()
-        self._listed: tuple[int, Sequence[bytes]] = -1, ()  # each page of a listing asks for all names
+        # The last listing with its `names_version`, since each page of a listing asks for all names.
+        self._listed: tuple[int, Sequence[bytes]] = -1, ()
         if not path:
             self.kept = LASTING
 
@@ -82,11 +84,9 @@ class RepositoryFolder(ForgeNode):
         return self._folder(path) or browse_root(self._area(path))
 
     def _folder(self, path: str) -> "RepositoryFolder | None":
-        return (
-            RepositoryFolder(self._forge, self._area, self._fresh, path)
-            if self._forge.names(path, 1)
-            else None
-        )
+        if not self._forge.names(path, 1):
+            return None
+        return RepositoryFolder(self._forge, self._area, self._fresh, path)
 
     async def names(self) -> Sequence[bytes]:
         await self._fresh()
@@ -97,7 +97,9 @@ class RepositoryFolder(ForgeNode):
             if not count % NAMES_A_STEP:
                 await self._forge.chunks.yield_to_loop()
             first, _, rest = name.removeprefix(self.below).partition("/")
-            names.update((first,) if rest or not self._forge.has_head(name) else (first, first + SUFFIX))
+            names.add(first)
+            if not rest and self._forge.has_head(name):  # a git repository is also there as NAME.git
+                names.add(first + SUFFIX)
         self._listed = version, [name.encode() for name in sorted(names)]
         return self._listed[1]
 
@@ -131,38 +133,43 @@ class WritableFolder(RepositoryFolder):
         return directory_attr(ino, 0o777, 0, 0, self._made_ns)  # the policies decide
 
     def _folder(self, path: str) -> RepositoryFolder | None:
-        if not self._forge.names(path, 1) and (not self._empty_at(path) or self._forge.obstacle(path)):
-            return None
+        if not self._forge.names(path, 1):
+            is_empty_folder = self._empty_at(path) and not self._forge.obstacle(path)
+            if not is_empty_folder:
+                return None
         return WritableFolder(
             self._forge, self._area, self._fresh, self._people, self._permit, self._empty, path
         )
 
     def _empty_at(self, path: str) -> list[str]:
+        """Returns the empty folders at or below a path."""
         return [folder for folder in self._empty if f"{folder}/".startswith(f"{path}/")]
 
     async def names(self) -> Sequence[bytes]:
         inner = [folder.removeprefix(self.below) for folder in self._empty if folder.startswith(self.below)]
         stored = await super().names()
-        return (
-            sorted({*stored, *(folder.partition("/")[0].encode() for folder in inner)}) if inner else stored
-        )
+        if not inner:
+            return stored
+        return sorted({*stored, *(folder.partition("/")[0].encode() for folder in inner)})
 
     def _audited(self, caller: Caller, method: str, **params: Any) -> AbstractContextManager[None]:
         subject = self._people.who(caller.uid, caller.gid).subject
         return administering(by_process(subject, caller.pid), method, params)
 
     def path_of(self, name: bytes) -> str:
-        """Raises Stale in a working directory that has moved, where a new entry would get the former name."""
+        """Returns the repository name of an entry.
+
+        Raises Stale in a working directory that has moved, where a new entry would get the former name.
+        """
         if self.path and self._folder(self.path) is None:
             raise errors.Stale(f"the folder {self.path} was moved or removed: change to its new path")
         return check_repository(self.below + check_repository(os.fsdecode(name)))
 
     def _keep(self, path: str, uid: int) -> bool:
         """Keeps a folder while it is empty. Returns False if the user has too many."""
-        for filled in [
-            folder for folder, maker in self._empty.items() if maker == uid and self._forge.obstacle(folder)
-        ]:
-            del self._empty[filled]
+        for folder, maker in list(self._empty.items()):
+            if maker == uid and self._forge.obstacle(folder):  # it is no empty folder any more
+                del self._empty[folder]
         has_room = list(self._empty.values()).count(uid) < EMPTY_FOLDERS_MAX
         if has_room and path and not self._forge.names(path, 1):
             self._empty[path] = uid
@@ -170,15 +177,15 @@ class WritableFolder(RepositoryFolder):
 
     async def _settle(self, name: str) -> None:
         """Waits for the commit of a new name, whose folders are no longer empty."""
-        for folder in [empty for empty in self._empty if f"{name}/".startswith(f"{empty}/")] + self._empty_at(
-            name
-        ):
+        above = [folder for folder in self._empty if f"{name}/".startswith(f"{folder}/")]
+        for folder in above + self._empty_at(name):
             self._empty.pop(folder, None)
         await self._forge.store.committed(self._forge.store.revision)
 
     async def make(self, name: bytes, mode: int, caller: Caller) -> ForgeNode:
-        """Makes a folder or a repository. The repository is private unless `mode` lets others read. A folder
-        protects nothing, so it is refused unless `mode` lets everybody read and enter it.
+        """Makes a folder, or a repository, which is private unless `mode` lets others read.
+
+        A folder protects nothing, so it is refused unless `mode` lets everybody read and enter it.
         """
         path = self.path_of(name)
         who = self._people.who(caller.uid, caller.gid)
@@ -268,5 +275,6 @@ class WritableFolder(RepositoryFolder):
                     await self._forge.rename_all(batch, who)
                 del names[:count]
             except errors.TxnTooLarge:  # their policies are long
-                if not (count := len(batch) // 2):
+                count = len(batch) // 2
+                if not count:
                     raise

@@ -151,8 +151,10 @@ async def _follow(area: MountedRepository, route: bytes, caller: Caller | None) 
     """Looks up a `ForgeNode.route`. It checks no access: each call on the node does."""
     node: ForgeNode = browse_root(area)
     for name in route.split(b"/")[1:]:
-        above, node = node, await node.find(name, caller)
-        if isinstance(above, ItemListDirectory) and isinstance(node, BrowseSymlink):  # it has another title
+        above = node
+        node = await above.find(name, caller)
+        if isinstance(above, ItemListDirectory) and isinstance(node, BrowseSymlink):
+            # The issue or patch has got another title, and its former name is now a link.
             node = await above.find(node.content, caller)
     node.route = route
     return node
@@ -166,8 +168,9 @@ class Opener(NamedTuple):
 
 
 class ReopenedFile(OpenFile):
-    """A file that was open for reading under the previous daemon. Its first read opens the node again, and
-    gives EIO unless the content is the same.
+    """A file that was open for reading under the previous daemon.
+
+    Its first read opens the node again, and gives EIO unless the content is the same.
     """
 
     def __init__(self, node: Callable[[], Awaitable[ForgeNode]], description: tuple[Any, ...]) -> None:

@@ -38,13 +38,18 @@ class ReplacedObjects:
 
     def find(self, name: bytes, since: int) -> StorageRecord | None:
         replacement = self._rows.get(name)
-        return replacement[1] if replacement and replacement[0] > since else None
+        if replacement is None:
+            return None
+        revision, stored = replacement
+        return stored if revision > since else None
 
     def loose(self, first: bytes, since: int) -> list[bytes]:
         """Returns the ids of the loose objects that begin with the bytes `first`."""
+        if since >= self.revision:
+            return []
         return [
             name
-            for name, (revision, stored) in (self._rows.items() if since < self.revision else ())
+            for name, (revision, stored) in self._rows.items()
             if name.startswith(first) and revision > since and not stored.index_size
         ]
 

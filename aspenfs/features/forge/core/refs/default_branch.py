@@ -36,29 +36,36 @@ def adopt(
     is_provisional = current not in _USUAL and settings.branch_adopted_ns > max(0, now_ns - PROVISIONAL_NS)
     if settings.is_branch_chosen or not (is_first or is_provisional):
         return None
-    created = [
-        name
-        for name, old, new in changes
-        if name.startswith(HEADS) and old is None and new is not None and not new.startswith(SYMBOLIC)
-    ]
+    created = [change.name for change in changes if _creates_branch(change)]
     if settings.rules and not settings.may_administer(who):
         # Clones check out the default branch, so a mere writer could lead them past the rules. Therefore
         # only the usual name, or a branch that a rule matches, can become the default.
         usual = current if is_first else _USUAL[0]
         created = [name for name in created if name == usual or rules_of(repository, settings, name)]
-    candidates = [name for name in (current, *_USUAL) if name in created] + (created if is_first else [])
+    candidates = [name for name in (current, *_USUAL) if name in created]
+    if is_first:
+        candidates += created
     if not candidates or candidates[0] == current:
         return None
     return RefChange(b"HEAD", head, SYMBOLIC + candidates[0]), replace(settings, branch_adopted_ns=now_ns)
 
 
+def _creates_branch(change: RefChange) -> bool:
+    name, old, new = change
+    return name.startswith(HEADS) and old is None and new is not None and not new.startswith(SYMBOLIC)
+
+
 def choose(repository: Repository, head: bytes, *, is_by_git: bool) -> RepositorySettings | None:
-    """Returns settings that record a user's own choice of HEAD, or None if `adopt` could not override it
-    anyway. The `main` or `master` that git writes into an empty repository is git's default, and no choice.
+    """Returns settings that record a user's own choice of HEAD, or None if nothing needs recording.
+
+    That is so if `adopt` could not override the choice anyway. The `main` or `master` that git writes into an
+    empty repository is git's default, and no choice.
     """
     settings = repository.settings
     is_empty = not any(repository.refs.below(HEADS))
     if is_by_git and is_empty and head.removeprefix(SYMBOLIC) in _USUAL:
         return None
-    is_open = settings.branch_adopted_ns or is_empty
-    return replace(settings, is_branch_chosen=True) if is_open and not settings.is_branch_chosen else None
+    may_be_overridden = settings.branch_adopted_ns or is_empty
+    if settings.is_branch_chosen or not may_be_overridden:
+        return None
+    return replace(settings, is_branch_chosen=True)

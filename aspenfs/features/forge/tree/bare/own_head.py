@@ -62,8 +62,10 @@ class OwnHeads:
         return head.value
 
     async def try_set(self, caller: Caller, value: bytes) -> bool:
-        """Sets the user's own HEAD to what the caller has written, or returns False if that is for the
-        repository's. Raises InvalidArgument unless it names a ref or a stored commit.
+        """Sets the user's own HEAD to what the caller has written.
+
+        Returns False if the write is meant for the repository's HEAD. Raises InvalidArgument unless it names
+        a ref or a stored commit.
         """
         repository = self._repository
         if not self._means_own(caller):
@@ -97,6 +99,7 @@ class OwnHeads:
         return OwnHead(value, count)
 
     def _means_own(self, caller: Caller) -> bool:
+        """Whether a write of HEAD by the caller is meant for its user's own HEAD."""
         callers = self._host.callers
         if not self._is_git(caller):
             return False
@@ -119,7 +122,7 @@ class OwnHeads:
 
     @asynccontextmanager
     async def following_index(self, uid: int) -> AsyncIterator[None]:
-        """Takes a user's HEAD to the place that the block notes for their index.
+        """Moves a user's HEAD between rows and the disk, if the block changes where their index is kept.
 
         That cannot wait for `try_set`, since git does not write a HEAD that has the wanted commit already.
         """

@@ -57,7 +57,7 @@ class RefTransaction:
         self._who = who._replace(subject=by_process(who.subject, pid))
         # The committed changes that git will report as rejected if this transaction fails.
         self._unreported = area.push_deletions.get((who.uid, pid), [])
-        self._with_patches: set[bytes] = set()
+        self._with_patches: set[bytes] = set()  # the refs whose change has changed a patch too
 
     async def check(self, path: bytes, file: LocalFile) -> None:
         """Checks the changes of one lock or of packed-refs.new, and commits nothing."""
@@ -68,26 +68,36 @@ class RefTransaction:
         """Commits the transaction of a lock or of packed-refs.new, unless an earlier rename has."""
         if file.base == _COMMITTED:
             return
-        files = {path: file}
-        verified = {}
-        for member_path, member in self._local.files_of(self._pid) if self._pid else ():
-            if member.uid != file.uid or member.base == _COMMITTED or member.is_lost:
-                continue
-            if not member.size and member_path.startswith(b"refs/"):
-                verified[member_path.removesuffix(b".lock")] = member.base
-            elif (
-                member.size and path != NEW_PACKED and (is_ref_lock(member_path) or member_path == NEW_PACKED)
-            ):
-                files[member_path] = member
-        if (lock := self._local.file(b"packed-refs.lock")) and (lock.uid, lock.pid) == (file.uid, self._pid):
-            lock.check_kept()  # the deletions were lost with it
-        await self.change(
-            [change for entry in files.items() for change in self._changes_of(*entry)], verified
-        )
+        files, verified = self._members(path, file)
+        lock = self._local.file(b"packed-refs.lock")
+        if lock is not None and (lock.uid, lock.pid) == (file.uid, self._pid):
+            lock.check_kept()  # if it was lost, so were the transaction's deletions
+        changes = []
+        for member_path, member in files.items():
+            changes += self._changes_of(member_path, member)
+        await self.change(changes, verified)
         for member in files.values():
             member.base = _COMMITTED
             member.is_sealed = True
             member.changed()
+
+    def _members(
+        self, path: bytes, file: LocalFile
+    ) -> tuple[dict[bytes, LocalFile], dict[bytes, bytes | None]]:
+        """Returns the transaction's files by path, and the values of the refs that have empty locks."""
+        files = {path: file}
+        verified: dict[bytes, bytes | None] = {}
+        if not self._pid:
+            return files, verified
+        for member_path, member in self._local.files_of(self._pid):
+            if member.uid != file.uid or member.base == _COMMITTED or member.is_lost:
+                continue
+            if not member.size:
+                if member_path.startswith(b"refs/"):
+                    verified[member_path.removesuffix(b".lock")] = member.base
+            elif path != NEW_PACKED and (is_ref_lock(member_path) or member_path == NEW_PACKED):
+                files[member_path] = member
+        return files, verified
 
     async def change(self, changes: Sequence[RefChange], verified: Mapping[bytes, bytes | None] = {}) -> None:
         """Commits changes, on condition that the `verified` refs have these values.
@@ -109,7 +119,8 @@ class RefTransaction:
                         area.repository, batch, self._who, now_ns, closes=not is_import, verified=verified
                     )
                 except errors.TxnTooLarge:
-                    if not (count := len(batch) // 2):
+                    count = len(batch) // 2
+                    if not count:
                         raise
                     continue
                 self._unreported += [change for change in batch if change.old != change.new]
@@ -130,7 +141,8 @@ class RefTransaction:
             raise
         except errors.AspenError:
             while self._unreported:
-                (name, old, new), now_ns = self._unreported.pop(), self._area.forge.clock.time_ns()
+                name, old, new = self._unreported.pop()
+                now_ns = self._area.forge.clock.time_ns()
                 try:
                     if name in self._with_patches:
                         raise errors.NotPermitted("a patch has changed with it")
@@ -146,8 +158,11 @@ class RefTransaction:
             await check_refs(self._area.repository, batch, self._who, now_ns, self._pending)
 
     def _pending(self, name: bytes) -> RefChange | None:
+        """Returns the change of a ref that this process has written into its lock, or None."""
         lock = self._local.file(name + b".lock")
-        return _change_of(name, lock) if lock is not None and lock.pid == self._pid and lock.size else None
+        if lock is None or lock.pid != self._pid or not lock.size:
+            return None
+        return _change_of(name, lock)
 
     def _changes_of(self, path: bytes, file: LocalFile) -> list[RefChange]:
         name = path.removesuffix(b".lock")
@@ -159,9 +174,7 @@ class RefTransaction:
         return is_new and has_mirror_remote(stored_settings(self._area.repository, self._who.uid))
 
     def _changes_of_packed(self, file: LocalFile) -> list[RefChange]:
-        """Returns the ref changes between a new packed-refs file and the refs at the time when it
-        was locked.
-        """
+        """Returns the changes between a new packed-refs file and the refs at the time of its lock."""
         lock = self._local.file(b"packed-refs.lock")
         if lock is None or (lock.uid, lock.pid) != (file.uid, file.pid):
             raise errors.InvalidArgument("packed-refs is replaced by whoever has locked it")
@@ -170,10 +183,11 @@ class RefTransaction:
         wanted = parse(file.content(PACKED_REFS_BYTES_MAX))
         changes = []
         for name in sorted(locked.keys() | wanted.keys()):
-            old, new = locked.get(name), wanted.get(name)
-            if old == new or name == b"HEAD" or (old is not None and old.startswith(SYMBOLIC)):
-                continue
-            if is_patch_deletion(change := RefChange(name, old, new)):
+            old = locked.get(name)
+            change = RefChange(name, old, wanted.get(name))
+            # packed-refs never has HEAD or another symbolic ref, so their absence is no deletion.
+            is_symbolic = name == b"HEAD" or (old is not None and old.startswith(SYMBOLIC))
+            if old == change.new or is_symbolic or is_patch_deletion(change):
                 continue
             if (ref_lock := self._local.file(name + b".lock")) is not None:
                 ref_lock.check_kept()

@@ -41,8 +41,10 @@ _INDEX: Final = b"index"
 
 
 class WorkFiles:
-    """The work files of one repository. The index is also saved on the host's disk: without it, the next
-    checkout would leave deleted files in the work tree.
+    """The work files of one repository.
+
+    The index is also saved on the host's disk. Without it, the next checkout would leave deleted files in the
+    work tree.
     """
 
     def __init__(self, forge: Forge, identity: bytes, host: ForgeHost) -> None:
@@ -96,7 +98,8 @@ class WorkFiles:
     def create(self, name: bytes, caller: Caller) -> LocalFile:
         """Makes a file that `find` has just missed, while the kernel holds the directory's lock."""
         self.table.check_room(caller.uid)
-        self.table.add(_path(name, caller), file := self._new(caller, self._clock.time_ns()))
+        file = self._new(caller, self._clock.time_ns())
+        self.table.add(_path(name, caller), file)
         return file
 
     async def remove(self, name: bytes, caller: Caller) -> None:
@@ -120,8 +123,10 @@ class WorkFiles:
             await self.remove(name, caller)
 
     async def _note_base(self, caller: Caller, *indexes: LocalFile | None) -> None:
-        """Records HEAD's commit if an index matches it. Git keeps the id of the root tree in the index, until
-        an entry changes (gitformat-index(5), "Cache tree").
+        """Records HEAD's commit as the base, if one of these indexes matches it.
+
+        Git keeps the id of the root tree in the index, until an entry changes (gitformat-index(5), "Cache
+        tree").
         """
         history = GitHistory(self._forge.by_id(self._id), self._host.git)
         with suppress(errors.NotFound, errors.TooLarge):
@@ -145,14 +150,16 @@ class WorkFiles:
         return file is self.table.get(_path(COMMIT_MESSAGE, caller))
 
     async def check_commit(self, caller: Caller) -> None:
-        """Raises NotPermitted if the branch has changed since the caller's index matched it, unless the
-        caller has only reset it. `git commit` writes its message after it has read HEAD, and compares that
-        value in the end.
+        """Raises NotPermitted if the branch has changed since the caller's index matched it.
+
+        A reset by the caller is allowed. `git commit` writes its message after it has read HEAD, and compares
+        that value in the end, so no change can come after this check.
         """
         head = await self._head(caller)
         if OBJECT_ID.fullmatch(head):
             raise errors.NotPermitted("no ref would keep a commit on a detached HEAD: check out a branch")
-        index, lock = (self.table.file(_path(name, caller)) for name in (_INDEX, _INDEX + b".lock"))
+        index = self._index(caller)
+        lock = self.table.file(_path(_INDEX + b".lock", caller))
         if not (index or lock) or self._host.callers.runs(caller.pid, b"git") is False:
             return  # GIT_INDEX_FILE names another index, or an editor saves the message
         await self._note_base(caller, index)
@@ -166,6 +173,7 @@ class WorkFiles:
             self._host.indexes.set_base(self._id, uid, commit)
 
     async def _check_branch(self, head: bytes, caller: Caller) -> None:
+        """Raises NotPermitted unless the branch is at the index's base, or its user has reset it."""
         repository = self._forge.by_id(self._id)
         base = self._host.indexes.base(self._id, caller.uid)
         ref = symbolic_ref_chain(repository, head)[-1]
@@ -177,15 +185,16 @@ class WorkFiles:
             base = b""
         if not is_reset:
             raise _outdated(ref, base)
+        # Going back through the reflog to the base, each move must be this user's on this host.
         for page in reflog.pages(repository):
             if value in (base, None):
                 return
-            for entry in (entry for entry in page if entry.change.name == ref):
-                is_own = (entry.uid, entry.host) == (caller.uid, self._forge.host())
-                if value not in (base, None):
-                    if not is_own:
-                        raise _outdated(ref, base)
-                    value = entry.change.old
+            for entry in page:
+                if entry.change.name != ref or value in (base, None):
+                    continue
+                if (entry.uid, entry.host) != (caller.uid, self._forge.host()):
+                    raise _outdated(ref, base)
+                value = entry.change.old
             await repository.chunks.yield_to_loop()
         if value not in (base, None):
             raise _outdated(ref, base)

@@ -49,8 +49,9 @@ class EditableField:
 
     @abstractmethod
     async def store(self, who: Principal, text: str, base: str) -> str:
-        """Commits the text, and returns the base for the same writer's next save. Raises Stale if `base` is
-        outdated.
+        """Commits the text, and returns the base for the same writer's next save.
+
+        Raises Stale if `base` is outdated.
         """
 
 
@@ -88,8 +89,9 @@ class NewIssueField(EditableField):
 
 
 class NewPatchField(EditableField):
-    """Opens a patch. The first line is its branch, optionally followed by the target; title and description
-    may follow. Another save finds the same patch by its branch.
+    """Opens a patch. Another save finds the same patch by its branch.
+
+    The first line is its branch, optionally followed by the target. Title and description may follow.
     """
 
     def check(self, who: Principal) -> None:
@@ -184,7 +186,7 @@ class NewCommentField(ItemField):
 class NewThreadField(ItemField):
     """Opens a thread on the line that the first line of the text names, in the latest revision at open(2).
 
-    The base is that revision's place in the patch. After a save, the comment's number and the line follow.
+    The base is that revision's index in the patch. After a save it is `INDEX COMMENT_NUMBER POSITION`.
     """
 
     is_new = True
@@ -193,15 +195,17 @@ class NewThreadField(ItemField):
         return str(len(self.item.revisions) - 1)
 
     async def store(self, who: Principal, text: str, base: str) -> str:
-        (first, text), (place, *saved) = _first_line(text), base.split(" ", 2)
+        first, text = _first_line(text)
         position = parse_position(first)
+        index, *saved = base.split(" ", 2)
         tracker = self.view.tracker
-        if saved[1:] == [str(position)]:
+        if saved[1:] == [str(position)]:  # it is saved again for the same line, which edits the comment
             await tracker.edit_comment(self.number, int(saved[0]), who, text)
             return base
-        revision = self.view.changes.shown_revision(self.item, self.item.revisions[int(place)].number)
+        revision = self.view.changes.shown_revision(self.item, self.item.revisions[int(index)].number)
         anchor = await self.view.changes.anchor_in_diff(revision, position)
-        return f"{place} {(await tracker.open_thread(self.number, who, anchor, text)).number} {position}"
+        comment = await tracker.open_thread(self.number, who, anchor, text)
+        return f"{index} {comment.number} {position}"
 
 
 class ThreadStateField(ItemField):
@@ -297,9 +301,7 @@ class MergeCommandField(PatchCommandField):
 
 
 class CheckResultField(EditableField):
-    """The result of a check: its state, optionally followed by a URL and a description. The last
-    writer wins.
-    """
+    """The result of a check: its state, and optionally a URL and a description. The last writer wins."""
 
     is_line = True
 

@@ -41,15 +41,13 @@ def item_name(item: TrackerItem) -> bytes:
 
 
 class ItemListDirectory(EditableDirectory):
-    """A directory of issues or patches, each named N-TITLE. N alone, or with another title, is a symlink to
-    it.
-    """
+    """A directory of issues or patches, each named N-TITLE. N alone, or with another title, is a symlink."""
 
     kind: str
 
     def __init__(self, view: BrowseContext) -> None:
         super().__init__(view, self.kind, view.area.time_ns)
-        self._listed: tuple[int, Sequence[bytes]] = -1, ()
+        self._listed: tuple[int, Sequence[bytes]] = -1, ()  # the last listing, with the store's revision
 
     def directory(self, number: int) -> ForgeNode:
         return ItemDirectory(self.view, number)
@@ -66,9 +64,10 @@ class ItemListDirectory(EditableDirectory):
             matches = await tracker.items(self.kind, author=self.view.who(caller).name, limit=1)
         if not matches:
             raise errors.NotFound(name)
-        if name == item_name(matches[0]):
-            return self.directory(matches[0].number)
-        return BrowseSymlink(self.view, (self.key, name), item_name(matches[0]), matches[0].created_ns)
+        item = matches[0]
+        if name == item_name(item):
+            return self.directory(item.number)
+        return BrowseSymlink(self.view, (self.key, name), item_name(item), item.created_ns)
 
     async def names(self) -> Sequence[bytes]:
         tracker = self.view.tracker
@@ -144,7 +143,7 @@ class ItemDirectory(ItemNode, EditableDirectory):
         return [*self.fields(), *self.others()]
 
     async def unlink(self, name: bytes, caller: Caller) -> None:
-        """Notes a refusal: `rm -r` goes on after it, and comes to the labels, which are listed later."""
+        """Records a refusal, so that `rm -r`, which goes on after it, cannot remove the labels either."""
         try:
             await super().unlink(name, caller)
         except errors.NotPermitted:

@@ -1,6 +1,4 @@
-"""The directories patches/, with the files that only patches have, and checks/, with check results
-by commit.
-"""
+"""The directories patches/, with the files that only patches have, and checks/, with results by commit."""
 
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -83,9 +81,8 @@ class PatchDirectory(ItemDirectory):
         }
 
     async def _status(self) -> bytes:
-        return "".join(
-            f"{line}\n" for line in await self.view.tracker.status(self.item) or ["ready"]
-        ).encode()
+        lines = await self.view.tracker.status(self.item) or ["ready"]
+        return "".join(f"{line}\n" for line in lines).encode()
 
 
 class ReviewersDirectory(LabelsDirectory):
@@ -113,7 +110,8 @@ class RevisionDirectory(ItemNode):
         revisions = {revision.number: revision for revision in self.item.revisions}
         revision = revisions.get(int(self.which))
         key = (self.key, name)
-        since = revisions.get(int(matched[1])) if (matched := _SINCE.fullmatch(name)) else None
+        matched = _SINCE.fullmatch(name)  # interdiff-N is not listed, and compares with revision N
+        since = revisions.get(int(matched[1])) if matched else None
         if revision is None or not (since or name in await self.names()):
             raise errors.NotFound(name)
         if name == b"commit":
@@ -151,9 +149,7 @@ class RevisionDirectory(ItemNode):
 
 
 class ReviewsDirectory(ItemNode):
-    """Has a directory for each reviewer. `me` links to the caller's, which exists even before a first
-    verdict.
-    """
+    """Has a directory for each reviewer. `me` links to the caller's, even before a first verdict."""
 
     async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
         own_name = _reviewer(self.view.who(caller).name) if caller is not None else None
@@ -168,6 +164,7 @@ class ReviewsDirectory(ItemNode):
 
 
 def _reviewer(author: str) -> bytes:
+    """Returns the name of a reviewer's directory. A user called `me` is escaped, to differ from the link."""
     return b"%6De" if author == "me" else file_name(author)
 
 
