@@ -229,12 +229,12 @@ def _json_clause(body: Mapping[str, Any], named: str, kinds: Mapping[str, Sequen
     return clause
 
 
-def _json_number(field: str, given: object) -> int:
+def _json_number(field: str, value: object) -> int:
     """Converts 12, 12.0 or "12" to an integer; events give the ids of leases as text. Raises ValueError for a
     float that may be rounded.
     """
-    if isinstance(given, float) and given.is_integer() and abs(given) < 2**53:
-        given = int(given)
-    if type(given) is int or (isinstance(given, str) and given.isdecimal()):
-        return _number(str(given))
+    if isinstance(value, float) and value.is_integer() and abs(value) < 2**53:
+        value = int(value)
+    if type(value) is int or (isinstance(value, str) and value.isdecimal()):
+        return _number(str(value))
     raise ValueError(f"{field!r} must be a whole number")

@@ -1,8 +1,12 @@
 """Gives root's lines of `aspen changes` the commands that undo their bursts (`bursts.py`).
 
-A burst that has no line gets one, such as a chmod(2) of a folder. A series of edits of one key keeps its own
-command. So does a heartbeat, which would otherwise divide its writer's bursts. If a series has changed with
-other names, as in deployments, it gets the command of its last burst: its own would mix their versions.
+A *line* is one `Change` of that list, and a *step* one change of a row in the history. A *series* is a line
+that stands for several edits of one key, and a *heartbeat* a long and fast series, as by a daemon.
+
+- A burst that has no line gets one, such as a chmod(2) of a folder.
+- A series keeps its own command. A heartbeat is also left out of all bursts, which it would otherwise divide.
+- A series that has changed together with other names, as in deployments, gets the command of its last burst.
+  Its own command would take back only one of those names, and so mix two deployments.
 """
 
 from bisect import bisect_left
@@ -42,7 +46,7 @@ _DEPLOYMENTS_LISTED_MAX: Final = 20  # of one series; a timer's hourly job would
 
 
 async def with_bursts(tree: KVTree, found: Findings, lines: list[Change]) -> list[Change]:
-    """Takes lines in order of time, and returns them with the added ones at the end.
+    """Returns the `lines`, which are in order of time, with their bursts, and then the added lines.
 
     Raises NotFound if the history is compacted meanwhile.
     """
@@ -90,6 +94,7 @@ class _WritersBursts:
         self._beats: list[Step] = []  # the steps that are in no burst, the oldest first
 
     def burst_of(self, line: Change) -> Burst | None:
+        """Returns the burst whose command a line should show, or None if the line keeps its own."""
         if line.kind != KEY or line.is_leased:
             return None
         burst = self._bursts.get(line.time_ns)
@@ -98,14 +103,7 @@ class _WritersBursts:
 
     async def find(self, since_ns: int) -> list[Change]:
         """Finds the bursts that end at this time or later. Returns a line for each that has none."""
-        left_out = await self._heartbeat_rows()
-        steps = []
-        for count, step in enumerate(self.steps, 1):
-            await _pace(self._timeline, count)
-            if step.row not in left_out:
-                steps.append(step)
-            else:
-                self._beats.append(step)
+        steps = await self._set_heartbeats_aside()
         series = {KEYS + line.name: line for line in self.lines if line.times > 1}
         candidates: list[tuple[Change, set[bytes]]] = []  # a line for each burst, and its rows
         while steps and steps[-1].time_ns >= since_ns:
@@ -120,11 +118,32 @@ class _WritersBursts:
                 self._deployed.update(row for row in changed if _overlaps(series.get(row), changed[row]))
             line = await self._line(name, burst_steps[-1], changed)
             candidates.append((line._replace(burst=burst), set(changed)))
-        unfolded = {row for row in self._deployed if series[row].times <= _DEPLOYMENTS_LISTED_MAX}
-        folded = series.keys() - unfolded
-        own_lines = [line for line, rows in candidates if not rows <= folded]
-        listed = {listed_burst.command for listed_burst in map(self.burst_of, self.lines) if listed_burst}
-        return [line for line in own_lines if line.burst and line.burst.command not in listed]
+        return self._unlisted(candidates, series)
+
+    async def _set_heartbeats_aside(self) -> list[Step]:
+        """Puts the steps of heartbeats into `_beats`, and returns the others."""
+        left_out = await self._heartbeat_rows()
+        steps = []
+        for count, step in enumerate(self.steps, 1):
+            await _pace(self._timeline, count)
+            if step.row not in left_out:
+                steps.append(step)
+            else:
+                self._beats.append(step)
+        return steps
+
+    def _unlisted(
+        self, candidates: list[tuple[Change, set[bytes]]], series: dict[bytes, Change]
+    ) -> list[Change]:
+        """Returns the lines of those bursts that no existing line stands for.
+
+        A series stands for the bursts of its key, except that each of a few deployments gets its own line.
+        """
+        few_deployments = {row for row in self._deployed if series[row].times <= _DEPLOYMENTS_LISTED_MAX}
+        covered_rows = series.keys() - few_deployments
+        uncovered = [line for line, rows in candidates if not rows <= covered_rows]
+        listed_commands = {burst.command for burst in map(self.burst_of, self.lines) if burst}
+        return [line for line in uncovered if line.burst and line.burst.command not in listed_commands]
 
     async def _heartbeat_rows(self) -> set[bytes]:
         """Returns the rows of heartbeats and of their temporary files."""
@@ -178,6 +197,7 @@ class _WritersBursts:
         return sorted(map(name_of, await self._changed_rows(beats)))
 
     async def _line(self, name: bytes, last: Step, changed: dict[bytes, list[Step]]) -> Change:
+        """Returns the line that describes a burst: the number of its names, or the change of its only one."""
         line = Change(KEY, name, CHANGED, last.time_ns, last.writer)
         if len(changed) > 1:
             kind = "folders" if all(map(is_folder, changed)) else "names"
@@ -200,6 +220,7 @@ class _WritersBursts:
 
 
 def _overlaps(series: Change | None, steps: list[Step]) -> bool:
+    """Whether one of the steps falls into the time of a series."""
     return series is not None and any(series.began_ns <= step.time_ns <= series.time_ns for step in steps)
 
 

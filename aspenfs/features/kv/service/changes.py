@@ -60,6 +60,7 @@ class KeyHistories:
         self._readable = readable
 
     async def find(self, found: Findings) -> None:
+        """Adds the changes that the query asks for, those of the most recently changed keys first."""
         query = found.query
         recent: dict[bytes, int] = {}  # the time of each key's last change
         for page in recent_keys(self._store.all_rows, KEYS + query.name, query.since_ns):
@@ -115,18 +116,26 @@ class KeyHistories:
                 if former is not None and changes and _is_save(changes[-1], write, former):
                     _join_save(changes, write, is_same=former.record.value == value.record.value)
                 else:
-                    if self._was_removed_since(former, query.since_ns):
-                        # Its undo would delete the key, and that of the removal may be hidden or refused.
-                        write = write._replace(is_undo_withheld=True)
-                    if self._has_come_from_unlisted_key(write, value, query):
-                        write = _as_arrival(write)
+                    write = self._with_caveats(write, value, former, query)
                     changes.append(write)
-                    created_ns = write.time_ns if write.action == CREATED else created_ns
+                    if write.action == CREATED:
+                        created_ns = write.time_ns
                 changes += self._permissions(write, value)
                 if value.ending is not None and value.ending.is_deletion:
                     changes.append(self._deletion(write, value.ending)._replace(created_ns=created_ns))
             former = value
         return changes
+
+    def _with_caveats(
+        self, write: Change, value: PastValue, former: PastValue | None, query: ChangeQuery
+    ) -> Change:
+        """Marks a write whose plain undo would lose a value: one after a removal, or the end of a rename."""
+        if self._was_removed_since(former, query.since_ns):
+            # Its undo would delete the key, and that of the removal may be hidden or refused.
+            write = write._replace(is_undo_withheld=True)
+        if self._has_come_from_unlisted_key(write, value, query):
+            write = _as_arrival(write)
+        return write
 
     def _was_removed_since(self, value: PastValue | None, since_ns: int) -> bool:
         if value is None or value.ending is None or not value.ending.is_deletion:
@@ -164,6 +173,7 @@ class KeyHistories:
         return [Change(KEY, write.name, PERMISSIONS, time_in(stamp), writer_in(stamp), detail=detail)]
 
     def _deletion(self, write: Change, ending: Ending) -> Change:
+        """Returns the deletion or rename of a written value. It hides an unreadable target."""
         target = (ending.moved_to or KEYS)[len(KEYS) :]
         if target and not self._readable(target, self._store.past_values(KEYS + target)):
             target = b""
@@ -180,6 +190,7 @@ class KeyHistories:
 
 
 def _write(key: bytes, value: PastValue, former: PastValue | None) -> Change:
+    """Returns the change that wrote `value`. `former` is the value before it, if that is still kept."""
     record = value.record
     stamp = stamp_of(record)
     time_ns = time_in(stamp) or (written_ns(record) if value.earlier else value.since_ns)

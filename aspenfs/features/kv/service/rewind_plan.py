@@ -28,20 +28,20 @@ _OPEN_TO_ALL: Final = 0o055
 
 
 class Reset(NamedTuple):
-    """Gives a row the state `then`, which it had just before `revision`. `now` lacks its value."""
+    """The change that gives one row, a key or a marker, the state that it had just before `revision`."""
 
     row: bytes
     revision: int
-    now: Record | None
-    then: Record | None
-    deletes_name: bool
+    now: Record | None  # its present record, without the value
+    then: Record | None  # the record that it gets back
+    deletes_name: bool  # False also for a folder that only loses its marker, since it existed without one
 
 
 class RewindPlan:
-    """The way back to the start of a timeline. The *first writer* is that of the first step that it undoes.
+    """The resets that take a key or folder back to the start of a timeline.
 
-    With `through`, it takes back only what the writer of the timeline's first step has changed up to that
-    revision.
+    The *first writer* is that of the first step that it undoes. With `through`, it takes back only what the
+    writer of the timeline's first step has changed up to that revision.
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class RewindPlan:
         self.objections: dict[bytes, str] = {}  # why the plan needs --force
 
     async def make(self) -> None:
-        """Raises NotFound if the history does not reach back far enough."""
+        """Fills `resets`, `staying` and `objections`. Raises NotFound if the history is too short."""
         timeline = self.timeline
         await timeline.catch_up()
         self.revision = self._store.revision
@@ -82,24 +82,25 @@ class RewindPlan:
                     self.objections[reset.row] = "its value was moved to a place that may have fewer readers"
 
     async def _plan_row(self, row: bytes) -> None:
+        """Decides whether a changed row is reset or stays, and objects if a later change would be lost."""
         timeline = self.timeline
         steps = timeline.steps_of(row)
-        now = self._store.get(row)
+        present = self._store.get(row)
         undone = self._undone(steps)
         change = timeline.difference(undone or steps)
-        if is_same(now, change.before):
+        if is_same(present, change.before):
             return  # also after an interrupted rollback, which can therefore be repeated
         if any(is_in(name, row) for name in self._kept):
             self.staying[row] = "--keep names it"
             return
-        if is_transient(row, now, change.before):
+        if is_transient(row, present, change.before):
             self.staying[row] = "it belongs to a lease or to an editor"
             return
         if not undone or is_same(change.before, change.after):
             self.staying[row] = _changed_by(steps[-1])
             return
         await self._reset(row, change.revision)
-        if not is_same(now, change.after):
+        if not is_same(present, change.after):
             self.objections[row] = _changed_by(steps[-1])
 
     def _first_writer(self) -> Writer | None:
@@ -141,12 +142,8 @@ class RewindPlan:
             if keeps_namesake and not self._space.is_stored(name_of(folder)):
                 self.objections[namesake] = "it is a key now, which the restored folder would hide"
             folder_reset = self.resets.get(folder)
-            if (
-                folder_reset
-                and folder_reset.revision <= reset.revision
-                and not self._gets_newer_value(reset.row, folder_reset.revision)
-            ):
-                continue  # the value has also lain in the folder as it is restored
+            if folder_reset and self._has_lain_in(reset, folder_reset):
+                continue
             planned = folder_reset.then if folder_reset else self._store.get(folder)
             former = self.timeline.before(folder, reset.revision)
             if former is not None and planned is None and not folder_reset:
@@ -154,6 +151,12 @@ class RewindPlan:
             elif is_closed(former) and not is_same(planned, former):
                 when = "after the rollback" if folder_reset else "now"
                 self.objections[folder] = f"it was closed at that time, and may have other readers {when}"
+
+    def _has_lain_in(self, reset: Reset, folder_reset: Reset) -> bool:
+        """Whether a restored value was in its folder already while that had the restored mode and owner."""
+        if folder_reset.revision > reset.revision:
+            return False
+        return not self._gets_newer_value(reset.row, folder_reset.revision)
 
     async def _keep_folders(self) -> None:
         """Keeps the folders of newer values, and objects if one would no longer protect such a value."""
@@ -189,25 +192,32 @@ class RewindPlan:
         planned = self.resets[row].then if row in self.resets else self._store.get(row)
         return planned is not None and not is_same(planned, self.timeline.before(row, revision))
 
-    def _was_withdrawn(self, reset: Reset, then: Record) -> bool:
+    def _was_withdrawn(self, reset: Reset, former: Record) -> bool:
         """Whether renames that stay in force have taken a key's value out of its readers' reach."""
         if is_folder(reset.row):
             return False
         departure = self._store.departure(reset.row, reset.revision - 1)
-        if departure is None or departure[1].revision > (self._through or self._store.revision):
+        if departure is None:
+            return False
+        record, ending = departure
+        if ending.revision > (self._through or self._store.revision):
             return False  # a later rename counts as a later change
+        # It follows the renames to the place where the value is now, or where it was deleted.
         place = reset.row
-        while departure is not None and (target := departure[1].moved_to):
-            if target == ELSEWHERE:
+        while departure is not None and ending.moved_to:
+            if ending.moved_to == ELSEWHERE:
                 return True
-            place = target
-            departure = self._store.departure(place, departure[1].revision)
-        was_deleted_inside = departure is not None and is_in(self.timeline.name, place)
-        last = departure[0] if departure else self._store.get(place)
+            place = ending.moved_to
+            departure = self._store.departure(place, ending.revision)
+            if departure is not None:
+                record, ending = departure
+        was_deleted = departure is not None
+        was_deleted_inside = was_deleted and is_in(self.timeline.name, place)
+        last = record if was_deleted else self._store.get(place)
         if last is None or was_deleted_inside or place in self.resets:
             return False
         defaults = self._space.uid, self._space.gid
-        if file_ownership(then.attributes, *defaults) != file_ownership(last.attributes, *defaults):
+        if file_ownership(former.attributes, *defaults) != file_ownership(last.attributes, *defaults):
             return True
         other_folders = folders_above(place) - folders_above(reset.row)
         return any(is_closed(self._store.get(folder)) for folder in other_folders)

@@ -116,7 +116,9 @@ class RewindRights:
             if _deletes_folder(reset) and not await self._is_emptied(reset.row, plan):
                 return False
         await self._timeline.catch_up()
-        for folder in set[bytes]().union(*(folders_above(reset.row) for reset in batch)):
+        # No folder above the batch may have changed since the plan, other than by this rollback.
+        folders = {folder for reset in batch for folder in folders_above(reset.row)}
+        for folder in folders:
             for step in reversed(self._timeline.steps_of(folder)):
                 if step.revision <= plan.revision:
                     break
@@ -125,6 +127,7 @@ class RewindRights:
         return True
 
     async def _refusal_of(self, reset: Reset, plan: RewindPlan) -> str:
+        """Returns why the user may not make a reset, or "". Raises AccessDenied if a policy denies it."""
         restores_value = reset.then is not None and not is_folder(reset.row)
         if restores_value and not await self._is_readable_where_it_went(reset.row, reset.revision - 1):
             return _WITHDRAWN
@@ -138,7 +141,7 @@ class RewindRights:
     # --- rights to one state of a row ---
 
     def _ownership(self, row: bytes, state: Record | None) -> Ownership:
-        """For None it returns that of a folder without a marker, which belongs to the daemon's user."""
+        """Returns the mode and owner of a row's state. A folder without a marker is the daemon's user's."""
         ownership = directory_ownership if is_folder(row) else file_ownership
         return ownership(state.attributes if state else NO_ATTRIBUTES, self._space.uid, self._space.gid)
 
@@ -240,20 +243,18 @@ class RewindRights:
     def _may_change_in_place(self, reset: Reset) -> bool:
         """Whether write(2), chmod(2), chgrp(1) and setxattr(2) are enough."""
         row, _, present_row, former_row, _ = reset
+        if present_row is None or former_row is None:
+            return False
         present = self._ownership(row, present_row)
         former = self._ownership(row, former_row)
-        if (
-            present_row is None
-            or former_row is None
-            or stat.S_ISLNK(present.mode)
-            or stat.S_ISLNK(former.mode)
-        ):
+        if stat.S_ISLNK(present.mode) or stat.S_ISLNK(former.mode):
             return False
         if not is_folder(row) and lasting(present_row) == lasting(former_row):
             return self._may(os.W_OK, present)
         is_own = present.uid == former.uid == self._user.uid and _makers(present_row) == _makers(former_row)
         # chmod(2) drops the set-group-ID bit for a user outside the group.
-        keeps_group = former.gid == present.gid and not former.mode & ~present.mode & stat.S_ISGID
+        adds_setgid = former.mode & ~present.mode & stat.S_ISGID
+        keeps_group = former.gid == present.gid and not adds_setgid
         return is_own and (former.gid in self._user.groups or keeps_group)
 
     def _may_remove(self, reset: Reset, plan: RewindPlan) -> bool:
@@ -265,6 +266,7 @@ class RewindRights:
         return passes_sticky_bit and self._may(os.W_OK | os.X_OK, parent)
 
     def _may_create(self, reset: Reset, plan: RewindPlan) -> bool:
+        """Whether the user could create a name in its folder, with the owner and group that it had."""
         row, _, _, former_row, _ = reset
         folder = _folder_of(row)
         if is_folder(row):
@@ -323,5 +325,5 @@ def _folder_named_like(row: bytes) -> bytes:
 
 
 def _folder_of(row: bytes) -> bytes:
-    """Returns the folder that has a name."""
+    """Returns the folder in which a key or a folder lies."""
     return max(folders_above(row) - {row, _folder_named_like(row)}, key=len, default=FOLDERS)

@@ -6,7 +6,7 @@ page would reveal their names to a search by halving the range.
 """
 
 import hashlib
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, nullcontext, suppress
 from functools import partial
 from itertools import islice
@@ -116,9 +116,11 @@ async def _check_changes(rights: KeyRights, access: Callable[[], UserAccess], fi
             last = min(rights.known_from, await rights.space.store.committed(0))
             while changes.next_revision <= last and (batch := changes.poll()) is None:
                 await trio.lowlevel.checkpoint()
-        if batch and not rights.is_known(
-            prefix, batch.revision - any(event.previous for event in batch.events)
-        ):
+        if not batch:
+            continue
+        # An event with a previous version also shows the state just before its revision.
+        has_previous = any(event.previous for event in batch.events)
+        if not rights.is_known(prefix, batch.revision - 1 if has_previous else batch.revision):
             raise errors.Compacted(rights.known_from + 1)
 
 
@@ -197,18 +199,19 @@ class _UserKeys:
             await call.wait_room()
             checked = UserTransaction(self._rights, call.user)
             holds = checked.holds(compares)
-            branches = [_ELSE, *checked.branch(else_)], [_THEN, *checked.branch(then)]
+            checked_else = checked.branch(else_)
+            checked_then = checked.branch(then)
+            branch = checked_then if holds else checked_else
             if all(operation[0] == types.GET for operation in (*then, *else_)):
-                return TxnResult(
-                    store.revision, holds, [store.get(operation[1]) for operation in branches[holds][1:]]
-                )
+                return TxnResult(store.revision, holds, [store.get(operation[1]) for operation in branch])
+            proposal = [_THEN if holds else _ELSE, *branch]
             try:
-                result = await self._keys.run(list(checked.guards), branches[holds], [_ABORT], dedup)
+                result = await self._keys.run(list(checked.guards), proposal, [_ABORT], dedup)
             except errors.LeaseNotFound:
                 continue  # if it was the user's lease, the next check reports that
             if not result.succeeded:
                 raise errors.Conflict(f"a lease has the reserved id {NO_LEASE}")
-            holds = result.responses[0] is None
+            holds = result.responses[0] is None  # a repeated request gets the first attempt's branch
             ran = then if holds else else_
             responses = result.responses[1 : 1 + len(ran)]
             if len(responses) != len(ran) or not all(map(_answers, ran, responses)):
@@ -323,7 +326,8 @@ class _ReadableChanges:
                 due_s = trio.current_time() + (CONTROL_PROGRESS_SECONDS if self._reports else float("inf"))
                 while trio.current_time() < due_s:
                     self._check_directories(unchecked)
-                    batch, unchecked = None, self._store.revision + 1
+                    unchecked = self._store.revision + 1
+                    batch = None
                     with trio.move_on_at(due_s) as scope, listening(scope.cancel):
                         batch = await batches.next_or_compaction()
                     if batch is None:
@@ -347,6 +351,10 @@ class _ReadableChanges:
         return self._items(*position)
 
     def _items(self, first: int, passed: int) -> Iterator[tuple[object, Cursor]]:
+        """Yields the items that are ready, from revision `first` on, of which `passed` events are done.
+
+        Each comes with the cursor that follows it. It judges only so many events, and the caller comes again.
+        """
         self._check_directories(first)
         batches = self._store.watch(*self._range, from_revision=first)  # dropping it ends it
         judge = self._access()
@@ -357,18 +365,20 @@ class _ReadableChanges:
             part = list(islice(enumerate(events), passed, passed + _EVENTS_PER_TURN))
             shown = [(number, event) for number, event in part if self._shows(judge, event, revision)]
             judged += len(part)
-            is_rest = passed + len(part) == len(events)
+            reaches_end = passed + len(part) == len(events)
             sent = 0
-            # A revision that was begun must end, also if the rest of it is hidden.
-            pages = (
-                rpc.pages((event.key, event.record) for _, event in shown) if shown else [[]][: passed > 0]
-            )
+            pages: Iterable[list[Any]] = []
+            if shown:
+                pages = rpc.pages((event.key, event.record) for _, event in shown)
+            elif passed:  # a revision that was begun must end, also if the rest of it is hidden
+                pages = [[]]
             for page in pages:
                 sent += len(page)
-                is_last = is_rest and sent == len(shown)
+                is_last = reaches_end and sent == len(shown)
                 following = shown[sent][0] if sent < len(shown) else passed + len(part)
                 item = {"revision": revision, "events": page, "last": is_last}
-                yield item, (revision + 1, 0) if is_last else (revision, following)
+                cursor = (revision + 1, 0) if is_last else (revision, following)
+                yield item, cursor
                 is_quiet = False
             passed = 0
         if is_quiet and self._reports:

@@ -16,7 +16,15 @@ from aspenfs.seams import Clock
 from aspenfs.state_machine.attribution import BY, PERMISSIONS_BY
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.store import Store
-from aspenfs.state_machine.types import EQUAL, Operation, Record, compare_mod_revision, delete, put
+from aspenfs.state_machine.types import (
+    EQUAL,
+    Attributes,
+    Operation,
+    Record,
+    compare_mod_revision,
+    delete,
+    put,
+)
 from aspenfs.stored.actions import (
     ADDED,
     DELETED,
@@ -47,6 +55,7 @@ def _target(names: Sequence[bytes]) -> paths.ChildTarget:
 
 
 def _path(key: bytes) -> bytes:
+    """Returns the path in the mount, such as kv/app/port, for a row of a key or a marker."""
     if key.startswith(KEYS):
         return b"/".join((KIND, *paths.path_of(key[len(KEYS) :])))
     return b"/".join((KIND, *(level.name for level in paths.levels(key[len(MARKERS) :])), b""))
@@ -54,12 +63,13 @@ def _path(key: bytes) -> bytes:
 
 def _is_same(key: bytes, one: Record, other: Record) -> bool:
     """Whether two rows are equal but for their writers, and the times that no user has set, as in files/."""
-    ignored = dict.fromkeys((ATIME, CTIME, OPENED) if key.startswith(KEYS) else (ATIME, CTIME, MTIME), 0)
-    ignored |= {MODE_ID: 0, MODE_SINCE: 0, LOCK: 0, ORIGIN: 0, BY: 0, PERMISSIONS_BY: 0}
+    ignored = dict.fromkeys((ATIME, CTIME, MODE_ID, MODE_SINCE, LOCK, ORIGIN, BY, PERMISSIONS_BY), 0)
+    ignored[OPENED if key.startswith(KEYS) else MTIME] = 0  # each new name changes a directory's mtime
     return one.value == other.value and {**one.attributes, **ignored} == {**other.attributes, **ignored}
 
 
 async def diff(job: Diff) -> None:
+    """Reports the keys and directories at or below a path that were added, changed or removed."""
     key, prefix = _target(job.names)
 
     async def compare(key: bytes, old: Record | None, new: Record | None) -> None:
@@ -71,7 +81,9 @@ async def diff(job: Diff) -> None:
 
     if key is not None:
         await compare(KEYS + key, job.old.get(KEYS + key), job.new.get(KEYS + key))
-    for start in () if prefix is None else (MARKERS + prefix, KEYS + prefix):
+    if prefix is None:
+        return
+    for start in (MARKERS + prefix, KEYS + prefix):
         async for rest, row in rows_below(job.new, start, job.report, _PAGE_ROWS):
             if row.mod_revision > job.earlier.revision:
                 await compare(start + rest, job.old.get(start + rest), row)
@@ -85,6 +97,11 @@ class _Change(NamedTuple):
     action: str
     revision: int  # of the live row, or 0
     operation: Operation
+
+    @property
+    def key(self) -> bytes:
+        key: bytes = self.operation[1]
+        return key
 
 
 class KeysRestore:
@@ -108,24 +125,16 @@ class KeysRestore:
         """
         job = self._job
         store = self._store
-        (key, prefix), (new_key, new_prefix) = _target(job.names), _target(job.to)
+        key, prefix = _target(job.names)
+        new_key, new_prefix = _target(job.to)
         if not await self._exists(key, prefix):
             raise errors.NotFound(f"the snapshot {job.snapshot.name} has no {shown(KIND, job.names)}")
-        for count in range(1, min(len(job.names), len(job.to))):
-            marker = MARKERS + (_target(job.names[:count]).directory or b"")
-            if job.names[:count] == job.to[:count] and store.get(marker) is None:
-                await self._restore(marker, job.old.get(marker), None)
+        await self._restore_markers_above()
         surplus: list[tuple[bytes, Record]] = []  # these markers guard their keys until those are deleted
-        for space in (MARKERS, KEYS) if prefix is not None else ():
+        if prefix is not None:
             if new_prefix is None:
                 raise errors.InvalidArgument(f"{shown(KIND, job.to)} cannot be a directory")
-            old = rows_below(job.old, space + (prefix or b""), self._report, _PAGE_ROWS)
-            new = rows_below(PresentRows(store), space + new_prefix, self._report, _PAGE_ROWS)
-            async for rest, source, target in paired(old, new):
-                if space == MARKERS and job.deletes and source is None and target is not None:
-                    surplus.append((new_prefix + rest, target))
-                else:
-                    await self._restore(space + new_prefix + rest, source, target)
+            surplus = await self._restore_directory(prefix, new_prefix)
         if key is not None and new_key is not None:
             await self._restore(KEYS + new_key, job.old.get(KEYS + key), store.get(KEYS + new_key))
         elif key is not None and job.old.get(KEYS + key) is not None:
@@ -137,13 +146,36 @@ class KeysRestore:
         await self._commit()
         await store.committed()
 
+    async def _restore_markers_above(self) -> None:
+        """Brings back the missing markers of the directories above both the path and its destination."""
+        job = self._job
+        for depth in range(1, min(len(job.names), len(job.to))):
+            marker = MARKERS + (_target(job.names[:depth]).directory or b"")
+            if job.names[:depth] == job.to[:depth] and self._store.get(marker) is None:
+                await self._restore(marker, job.old.get(marker), None)
+
+    async def _restore_directory(self, prefix: bytes, new_prefix: bytes) -> list[tuple[bytes, Record]]:
+        """Restores the markers and keys below a prefix. Returns the markers that must go."""
+        job = self._job
+        surplus = []
+        for space in (MARKERS, KEYS):
+            old = rows_below(job.old, space + prefix, self._report, _PAGE_ROWS)
+            new = rows_below(PresentRows(self._store), space + new_prefix, self._report, _PAGE_ROWS)
+            async for rest, source, target in paired(old, new):
+                if space == MARKERS and job.deletes and source is None and target is not None:
+                    surplus.append((new_prefix + rest, target))
+                else:
+                    await self._restore(space + new_prefix + rest, source, target)
+        return surplus
+
     async def _exists(self, key: bytes | None, prefix: bytes | None) -> bool:
+        """Whether the snapshot has this key or this directory."""
         if prefix == b"" or (key is not None and self._job.old.get(KEYS + key) is not None):
             return True
-        for space in (MARKERS, KEYS) if prefix is not None else ():
-            async with aclosing(
-                rows_below(self._job.old, space + (prefix or b""), self._report, _PAGE_ROWS)
-            ) as rows:
+        if prefix is None:
+            return False
+        for space in (MARKERS, KEYS):
+            async with aclosing(rows_below(self._job.old, space + prefix, self._report, _PAGE_ROWS)) as rows:
                 if await anext(rows, None) is not None:
                     return True
         return False
@@ -152,8 +184,7 @@ class KeysRestore:
         """Decides about one key or directory marker, and adds its change to the batch or reports why not.
 
         `source` is the snapshot's row, and `target` the present one. A key with a lease on either side is
-        left alone. A restored row has the snapshot's value and attributes, except for those that belong to
-        the present: its lock, the time of its change, and the identity and age of a directory's mode.
+        left alone.
         """
         job = self._job
         revision = 0 if target is None else target.mod_revision
@@ -171,22 +202,29 @@ class KeysRestore:
             await self._report.note(SKIPPED, _path(key), reason=f"a key has at most {KEY_BYTES_MAX} bytes")
         else:
             self._report.bytes += len(source.value)
-            attributes = {**source.attributes, **(new_mode(revision) if key.startswith(MARKERS) else {})}
-            attributes.pop(MODE_SINCE, None)
-            attributes.pop(LOCK, None)
-            if self._clock is not None and key.startswith(KEYS):  # a rollback to a time goes by these
-                attributes[CTIME] = attributes[ORIGIN] = self._clock.time_ns()
-            if target is not None and LOCK in target.attributes:  # it keeps its locks
-                attributes[LOCK] = target.attributes[LOCK]
-            change = _Change(
-                RESTORED if target is None else OVERWRITTEN,
-                revision,
-                put(key, source.value, 0, attributes),
-            )
+            attributes = self._restored_attributes(key, source, target)
+            action = RESTORED if target is None else OVERWRITTEN
+            change = _Change(action, revision, put(key, source.value, 0, attributes))
             await self._add(change, len(source.value) + len(msgpack.packb(attributes)))
 
+    def _restored_attributes(self, key: bytes, source: Record, target: Record | None) -> Attributes:
+        """Returns the snapshot's attributes, except for those that belong to the present.
+
+        Those are a key's lock and the time of its change, and the identity and age of a directory's mode.
+        """
+        attributes = dict(source.attributes)
+        if key.startswith(MARKERS):
+            attributes |= new_mode(0 if target is None else target.mod_revision)
+        attributes.pop(MODE_SINCE, None)
+        attributes.pop(LOCK, None)
+        if self._clock is not None and key.startswith(KEYS):  # a rollback to a time goes by these
+            attributes[CTIME] = attributes[ORIGIN] = self._clock.time_ns()
+        if target is not None and LOCK in target.attributes:  # it keeps its locks
+            attributes[LOCK] = target.attributes[LOCK]
+        return attributes
+
     async def _add(self, change: _Change, size: int, count_max: int = TXN_OPS_MAX) -> None:
-        size += 2 * len(change.operation[1]) + _ROW_BYTES
+        size += 2 * len(change.key) + _ROW_BYTES
         if len(self._batch) == count_max or self._batch_bytes + size > VALUE_BYTES_MAX:
             await self._commit()
         self._batch.append(change)
@@ -200,15 +238,15 @@ class KeysRestore:
 
     async def _apply(self, batch: Sequence[_Change]) -> None:
         """Runs changes whose rows are still as they were read, and skips the others."""
-        compares = [compare_mod_revision(change.operation[1], EQUAL, change.revision) for change in batch]
+        compares = [compare_mod_revision(change.key, EQUAL, change.revision) for change in batch]
         operations = [change.operation for change in batch]
-        deleted = [change.operation[1] for change in batch if change.action == DELETED]
+        deleted = [change.key for change in batch if change.action == DELETED]
         operations += [record_removal(key[len(MARKERS) :]) for key in deleted if key.startswith(MARKERS)]
         if self._job.is_dry_run or not batch or (await self._store.txn(compares, operations)).succeeded:
             for change in batch:
-                await self._report.note(change.action, _path(change.operation[1]))
+                await self._report.note(change.action, _path(change.key))
         elif len(batch) == 1:
-            await self._report.note(SKIPPED, _path(batch[0].operation[1]), reason="it was changed meanwhile")
-        else:
+            await self._report.note(SKIPPED, _path(batch[0].key), reason="it was changed meanwhile")
+        else:  # halving finds the rows that have changed
             await self._apply(batch[: len(batch) // 2])
             await self._apply(batch[len(batch) // 2 :])

@@ -92,6 +92,7 @@ class HistoryTree(Tree):
         )
 
     def _owner_of(self, key: bytes, value: PastValue) -> Ownership:
+        """Returns the mode and owner of a value's file. A symbolic link shows as a file with its target."""
         space = self._space
         mode, uid, gid = file_ownership(value.record.attributes, space.uid, space.gid)
         if is_for_root(key, value) or not self._was_open(key, value):
@@ -110,7 +111,9 @@ class HistoryTree(Tree):
 
     def _key(self, key: bytes, newest: PastValue) -> _Node:
         mode, uid, gid = self._owner_of(key, newest)
-        directory = Ownership(stat.S_IFDIR | mode & 0o444 | (mode & 0o444) >> 2, uid, gid)
+        read_bits = mode & 0o444
+        search_bits = read_bits >> 2  # whoever may read the key may enter its directory
+        directory = Ownership(stat.S_IFDIR | read_bits | search_bits, uid, gid)
         return _Node(_KEY, key, (*self._owners(key + b"/").values(), directory))
 
     def _values(self, above: _Node) -> dict[bytes, tuple[_Node, bytes]]:
@@ -126,14 +129,16 @@ class HistoryTree(Tree):
         return files
 
     def _child(self, parent: bytes, name: bytes, caller: Caller | None) -> _Node:
-        """Finds a directory of kv/, or else a key, or else a directory that only deleted keys were in. A
-        deleted name that may have been private is shown to nobody but root and the daemon's user.
+        """Finds a directory of kv/, or else a key, or else a directory that only deleted keys were in.
+
+        A deleted name that may have been private is shown only to root and the daemon's user.
         """
         key, prefix = child(parent, name) or (None, None)
         if prefix is not None and self._space.is_directory(prefix):
             return self._directory(prefix)
         is_trusted = caller is not None and caller.uid in (0, self._space.uid)
-        if key and (newest := self._newest(key)) and (is_trusted or self._was_open(key, newest)):
+        newest = self._newest(key) if key else None
+        if key and newest and (is_trusted or self._was_open(key, newest)):
             return self._key(key, newest)
         if prefix and (below := self._store.first_with_history(KEYS + prefix, prefix_end(KEYS + prefix))):
             key = below[len(KEYS) :]
@@ -151,20 +156,25 @@ class HistoryTree(Tree):
     def _checked(self, node: _Node) -> _Node:
         """Returns a directory's node if the kernel has checked the modes that it has now. Raises Stale."""
         if node.kind == _DIRECTORY:
-            now: _Node | None = self._directory(node.path)
+            present: _Node | None = self._directory(node.path)
         else:
-            now = (newest := self._newest(node.path)) and self._key(node.path, newest)
-        if now != node:
+            newest = self._newest(node.path)
+            present = self._key(node.path, newest) if newest else None
+        if present != node:
             raise errors.Stale("a mode on this path has changed")
         return node
 
     def _attr(self, node: _Node, ino: int = 0) -> Attr:
-        if not (ino := ino or self._numbers.get(node, 0)):
-            ino = self._last_ino = self._last_ino + 1
+        ino = ino or self._numbers.get(node, 0)
+        if not ino:
+            self._last_ino += 1
+            ino = self._last_ino
             self._nodes[ino] = node
             self._numbers[node] = ino
-        (mode, uid, gid), time_ns = node.owners[-1], node.mtime_ns or self._space.started_ns
-        return Attr(ino, mode, 1, uid, gid, 0, node.size, (node.size + 511) >> 9, time_ns, time_ns, time_ns)
+        mode, uid, gid = node.owners[-1]
+        time_ns = node.mtime_ns or self._space.started_ns
+        blocks = (node.size + 511) // 512
+        return Attr(ino, mode, 1, uid, gid, 0, node.size, blocks, time_ns, time_ns, time_ns)
 
     # --- the kernel's requests ---
 
@@ -203,8 +213,8 @@ class HistoryTree(Tree):
             raise errors.ReadOnly("a value of the history never changes")
         node = self._node(ino)
         above = self._checked(_Node(_KEY, node.path, node.owners[:-1]))
-        now, content = self._values(above).get(b"%d" % node.revision, (None, b""))
-        if now != node:
+        present, content = self._values(above).get(b"%d" % node.revision, (None, b""))
+        if present != node:
             raise errors.Stale("this value is no longer kept as it was")
         return _ValueFile(content)
 

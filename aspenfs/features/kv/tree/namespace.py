@@ -63,19 +63,22 @@ def resolve(space: KeySpace, parent: DirectoryInode, name: bytes, *, loads: bool
     if child is None:
         return None
     key, prefix = child
-    record = (space.store.get if loads else space.head)(KEYS + key) if key is not None else None
+    record = None
+    if key is not None:
+        record = space.store.get(KEYS + key) if loads else space.head(KEYS + key)
     if prefix is not None and space.is_directory(prefix, likely=record is None):
         return space.directory_inode(prefix)
     if key is None or (name == VALUE_NAME and not space.is_directory(parent.prefix)):
-        return None  # where the directory is gone, its key has its own name again
+        return None  # once the directory a/ is gone, the key is `a` again, and no longer a/%value
     return None if record is None else (space.inodes.file(KEYS + key, record), record)
 
 
 async def make_file(
     space: KeySpace, parent: int, name: bytes, mode: int, flags: int, caller: Caller
 ) -> tuple[FileInode, Record, bool]:
-    """Creates an empty file, or returns the existing one unless `flags` has O_EXCL. Returns its inode, its
-    record, and whether it is new.
+    """Creates an empty file, or finds the existing one unless `flags` has O_EXCL.
+
+    Returns its inode, its record, and whether it is new.
     """
     retry = Retry()
     while retry.attempt():
@@ -86,9 +89,10 @@ async def make_file(
         if existing is not None:
             if flags & os.O_EXCL:
                 raise errors.AlreadyExists(name)
-            if is_symlink(existing[1]):
-                raise errors.LoopDetected(name)  # the kernel follows links, and looked before this one came
-            return *existing, False
+            inode, record = existing
+            if is_symlink(record):
+                raise errors.LoopDetected(name)  # it is newer than the kernel's lookup
+            return inode, record, False
         created = await _make(space, directory, name, b"", space.owner(directory, mode, caller))
         if created is not None:
             return *created, True
@@ -149,9 +153,9 @@ async def _make(
     record = space.store.get(key)
     if record is not None and record.create_revision == result.revision:
         return space.inodes.file(key, record), record
-    # Others have removed it since: it was there, and the caller has it open.
-    ours = Record(value, result.revision, result.revision, 1, 0, 0, changed_attributes({}, attributes))
-    return space.inodes.vanished(ours), ours
+    # Others have removed it since. The creation has succeeded, so the caller gets an unlinked file.
+    record = Record(value, result.revision, result.revision, 1, 0, 0, changed_attributes({}, attributes))
+    return space.inodes.vanished(record), record
 
 
 async def make_directory(
@@ -193,13 +197,14 @@ async def unlink(space: KeySpace, parent: int, name: bytes) -> None:
         assert key is not None  # it was found under it
         change = TxnPart([compare_mod_revision(key, EQUAL, record.mod_revision)], [delete(key)])
         if mark := space.departures.mark_for(key, record):
+            # This may be the end of an mv(1) to another tree. The history notes that first.
             await space.store.txn(change.compares, [mark], origin=space.origin)
             continue
         start = key[len(KEYS) :]
-        stays = space.leaving(directory, start, start + b"\0", space.clock.time_ns())
+        parent_change = space.leaving(directory, start, start + b"\0", space.clock.time_ns())
         moved = TxnPart(*space.copied_moves.with_deletion(key, record))
-        if await space.commit(together(change, moved, stays, guarding_locks())) is not None:
-            # What it held is kept as long as the kernel knows the inode: it may be open.
+        if await space.commit(together(change, moved, parent_change, guarding_locks())) is not None:
+            # The file may be open, so its content is kept as long as the kernel knows the inode.
             if space.inodes.files.get(key) is inode:
                 space.inodes.orphan(key, record)
             return
@@ -219,9 +224,9 @@ async def rmdir(space: KeySpace, parent: int, name: bytes) -> None:
             raise errors.DirectoryNotEmpty(name)
         change = together(removing(space, prefix), TxnPart([], [delete(MARKERS + prefix)]))
         end = prefix_end(KEYS + prefix)[len(KEYS) :]
-        stays = space.leaving(directory, prefix, end, space.clock.time_ns())
+        parent_change = space.leaving(directory, prefix, end, space.clock.time_ns())
         with space.inodes.changing((), (prefix,)):
-            if await space.commit(together(change, stays, guarding_locks())) is not None:
+            if await space.commit(together(change, parent_change, guarding_locks())) is not None:
                 if space.inodes.directories.get(prefix) is entry:
                     space.inodes.remove_directory(prefix)
                 return
@@ -240,8 +245,8 @@ def nothing_in(prefix: bytes) -> list[Compare]:
     """Returns the compares that hold while a directory has a marker and is otherwise empty."""
     marker = MARKERS + prefix
     if is_continuation(prefix):
-        # Short names of the directory above share its range. If a long one came in between, it is
-        # not lost: the directory stays, implicit.
+        # Its range cannot be compared, since short names of the directory above share it. If a long name
+        # arrives meanwhile, nothing is lost: the directory just stays, without a marker.
         return [exists(marker)]
     compares = [
         exists(marker),

@@ -65,14 +65,16 @@ def names(space: KeySpace, directory: DirectoryInode) -> list[bytes]:
 
 
 def at_or_below(space: KeySpace, parent: int, name: bytes) -> list[FileInode]:
+    """Returns the provisional file of this name, or those in the directory of this name."""
     if not space.inodes.provisional or (child := space.try_child(space.directory(parent), name)) is None:
         return []
     key, prefix = child
-    return [
-        inode
-        for planned, inode in space.inodes.provisional.items()
-        if planned[len(KEYS) :] == key or (prefix is not None and planned.startswith(KEYS + prefix))
-    ]
+    inodes = []
+    for planned, inode in space.inodes.provisional.items():
+        is_below = prefix is not None and planned.startswith(KEYS + prefix)
+        if is_below or planned[len(KEYS) :] == key:
+            inodes.append(inode)
+    return inodes
 
 
 async def create(space: KeySpace, wanted: Plan, record: Record) -> int:

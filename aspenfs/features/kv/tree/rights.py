@@ -7,11 +7,12 @@ no ACLs. A disabled identity and a `deny` on keys/ come first.
 Markers have no history, so the node remembers the last 10,000 changes of directories' modes and owners. A
 version of a key is shown if its path was open then, and is open now. Before the remembered changes, a
 directory is judged by its oldest known mode if the rows prove that it had that mode (`mode_age.py`).
-Otherwise the answer is `Compacted`. That answer is the same for each part of such a directory, or a search by
-halving would find its keys' names.
+Otherwise the answer is `Compacted`. Each part of such a directory gets that answer, with keys or without.
+Otherwise a user could find the names of its keys by halving the range.
 
-No later chmod(2) reaches a value that has left by a rename, or an editor's copy. Among a key's last values
-they are root's alone. A watch must not lose the events of renamed keys, so it follows them (`reads_at`).
+If a user closes a key by chmod(2), that does not reach the history of the key's former name, nor that of an
+editor's copy. So only root sees those among a key's last values. A watch must not lose the events of renamed
+keys, so it follows a value to its present name and judges that (`reads_at`).
 """
 
 import os
@@ -57,8 +58,10 @@ class KeyRights:
         self.space = space
         self.view = view
         self.subjects = subjects
-        self._former: dict[bytes, deque[tuple[int, Record | None]]] = {}  # marker, and its end's revision
-        self._order = deque[tuple[int, bytes]]()  # revision and prefix of each change
+        # By prefix, the remembered changes of a directory, the oldest first: the revision of each, and the
+        # marker before it. `_order` has the revision and prefix of them all, so that the oldest can go.
+        self._former: dict[bytes, deque[tuple[int, Record | None]]] = {}
+        self._order = deque[tuple[int, bytes]]()
         self._listeners: set[Callable[[], None]] = set()
         self._known_from = space.store.revision
         self._departures: Lru[bytes, tuple[int, Attributes, Ending]] = Lru(_DEPARTURES_KEPT)
@@ -94,19 +97,21 @@ class KeyRights:
 
     def _observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
         for key, record, previous in events:
-            if key.startswith(MARKERS) and not (
-                record and previous and self.ownership(record) == self.ownership(previous)
-            ):
-                prefix = key[len(MARKERS) :]
-                if previous is not None:  # without its extended attributes, which may be large
-                    ownership = dict(zip(Ownership._fields, self.ownership(previous), strict=True))
-                    previous = previous._replace(attributes=ownership, mod_revision=mode_since(previous))
-                self._former.setdefault(prefix, deque()).append((revision, previous))
-                self._order.append((revision, prefix))
-                if self.ownership(record) != self.ownership(previous):
-                    self._notify()
+            if not key.startswith(MARKERS):
+                continue
+            if record and previous and self.ownership(record) == self.ownership(previous):
+                continue  # only its times or extended attributes have changed
+            prefix = key[len(MARKERS) :]
+            if previous is not None:  # it is kept without its extended attributes, which may be large
+                ownership = dict(zip(Ownership._fields, self.ownership(previous), strict=True))
+                previous = previous._replace(attributes=ownership, mod_revision=mode_since(previous))
+            self._former.setdefault(prefix, deque()).append((revision, previous))
+            self._order.append((revision, prefix))
+            if self.ownership(record) != self.ownership(previous):
+                self._notify()
         while len(self._order) > CHANGES_MAX:
-            former = self._former[prefix := self._order.popleft()[1]]
+            _, prefix = self._order.popleft()
+            former = self._former[prefix]
             self._known_from = max(self._known_from, former.popleft()[0])
             if not former:
                 del self._former[prefix]
@@ -148,8 +153,11 @@ class KeyRights:
         marker = self.marker_at(prefix, revision)
         base = KEYS + prefix
         if marker is not None:
-            if (since := mode_since(marker)) <= revision:
+            since = mode_since(marker)
+            if since <= revision:
                 return True
+            # The marker's mode is newer. That is harmless only if the marker has merely made an implicit
+            # directory explicit, with the mode and owner that it had anyway.
             if since > marker.create_revision or self.ownership(marker) != self.ownership(None):
                 return False
         if not prefix or self.space.store.had_level(MODE_AGES, revision):
@@ -185,15 +193,19 @@ class KeyRights:
 
     def departure(self, key: bytes, revision: int) -> tuple[Attributes, Ending] | None:
         """Caches `Store.departure`, which reads all later versions, for a watch that asks about each."""
-        known = self._departures.get(key)
-        if known is None or not known[0] <= revision < known[2].revision:
-            if (departure := self.space.store.departure(KEYS + key, revision)) is None:
-                return None
-            known = self._departures.keep(key, (revision, departure[0].attributes, departure[1]))
-        return known[1:]
+        if (cached := self._departures.get(key)) is not None:
+            holds_from, attributes, ending = cached
+            if holds_from <= revision < ending.revision:
+                return attributes, ending
+        if (departure := self.space.store.departure(KEYS + key, revision)) is None:
+            return None
+        record, ending = departure
+        self._departures.keep(key, (revision, record.attributes, ending))
+        return record.attributes, ending
 
 
 def _originals(key: bytes) -> list[bytes]:
+    """Returns the keys of which this one may be an editor's copy, such as app/conf for app/conf~."""
     return [name.encode("latin-1") for name in copy_names.originals(key.decode("latin-1"))]
 
 
@@ -226,9 +238,9 @@ class UserAccess:
         self._view = rights.view
         self._space = rights.space
         self._user = user
-        self._named = None if keys is None else _named_directory(*keys)
+        self._named = None if keys is None else _named_directory(*keys)  # the directory that a range lists
         self._keys = keys or (b"", b"")
-        self._verdicts: dict[tuple[bytes, int], bool] = {}
+        self._verdicts: dict[tuple[bytes, int], bool] = {}  # of `_enters`, by prefix and revision
         self.subject = subject or rights.subjects(user.uid, user.gid)
         if keys is not None:
             self.by_policy(keys[0], _READ).require()
@@ -251,7 +263,8 @@ class UserAccess:
         if record is not None:
             return self._write(key, self.file(record.attributes))
         path = [level.directory for level in levels(self.parent(key))]
-        return self._write(key, self.directory(next(filter(self._space.is_stored, reversed(path)), b"")))
+        deepest_existing = next(filter(self._space.is_stored, reversed(path)), b"")
+        return self._write(key, self.directory(deepest_existing))
 
     def file(self, attributes: Attributes) -> Ownership:
         return file_ownership(attributes, self._space.uid, self._space.gid)
@@ -286,7 +299,7 @@ class UserAccess:
 
     def read_until(self, key: bytes, attributes: Attributes, ended: int) -> bool:
         """Whether the user could read a value of a key just before it has `ended`, and can read the key now.
-        That revision may be compacted. What is no longer known counts as closed.
+        That revision may be compacted. If the modes of its directories then are unknown, the answer is no.
         """
         directories = self._rights.directories_at(key, ended - 1) if self.reads(key, attributes, 0) else None
         return directories is not None and all(
@@ -299,37 +312,48 @@ class UserAccess:
         return self.reads(key, attributes, revision) and self.follows(key, revision)
 
     def follows(self, key: bytes, revision: int) -> bool:
-        """Follows a key through its renames, and a deleted copy to its original. Judges the last place."""
-        for count in range(_RENAMES_MAX):
-            now = self._space.store.get(KEYS + key)
-            has_stayed = now is not None and now.create_revision <= revision
-            may_have_left = now is None or not has_stayed or DISPLACES in now.attributes
-            if not may_have_left or (left := self._rights.departure(key, revision)) is None:
-                return not count or (now is not None and has_stayed and self.reads(key, now.attributes, 0))
-            attributes, (revision, _, _, moved_to, _) = left
-            if moved_to:
-                key = moved_to[len(KEYS) :]
-            elif originals := _originals(key):
+        """Whether the user may read a key's value of `revision` at the place where it has ended up.
+
+        It follows the value through renames, and a deleted copy to its original. The caller has judged the
+        first place already, so a value that has never moved passes.
+        """
+        for move_count in range(_RENAMES_MAX):
+            present = self._space.store.get(KEYS + key)
+            has_stayed = present is not None and present.create_revision <= revision
+            may_have_left = present is None or not has_stayed or DISPLACES in present.attributes
+            departure = self._rights.departure(key, revision) if may_have_left else None
+            if departure is None:
+                if not move_count:
+                    return True
+                return present is not None and has_stayed and self.reads(key, present.attributes, 0)
+            attributes, ending = departure
+            revision = ending.revision
+            if ending.moved_to:
+                key = ending.moved_to[len(KEYS) :]
+            elif originals := _originals(key):  # one that exists is preferred
                 key = max(originals, key=lambda original: self._space.head(KEYS + original) is not None)
-            else:
-                return not count or self.read_until(key, attributes, revision)
+            else:  # it was deleted here
+                return not move_count or self.read_until(key, attributes, revision)
         return False
 
     def readable(self, key: bytes, values: list[PastValue], *, is_named: bool) -> list[PastValue]:
-        """Returns those of a key's last values that the user may read. The last value of a deleted key stands
-        for the key as it is now. Only a user who could restore such a key finds it in a range, because
-        programs leave copies under random names, which no later chmod(2) reaches.
+        """Returns those of a key's last values that the user may read; none if the newest is closed.
+
+        In a range, a deleted key shows only to a user who could restore it. That is because programs leave
+        copies under random names, which no later chmod(2) reaches.
         """
-        shown = [
-            value
-            for value in values
-            if not is_for_root(key, value)
-            and (self.read_until if value.ended else self.reads)(key, value.record.attributes, value.ended)
-        ]
+        shown = [value for value in values if self._reads_value(key, value)]
         if not shown or shown[0] is not values[0]:
             return []
         is_found = is_named or not shown[0].ended or self.decide(key, SecretsOperation.UPDATE).is_allowed
         return shown if is_found else []
+
+    def _reads_value(self, key: bytes, value: PastValue) -> bool:
+        if is_for_root(key, value):
+            return False
+        if value.ended:
+            return self.read_until(key, value.record.attributes, value.ended)
+        return self.reads(key, value.record.attributes, 0)
 
     def sees(self, event: Event, revision: int) -> bool:
         """Whether a watch may show an event: the version that it has made, or else the one it has deleted."""
@@ -369,15 +393,18 @@ class UserAccess:
             self._by_modes(self._named, SecretsOperation.LIST, "list", False).require()
 
     def unknown_directories(self, revision: int) -> Iterator[bytes]:
-        """Yields the directories that the request covers only in part, and whose keys of `revision` would
-        raise Compacted. The caller must raise it for their other keys too.
+        """Yields the directories that the request covers only in part, and whose mode at `revision` is
+        unknown.
+
+        Their keys raise Compacted. The caller must raise it also if they have keys only outside the range.
         """
         if revision >= self._rights.known_from:
             return
         start, end = self._keys
         above = {level.directory for bound in self._keys for level in levels(place_of(bound)[0])}
         for prefix in sorted(above - {end} | {b""}):
-            if prefix < start or (end and KEYS + end < prefix_end(KEYS + prefix)):
+            is_covered_in_part = prefix < start or (end and KEYS + end < prefix_end(KEYS + prefix))
+            if is_covered_in_part:
                 try:
                     self._enters(prefix, max(revision, 1))
                 except errors.Compacted:
@@ -422,30 +449,36 @@ class UserAccess:
         return errors.AccessDenied(f"uid {self._user.uid} may not {act} {'kv/' + path!r:.200}")
 
     def _enters(self, prefix: bytes, revision: int) -> bool:
-        if (verdict := self._verdicts.get((prefix, revision))) is None:
-            path = directories_of(prefix)
-            verdict = self._view.allows(self._user, os.X_OK, _MOUNT_ROOT) and all(
-                self._allows(directory, self._wanted(directory), revision) for directory in path
-            )
-            if (
-                verdict
-                and revision
-                and not all(self._rights.is_known(directory, revision) for directory in path)
-            ):
+        """Whether the user may pass a directory and those above it, now and at `revision` unless that is 0.
+
+        Raises Compacted if the answer would be yes, but rests on a mode that is no longer known.
+        """
+        if (verdict := self._verdicts.get((prefix, revision))) is not None:
+            return verdict
+        path = directories_of(prefix)
+        verdict = self._view.allows(self._user, os.X_OK, _MOUNT_ROOT) and all(
+            self._allows(directory, self._wanted(directory), revision) for directory in path
+        )
+        if verdict and revision:
+            is_known = all(self._rights.is_known(directory, revision) for directory in path)
+            if not is_known:
                 raise errors.Compacted(self._rights.known_from + 1)
-            self._verdicts[prefix, revision] = verdict
+        self._verdicts[prefix, revision] = verdict
         return verdict
 
     def _wanted(self, prefix: bytes) -> int:
+        """Returns the rights that the request needs on a directory: to search it, and perhaps to list it."""
         is_listed = self._named is not None and len(prefix) >= len(self._named)
         return os.X_OK | os.R_OK if is_listed else os.X_OK
 
     def _allows(self, prefix: bytes, wanted: int, revision: int) -> bool:
-        rights = self._rights
-        return self._view.allows(self._user, wanted, self.directory(prefix)) and (
-            not revision
-            or self._view.allows(self._user, wanted, rights.ownership(rights.marker_at(prefix, revision)))
-        )
+        """Whether one directory gives the user these rights, now and at `revision` unless that is 0."""
+        if not self._view.allows(self._user, wanted, self.directory(prefix)):
+            return False
+        if not revision:
+            return True
+        former = self._rights.ownership(self._rights.marker_at(prefix, revision))
+        return self._view.allows(self._user, wanted, former)
 
 
 def _named_directory(start: bytes, end: bytes) -> bytes | None:

@@ -30,7 +30,7 @@ def _spelling_advice(path: str) -> str:
         return ""
     if path.startswith("kv/"):
         return "to name keys in this command, write keys/ in place of kv/"
-    _, in_tree, below_tree = f"/{path}".partition("/secrets/")  # the path of the secret's file
+    _, in_tree, below_tree = f"/{path}".partition("/secrets/")  # as in /mnt/aspen/secrets/secret/db
     meant = below_tree if in_tree else f"secret/{path}"
     return f"a secret's path begins with its mount, as in {meant}"
 
@@ -230,7 +230,8 @@ def ls(settings: GlobalOptions, path: str, as_json: bool, everything: bool = Fal
         if failure.name != "AccessDenied":
             raise
         about = ask(settings, "read", f"sys/internal/ui/mounts/{path.strip('/')}", {"way": True})
-        if not (keys := about["data"].get("way")):
+        keys = about["data"].get("way")  # the names that the caller's own rules spell out
+        if not keys:
             raise
     if folder.has_versions and not everything:
         keys = [name for name in keys if not _is_left_by_editor(settings, listing, name)]
@@ -269,7 +270,9 @@ def rm(settings: GlobalOptions, path: str, versions: Sequence[int], everything: 
     if everything and versions:
         raise click.UsageError("--all removes every version permanently: it does not go with --versions")
     secret = Secret.at(settings, path)
-    if everything or not (secret.has_versions or versions):
+    is_permanent = everything or not (secret.has_versions or versions)
+    if is_permanent:
+        # The API reports success for a missing secret too, so it is read first.
         ask(settings, "read", secret.api_path("metadata"), missing=f"{path}: no such secret")
         ask(settings, "delete", secret.api_path("metadata"))
     elif versions:
@@ -313,8 +316,9 @@ def _metadata(settings: GlobalOptions, path: str) -> Mapping[str, Any]:
 
 
 def _change(settings: GlobalOptions, kind: str, path: str, versions: Sequence[int]) -> None:
-    """Deletes, undeletes or destroys versions. It first checks that they exist, since the API reports success
-    either way.
+    """Deletes, undeletes or destroys versions, as `kind` says.
+
+    It first checks that they exist, since the API reports success either way.
     """
     metadata = _metadata(settings, path)
     versions = versions or [metadata["current_version"]]
@@ -357,7 +361,7 @@ def _writers(version: Mapping[str, Any]) -> str:
 def _state(version: Mapping[str, Any]) -> str:
     if version["destroyed"]:
         return "destroyed"
-    when = version["deletion_time"]  # ahead, with delete_version_after
+    when = version["deletion_time"]  # with delete_version_after, it lies in the future
     if not when:
         return ""
     return f"expires {when}" if datetime.fromisoformat(when) > datetime.now(UTC) else f"deleted {when}"

@@ -32,6 +32,7 @@ from aspenfs.host.system import SystemClock, SystemEntropy
 _ENTROPY = SystemEntropy()
 _CLOCK = SystemClock()
 _BYTES_MAX: Final = 64 << 20  # of a file: it takes up to fifteen times as much memory
+# One part of --extract: a quoted name or a number, in brackets.
 _PART: Final = re.compile(r"""\[\s*("(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|[0-9]+)\s*\]""")
 
 Command = Callable[..., None]
@@ -51,7 +52,8 @@ Try:
 )
 def sops() -> None:
     """SOPS files: values encrypted for age recipients, everything else as it was written."""
-    resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_CORE)
+    resource.setrlimit(resource.RLIMIT_CORE, (0, hard_limit))  # a core dump would hold keys and plaintext
 
 
 # --- what commands have in common ---
@@ -66,13 +68,15 @@ class _File:
 
     @classmethod
     def of(cls, name: str, input_type: str | None, called: str | None = None) -> "_File":
+        """Finds a file's format: by --input-type, or else by its name or that of --filename-override."""
         if name == "-" and not (input_type or called):
             raise click.UsageError("stdin has no name to tell its format from: use --input-type")
         source = cls(name, input_type or formats.of_file(called or name))
         former = formats.of_file((called or name).lower())  # release 0.2.0 encrypted app.YAML as YAML
         if not input_type and former != source.format and name != "-" and os.path.isfile(name):
             with failures():
-                return cls(name, former) if formats.is_encrypted_as(former, source.read()) else source
+                if formats.is_encrypted_as(former, source.read()):
+                    return cls(name, former)
         return source
 
     def read(self) -> bytes:
@@ -217,7 +221,8 @@ def _metadata(
     metadata = None
     if rules_file is not None:
         path = os.path.relpath(os.path.abspath(name), rules_file.parent.absolute())
-        with contextlib.suppress(*([errors.NotFound] if groups else [])), _named(str(rules_file)):
+        tolerated = [errors.NotFound] if groups else []  # with --age, no rule needs to match
+        with contextlib.suppress(*tolerated), _named(str(rules_file)):
             metadata = creation_rules.for_file(path, user_files.read_bytes(rules_file, _BYTES_MAX), groups)
     if metadata is None:
         metadata = creation_rules.metadata(groups, EncryptionRule())
@@ -433,8 +438,8 @@ def _replace(source: _File, former: bytes | None, data: bytes) -> None:
     """Writes the edited file. If it has changed since `former` was read, writes NAME.edited instead and
     raises Conflict.
     """
-    now = source.read() if os.path.lexists(source.name) else None
-    if now != former:
+    present = source.read() if os.path.lexists(source.name) else None
+    if present != former:
         beside = f"{source.name}.edited"
         write_file(Path(beside), data, 0o644)
         raise errors.Conflict(f"{source.name}: was changed meanwhile; your text is in {beside}, encrypted")

@@ -142,7 +142,9 @@ class PlainKeys:
         """Precedes a deletion through the mount, which may be the end of this user's mv(1)."""
         key = _key(path)
         departures = self._departures.get(uid)
-        if departures and (record := self.get(path)) and (mark := departures.mark_for(key, record)):
+        if not departures or (record := self.get(path)) is None:
+            return
+        if mark := departures.mark_for(key, record):
             await self._store.txn([compare_mod_revision(key, EQUAL, record.mod_revision)], [mark])
 
     async def delete(self, path: str) -> None:

@@ -93,9 +93,10 @@ class _MountHistories:
         since_ns = self._found.query.since_ns
         recent: dict[str, int] = {}  # for each row of metadata, the latest time at which it may have changed
         for page in self._storage.dates(METADATA + prefix):
-            recent |= {
-                row: time_ns for row, date_ns in page if (time_ns := date_ns or undated_ns) >= since_ns
-            }
+            for row, date_ns in page:
+                time_ns = date_ns or undated_ns
+                if time_ns >= since_ns:
+                    recent[row] = time_ns
             await trio.lowlevel.checkpoint()
         newest_first = iter(sorted(recent, key=recent.__getitem__, reverse=True))
         while step := list(islice(newest_first, _STEP_ROWS)):

@@ -53,12 +53,13 @@ def _actions(metadata: Change, path: str, changes: Sequence[Change]) -> Iterator
         yield "delete", {}
         return
     start = metadata.key[:_PATH_AT] + f"{VALUES}{path}/".encode()
-    versions = [
-        (number, change) for change in changes if (number := change.key.removeprefix(start)).isdigit()
-    ]
-    actions = [
-        ("destroy" if change.new is None else "write", {"version": int(number)})
-        for number, change in versions
-        if change.new is None or change.old is None  # otherwise it was only sealed again
-    ]
+    actions = []
+    for change in changes:
+        number = change.key.removeprefix(start)
+        if not number.isdigit():
+            continue  # it is no version of this secret
+        if change.new is None:
+            actions.append(("destroy", {"version": int(number)}))
+        elif change.old is None:  # otherwise it was only sealed again
+            actions.append(("write", {"version": int(number)}))
     yield from actions or [("metadata", {})]

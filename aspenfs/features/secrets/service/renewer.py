@@ -105,21 +105,21 @@ class CertificateRenewer:
         if not self._core.seal.is_open:
             raise errors.Sealed
         if self._has_new_rules:
-            self._has_new_rules, self._outdated = False, set(self._outlooks)
+            self._has_new_rules = False
+            self._outdated = set(self._outlooks)
         mounts = self._core.opened().mounts
-        places = {
-            f"{mount.path}/{row}": (mount.path, engine.mount, OwnedName.of_row(row))
-            for mount in (await mounts.table()).values()
-            if mount.type == "pki" and isinstance(engine := mounts.engine(mount), PkiEngine)
-            for row in engine.mount.storage.walk(ROWS)
-        }
+        places = {}  # the arguments of `_review` and `_attempt` for each certificate, by its path
+        for mount in (await mounts.table()).values():
+            if mount.type == "pki" and isinstance(engine := mounts.engine(mount), PkiEngine):
+                for row in engine.mount.storage.walk(ROWS):
+                    places[f"{mount.path}/{row}"] = mount.path, engine.mount, OwnedName.of_row(row)
         self._outlooks = {path: outlook for path, outlook in self._outlooks.items() if path in places}
         for step in self._review, self._attempt:  # all warnings come first, since an attempt needs a quorum
             for path, place in places.items():
-                # Another node was first, or the row is damaged, which `aspen check` reports.
                 try:
                     await step(path, *place)
                 except (errors.Conflict, errors.NotFound, errors.Corrupt):
+                    # Another node was first, or the row is damaged, which `aspen check` reports.
                     self._outdated.add(path)
         recurring.RENEWALS.keep_only(
             {path for path, outlook in self._outlooks.items() if outlook.attempt_s == math.inf}

@@ -38,7 +38,8 @@ def number_of(digest: bytes) -> int:
 
 class LockedFile(NamedTuple):
     """What an open file locks: its inode, its value's path below secrets/, and its number for the manager.
-    `times_lost` is the manager's count when it last took a lock.
+
+    `times_lost` is how often this host had lost its locks when the file last took one.
     """
 
     ino: int
@@ -47,7 +48,8 @@ class LockedFile(NamedTuple):
     times_lost: int = 0
 
 
-Names = tuple[LockedFile, ...]  # of one open file: the first takes its requests, and a rename adds another
+# The names under which one open file has locks. Its requests go to the first; a rename adds another.
+Names = tuple[LockedFile, ...]
 Identify = Callable[[], Awaitable[LockedFile]]
 
 
@@ -83,13 +85,16 @@ class SecretLocks:
             await self.renames[busy.pop()].wait()
 
     async def lock(self, wanted: Lock, identify: Identify, *, waits: bool) -> None:
-        """Implements `Tree.lock`. It begins again if a rename has moved or replaced the file, or a key was
-        made anew, while the request ran: its caller would trust the lock.
+        """Implements `Tree.lock`.
+
+        While the request waits, a rename may move or replace the file, or a key may be made anew. The lock
+        would then protect nothing, so the request begins again.
         """
         handle = wanted.handle
 
         def is_recorded(file: LockedFile) -> bool:
-            return any(first[:3] == file[:3] for first in self.files.get(handle, ())[:1])
+            names = self.files.get(handle, ())
+            return bool(names) and names[0][:3] == file[:3]  # whatever its `times_lost`
 
         async def check() -> None:
             await self._mount.wait_invalidated(file.ino)
@@ -97,7 +102,8 @@ class SecretLocks:
                 raise errors.Conflict("this file has another lock now")
 
         while True:
-            if not is_recorded(file := await identify()):
+            file = await identify()
+            if not is_recorded(file):
                 self._keep(handle, file._replace(times_lost=self.manager.host.times_lost))
             with suppress(errors.Conflict):
                 await self.manager.lock(file.number, wanted, waits=waits, readable=check)
@@ -113,15 +119,17 @@ class SecretLocks:
         return (file for names in self.files.values() for file in names)
 
     def _numbers(self, ino: int) -> set[int]:
-        """Returns the numbers under which an inode may have locks. A replaced one shares its number with its
-        successor, whose locks its close(2) or unlock must not end.
+        """Returns the numbers under which an inode may have locks.
+
+        A replaced inode shares its number with its successor, whose locks its close(2) or unlock must not
+        end. So a number counts only if this inode's file holds it, or is in the middle of a rename.
         """
-        return {
-            file.number
-            for handle, names in self.files.items()
-            for file in names
-            if file.ino == ino and (len(names) > 1 or handle in self.manager.holders(file.number))
-        }
+        numbers = set()
+        for handle, names in self.files.items():
+            for file in names:
+                if file.ino == ino and (len(names) > 1 or handle in self.manager.holders(file.number)):
+                    numbers.add(file.number)
+        return numbers
 
     async def unlock(self, ino: int, owner: Lock) -> None:
         await self._wait_for_renames(lambda: (file.path for file in self.all() if file.ino == ino))
@@ -161,24 +169,31 @@ class SecretLocks:
         return number is not None and any(handle not in self.files for handle in self.manager.holders(number))
 
     async def moving_number(self, path: str) -> tuple[int, list[Compare]]:
-        """Returns the number that a key's rename must give its target so that its locks follow, or 0 and the
-        compares for that rename.
+        """Returns the lock number that a key's rename must give its target, and compares for that rename.
+
+        The number is 0 unless locks must follow. If the key has no locks, the compares hold while that lasts.
         """
         store = self.manager.store
         number = self.key_number(path)
-        if number is None or not self.manager.is_in_use(number):
-            return 0, [] if number is None else self.manager.while_unused(number)
+        if number is None:
+            return 0, []
+        if not self.manager.is_in_use(number):
+            return 0, self.manager.while_unused(number)
         if store.is_only_member:
             await store.require_level(RENAMED_LOCKS)
-        return number if store.level >= RENAMED_LOCKS else 0, []
+        if store.level < RENAMED_LOCKS:
+            return 0, []
+        return number, []
 
     @asynccontextmanager
     async def moving(
         self, path: str, new_path: str, number: int | None, check_right: Callable[[], None], done: Signal
     ) -> AsyncIterator[None]:
-        """Surrounds the rename of a value, and sets `done` at its end. `number` is that of the new name, or
-        None for a key, which takes its number along. `check_right` raises unless the caller may write the new
-        name, or anybody could lock any name. Raises LockLost.
+        """Surrounds the rename of a value, and moves its locks. Raises LockLost.
+
+        `number` is that of the new name, or None for a key, which takes its number along. `check_right`
+        raises unless the caller may write the new name; without it, anybody could lock any name by a rename.
+        `done` is set at the end.
 
         Before the rename, each open file that has not lost its locks gets the new name too, and the locks are
         copied to `number`, if there is one. Afterwards the file keeps only the new name, or its former names
@@ -200,7 +215,7 @@ class SecretLocks:
         for handle, file in old.items():
             new[handle] = LockedFile(file.ino, new_path, number or file.number, manager.host.times_lost)
             self.files[handle] = tuple(dict.fromkeys((*before[handle], new[handle])))
-        held = {file.number for handle, file in old.items() if handle in manager.holders(file.number)}
+        has_locks = any(handle in manager.holders(file.number) for handle, file in old.items())
         self.renames[path] = self.renames[new_path] = done
         try:
             if number is not None and old:
@@ -215,20 +230,30 @@ class SecretLocks:
         finally:
             del self.renames[path], self.renames[new_path]
             done.set()
-        # This maps an open file to the names that it keeps. If held locks have come along, the files of the
-        # replaced value keep none, which releases their locks. The renamed files keep the new name.
-        remaining: dict[int, Names] = dict.fromkeys(self._at(new_path) if held else (), ())
-        remaining |= {handle: (new[handle],) for handle in old.keys() & self.files.keys()}
-        for signal in [
-            release for handle, names in remaining.items() for release in self._keep(handle, *names)
-        ]:
+        await self._finish_move(new_path, new, has_locks=has_locks)
+
+    async def _finish_move(self, new_path: str, moved: dict[int, LockedFile], *, has_locks: bool) -> None:
+        """Leaves the renamed files, by handle in `moved`, only their new name, and waits for the releases."""
+        remaining: dict[int, Names] = {}  # the names that each open file keeps
+        if has_locks:  # the files of the replaced value keep none, which releases their locks
+            remaining = dict.fromkeys(self._at(new_path), ())
+        for handle in moved.keys() & self.files.keys():
+            remaining[handle] = (moved[handle],)
+        signals = []
+        for handle, names in remaining.items():
+            signals += self._keep(handle, *names)
+        for signal in signals:
             if signal is not None:
                 await signal.wait()
 
     # --- writes under a lock that this host has lost ---
 
     def _check(self, path: str) -> LockCheck:
-        """Takes the fence for a write. Each user has other inodes, so a journal's database goes by path."""
+        """Returns the check that a write to a path has not lost its locks.
+
+        The journal of a database also depends on the database's locks. Those are found by path, since each
+        user has other inodes.
+        """
         numbers = [file.number for file in self._at(path).values()]
         stem = database_of(as_bytes(path))
         databases = [file.number for file in self.all() if as_bytes(file.path) == stem]
@@ -238,7 +263,10 @@ class SecretLocks:
         return partial(self.compares, self._check(path))
 
     async def compares(self, check: LockCheck = NO_CHECK) -> Sequence[Compare]:
-        """Returns those of `check`, and of the locks that guard the running call. Raises LockLost."""
+        """Returns the compares of `check`, and those of the locks that guard the running call.
+
+        Raises LockLost.
+        """
         guards = LOCK_CHECK.get()
         if check() or guards():
             await self.manager.fences.wait_for_reclaims()

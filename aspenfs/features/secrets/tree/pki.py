@@ -50,10 +50,13 @@ _FILES: Final = (*_WITHOUT_KEY, "combined.pem", "key.pem")
 class PkiView(EngineView):
     """Shows one PKI mount as files and directories that issue, sign and revoke certificates."""
 
-    _policy = ""
+    _policy = ""  # of the export that owns the certificates, for a client
 
     def __init__(self, place: ViewContext) -> None:
-        self._mount, self._engine, self._storage, self._clock, *_ = place
+        self._mount = place.mount
+        self._engine = place.engine
+        self._storage = place.storage
+        self._clock = place.clock
         assert isinstance(place.engine, PkiEngine)
         self._pki = place.engine.mount
         self._core = place.core
@@ -132,14 +135,15 @@ class PkiView(EngineView):
             case ["files", *_]:
                 await self.find(who, path)
                 below = {name.rstrip("/") for name in self._storage.names(f"{path}/")}
-                return fixed_names(sorted(below.union(_WITHOUT_KEY if self._storage.stat(path) else ())))
+                if self._storage.stat(path):  # it is the directory of one certificate
+                    below.update(_WITHOUT_KEY)
+                return fixed_names(sorted(below))
             case ["roles"]:
                 try:
-                    return fixed_names(
-                        ((await self._ask(who, SecretsOperation.LIST, "roles", {})).data or {})["keys"]
-                    )
+                    listing = await self._ask(who, SecretsOperation.LIST, "roles", {})
                 except errors.NotFound:
                     return fixed_names(())
+                return fixed_names((listing.data or {})["keys"])
             case ["roles", role]:
                 return partial(self._listed, self._row(who, role), [REQUESTS], "")
             case ["roles", role, "csr"]:
@@ -149,9 +153,13 @@ class PkiView(EngineView):
     def _listed(
         self, prefix: str, first: Sequence[str], end: str, after: str, limit: int
     ) -> tuple[Sequence[str], str | None]:
+        """Returns a page of the names below `prefix`, with `end` added. `first` precedes them all."""
         names = self._storage.names(prefix, after=after, limit=limit)
         shown = [name + end for name in names if not name.endswith("/")]
-        return [*(() if after else first), *shown], names[-1] if len(names) == limit else None
+        if not after:
+            shown = [*first, *shown]
+        resume_after = names[-1] if len(names) == limit else None
+        return shown, resume_after
 
     # --- issuing ---
 
@@ -192,7 +200,8 @@ class PkiView(EngineView):
 
     async def _renew(self, who: Authorizer, name: OwnedName) -> None:
         assert self._core is not None
-        await (await Renewal.of(self._core, self._mount, self._pki, name)).run_for(who)
+        renewal = await Renewal.of(self._core, self._mount, self._pki, name)
+        await renewal.run_for(who)
 
     async def remove_directory(self, who: Authorizer, path: str) -> None:
         match path.split("/"):
@@ -222,13 +231,11 @@ class PkiView(EngineView):
             return await self.create(who, path, flags)
         match path.split("/"):
             case [name] if name in PUBLIC:
-                return FrozenFile(
-                    _public(name, await self._ask(who, SecretsOperation.READ, PUBLIC[name], {}))
-                )
+                response = await self._ask(who, SecretsOperation.READ, PUBLIC[name], {})
+                return FrozenFile(_public(name, response))
             case ["roles", role, "csr", file]:
-                return FrozenFile(
-                    _file(await self._issued(who, role, file.removesuffix(".pem"), SIGNED), "full.pem")
-                )
+                signed = await self._issued(who, role, file.removesuffix(".pem"), SIGNED)
+                return FrozenFile(_file(signed, "full.pem"))
             case ["roles", role, name, file]:
                 with who.record(SecretsOperation.READ, f"{self._mount}/{path}"):  # its owner needs no policy
                     return FrozenFile(_file(await self._issued(who, role, name), file))
@@ -269,7 +276,9 @@ class ClientPkiView(PkiView):
         return is_holder and super()._may_use(who, role)
 
     async def find(self, who: Authorizer, path: str) -> ViewStat:
-        if path not in PUBLIC and (not path.startswith("roles/") or path.split("/")[2:3] == [REQUESTS]):
+        is_of_requests = path.split("/")[2:3] == [REQUESTS]
+        is_of_certificates = path.startswith("roles/") and not is_of_requests
+        if path not in PUBLIC and not is_of_certificates:
             raise errors.NotFound(path)
         return await super().find(who, path)
 

@@ -1,4 +1,9 @@
-"""secrets/keys/: the keys of kv/ as files, with access controlled by policies."""
+"""secrets/keys/: the keys of kv/ as files, with access controlled by policies.
+
+This view ignores the keys' owners and modes for its own decisions, but must not change who can read a key in
+kv/. `core/key_modes.py` has the rules for that. A *path* is a file's name here, with its escapes;
+`key_names.py` turns it into a key, a directory's prefix, or both.
+"""
 
 import os
 from collections.abc import Callable
@@ -45,7 +50,7 @@ from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import OpenFile
 
-# The attributes of kv/ that only keep times, locks and history.
+# The attributes of kv/ that only keep times, locks and history, so that a rename or link may drop them.
 _PLAIN: Final = frozenset(
     {
         "mtime",
@@ -74,8 +79,8 @@ class PlainKeysView(EngineView, WrittenView):
         """`is_guarded` and `is_public` take the prefix of a directory in kv/."""
         self._is_guarded = is_guarded
         self._is_public = is_public
-        # By uid, the pid and the old name of the last rename of a key with a hidden mode, until that process
-        # stores the name again.
+        # For each uid, the process that last renamed a key whose mode this view hides, and that key's old
+        # name. The entry goes when that process stores the name again; `store` explains why.
         self._vacated: dict[int | None, tuple[int | None, str]] = {}
         assert isinstance(place.engine, PlainKeys)
         self.mount = place.mount
@@ -99,6 +104,7 @@ class PlainKeysView(EngineView, WrittenView):
         return prefix is not None and is_directory(self.keys, prefix)
 
     def _is_stored(self, path: str) -> bool:
+        """Whether mkdir(2) in this view has stored a directory."""
         with suppress(errors.NameTooLong):  # a key's path can be longer than a row's
             return self._stored.has(_row_path(path))
         return False
@@ -108,14 +114,18 @@ class PlainKeysView(EngineView, WrittenView):
 
     def _is_emptied(self, path: str) -> bool:
         """Whether a directory was made, or emptied by this mount, and no key has taken its name."""
-        if not (path in self._directories.shown or self._is_stored(path)) or self._has_below(path):
+        is_remembered = path in self._directories.shown or self._is_stored(path)
+        if not is_remembered or self._has_below(path):
             return False
         key = target_of(path).key
         return key is None or self.keys.get(as_text(key)) is None
 
     def _emptied_in(self, path: str) -> list[str]:
-        stored = self._stored.below(_row_path(path)) if not path or self._is_stored(path) else ()
-        names = {*self._directories.below(path), *(as_text(unquote_to_bytes(name[:-1])) for name in stored)}
+        """Returns the names of the directories in `path` that have no key."""
+        names = set(self._directories.below(path))
+        if not path or self._is_stored(path):
+            for quoted in self._stored.below(_row_path(path)):
+                names.add(as_text(unquote_to_bytes(quoted[:-1])))  # without its final slash
         return [name for name in sorted(names) if self._is_emptied(f"{path}/{name}".lstrip("/"))]
 
     async def find(self, who: Authorizer, path: str) -> ViewStat:
@@ -132,7 +142,8 @@ class PlainKeysView(EngineView, WrittenView):
         writes = who.may(SecretsOperation.UPDATE, self._policy_path(key))
         # The capability `create` alone shows a key while its creator has it open.
         is_open = self._writers.of(self.mount, key, who)
-        if not is_open and (record is None or not (reads or writes)):
+        is_visible = record is not None and (reads or writes)
+        if not is_open and not is_visible:
             raise errors.NotFound(path)
         if record is None or not reads:
             return value_file(0, 0, reads=reads, writes=writes)
@@ -147,11 +158,11 @@ class PlainKeysView(EngineView, WrittenView):
         """Returns the bits of a key's mode in kv/ that policies do not replace.
 
         An editor that saves a new file gives it the mode that it has seen here. If that were always 0600, a
-        save would close the key to its readers in kv/. Below a guard there are none.
+        save would close the key to its readers in kv/. Below `aspen secrets guard` it has no such readers.
         """
         if self._is_guarded(_directory_of(key)) or self._hides_mode(key, record):
             return 0
-        return key_modes.mode_of(record.attributes) & 0o155
+        return key_modes.mode_of(record.attributes) & 0o155  # the x bits, and r for the group and others
 
     def _hides_mode(self, key: bytes, record: Record) -> bool:
         """Whether a group or a directory in kv/ limits the readers of a key that was not created here.
@@ -170,17 +181,19 @@ class PlainKeysView(EngineView, WrittenView):
         key, prefix = target_of(path)
         if prefix is None:
             raise errors.NotADirectory(path)
-        if folder(who, listing := self._listing_path(prefix), listing).is_way:
+        listing = self._listing_path(prefix)
+        if folder(who, listing, listing).is_way:  # the caller sees only the names in its own rules
             return fixed_names(who.subject.acl.named_in(listing))  # `find` leaves out those that are missing
         who.require(SecretsOperation.LIST, listing)
 
         def listed(position: str, limit: int) -> tuple[list[str], str | None]:
             page = list(islice(entries(self.keys, prefix, as_bytes(position)), limit + 1))
             following = as_text(page.pop()[0]) if len(page) > limit else None
-            extra_names = (
-                [VALUE_NAME] if not position and key and self.keys.get(as_text(key)) is not None else []
-            )
-            extra_names += [] if position else self._emptied_in(path)
+            extra_names = []
+            if not position:  # the first page also has the names that are no keys below the prefix
+                if key and self.keys.get(as_text(key)) is not None:
+                    extra_names.append(VALUE_NAME)
+                extra_names += self._emptied_in(path)
             return extra_names + [as_text(name) for _, name in page], following
 
         return listed
@@ -215,11 +228,10 @@ class PlainKeysView(EngineView, WrittenView):
         """Returns an open file that begins with the `value` of revision `seen`, or that empties the key."""
         writing = Writing(self.mount, key, who.identity.uid, who.identity.pid or 0, limits.VALUE_BYTES_MAX)
         newest = await self.newest(key)
-        writing = (
-            writing._replace(emptied_at=newest, is_new=not newest)
-            if value is None
-            else writing._replace(seen=seen)
-        )
+        if value is None:
+            writing = writing._replace(emptied_at=newest, is_new=not newest)
+        else:
+            writing = writing._replace(seen=seen)
         writer = SecretWriter(self._writers, writing, value or b"")
         # If the key is deleted elsewhere before this file is stored, it returns with its present mode.
         record = self.keys.get(key)
@@ -229,8 +241,10 @@ class PlainKeysView(EngineView, WrittenView):
     async def create(
         self, who: Authorizer, path: str, flags: int, mode: int = key_modes.DEFAULT_MODE
     ) -> OpenFile:
-        """Opens a new key, which is stored on close. As in kv/, it is created at once with O_EXCL or without
-        O_TRUNC, if the policies allow `update` too.
+        """Opens a new key, which is stored when the file is closed.
+
+        With O_EXCL or without O_TRUNC, an empty key is stored at once, as in kv/. That needs `update` too, or
+        the file could not be written afterwards.
         """
         retry = Retry()
         while retry.attempt():
@@ -321,14 +335,16 @@ class PlainKeysView(EngineView, WrittenView):
         source: Source | None = None,
         new: Attributes | None = None,
     ) -> int:
-        """A key that does not exist gets the attributes `new`, by default those of the user's open file.
+        """Writes a key, and returns its revision. With `source`, it is a rename from that key.
 
+        A key that does not exist gets the attributes `new`, by default those of the user's open file.
         `keeps_content` needs no check, since a deleted key no longer has the revision `seen`.
         """
         if new is None:
             new = self._of_open_file(who, name)
         # Vim and `sed -i.bak` rename a key to its backup, and make it anew with the 0600 that they have seen.
-        # That would lock its readers out. It had no mode of its own, or `_carried` would have refused.
+        # That would lock its readers out, so the new key gets no mode. The old one had none either, or
+        # `_carried` would have refused the rename.
         is_saved_anew = self._vacated.get(who.identity.uid) == (who.identity.pid, name)
         if is_saved_anew:
             new = {}
@@ -343,7 +359,7 @@ class PlainKeysView(EngineView, WrittenView):
 
         fields = SecretValue(RAW, content).fields()
         fence = self._fence(f"{self.mount}/{name}")
-        unlocked = list[Compare]()
+        unlocked = list[Compare]()  # they fail a rename that moves no lock number, if a lock comes first
         if source is not None and self._moving_number is not None:
             fields.lock_number, unlocked = await self._moving_number(f"{self.mount}/{source[0]}")
 
@@ -376,11 +392,12 @@ class PlainKeysView(EngineView, WrittenView):
             self._writers.removed(self.mount, key_of(path))
 
     async def make_directory(self, who: Authorizer, path: str) -> None:
-        """It is stored like those of secrets, so kv/ shows it only while it has a key."""
+        """Makes a directory. It is stored like those of secrets, so kv/ shows it only while it has a key."""
         if (prefix := target_of(path).directory) is None:
             raise errors.InvalidArgument(f"{path} can only be a key")
-        if not who.may_create_below(above := self._listing_path(prefix)[:-1]):
-            who.require(SecretsOperation.CREATE, ExactPath(above))
+        policy_path = self._listing_path(prefix)[:-1]
+        if not who.may_create_below(policy_path):
+            who.require(SecretsOperation.CREATE, ExactPath(policy_path))
         with who.record(SecretsOperation.CREATE, self._listing_path(prefix)):
             if self._core is None or not await stores_directories(self._core.store):
                 return self._directories.make(path)
@@ -412,7 +429,8 @@ class PlainKeysView(EngineView, WrittenView):
         if record is None:
             return self._of_open_file(who, key)
         carried = key_modes.carried(record)
-        if record.lease or record.attributes.keys() - _PLAIN - {SWAP, *carried}:
+        lost_attributes = record.attributes.keys() - _PLAIN - {SWAP, *carried}
+        if record.lease or lost_attributes:
             raise errors.NotSupported(
                 "this key would lose its owner, mode or lease: rename or link it in kv/"
             )
@@ -435,8 +453,10 @@ class PlainKeysView(EngineView, WrittenView):
             revision = await self.newest(key)
             value = b""
             carried = self._carried(who, key)
-            creator = who if record is None and self._writers.is_creating(self.mount, key, who) else None
-            if creator is None:
+            # A file that its creator renames before it is stored gives an empty target.
+            is_new = record is None and self._writers.is_creating(self.mount, key, who)
+            creator = who if is_new else None
+            if not is_new:
                 value = await self.content(who, key)
             seen = await self.absent_since(target) if flags else None
             with who.record(SecretsOperation.DELETE, self._policy_path(key)):

@@ -54,8 +54,11 @@ def pid_of(caller: Caller | None) -> int:
 
 
 class Views:
-    """`makes` holds the view factories by (parent directory, mount type). The directory is "" for secrets/
-    itself, and the type of KV version 1 is `kv-v1`.
+    """Resolves the paths of one tree to views, and keeps the view of each mount.
+
+    `makes` holds the view factories by group and type of mount. A *group* is a directory such as .env or
+    .versions that shows the mounts in another way, or "" for secrets/ itself. The type of KV version 1 is
+    `kv-v1`.
     """
 
     def __init__(
@@ -76,8 +79,8 @@ class Views:
         self.system = SystemView(core)
         self._wait_for_login: LoginWait | None = None
         self._field_prefixes: tuple[str, ...] = ()
-        self._groups = {beside for beside, _ in makes if beside}
-        # By directory above, storage, path and type of a mount.
+        self._groups = {group for group, _ in makes if group}
+        # The views, by group and by the storage, path and type of their mount, until the node is sealed.
         self._areas: dict[tuple[str, ...], EngineView] = {}
         self._routes: RevisionCache[str, tuple[EngineView, str]] = RevisionCache(core.rules)
 
@@ -129,13 +132,14 @@ class Views:
             authorizer = await self._as_client(self.core.authorizer)
             return area, authorizer.through(self._request_as_client), below
         authorizer = await self.core.authorizer(caller)
-        if pid == WATCHER:
+        if pid == WATCHER:  # the same rights, but without an audit of refusals
             authorizer = Authorizer(authorizer.identity, authorizer.subject.acl, send=authorizer.request)
         return area, authorizer, below
 
     async def area(self, path: str) -> tuple[EngineView, str]:
-        """Returns the view for `path` and the path relative to it. Raises Sealed, or NotFound if no mount
-        contains it.
+        """Returns the view for a path, and the path relative to it.
+
+        Raises Sealed, or NotFound if no mount contains it.
         """
         if path.split("/", 1)[0] == SYSTEM:
             return self.system, path[len(SYSTEM) + 1 :]
@@ -148,14 +152,19 @@ class Views:
         if known is not None:
             return known
         opened = self.core.opened()
-        beside, _, rest = path.partition("/")
-        await opened.mounts.table()
-        beside, rest = (beside, rest) if beside in self._groups and not self._is_taken(beside) else ("", path)
+        await opened.mounts.table()  # `_is_taken` needs it loaded
+        group, _, rest = path.partition("/")
+        if group not in self._groups or self._is_taken(group):
+            group = ""
+            rest = path
         located = await opened.mounts.find(rest)
-        if located is None or (beside, kind_of(located[0])) not in self.makes:
+        if located is None:
             raise errors.NotFound(path)
         mount, below = located
-        key = beside, mount.storage, mount.path, kind_of(mount)  # sys/remount and tuning change the last two
+        kind = kind_of(mount)
+        if (group, kind) not in self.makes:
+            raise errors.NotFound(path)
+        key = group, mount.storage, mount.path, kind  # sys/remount and tuning change the last two
         area = self._areas.get(key)
         if area is None:
             context = areas.ViewContext(
@@ -173,13 +182,15 @@ class Views:
             )
             if self._locks is not None:
                 context = context._replace(fence=self._locks.fence, moving_number=self._locks.moving_number)
-            area = self.makes[beside, kind_of(mount)](context)
+            area = self.makes[group, kind](context)
             self._areas[key] = area
         return self._routes.keep(path, (area, below), revision)
 
     def _is_taken(self, group: str) -> bool:
-        """Whether an engine is mounted at or below .env/. It keeps that name, as in release 0.3.0, but
-        not for a client with environment files, whose export does not include that engine.
+        """Whether a group is .env, and an engine is mounted at or below that name.
+
+        The engine then keeps the name, as in release 0.3.0. A client still gets environment files there,
+        since its export does not include that engine.
         """
         known = () if self.client else self.core.opened().mounts.known
         return group == ".env" and any(mount.path.partition("/")[0] == group for mount in known)
@@ -189,16 +200,16 @@ class Views:
         return any(name.startswith(f"{path}/") for name in self.mounts())
 
     def mounts(self) -> Sequence[str]:
+        """Returns the path below secrets/ of each view, such as secret and .env/secret."""
         if not self.core.seal.is_open:
             return ()
         known = self.core.opened().mounts.known
-        return [
-            f"{beside}/{mount.path}" if beside else mount.path
-            for beside, kind in self.makes
-            if not self._is_taken(beside)
-            for mount in known
-            if kind_of(mount) == kind
-        ]
+        paths = []
+        for group, kind in self.makes:
+            if not self._is_taken(group):
+                top = f"{group}/" if group else ""
+                paths += [top + mount.path for mount in known if kind_of(mount) == kind]
+        return paths
 
     async def find(self, place: UserPath, pid: int = 0) -> ViewStat:
         if not place.path:

@@ -4,6 +4,12 @@ Shells ignore the errors of close(2), so only an edit in place conflicts with ot
 the end of the newest version. A replacement keeps what its mount has appended since the truncation.
 
 The ledger must hold no value. So a handover passes the copies on by another way, and a crash loses them.
+
+A file is in one of three modes, which decides what `_store_buffer` does:
+
+    edit          it has changed the content in place: `Writing.seen` is set
+    append        it has only added to the end: `DraftBuffer.appended_from` is where that begins
+    replacement   it has emptied the value: `SecretWriter.tail` is not None
 """
 
 import os
@@ -118,9 +124,11 @@ class OpenWriters(list["SecretWriter"]):
         self._changing: dict[tuple[str, str], Signal] = {}
 
     def at(self, mount: str, name: str) -> list["SecretWriter"]:
+        """Returns all files that are open for writing to a value."""
         return [writer for writer in self if writer.writing[:2] == (mount, name)]
 
     def of(self, mount: str, name: str, who: Authorizer) -> list["SecretWriter"]:
+        """Returns the files that this user has open for writing to a value."""
         return [writer for writer in self if writer.writing[:3] == (mount, name, who.identity.uid)]
 
     def is_creating(self, mount: str, name: str, who: Authorizer) -> bool:
@@ -129,8 +137,9 @@ class OpenWriters(list["SecretWriter"]):
     async def draft_for(
         self, view: WrittenView, mount: str, name: str, who: Authorizer, flags: int
     ) -> bytes | None:
-        """Returns the user's newest draft, if an open with these flags asks for it. An empty one yields to
-        any stored value.
+        """Returns the user's newest draft of a value, if the flags are O_RDONLY with O_DRAFT; else None.
+
+        An empty draft counts only if the user is creating the value, and none is stored yet.
         """
         if flags & (O_DRAFT | os.O_ACCMODE) != O_DRAFT:
             return None
@@ -145,7 +154,10 @@ class OpenWriters(list["SecretWriter"]):
 
     @asynccontextmanager
     async def changing(self, mount: str, *names: str) -> AsyncIterator[None]:
-        """Makes this tree's changes of a value take turns, since each also updates its open files."""
+        """Lets only one change of these values run at a time in this tree.
+
+        Each change also updates the value's open files, and the next one must see that.
+        """
         keys = {(mount, name) for name in names}
         while busy := keys & self._changing.keys():
             await self._changing[busy.pop()].wait()
@@ -157,7 +169,8 @@ class OpenWriters(list["SecretWriter"]):
             for key in keys:
                 del self._changing[key]
             done.set()
-        if self.reservations and self.reservations.held:  # until a file is stored, renamed or removed
+        # The name of a file with O_EXCL stays reserved only until the file is stored, renamed or removed.
+        if self.reservations and self.reservations.held:
             for handle in [writer.handle for writer in self if not writer.writing.is_new]:
                 await self.reservations.free(handle)
 
@@ -181,10 +194,12 @@ class OpenWriters(list["SecretWriter"]):
         If its `creator` has renamed a value before it was stored, only that user's new files follow. Such a
         rename needs no right to read what the others hold.
         """
-        self.removed(mount, new[0])
-        for writer in self.at(mount, old[0]):
+        old_name, old_version = old
+        new_name, new_version = new
+        self.removed(mount, new_name)
+        for writer in self.at(mount, old_name):
             if creator is None or (writer.writing.is_new and writer.writing.uid == creator.identity.uid):
-                await writer.follow(new[0], old[1], new[1])
+                await writer.follow(new_name, old_version, new_version)
 
 
 Opener = Callable[[], Awaitable[tuple[WrittenView, Authorizer]]]
@@ -209,13 +224,15 @@ class SecretWriter(DraftFile):
         writers.append(self)
 
     def attach(self, place: Any, opener: Opener) -> "SecretWriter":
-        """Gives it the way to its view and to its user's policies, which may change while it is open."""
+        """Gives the file its path, and the function that looks up its view and its user's policies."""
         self._place = place
         self._opener = opener
         return self
 
     def join(self, flags: int, version: int) -> "SecretWriter":
-        """Shares one buffer with the files that its thread has opened on the same version, if either appends.
+        """Finishes the open of a file at `version`, and returns the file.
+
+        If its thread has opened the same version before, and one of the two appends, they share one buffer.
         With a copy each, `>s 2>>s` would not keep the order of its lines.
         """
         writing = self.writing
@@ -226,25 +243,23 @@ class SecretWriter(DraftFile):
             self.tail = b""
         else:
             self.buffer.appended_from = len(self.buffer)
-        for other in reversed(self._writers) if writing.pid else ():
-            at = other.writing
-            if (
-                other is self
-                or at[:4] != writing[:4]
-                or other.version != version
-                or not other.buffer.is_whole
-            ):
+        if not writing.pid:  # its thread is unknown
+            return self
+        for other in reversed(self._writers):
+            is_same_opener = other.writing[:4] == writing[:4]  # mount, name, uid and pid
+            if other is self or not is_same_opener or other.version != version or not other.buffer.is_whole:
                 continue
-            if flags & os.O_TRUNC:
-                if other.is_appender and (at.is_new or other.draft_size is None):
+            if flags & os.O_TRUNC:  # as in `2>>s >s`: the earlier file moves to this emptied buffer
+                if other.is_appender and (other.writing.is_new or other.draft_size is None):
                     other.share(self)
-            elif self.is_appender:
+            elif self.is_appender:  # as in `>s 2>>s`
                 self.share(other)
                 self._is_changed = False
                 break
         return self
 
     def share(self, other: "SecretWriter") -> None:
+        """Gives up this file's buffer for that of `other`."""
         self.buffer = other.buffer
         self.writing = other.writing
         self.tail = other.tail
@@ -257,15 +272,21 @@ class SecretWriter(DraftFile):
         )
 
     async def truncate(self, size: int) -> None:
-        """Emptying a replacement that was already stored yields to later writes, as O_TRUNC does."""
-        at = self.writing
-        if not size and at.name and at.seen is None and at.emptied_at is None:
+        """Resizes the buffer.
+
+        If that empties a replacement which was stored already, it notes the newest version, as O_TRUNC does.
+        The empty value then does not overwrite what others write later.
+        """
+        writing = self.writing
+        is_stored_replacement = writing.seen is None and writing.emptied_at is None
+        if not size and writing.name and is_stored_replacement:
             if self._writers.barrier is not None:  # or another host's earlier write would count as later
                 await self._writers.barrier()
             view, _ = await self._opener()
-            newest = await view.newest(at.name)
-            for sharer in self._sharers() if self.writing == at else ():
-                sharer.writing = sharer.writing._replace(emptied_at=newest)
+            newest = await view.newest(writing.name)
+            if self.writing == writing:  # it was neither stored nor renamed during those waits
+                for sharer in self._sharers():
+                    sharer.writing = sharer.writing._replace(emptied_at=newest)
         self.resize(size)
 
     def resize(self, size: int) -> None:
@@ -295,16 +316,19 @@ class SecretWriter(DraftFile):
             self._writers.check_locks(f"{self.writing.mount}/{self.writing.name}", self.handle)
 
     async def renew(self, name: str) -> None:
-        """Goes on in the newest version of `name`, unless it has changes or was renamed. Like its lock, a
-        file whose secret was replaced belongs to the new one.
+        """Moves on to the newest version of `name`, unless the file has changes or was renamed.
+
+        A file whose secret was replaced then belongs to the new secret, as its lock does.
         """
         view, who = await self._opener()
-        if (newest := await view.newest(name)) == self.version or not await view.exists(name):
+        newest = await view.newest(name)
+        if newest == self.version or not await view.exists(name):
             return
         content = await view.content(who, name) if view.may_read(who, name) else None
         is_only_created = self.tail is None and self.writing.emptied_at is not None and not len(self.buffer)
         has_changes = not is_only_created and any(sharer.draft_size is not None for sharer in self._sharers())
-        if content is None or has_changes or not self.buffer.is_whole or self.writing.name not in ("", name):
+        was_renamed = self.writing.name not in ("", name)
+        if content is None or has_changes or not self.buffer.is_whole or was_renamed:
             return
         buffer = DraftBuffer(content, self.writing.bytes_max)
         buffer.appended_from = len(content)
@@ -358,17 +382,20 @@ class SecretWriter(DraftFile):
             raise
 
     async def _replace(self, view: WrittenView, who: Authorizer, content: bytes) -> None:
-        at = self.writing
-        if not content and at.seen is None and at.emptied_at is not None:
+        """Stores the whole content. An emptied file that got no content never overwrites a later write."""
+        writing = self.writing
+        if not content and writing.seen is None and writing.emptied_at is not None:
             # If there is a later version, even one that is still being committed, the truncation came first.
-            if at.emptied_at == await view.newest(at.name):
+            if writing.emptied_at == await view.newest(writing.name):
                 with suppress(errors.Conflict):
-                    number = await view.store(who, at.name, self.tail or b"", at.emptied_at, sends_cas=False)
+                    number = await view.store(
+                        who, writing.name, self.tail or b"", writing.emptied_at, sends_cas=False
+                    )
                     self._note_stored(number)
             return
-        is_edit = bool(at.seen) and self.tail is None and not at.is_new
+        is_edit = bool(writing.seen) and self.tail is None and not writing.is_new
         content += self.tail or b""
-        self._note_stored(await view.store(who, at.name, content, at.seen, keeps_content=is_edit))
+        self._note_stored(await view.store(who, writing.name, content, writing.seen, keeps_content=is_edit))
 
     async def _append(self, view: WrittenView, who: Authorizer, known: bytes, added: bytes) -> None:
         """Stores `added` after the newest version. `known` precedes it in the buffer."""
@@ -379,36 +406,48 @@ class SecretWriter(DraftFile):
             base = await view.newest(name)
             before = b""
             if await view.exists(name):
+                # A user who may not read can still append to the version that this file has written itself.
                 is_own = base == self.version and not self.tail and not view.may_read(who, name)
                 with suppress(errors.NotFound):
                     before = known if is_own else await view.content(who, name)
             with suppress(errors.Conflict):
                 number = await view.store(who, name, before + added, base, keeps_content=bool(before))
                 break
-        self._note_stored(number if before == known + (self.tail or b"") else -1)
+        knows_whole_value = before == known + (self.tail or b"")
+        self._note_stored(number if knows_whole_value else -1)
         for other in self._writers.at(mount, name):
             if other.buffer is not self.buffer:
                 other.keep_append(added, base, number)
 
     def _note_stored(self, version: int) -> None:
-        """`version` is -1 if the value has bytes that this file lacks, so that its edits conflict."""
-        at = self.writing
-        for writer in self._writers.at(at.mount, at.name) if at.is_new else ():
-            if writer.buffer is not self.buffer and writer.writing.is_new and writer.writing.uid == at.uid:
-                # Both have one new file open, as after mkstemp(3), so its creator has lost no race.
-                writer.writing = writer.writing._replace(seen=None)
+        """Updates the open files after this one was stored as `version`.
+
+        That is -1 if the value has bytes that this file lacks, so that its later edits conflict.
+        """
+        writing = self.writing
+        if writing.is_new:
+            for other in self._writers.at(writing.mount, writing.name):
+                if (
+                    other.buffer is not self.buffer
+                    and other.writing.is_new
+                    and other.writing.uid == writing.uid
+                ):
+                    # Both have one new file open, as after mkstemp(3), so its creator has lost no race.
+                    other.writing = other.writing._replace(seen=None)
         for writer in self._sharers():
-            seen = None if writer.writing.seen is None and not writer.is_appender else max(version, 0)
+            only_replaces = writer.writing.seen is None and not writer.is_appender
+            seen = None if only_replaces else max(version, 0)
             writer.writing = writer.writing._replace(seen=seen, emptied_at=None, is_new=False)
             writer.version = version
 
     def keep_append(self, added: bytes, base: int, version: int) -> None:
         """Notes that another file has made `version` by appending to the version `base`."""
         if self.tail is not None:
-            at = self.writing
-            self.tail = (self.tail + added)[: at.bytes_max + 1]  # enough to be refused
-            seen, emptied_at = (version if number == base else number for number in (at.seen, at.emptied_at))
-            self.writing = at._replace(seen=seen, emptied_at=emptied_at, is_new=False)
+            writing = self.writing
+            self.tail = (self.tail + added)[: writing.bytes_max + 1]  # enough to be refused
+            seen = version if writing.seen == base else writing.seen
+            emptied_at = version if writing.emptied_at == base else writing.emptied_at
+            self.writing = writing._replace(seen=seen, emptied_at=emptied_at, is_new=False)
 
     def note_same_value(self, base: int, version: int) -> None:
         """Notes that a chmod(2) has made `version` of the version `base`, which is no conflicting write."""
@@ -432,14 +471,14 @@ class SecretWriter(DraftFile):
     def for_client(self) -> DraftCopy | None:
         if not self.buffer.is_whole:
             return None
-        at = self.writing
+        writing = self.writing
         return DraftCopy(
             self.buffer.whole(),
             self._is_changed,
             self.buffer.appended_from,
-            at.seen,
-            at.emptied_at,
-            at.is_new,
+            writing.seen,
+            writing.emptied_at,
+            writing.is_new,
         )
 
     def restore(self, copy: DraftCopy) -> None:
@@ -499,9 +538,13 @@ async def truncate(
     size: int,
     stored_size: int | None,
 ) -> None:
-    """Resizes the newest of `writers` that the calling thread has opened, or the calling client: release
-    0.3.0 sends ftruncate(2) without its handle. Otherwise it stores a resized version at once, unless the
-    size is right: the daemon's successor repeats the request after a crash.
+    """Implements truncate(2) without a handle.
+
+    It resizes the newest of `writers` that the calling thread has opened. For a client any of them counts,
+    since release 0.3.0 sends ftruncate(2) without its handle.
+
+    Without such a file it stores a resized version at once. It skips that if the size is right already, since
+    the daemon's successor repeats the request after a crash.
     """
     for writer in reversed(writers):
         if who.identity.pid is None or writer.writing.pid == who.identity.pid != 0:

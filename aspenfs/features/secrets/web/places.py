@@ -215,17 +215,19 @@ class KeyPlace:
         return names
 
     def _can_return(self, name: str) -> bool:
+        """Whether a key is deleted, and `deleted` should list it for this visitor."""
         listing = self.listing(name[: name.rfind("/") + 1])
-        if (
-            not self.who.may(SecretsOperation.LIST, listing)
-            or self._keys.get(name)
-            or is_scratch(as_bytes(name))
-        ):
+        if not self.who.may(SecretsOperation.LIST, listing):
             return False
-        return any(
-            last.ending and not (last.ending.moved_to or last.record.lease) and self.may_read(name, last)
-            for last in self._store.past_values(KEYS + as_bytes(name))[:1]
-        )
+        if self._keys.get(name) or is_scratch(as_bytes(name)):
+            return False
+        values = self._store.past_values(KEYS + as_bytes(name))
+        if not values:
+            return False
+        last = values[0]
+        if last.ending is None or last.ending.moved_to or last.record.lease:
+            return False
+        return self.may_read(name, last)
 
 
 def mark_of(found: SecretVersion | None) -> str:

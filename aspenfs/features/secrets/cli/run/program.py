@@ -24,11 +24,12 @@ from aspenfs.features.secrets.cli.run.process import say
 from aspenfs.features.secrets.cli.run.watcher import Precautions, Progress, Watcher
 from aspenfs.host import descendants
 
-_LOOK_S: Final = 0.1  # only the end of a child raises SIGCHLD, not that of any descendant
+_LOOK_S: Final = 0.1  # between two polls: only the end of a child raises SIGCHLD, not that of any descendant
 _SIGNALS: Final = signal.valid_signals()
 _SUSPENDING: Final = (signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
 _OF_TERMINALS: Final = (*_SUSPENDING, signal.SIGINT, signal.SIGQUIT, signal.SIGWINCH)
-_OF_HANGUPS: Final = (signal.SIGHUP, signal.SIGCONT)  # to a session's leader alone, or else to a group
+# At a hangup, the kernel sends these to the session's leader alone. Otherwise they go to a whole group.
+_OF_HANGUPS: Final = (signal.SIGHUP, signal.SIGCONT)
 
 
 class Reaction(NamedTuple):
@@ -66,11 +67,12 @@ class Program:
         self._pending = pending_signals.descriptors()
         self._notifications = Notifications()
         self._inherited = descendants.find()  # a shell may have left children to this process
-        self._watcher = 0
-        self._child = 0
+        self._watcher = 0  # its pid
+        self._child = 0  # the pid of the command
+        # A code is an exit code, or minus the number of the signal that has ended the process.
         self._child_code: int | None = None
         self._code: int | None = None  # of the main process, which is the child unless MAINPID= names another
-        self._passed_on: set[int] = set()
+        self._passed_on: set[int] = set()  # the signals that the present program has got from this process
         self._stop_until_s = 0.0  # until which the program may be ending at the caller's wish
         self._is_suspending = False
 
@@ -79,7 +81,9 @@ class Program:
         self._start()
         while self._code is None:  # a watcher that fails is replaced
             self._follow_changes()
-        if -self._code in self._passed_on or not self._passed_on.isdisjoint(STOPPING):
+        has_died_of_our_signal = -self._code in self._passed_on
+        was_told_to_stop = not self._passed_on.isdisjoint(STOPPING)
+        if has_died_of_our_signal or was_told_to_stop:
             # systemd and a container's runtime kill the rest themselves, after a time of the user's choice.
             has_manager = process.is_started_by_systemd() or os.getpid() == 1
             number = -self._code if -self._code in STOPPING else signal.SIGTERM
@@ -96,28 +100,32 @@ class Program:
         watcher, parent = connection.Pipe()
         with parent:
             self._watcher = process.fork(Watcher(parent, self._inputs, self._state, precautions).run)
-        trial_began_s = math.inf
+        # If hosts take turns, each change begins a trial, which ends once the program has stayed up.
+        trial_began_s = math.inf  # no trial is under way
         with watcher, suppress(EOFError, ConnectionError):
             while not self._has_ended():
                 began_s = max(trial_began_s, self._notifications.ready_at_s, self._stop_until_s)
-                if (left_s := began_s + precautions.uptime_s - time.monotonic()) <= 0:
+                left_s = began_s + precautions.uptime_s - time.monotonic()
+                if left_s <= 0:
                     trial_began_s = math.inf
                     watcher.send(Progress.STAYED_UP)
                 self._wait(left_s, watcher.fileno())
                 if not self._has_ended() and watcher.poll():
                     state = watcher.recv()
-                    if time.monotonic() < self._stop_until_s:
+                    if time.monotonic() < self._stop_until_s:  # it may be ending, so the change must wait
                         watcher.send(self._stop_until_s)
                         continue
                     self._apply(state)
                     trial_began_s = time.monotonic() if precautions.turns else math.inf
                     watcher.send(Progress.APPLIED)
-        with_its_check = set(descendants.find(self._inherited)) - set(self._processes())
-        descendants.send(sorted(with_its_check), signal.SIGKILL)
-        self._inherited += with_its_check  # a call on the mount can delay their end
+        # These are the watcher and any check that it is running.
+        watcher_processes = set(descendants.find(self._inherited)) - set(self._processes())
+        descendants.send(sorted(watcher_processes), signal.SIGKILL)
+        self._inherited += watcher_processes  # a call on the mount can delay their end
 
     def _apply(self, state: InputState) -> None:
-        former, self._state = self._state, state
+        former = self._state
+        self._state = state
         cause = _cause(former, state)
         number = self._reaction.signal
         if number is None or (self._reaction.restarts and state.needs_restart_after(former)):
@@ -162,7 +170,7 @@ class Program:
             self._wait(_LOOK_S)
         self._end_the_rest(signal.SIGTERM, self._reaction.grace_s)
         self._wait(0)
-        if not self._stop_until_s:
+        if not self._stop_until_s:  # or the caller has asked for a stop during the restart
             self._notifications.end_restart()
             self._start()
 
@@ -189,18 +197,19 @@ class Program:
 
     def _wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:
         deadline_s = time.monotonic() + seconds
-        while not (holds := condition()) and (left_s := deadline_s - time.monotonic()) > 0:
+        while not condition():
+            left_s = deadline_s - time.monotonic()
+            if left_s <= 0:
+                return False
             self._wait(min(left_s, _LOOK_S))
-        return holds
+        return True
 
     def _wait(self, seconds: float, *descriptors: int) -> None:
         """Sleeps until something happens, and handles all signals, notifications and ends of children."""
         notifications = self._notifications
-        sources = [
-            *self._pending,
-            *descriptors,
-            *([notifications.socket.fileno()] if notifications.socket else []),
-        ]
+        sources = [*self._pending, *descriptors]
+        if notifications.socket:
+            sources.append(notifications.socket.fileno())
         connection.wait(sources, min(seconds, notifications.feed_watchdog(), SLEEP_S_MAX))
         for received in pending_signals.take():
             self._handle(received)
@@ -230,6 +239,7 @@ class Program:
             self._pass_on(number)
 
     def _has_reached_program(self, received: ReceivedSignal) -> bool:
+        """Whether the program has got a signal too, because the terminal sent it to their common group."""
         to_groups = _OF_TERMINALS if os.getsid(0) == os.getpid() else _OF_TERMINALS + _OF_HANGUPS
         if not received.may_be_from_terminal or received.number not in to_groups:
             return False
@@ -242,8 +252,10 @@ class Program:
         descendants.send([self._main()] if self._code is None else self._processes(), number)
 
     def _suspend_with_program(self) -> None:
-        """Lets a shell see that its job has stopped. The sender of a plain SIGSTOP would continue only the
-        program, so that counts only as the program's reaction to Ctrl-Z.
+        """Stops this process if the program has stopped, so that a shell sees its job as stopped.
+
+        A plain SIGSTOP counts only as the program's reaction to Ctrl-Z. Otherwise its sender would later
+        continue only the program.
         """
         with suppress(ChildProcessError):
             if stopped := pending_signals.stopped_by(self._child):

@@ -1,7 +1,7 @@
 """Imports single mounts, secrets and transit keys: compares both sides, and copies what is missing locally.
 
 Every decision depends only on the current state of both sides, so an import can stop anywhere and be
-restarted.
+restarted. *There* and *theirs* mean the source, and *here* and *ours* mean this cluster.
 """
 
 import time
@@ -31,8 +31,8 @@ UNCHANGED = "unchanged"
 DIFFERS = "differs"
 LEFT_OUT = "left out"
 FAILED = "failed"
-DELETED = "deleted"  # in the source alone
-REMOVED = "removed"  # in the source, and here too
+DELETED = "deleted"  # the source has deleted it, and its copy is still here
+REMOVED = "removed"  # the source has deleted it, and --prune has removed its copy
 OUTCOMES: Final = (IMPORTED, OVERWRITTEN, REMOVED, UNCHANGED, DIFFERS, DELETED, LEFT_OUT, FAILED)
 DEFAULT_TTL_S: Final = 2_764_800  # 768 h, which Vault shows for a mount without a limit of its own
 # The types of auth methods that are imported, with the directories of their roles.
@@ -67,7 +67,10 @@ _KNOWN: Final = {
 
 
 class Origin(NamedTuple):
-    """An item's API paths on both sides, and its engine in the source. `items` lists a mount's local ones."""
+    """Where an item comes from: its API paths on both sides, and its mount and type of engine in the source.
+
+    For a mount or an auth method, `items` is the local path that lists its contents.
+    """
 
     there: str
     here: str
@@ -77,8 +80,10 @@ class Origin(NamedTuple):
 
 
 class ImportResult(NamedTuple):
-    """The outcome of importing one item. `left_behind` describes any part of it that could not be
-    imported. `is_copy`: whether all of the local item is from the source, if the item itself shows that.
+    """The outcome of importing one item.
+
+    `left_behind` describes any part of it that could not be imported. `is_copy` is whether the local item has
+    nothing but what came from the source, or None if the item does not show that.
     """
 
     outcome: str
@@ -93,6 +98,14 @@ class MountPaths(NamedTuple):
 
     there: str
     here: str
+
+
+class _KeyDifference(NamedTuple):
+    """How a local transit key differs from the source's."""
+
+    text: str = ""  # empty if they are equal
+    is_older: bool = False  # the source has only rotated it since
+    destroys: bool = False  # replacing it may lose key material
 
 
 def kind_of(mount: Mapping[str, Any]) -> str:
@@ -161,9 +174,9 @@ class LocalSecrets:
         lists += [("identity/entity/id", "policies"), ("identity/group/id", "policies")]
         for path, field in lists:
             for name in self.names(path):
-                holders.update(
-                    dict.fromkeys((self.find(f"{path}/{name}") or {}).get(field) or (), f"{path}/{name}")
-                )
+                holder = f"{path}/{name}"
+                policies = (self.find(holder) or {}).get(field) or ()
+                holders.update(dict.fromkeys(policies, holder))
         return holders
 
 
@@ -172,7 +185,8 @@ class Importer:
 
     With `overwrites`, local items that differ are replaced. With `dry_run`, nothing is written. Versions of
     a secret are equal if their numbers and times are; with `compares_values`, their values must be equal too.
-    `prunes` is for `copies.py`. Key material that the source does not give out ends only by `destroys_keys`.
+    `prunes` is for `copies.py`. Only with `destroys_keys` does it replace a local transit key that has key
+    material which the source does not give out.
     """
 
     def __init__(
@@ -199,12 +213,14 @@ class Importer:
 
     def note_fields(self, path: str, kind: str, *answers: JSON) -> None:
         """Adds the fields of these answers that are set, and not imported, to `other_fields`."""
-        if names := {name for answer in answers for name in answer if answer[name]} - {*_KNOWN[kind].split()}:
+        set_fields = {name for answer in answers for name in answer if answer[name]}
+        if names := set_fields.difference(_KNOWN[kind].split()):
             self.other_fields.setdefault((path, kind), set()).update(names)
 
     def decide(self, differs: str, write: Callable[[], object], *, absent: bool = False) -> ImportResult:
-        """Calls `write` if the item is absent, or if it differs and `overwrites` is set. Returns
-        the outcome.
+        """Calls `write` if the item is absent, or if it differs and `overwrites` is set.
+
+        `differs` says how the local item differs, or is empty. Returns the outcome.
         """
         if not absent and not differs:
             return ImportResult(UNCHANGED)
@@ -217,15 +233,12 @@ class Importer:
     # --- mounts ---
 
     def obstacle(self, path: str, kind: str) -> str:
-        """Returns why a source mount of this `kind` conflicts with the local mounts at `path`; "" if it does
-        not.
-        """
+        """Returns why the local mounts leave no room for a mount of this `kind` at `path`; else ""."""
         for local_path, known in self._mounts.items():
-            if local_path == f"{path}/" and kind_of(known) != kind:
-                return f"is of type {kind_of(known)} here and {kind} there"
-            if local_path != f"{path}/" and (
-                local_path.startswith(f"{path}/") or path.startswith(local_path)
-            ):
+            if local_path == f"{path}/":
+                if kind_of(known) != kind:
+                    return f"is of type {kind_of(known)} here and {kind} there"
+            elif local_path.startswith(f"{path}/") or path.startswith(local_path):
                 return f"overlaps the mount {local_path} here"
         return ""
 
@@ -255,10 +268,9 @@ class Importer:
         if not replaces and (ours := self._mounts.get(f"{path}/")):
             local = {**ours, **(ours.get("config") or {})}
             wanted = {"description": data["description"], **data["config"]}
-            others = ", ".join(name for name, value in wanted.items() if value and value != local.get(name))
-            return ImportResult(
-                UNCHANGED, left_behind=others and f"its {others}: write sys/mounts/{path}/tune"
-            )
+            differing = [name for name, value in wanted.items() if value and value != local.get(name)]
+            note = f"its {', '.join(differing)}: write sys/mounts/{path}/tune" if differing else ""
+            return ImportResult(UNCHANGED, left_behind=note)
         if self.dry_run:
             self._unmade.add(path)
         elif replaces:
@@ -285,6 +297,7 @@ class Importer:
         self._destination("delete", f"sys/mounts/{aside}")
 
     def _is_new(self, mount: MountPaths) -> bool:
+        """Whether a local mount does not exist because this is a dry run, so that nothing is read there."""
         return mount.here in self._unmade
 
     def settings(self, mount: MountPaths) -> ImportResult:
@@ -302,17 +315,18 @@ class Importer:
         return self._configure(mount, "config/keys", _transit_settings, theirs)
 
     def _configure(
-        self, mount: MountPaths, path: str, known: Callable[[JSON], JSON], found: JSON
+        self, mount: MountPaths, path: str, supported: Callable[[JSON], JSON], answer: JSON
     ) -> ImportResult:
-        """Imports the settings `found` to `path` in the mount. `known` extracts the supported ones and fills
-        in defaults.
+        """Imports the settings in the source's `answer` to `path` in the mount.
+
+        `supported` extracts those that aspenfs has, and fills in defaults.
         """
-        self.note_fields(mount.here, "settings", found)
-        theirs = known(found)
+        self.note_fields(mount.here, "settings", answer)
+        theirs = supported(answer)
         target = f"{mount.here}/{path}"
-        ours = known({} if self._is_new(mount) else self._destination("read", target))
+        ours = supported({} if self._is_new(mount) else self._destination("read", target))
         differs = "its settings are others here" if ours != theirs else ""
-        is_unset = bool(differs) and ours == known({})
+        is_unset = bool(differs) and ours == supported({})
         return self.decide(differs, lambda: self._destination("update", target, theirs), absent=is_unset)
 
     # --- secrets ---
@@ -346,22 +360,17 @@ class Importer:
             for part in self._parts(mount.there, path, missing):
                 changed |= send({**request, "data": part})["changed"]
         numbers = [int(number) for number in metadata.get("versions") or ()]
-        origins = dict(answer.get("origins") or zip(numbers, numbers, strict=True))
-        if displaced := ", ".join(map(str, sorted({*numbers} - {*origins.values()}))):
-            separator = "; " if lost else ""
-            lost += f"{separator}its earlier versions whose numbers are taken here: {displaced}"
+        # An older daemon sends no origins, and keeps all numbers.
+        origins = dict(answer.get("origins") or {number: number for number in numbers})
+        lost = "; ".join(filter(None, [lost, _note_on_displaced(numbers, origins)]))
         result = ImportResult(UNCHANGED, left_behind=lost, is_copy=all(origins.values()))
         if differs:
-            local_number = max((number for number in origins if not origins[number]), default=0)
-            note = f"; the value from here stays as version {local_number}" if local_number else ""
-            return result._replace(outcome=OVERWRITTEN, reason=differs + note)
-        if (
-            self._compares_values
-            and not missing
-            and (number := self._other_value(mount, path, metadata, origins))
-        ):
-            advice = f"delete {mount.here}/metadata/{path} here, and repeat the command"
-            return ImportResult(DIFFERS, f"version {number} has another value: {advice}", lost)
+            return result._replace(outcome=OVERWRITTEN, reason=differs + _note_on_local_value(origins))
+        if self._compares_values and not missing:
+            number = self._other_value(mount, path, metadata, origins)
+            if number:
+                advice = f"delete {mount.here}/metadata/{path} here, and repeat the command"
+                return ImportResult(DIFFERS, f"version {number} has another value: {advice}", lost)
         return result._replace(outcome=IMPORTED) if changed or missing else result
 
     def _other_value(self, mount: MountPaths, path: str, metadata: JSON, origins: Mapping[int, int]) -> str:
@@ -369,11 +378,9 @@ class Importer:
         deleted = _deleted(metadata)
         local = {origin: number for number, origin in origins.items()}
         for number, version in (metadata.get("versions") or {}).items():
-            if (
-                not version.get("destroyed")
-                and str(number) not in deleted
-                and (local_number := local.get(int(number)))
-            ):
+            if version.get("destroyed") or str(number) in deleted:
+                continue
+            if local_number := local.get(int(number)):
                 theirs = self._source.object(f"{mount.there}/data/{path}", version=number)
                 ours = self._destination("read", f"{mount.here}/data/{path}", {"version": local_number})
                 if not exact_json.is_same(ours["data"], theirs["data"]):
@@ -405,11 +412,9 @@ class Importer:
         data = self._source.object(f"{mount.there}/{check_path(path)}")
         target = f"{mount.here}/{path}"
         local = None if self._is_new(mount) else self._destination.find(target)
-        differs = (
-            "its value is another one here, and KV version 1 keeps no earlier one"
-            if local is not None and not exact_json.is_same(local, data)
-            else ""
-        )
+        differs = ""
+        if local is not None and not exact_json.is_same(local, data):
+            differs = "its value is another one here, and KV version 1 keeps no earlier one"
         return self.decide(differs, lambda: self._destination("update", target, data), absent=local is None)
 
     # --- policies and keys ---
@@ -428,35 +433,54 @@ class Importer:
         self.note_fields(mount.here, "keys", shown)
         has_older = min(versions) > max(1, fields.integer(shown, "min_available_version"))
         lost = f"its versions below {min(versions)}; lower min_decryption_version there" if has_older else ""
-        differs = ""
-        is_older = False
-        destroys = ours is not None
-        if ours is not None and not ours["exportable"]:
-            differs = "it may not be exported here"
-        elif ours is not None:
-            own_key, own_versions = read_export(
-                *_export(self._destination.read, mount.here, ours), time.time_ns()
-            )
-            secrets = _secrets(versions)
-            own_secrets = _secrets(own_versions)
-            hidden = range(max(1, fields.integer(ours, "min_available_version")), min(own_versions))
-            destroys = not (own_secrets.items() <= secrets.items() and {*hidden} <= secrets.keys())
-            if own_secrets != secrets:
-                differs = "it has other versions here"
-                is_older = (
-                    own_key.latest_version < key.latest_version and own_secrets.items() <= secrets.items()
-                )
-            elif _comparable(own_key) != _comparable(key):
-                differs = "its settings are others here"
+        differs, is_older, destroys = _KeyDifference()
+        if ours is not None:
+            differs, is_older, destroys = self._compare_keys(mount, ours, key, versions)
         if differs and destroys and not self.destroys_keys:
-            advice = "; only --destroy-keys replaces it, which makes its own ciphertexts unreadable"
-            return ImportResult(DIFFERS, differs + advice * self.overwrites, lost)
+            if self.overwrites:
+                differs += "; only --destroy-keys replaces it, which makes its own ciphertexts unreadable"
+            return ImportResult(DIFFERS, differs, lost)
 
         def restore() -> None:
             data = {"backup": write_backup(key, versions), "force": ours is not None}
             self._destination("update", f"{mount.here}/restore/{name}", data)
 
         return self.decide(differs, restore, absent=ours is None or is_older)._replace(left_behind=lost)
+
+    def _compare_keys(
+        self, mount: MountPaths, ours: JSON, key: TransitKey, versions: Mapping[int, KeyVersion]
+    ) -> _KeyDifference:
+        """Compares a local transit key, whose settings are `ours`, with the source's `key` and `versions`."""
+        if not ours["exportable"]:
+            return _KeyDifference("it may not be exported here", destroys=True)
+        exported = _export(self._destination.read, mount.here, ours)
+        local_key, local_versions = read_export(*exported, time.time_ns())
+        secrets = _secrets(versions)
+        local_secrets = _secrets(local_versions)
+        is_subset = local_secrets.items() <= secrets.items()
+        # These versions exist, but are not exported, since they may not decrypt at present.
+        hidden = range(max(1, fields.integer(ours, "min_available_version")), min(local_versions))
+        destroys = not (is_subset and set(hidden) <= secrets.keys())
+        if local_secrets != secrets:
+            is_older = is_subset and local_key.latest_version < key.latest_version
+            return _KeyDifference("it has other versions here", is_older, destroys)
+        if _comparable(local_key) != _comparable(key):
+            return _KeyDifference("its settings are others here", destroys=destroys)
+        return _KeyDifference()
+
+
+def _note_on_displaced(numbers: Sequence[int], origins: Mapping[int, int]) -> str:
+    """Names the source's versions that are not imported because local versions have their numbers."""
+    displaced = sorted(set(numbers) - set(origins.values()))
+    if not displaced:
+        return ""
+    return f"its earlier versions whose numbers are taken here: {', '.join(map(str, displaced))}"
+
+
+def _note_on_local_value(origins: Mapping[int, int]) -> str:
+    """Says under which number the newest version that was written here stays, if there is one."""
+    number = max((number for number, origin in origins.items() if not origin), default=0)
+    return f"; the value from here stays as version {number}" if number else ""
 
 
 def _settings(data: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -472,14 +496,13 @@ def _transit_settings(data: JSON) -> JSON:
 
 
 def _deleted(metadata: Mapping[str, Any]) -> Sequence[str]:
-    """Returns the numbers of the source's versions that are deleted but not destroyed; their values cannot be
-    read.
-    """
-    return [
-        str(number)
-        for number, version in (metadata.get("versions") or {}).items()
-        if 0 < fields.time_ns(version, "deletion_time") <= time.time_ns() and not version.get("destroyed")
-    ]
+    """Returns the source's versions that are deleted but not destroyed. Their values cannot be read."""
+    numbers = []
+    for number, version in (metadata.get("versions") or {}).items():
+        is_deleted = 0 < fields.time_ns(version, "deletion_time") <= time.time_ns()
+        if is_deleted and not version.get("destroyed"):
+            numbers.append(str(number))
+    return numbers
 
 
 def _secrets(versions: Mapping[int, KeyVersion]) -> Mapping[int, tuple[bytes, bytes]]:
@@ -494,6 +517,7 @@ def _comparable(key: TransitKey) -> TransitKey:
 def _export(
     read: Callable[[str], Mapping[str, Any]], mount: str, shown: Mapping[str, Any]
 ) -> tuple[Mapping[str, Any], Mapping[str, Any], Mapping[str, Any]]:
+    """Reads what `read_export` needs: a key's settings, its secrets by version, and its HMAC keys."""
     name = shown["name"]
     secrets = read(f"{mount}/export/{export_kind(shown)}/{name}")["keys"]
     return shown, secrets, read(f"{mount}/export/hmac-key/{name}")["keys"]

@@ -17,6 +17,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
+from itertools import product
 from typing import Final, NamedTuple
 
 from aspenfs import errors
@@ -42,7 +43,8 @@ _STOCK: Final = re.compile(  # the paths of the policy `default` as Vault ships 
     r"auth/token/(lookup|renew|revoke)-self|cubbyhole/\*|identity/(entity/(id|name)|oidc/provider)/.*"
     r"|sys/(capabilities-self|internal/ui/.*|renew|leases/(renew|lookup)|wrapping/.*|tools/.*|control-group/.*)"
 )
-_ANY_PATH: Final = "{{any}}"
+_ANY_PATH: Final = "{{any}}"  # a template at the start of a path, which could therefore be any path
+_FIRST_WILDCARD: Final = re.compile(r"(?<![^/])\+(?![^/])|\*$")  # a + that is a whole segment, or a final *
 _BELOW: Final = ("/", "/*", "/+")  # ends of paths that match the listing of their directory
 _READS_ALL: Final = AclPolicy("", [AclRule(path="*", allows=CAPABILITIES["read"])])
 
@@ -76,15 +78,15 @@ class SourcePolicy(NamedTuple):
         if any(rule.allows & DENY and "{{" in rule.path for rule in parsed):
             return cls(text, parsed, "it denies by a template whose value may be missing here")
         optional = [rule for rule in parsed if "{{" in rule.path and not rules.resolve(rule.path, "name")]
-        if any(
-            _restricts(template, rule) for template in optional for rule in parsed if "{{" not in rule.path
-        ):
+        plain = [rule for rule in parsed if "{{" not in rule.path]
+        if any(_restricts(template, rule) for template, rule in product(optional, plain)):
             return cls(text, parsed, "it narrows a rule by a template whose value may be missing here")
         return cls(text, parsed)
 
     def at_most(self) -> Sequence[AclRule]:
-        """Returns an upper bound of the policy's rights: its rules, or for a refused policy, read on
-        everything but its denied paths.
+        """Returns an upper bound of what the policy lets its holders read.
+
+        That is its rules. For a refused policy, it is everything but the paths that it denies.
         """
         if not self.refusal:
             return self.rules
@@ -94,7 +96,19 @@ class SourcePolicy(NamedTuple):
 
     @classmethod
     def unread(cls, refusal: str) -> "SourcePolicy":
+        """Returns a policy whose text is unknown, so that it may deny any path."""
         return cls("", [AclRule(path=_ANY_PATH, allows=DENY)], refusal)
+
+
+class _Comparison(NamedTuple):
+    """The rights that one policy name gives in the source and in this cluster."""
+
+    there: Acl
+    here: Acl
+
+    def gains_read(self, path: str) -> bool:
+        read = SecretsOperation.READ
+        return self.here.allows(read, path) and not self.there.allows(read, path)
 
 
 class PolicyPlan:
@@ -124,28 +138,29 @@ class PolicyPlan:
         self._kept: dict[str, ImportResult] = {}  # local policies that differ and stay unchanged
         self._withheld: dict[str, str] = {}  # those that get a stand-in, with the cause
         self._decide()
-        self._pairs = [
-            [
-                (Acl([AclPolicy("", source_rules), *more]), Acl([AclPolicy("", local_rules), *more]))
-                for more in ([], [_READS_ALL])
-            ]
-            for source_rules, local_rules in (
-                (theirs[name].at_most(), self._ours.get(name, ())) for name in self._kept
-            )
-        ]
-        self._each_here = (
-            [Acl([AclPolicy("", local_rules)]) for local_rules in self._ours.values()] if self._pairs else []
-        )
+        # For `exposing_policy`: each kept policy as its holder's only one, and beside one that reads all.
+        self._alone = {name: self._compare(name) for name in self._kept}
+        self._beside_reader = {name: self._compare(name, _READS_ALL) for name in self._kept}
+        self._local_acls = []
+        if self._kept:
+            self._local_acls = [Acl([AclPolicy("", local_rules)]) for local_rules in self._ours.values()]
+
+    def _compare(self, name: str, *others: AclPolicy) -> _Comparison:
+        there = AclPolicy("", self._theirs[name].at_most())
+        here = AclPolicy("", self._ours.get(name, ()))
+        return _Comparison(Acl([there, *others]), Acl([here, *others]))
 
     def _is_same(self, name: str) -> bool:
         return self._texts.get(name) == self._theirs[name].text
 
     def _is_taken(self, name: str) -> bool:
+        """Whether a local policy has this name. A stand-in of an earlier import does not count."""
         return name in self._texts and not _is_stand_in(self._texts[name])
 
     # --- deciding ---
 
     def _decide(self) -> None:
+        """Sorts the policies that differ into `_kept` and `_withheld`. The others are imported."""
         pending = {name: policy for name, policy in self._theirs.items() if not self._is_same(name)}
         wanted: list[str] = []
         for name, policy in pending.items():
@@ -170,20 +185,20 @@ class PolicyPlan:
                 self._withhold_restricted(name, wanted)
 
     def _withhold_restricted(self, name: str, wanted: Sequence[str]) -> None:
+        """Withholds each `wanted` policy that the policy `name` restricts there, but would not here."""
         lost = self._lost(name)
         for other in wanted:
             if other in self._withheld or other in self._kept:
                 continue
-            granted = self._theirs[other].rules
-            if path := next(
-                (lost_rule.path for lost_rule in lost for rule in granted if _restricts(lost_rule, rule)),
-                None,
-            ):
+            pairs = product(lost, self._theirs[other].rules)
+            path = next((lost_rule.path for lost_rule, rule in pairs if _restricts(lost_rule, rule)), None)
+            if path:
                 self._withhold(other, f"the policy {name} restricts it at {path} there, but would not here")
 
     def _withhold(self, name: str, cause: str) -> None:
-        """Plans a stand-in for a policy, unless that would replace a local policy or take rights from a local
-        holder of the name.
+        """Plans a stand-in for a policy.
+
+        It plans nothing if that would replace a local policy, or take rights from a local holder of the name.
         """
         if self._is_taken(name) or (name not in self._texts and name in self._holders()):
             self._kept[name] = ImportResult(FAILED, f"{cause}; nothing was changed under this name")
@@ -191,18 +206,18 @@ class PolicyPlan:
             self._withheld[name] = cause
 
     def _lost(self, name: str) -> Sequence[AclRule]:
-        """Returns the rules of a source policy for which the local policy of that name has no equally strict
-        rule.
-        """
+        """Returns the rules of a source policy that the local one of that name lacks, or has less strict."""
         local_rules = self._ours.get(name, ())
-        return [
-            rule
-            for rule in self._theirs[name].rules
-            if not (name == DEFAULT and _is_stock(rule))
-            and not any(mine.path == rule.path and _is_as_strict(mine, rule) for mine in local_rules)
-        ]
+        lost = []
+        for rule in self._theirs[name].rules:
+            if name == DEFAULT and _is_stock(rule):
+                continue
+            if not any(local.path == rule.path and _is_as_strict(local, rule) for local in local_rules):
+                lost.append(rule)
+        return lost
 
     def _default(self, policy: SourcePolicy) -> ImportResult:
+        """Reports how the source's policy `default` differs from the local one."""
         lost = self._lost(DEFAULT)
         there = {rule.path for rule in policy.rules}
         advice = "edit the policy `default` here"
@@ -210,13 +225,13 @@ class PolicyPlan:
             return ImportResult(DIFFERS, f"it has restrictions that are missing here: {advice}")
         if lost:
             return ImportResult(LEFT_OUT, f"it has rules of its own, such as for {lost[0].path}: {advice}")
-        if more := [
-            rule.path for rule in self._ours.get(DEFAULT, ()) if _grants(rule) and rule.path not in there
-        ]:
+        local_grants = filter(_grants, self._ours.get(DEFAULT, ()))
+        if more := [rule.path for rule in local_grants if rule.path not in there]:
             return ImportResult(LEFT_OUT, f"it has a rule for {more[0]} here, and none there: {advice}")
         return ImportResult(UNCHANGED)
 
     def _misplaced(self, policy: SourcePolicy) -> str:
+        """Returns why a policy is withheld if it grants a path with another meaning here; else ""."""
         for rule in filter(_grants, policy.rules):
             for mount, cause in self._unlike.items():
                 if _overlap(rule.path, f"{mount}/*"):
@@ -272,10 +287,14 @@ class PolicyPlan:
         A path that is not known exactly is denied by its prefix. More specific rules of other policies would
         override that, so their paths are denied too.
         """
-        others = [
-            policy.rules for other, policy in self._theirs.items() if other != name and not policy.refusal
-        ]
-        others += [local_rules for other, local_rules in self._ours.items() if other != name]
+        other_rules: list[AclRule] = []
+        for other, policy in self._theirs.items():
+            if other != name and not policy.refusal:
+                other_rules += policy.rules
+        for other, local_rules in self._ours.items():
+            if other != name:
+                other_rules += local_rules
+        granted_paths = [rule.path for rule in other_rules if _grants(rule)]
         denied = set()
         for rule in self._theirs[name].rules:
             if _is_exact(rule.path):
@@ -283,28 +302,20 @@ class PolicyPlan:
                 continue
             prefix = _literal(rule.path) + "*"
             denied.add(prefix)
-            denied.update(
-                other.path
-                for other_rules in others
-                for other in other_rules
-                if _grants(other) and not _is_outranked(other.path, prefix) and _overlap(other.path, prefix)
-            )
+            for path in granted_paths:
+                if not _is_outranked(path, prefix) and _overlap(path, prefix):
+                    denied.add(path)
         body = "".join(_deny(path) for path in sorted(denied))
         return f"{_STAND_IN}{_checksum(body)}\n{body}"
 
     def exposing_policy(self, path: str) -> str:
-        """Returns the name of a policy whose local text would allow reading `path` although the source's text
-        does not; else "".
-        """
-
-        def gains(there: Acl, here: Acl) -> bool:
-            return here.allows(SecretsOperation.READ, path) and not there.allows(SecretsOperation.READ, path)
-
-        for name, (alone, with_others) in zip(self._kept, self._pairs, strict=True):
-            if gains(*alone) or (
-                gains(*with_others)
-                and any(acl.allows(SecretsOperation.READ, path) for acl in self._each_here)
-            ):
+        """Returns a policy whose local text would let somebody read `path` who cannot there; else ""."""
+        for name in self._kept:
+            if self._alone[name].gains_read(path):
+                return name
+            # A deny that is missing here matters only if some other local policy allows the read.
+            lacks_deny = self._beside_reader[name].gains_read(path)
+            if lacks_deny and any(acl.allows(SecretsOperation.READ, path) for acl in self._local_acls):
                 return name
         return ""
 
@@ -364,8 +375,13 @@ def _named_paths(text: str) -> Sequence[tuple[str, hcl.Value]]:
         items = [item for item in hcl.parse(text).items if item.keys[0].lower() == "path"]
     except errors.InvalidArgument:
         return [(_ANY_PATH, None)]
-    per_item = [[(item.keys[1], item.value)] if item.keys[1:] else inside(item.value) for item in items]
-    return [(path.removeprefix("/"), block) for blocks in per_item for path, block in blocks]
+    blocks: list[tuple[str, hcl.Value]] = []
+    for item in items:
+        if item.keys[1:]:  # path "a" { … }
+            blocks.append((item.keys[1], item.value))
+        else:  # "path": { "a": { … } }, as in JSON
+            blocks += inside(item.value)
+    return [(path.removeprefix("/"), block) for path, block in blocks]
 
 
 def _says_deny(value: hcl.Value) -> bool:
@@ -382,6 +398,7 @@ def _grants(rule: AclRule) -> bool:
 
 
 def _has_limits(rule: AclRule) -> bool:
+    """Whether a rule has more than a path and capabilities, such as `allowed_parameters`."""
     return rule != AclRule(path=rule.path, allows=rule.allows)
 
 
@@ -389,33 +406,38 @@ def _is_stock(rule: AclRule) -> bool:
     return _grants(rule) and not _has_limits(rule) and _STOCK.fullmatch(rule.path) is not None
 
 
-def _is_as_strict(mine: AclRule, rule: AclRule) -> bool:
-    if mine.allows & DENY or rule.allows & DENY:
-        return bool(mine.allows & DENY)
-    return not mine.allows & ~rule.allows and (
-        not _has_limits(rule) or replace(mine, allows=rule.allows) == rule
-    )
+def _is_as_strict(local: AclRule, rule: AclRule) -> bool:
+    """Whether a local rule allows no more than the source's rule for the same path."""
+    if local.allows & DENY or rule.allows & DENY:
+        return bool(local.allows & DENY)
+    if local.allows & ~rule.allows:
+        return False
+    return not _has_limits(rule) or replace(local, allows=rule.allows) == rule
 
 
 def _restricts(rule: AclRule, other: AclRule) -> bool:
     """Whether a holder of the rule `other` can lose a right by also holding `rule`."""
     if not _grants(other):
         return False
+    lacking = other.allows & ~rule.allows  # the capabilities that only `other` has
     is_strict = rule.allows & DENY or _has_limits(rule)
-    if not is_strict and (rule.path == other.path or not other.allows & ~rule.allows):
+    # Plain rules for the same path add up.
+    if not is_strict and (rule.path == other.path or not lacking):
         return False
-    # A listing has two paths, with and without '/', so the less specific rule may count too.
-    takes_listing = other.allows & ~rule.allows & CAPABILITIES["list"]
     if not _overlap(rule.path, other.path):
         return False
-    return bool(takes_listing) or not (_is_exact(rule.path) and _is_outranked(rule.path, other.path))
+    # A listing has two paths, with and without '/', so the less specific rule may count too.
+    if lacking & CAPABILITIES["list"]:
+        return True
+    never_applies = _is_exact(rule.path) and _is_outranked(rule.path, other.path)
+    return not never_applies
 
 
 def _is_outranked(path: str, other: str) -> bool:
     """Whether `other` always takes precedence where both patterns match, because `path` has a wildcard
     further left.
     """
-    first = re.search(r"(?<![^/])\+(?![^/])|\*$", path)
+    first = _FIRST_WILDCARD.search(path)
     return first is not None and "{{" not in path[: first.start()] and first.start() < len(_literal(other))
 
 
@@ -443,22 +465,30 @@ def _overlap(one: str, other: str) -> bool:
     other_start = _literal(other).rstrip("/")
     if not start.startswith(other_start) and not other_start.startswith(start):
         return False
-    return any(_meet(a.split("/"), b.split("/")) for a in _forms(one) for b in _forms(other))
+    pairs = product(_forms(one), _forms(other))
+    return any(_meet(left.split("/"), right.split("/")) for left, right in pairs)
 
 
 def _forms(path: str) -> set[str]:
+    """Returns the patterns for what a rule's path may match: a/* gives a/* and a, the listing of a/."""
     if "{{" in path or "*" in path[:-1]:
-        path = _literal(path) + "*"
-    return {path, path.rpartition("/")[0] if path.endswith(_BELOW) else path}
+        path = _literal(path) + "*"  # anything may follow the part that is certain
+    if path.endswith(_BELOW):
+        return {path, path.rpartition("/")[0]}
+    return {path}
 
 
 def _meet(one: Sequence[str], other: Sequence[str]) -> bool:
-    for a, b in zip(one, other, strict=False):
-        if a.endswith("*") or b.endswith("*"):
-            begins = any(
-                x.endswith("*") and y.removesuffix("*").startswith(x[:-1]) for x, y in ((a, b), (b, a))
-            )
-            return begins or "+" in (a, b)
-        if a != b and "+" not in (a, b):
+    """Whether some path matches two patterns, given as segments. + is any segment, and * any rest."""
+    for left, right in zip(one, other, strict=False):
+        has_plus = "+" in (left, right)
+        if left.endswith("*") or right.endswith("*"):
+            return has_plus or _glob_covers(left, right) or _glob_covers(right, left)
+        if left != right and not has_plus:
             return False
     return len(one) == len(other)
+
+
+def _glob_covers(glob: str, segment: str) -> bool:
+    """Whether `glob` ends with *, and `segment` begins with the text before that."""
+    return glob.endswith("*") and segment.removesuffix("*").startswith(glob[:-1])

@@ -53,17 +53,20 @@ def from_certificate(certificate: x509.Certificate) -> x509.NameConstraints | No
         return None
 
 
+def _satisfies(name: x509.GeneralName, constraint: x509.NameConstraints) -> bool:
+    """Whether a name is within the permitted subtrees of its type, if any, and outside the excluded ones."""
+    permitted = [subtree for subtree in constraint.permitted_subtrees or () if type(subtree) is type(name)]
+    if permitted and not any(_is_within(name, subtree) for subtree in permitted):
+        return False
+    excluded = [subtree for subtree in constraint.excluded_subtrees or () if type(subtree) is type(name)]
+    return not any(_is_within(name, subtree) or _may_overlap(name, subtree) for subtree in excluded)
+
+
 def check(general: x509.SubjectAlternativeName | None, constraints: Sequence[x509.NameConstraints]) -> None:
     """Raises InvalidArgument if a subject alternative name violates one of `constraints`."""
     for name in general or ():
         for constraint in constraints:
-            same = [subtree for subtree in constraint.permitted_subtrees or () if type(subtree) is type(name)]
-            forbidden = [
-                subtree for subtree in constraint.excluded_subtrees or () if type(subtree) is type(name)
-            ]
-            if (same and not any(_is_within(name, subtree) for subtree in same)) or any(
-                _is_within(name, subtree) or _may_overlap(name, subtree) for subtree in forbidden
-            ):
+            if not _satisfies(name, constraint):
                 raise errors.InvalidArgument(
                     f"{names.for_message(str(name.value))} is outside of the name constraints of the issuer"
                 )

@@ -121,12 +121,12 @@ def _next_head(
     if not settings.enable_delta:
         return head._replace(delta=None)
     interval_s = config.seconds(settings, "delta_rebuild_interval")
-    if (
-        delta is None
-        or rotate == "delta"
-        or now_s >= delta.next_s - grace_s
-        or (now_s >= delta.this_s + interval_s and has_new(delta))
-    ):
+    if delta is None or rotate == "delta":
+        is_delta_due = True
+    else:
+        is_ending = now_s >= delta.next_s - grace_s
+        is_delta_due = is_ending or (now_s >= delta.this_s + interval_s and has_new(delta))
+    if is_delta_due:
         return renewed(head, settings, now_s)._replace(complete=complete)
     return head
 

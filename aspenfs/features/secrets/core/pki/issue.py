@@ -79,8 +79,9 @@ class IssuanceContext(NamedTuple):
 async def _resolve_context(
     mount: PkiMount, where: Sequence[str], caller: CallerIdentity, data: JSON = NO_DATA
 ) -> IssuanceContext:
-    """Resolves role and issuer from the path parameters `where`: (role) or (issuer, role). The path's issuer
-    wins. Raises InvalidArgument if `data` names another.
+    """Finds the role and the issuer for the path parameters `where`: (role) or (issuer, role).
+
+    The path's issuer wins over the role's. Raises InvalidArgument if `data` names another.
     """
     role = await mount.role(where[-1])
     authority = await mount.authority()
@@ -98,7 +99,7 @@ async def _resolve_context(
 async def issue(mount: PkiMount, request: SecretsRequest, *where: str) -> SecretsResponse:
     place = await _resolve_context(mount, where, request.caller, request.data)
     data = request.data
-    output_formats.chosen_format(data)
+    output_formats.chosen_format(data)  # an unknown format is refused before anything is signed
     names = sans.from_request(data)
     role_checks.check(place.role, names, request.caller)
     lasting = _validity(mount, data, place)
@@ -107,7 +108,8 @@ async def issue(mount: PkiMount, request: SecretsRequest, *where: str) -> Secret
     extensions = [*certificates.leaf_extensions(place.role), *certificates.alternative_names(names, subject)]
     certificate = await _sign_and_store(mount, place, subject, key.public_key(), lasting, extensions)
     warnings = lasting.warnings
-    if (role := place.role).key_type != "any":
+    role = place.role
+    if role.key_type != "any":
         reason = "the role decides the key"
         warnings += unused(data, "key_type key_bits", reason, key_type=role.key_type, key_bits=role.key_bits)
     return _answer(mount, data, place, certificate, warnings, key)
@@ -117,7 +119,7 @@ async def sign(mount: PkiMount, request: SecretsRequest, *where: str) -> Secrets
     place = await _resolve_context(mount, where, request.caller, request.data)
     role = place.role
     data = request.data
-    output_formats.chosen_format(data)
+    output_formats.chosen_format(data)  # an unknown format is refused before anything is signed
     csr = pem.request(fields.text(data, "csr"))
     role_checks.check_key(role, keys.kind_of(csr.public_key()))
     names = _names_for(role, data, csr)
@@ -150,7 +152,7 @@ async def _sign_verbatim(
     A role contributes only its lifetime, its issuer, and its settings for storage and leases.
     """
     data = request.data
-    output_formats.chosen_format(data)
+    output_formats.chosen_format(data)  # an unknown format is refused before anything is signed
     role = await mount.role(names[0]) if names else None
     authority = await mount.authority()
     if role is None and names:
@@ -256,6 +258,7 @@ async def reissue(
 def _names_for(
     role: PkiRole, data: Mapping[str, Any], csr: x509.CertificateSigningRequest
 ) -> CertificateNames:
+    """Returns the names for a certificate, from the CSR or from the request, as the role says."""
     subject = sans.in_subject(csr)
     common = subject.common_name if role.use_csr_common_name else ""
     common = common or fields.text(data, "common_name", "").strip()
@@ -370,6 +373,6 @@ def _answer(
         warnings += unused(data, "not_after", "the role has its own")
     lease = None
     if place.role.generate_lease:
-        left = expiration - mount.now_s()
-        lease = SecretLease(duration_s=left, revoke="revoke", data={"serial_number": serial})
+        remaining_s = expiration - mount.now_s()
+        lease = SecretLease(duration_s=remaining_s, revoke="revoke", data={"serial_number": serial})
     return SecretsResponse(data=shown, warnings=warnings, lease=lease)

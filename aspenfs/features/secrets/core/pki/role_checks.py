@@ -88,11 +88,9 @@ def _is_allowed(role: PkiRole, name: str, caller: CallerIdentity) -> bool:
         return False
     # A wildcard is allowed if every name that it matches is.
     base = (parent if is_wild else host).lower()
-    return (
-        role.allow_any_name
-        or (role.allow_localhost and _is_local(role, base, is_wild))
-        or any(_fits(role, domain, name.lower(), base, is_wild) for domain in _domains(role, caller))
-    )
+    if role.allow_any_name or (role.allow_localhost and _is_local(role, base, is_wild)):
+        return True
+    return any(_fits(role, domain, name.lower(), base, is_wild) for domain in _domains(role, caller))
 
 
 def _is_local(role: PkiRole, base: str, is_wild: bool) -> bool:

@@ -82,6 +82,7 @@ class TidyStatus:
 
 
 def _read(data: Mapping[str, Any], base: Any) -> Any:
+    """Returns the dataclass `base` with the settings that a request has. Each is a boolean or a duration."""
     changes = {}
     for setting in dataclasses.fields(base):
         if data.get(setting.name) is not None:
@@ -206,6 +207,7 @@ async def run_if_due(mount: PkiMount) -> None:
 
 
 async def run(mount: PkiMount, status: TidyStatus) -> None:
+    """Does the next part of a run, at most `_BATCHES` commits, and stores its progress."""
     config = status.config
     end = f"{max(0, mount.now_s() - config.safety_buffer):010x}"
     is_done = not (config.tidy_cert_store or config.tidy_revoked_certs)
@@ -234,6 +236,7 @@ async def _remove(mount: PkiMount, status: TidyStatus, expired: Sequence[str]) -
     config = status.config
 
     async def attempt() -> tuple[int, int]:
+        """Returns how many unrevoked and how many revoked certificates it has removed."""
         rows = await mount.storage.get_many([f"revoked/{serial}" for serial in serials])
         changes: dict[str, bytes | None] = {}
         revoked: dict[str, RevocationRecord] = {}
@@ -242,7 +245,7 @@ async def _remove(mount: PkiMount, status: TidyStatus, expired: Sequence[str]) -
                 revoked[serial] = RevocationRecord.unpacked(row.value)
                 changes |= {f"revoked/{serial}": None, revoked[serial].entry(serial): None}
             elif row is not None or not config.tidy_cert_store:
-                continue
+                continue  # a revoked certificate goes only together with its revocation
             changes |= {f"cert/{serial}": None, f"expiry/{name}": None}
         heads = sorted({f"crl/{revocation.signer}" for revocation in revoked.values()})
         entries = await mount.storage.get_many(heads)

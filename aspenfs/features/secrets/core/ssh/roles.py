@@ -60,11 +60,16 @@ class SshRole:
 
     def allows(self, kind: KeyKind) -> bool:
         """Whether `allowed_user_key_lengths` admits a key. A name such as ssh-ed25519 implies its size."""
-        return not self.allowed_user_key_lengths or any(
-            named == kind or (named == (kind.type, 0) and kind.bits in sizes)
-            for name, sizes in self.allowed_user_key_lengths.items()
-            if sizes and (named := keys.KINDS.get(name))
-        )
+        if not self.allowed_user_key_lengths:
+            return True
+        for name, sizes in self.allowed_user_key_lengths.items():
+            if not sizes:
+                continue
+            named = keys.KINDS.get(name)
+            leaves_size_open = named == (kind.type, 0)  # as rsa does
+            if named == kind or (leaves_size_open and kind.bits in sizes):
+                return True
+        return False
 
 
 def parse(data: JSON) -> SshRole:
@@ -237,11 +242,9 @@ class CertificateRequest:
         domains = _names(role.allowed_domains, role.allowed_domains_template, self._caller)
         bare = domains if role.allow_bare_domains else ()
         ends = tuple(f".{domain}" for domain in domains if role.allow_subdomains)
-        return [
-            name
-            for name in wanted
-            if role.allowed_domains != "*" and not (name in bare or name.endswith(ends))
-        ]
+        if role.allowed_domains == "*":
+            return []
+        return [name for name in wanted if name not in bare and not name.endswith(ends)]
 
     def _checked_ttl_s(self, tuning: Tuning) -> int:
         max_s = self._role.max_ttl or tuning.max_s
@@ -256,11 +259,10 @@ class CertificateRequest:
         defaults = self._role.default_critical_options
         allowed = _split(self._role.allowed_critical_options)
         wanted = _options(self._data, "critical_options")
-        refused = [
-            name
-            for name, value in wanted.items()
-            if name not in allowed and (allowed or defaults.get(name, value) != value)
-        ]
+        if allowed:
+            refused = [name for name in wanted if name not in allowed]
+        else:  # any option may be added, but none of the role's may be changed
+            refused = [name for name, value in wanted.items() if defaults.get(name, value) != value]
         if refused:
             raise errors.InvalidArgument(f"critical options not on allowed list: {listed(refused)}")
         return {**defaults, **wanted}

@@ -91,7 +91,8 @@ class KeyStore:
         """Caches a key. Its size is its number of versions, with a minimum that limits the cache to
         `KEYS_KEPT_MAX` keys.
         """
-        size = max(len(found.versions), -(-VERSIONS_KEPT_MAX // KEYS_KEPT_MAX))
+        size_min = -(-VERSIONS_KEPT_MAX // KEYS_KEPT_MAX)  # rounded up
+        size = max(len(found.versions), size_min)
         return self._kept.keep(found.key.name, found, size)
 
     async def versions(self, found: StoredKey, numbers: Iterable[int]) -> Mapping[int, KeyVersion]:
@@ -182,8 +183,10 @@ class KeyStore:
             number = key.latest_version + 1
             if number > VERSION_MAX:
                 raise errors.InvalidArgument(f"key {name} has {VERSION_MAX} versions, more may not be")
-            turned = replace(key, latest_version=number, rotated_ns=version.created_ns, imported=bool(secret))
-            return turned, {version_row(key.id, number): version.packed()}
+            rotated = replace(
+                key, latest_version=number, rotated_ns=version.created_ns, imported=bool(secret)
+            )
+            return rotated, {version_row(key.id, number): version.packed()}
 
         await self._change(name, decide, absent)
 
@@ -223,6 +226,7 @@ class KeyStore:
         """
         check_name(key.name)
         key = replace(key, id=self._entropy.random_bytes(ID_BYTES).hex())
+        # If this node stops before the end, this row lets `finish_removals` clean up after it.
         remains = PendingPurge(key.latest_version + 1, self._clock.time_ns() + RESTORE_NS_MAX)
         revision = await self.storage.commit(
             {PENDING_PURGES + key.id: remains.packed()}, {PENDING_PURGES + key.id: 0}
@@ -242,7 +246,7 @@ class KeyStore:
                 if former is not None:
                     await self._purge(former.key.id)
                 return True
-        # `finish_removals` may have removed the note before the last versions were written.
+        # `finish_removals` may have removed that row before the last versions were written.
         await self.storage.commit(_purge_marker(key))
         await self._purge(key.id)
         raise errors.Conflict(_contended(key.name))
@@ -289,9 +293,11 @@ class KeyStore:
         if entry is None:
             return
         end = version_row(key_id, PendingPurge.unpacked(path, entry.value).below)
-        while page := list(
-            islice(takewhile(lambda row: row < end, self.storage.walk(f"{VERSIONS}{key_id}/")), ROWS_AT_ONCE)
-        ):
+        while True:
+            below_end = takewhile(lambda row: row < end, self.storage.walk(f"{VERSIONS}{key_id}/"))
+            page = list(islice(below_end, ROWS_AT_ONCE))
+            if not page:
+                break
             await self.storage.commit(dict.fromkeys(page))
         await self._commits({path: None}, {path: entry.revision})
 
