@@ -283,7 +283,7 @@ async def test_a_rebase_onto_another_target_makes_its_pusher_an_author(team: Tea
     await team.tracker.review(1, CY, "approve")
     assert await is_kept(team, await commit(team, {**REBASED, "evil": "1"}, evil))
     assert (await team.tracker.edit(1, BOB, target="main")).reviews == ()
-    await team.tracker.review(1, BOB, "approve")
+    assert progress_of(team.repository, await team.tracker.review(1, BOB, "approve")).approvals == 0
     with pytest.raises(errors.NotPermitted, match="bob is an author"):
         await team.tracker.merge(1, BOB)
 

@@ -90,8 +90,8 @@ async def test_a_mention_waits_until_its_person_comments_or_the_item_closes(team
     await tracker.label(1, CY, ["bug"])
     assert [await mentions(team, who) for who in (BOB, CY)] == [[], [(1, "ann")]]
     await tracker.add_comment(1, CY, "Really, @Bob?")
-    team.forge.forget()
     assert [await mentions(team, who) for who in (BOB, CY)] == [[(1, "cy")], []]
+    team.forge.forget()
     assert await mentions(team, Principal(7, frozenset(("*", "Reader")))) == [(1, "ann")]
     await team.forge.change("r", ADMIN, readers=["ann"])
     assert await mentions(team, READER) == []
