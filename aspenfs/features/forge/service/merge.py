@@ -36,12 +36,15 @@ _ENDS_WITH_TRAILERS: Final = re.compile(r"\n\n(?:[\w-]+: .*\n)+\Z")
 
 
 class GitMerger:
+    """Implements `Merger`, whose methods have the docstrings, with this host's git."""
+
     def __init__(self, host: GitHost, clock: Clock) -> None:
         self._host = host
         self._clock = clock
         self._turns = ConcurrencyLimit(MERGES_MAX, "merges")
         self._trials = ConcurrencyLimit(MERGES_MAX, "trial merges")
-        self._missing = Lru[Hashable, Sequence[Pointer]].of_bytes(4 * MIB)  # LFS objects, at the last check
+        # By repository, tip and head: the LFS objects that were missing when `check_whole` last ran.
+        self._missing = Lru[Hashable, Sequence[Pointer]].of_bytes(4 * MIB)
 
     async def check(self, repository: Repository, tip: str, head: str) -> None:
         missing = self._missing.get((repository.cache_key, tip, head))
@@ -57,7 +60,7 @@ class GitMerger:
                 raise errors.InvalidArgument(trial.obstacle)
 
     async def check_whole(self, repository: Repository, tip: str, head: str) -> None:
-        with suppress(errors.NotSupported):
+        with suppress(errors.NotSupported):  # this host has no git
             output = await self._host.git.run(repository, "rev-list", "--objects", "--quiet", head, f"^{tip}")
             if output.code:
                 cause = output.stderr.strip()[-200:]
@@ -79,7 +82,7 @@ class GitMerger:
             tree = trial.tree.decode()
             people = _committer(who)
             name, email = people.values()
-            if squash:
+            if squash:  # the patch's first author replaces the user who merges it
                 (name, email), *others = await _authors(path, tip, head) or [(name, email)]
                 message = _with_co_authors(message, others)
             people |= {"GIT_AUTHOR_NAME": name.strip() or who.name, "GIT_AUTHOR_EMAIL": email}
@@ -100,6 +103,7 @@ class GitMerger:
             committer = (await _git(path, "var", "GIT_COMMITTER_IDENT", environment=_committer(who))).encode()
 
             async def replay(*options: str) -> Commit:
+                """Puts the patch's commits on `tip`, and returns the last. `options` are for rev-list."""
                 walk = "--reverse", "--topo-order", "--no-merges", "--right-only", *options
                 listed = (await _git(path, "rev-list", *walk, f"{tip}...{head}")).encode().split()
                 if len(listed) > REBASED_COMMITS_MAX:
@@ -132,6 +136,7 @@ class GitMerger:
             git = partial(capture_git, path, timeout_s=STEP_S)
             commit_tree = partial(_git, path, "commit-tree", stdin=message, environment=people)
             before, after = await _merged_range(git, patch)
+            # Merging a child of `after` that has the files of `before` undoes only the patch.
             inverse = await commit_tree("-p", after, f"{before}^{{tree}}")
             trial = await write_merge(git, tip.encode(), inverse.encode())
             if trial.obstacle:
@@ -157,7 +162,7 @@ class GitMerger:
 async def _merged_range(git: GitCommand, patch: TrackerItem) -> tuple[str, str]:
     """Returns the two commits of the target branch whose difference is what a merged patch has changed."""
     parents = [parent.decode() for parent in (await _read_commit(git, patch.merged_as.encode())).parents]
-    if parents[1:] == [patch.head]:
+    if parents[1:] == [patch.head]:  # a merge commit
         return parents[0], patch.merged_as
     onto = patch.mark(ONTO_MARK)
     if not onto:  # as after an import

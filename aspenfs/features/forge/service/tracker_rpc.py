@@ -82,6 +82,7 @@ class _Request:
 
     @cached_property
     def of_any_kind(self) -> Repository:
+        """The repository that the request names, which may also be one of Pijul."""
         if not self.is_privileged:
             return self.requester.find(self.get("name", ""))
         repository = self.forge.find(self.get("name", ""))
@@ -195,15 +196,15 @@ async def _list(request: _Request) -> None:
     filters = {name: request.get(name, "") for name in ("label", "assignee", "author", "search")}
     state = request.optional("state", str)
     before = request.get("before", 0)
-    left = request.get("limit", 50)
-    if left > PAGE_ITEMS_MAX and not request.is_privileged:
+    remaining = request.get("limit", 50)
+    if remaining > PAGE_ITEMS_MAX and not request.is_privileged:
         raise errors.InvalidArgument(f"limit: at most {PAGE_ITEMS_MAX}; `before` gives the next page")
-    while left > 0 and (
-        page := await request.tracker.items(kind, state, before=before, limit=left, **filters)
+    while remaining > 0 and (
+        page := await request.tracker.items(kind, state, before=before, limit=remaining, **filters)
     ):
         await request.send(_listed(request.repository, item) for item in page)
         before = page[-1].number
-        left = left - len(page)
+        remaining -= len(page)
 
 
 async def _show(request: _Request) -> dict[str, Any]:
@@ -230,7 +231,7 @@ async def _assign(request: _Request) -> dict[str, Any]:
 
 
 def _warnings(request: _Request, assignees: Iterable[str]) -> dict[str, list[str]]:
-    """Unknown assignees are not refused, since releases have accepted them."""
+    """Returns warnings of unknown assignees. Refusing them would break what earlier releases accepted."""
     return {"warnings": doubts} if (doubts := request.tracker.doubts(assignees)) else {}
 
 
@@ -420,22 +421,29 @@ class TrackerMethod(NamedTuple):
         """Runs the method as `requester`. Raises Overloaded if too many answers are unread."""
         if given.get("user") is not None:
             raise errors.NotPermitted("only root and the daemon's user may act as another user: omit --as")
-        given = known_fields(given, self.fields)
-        for name, value in given.items():
-            if isinstance(value, str) and len(value) > FIELD_CHARS_MAX and name not in _LONG_FIELDS:
-                raise errors.TooLarge(f"{name}: more than {FIELD_CHARS_MAX} characters")
-            if isinstance(value, list) and (len(value) > NAMES_MAX or {*map(type, value)} - {str}):
-                raise errors.InvalidArgument(f"{name}: not a list of up to {NAMES_MAX} names")
-        request = _Request(requester, given, sink, is_privileged=False)
+        params = known_fields(given, self.fields)
+        for name, value in params.items():
+            _check_size(name, value)
+        request = _Request(requester, params, sink, is_privileged=False)
         if not self.has_items:
             return await self.run(request)
         host = requester.service.host
-        share = ConcurrencyLimit(ANSWERS_MAX, "of your commands")
-        share = host.tracker_shares.setdefault(requester.who.name, share)
+        first_share = ConcurrencyLimit(ANSWERS_MAX, "of your commands")
+        share = host.tracker_shares.setdefault(requester.who.name, first_share)
         with trio.move_on_after(ANSWER_S):
             async with share.take(), host.tracker_answers.take():
                 return await self.run(request)
         raise errors.Overloaded(f"the answer was not made and read within {ANSWER_S} s")
+
+
+def _check_size(name: str, value: object) -> None:
+    """Refuses a field of an unprivileged request that is too long, or a list of anything but texts."""
+    if isinstance(value, str) and len(value) > FIELD_CHARS_MAX and name not in _LONG_FIELDS:
+        raise errors.TooLarge(f"{name}: more than {FIELD_CHARS_MAX} characters")
+    if isinstance(value, list):
+        has_other_types = any(type(element) is not str for element in value)
+        if len(value) > NAMES_MAX or has_other_types:
+            raise errors.InvalidArgument(f"{name}: not a list of up to {NAMES_MAX} names")
 
 
 _ITEM: Final = "name kind number"

@@ -57,7 +57,7 @@ def unpack(value: bytes) -> Any:
 
 
 def read_item(value: bytes) -> TrackerItem:
-    item = TrackerItem(*unpack(value[8:]))
+    item = TrackerItem(*unpack(value[8:]))  # after the count of events (`_pack_item`)
     if item.kind != PATCH:
         return item
     return item._replace(
@@ -83,8 +83,9 @@ def comment_ids(activity: bytes) -> list[bytes]:
 
 
 def listing_of(kind: str, state: str) -> int:
-    """Returns the number, from 1, for a kind and state: the byte in index keys and the slot in the counts
-    row.
+    """Returns the number of the listing for a kind and state, from 1.
+
+    It is a byte of the index keys, and the slot in the row of counts.
     """
     return 1 + KINDS.index(kind) * len(STATES) + STATES.index(state)
 
@@ -103,12 +104,16 @@ def index_keys(identity: bytes, item: TrackerItem) -> set[bytes]:
 
 
 def _mark_prefix(identity: bytes, ref: bytes, mark: str) -> bytes:
-    # A push to a source branch does not name the target branch.
-    start = rows.MARK + identity + sha256(b"" if mark.startswith(SOURCE_MARK) else ref).digest()[:20]
+    """Returns the start of the index keys of a branch's open patches with a mark. An empty one means any."""
+    # A push to a source branch does not name the target branch, so that mark is indexed without one.
+    indexed_ref = b"" if mark.startswith(SOURCE_MARK) else ref
+    start = rows.MARK + identity + sha256(indexed_ref).digest()[:20]
     return start + sha256(mark.encode()).digest()[:20] if mark else start
 
 
 class IssueStore:
+    """Reads the issues and patches of one repository, and adds the operations that change them to a plan."""
+
     def __init__(self, repository: Repository) -> None:
         self.repository = repository
         self.store = repository.store
@@ -140,7 +145,10 @@ class IssueStore:
         return self.present_names(stored, stored.assignees)
 
     def present_names(self, stored: TrackerItem, people: tuple[str, ...]) -> tuple[str, ...]:
-        """Returns the present names of people in a stored item. They were written with its last event."""
+        """Returns the present names of people whom a stored item lists, after renames.
+
+        Each change of an item stores the names of that time, so they date from its last event.
+        """
         names = self.repository.former_names
         if not people or not names.latest_ns:
             return people
@@ -225,8 +233,9 @@ class IssueStore:
         return {state: rows.counter(record, listing_of(kind, state)) for state in STATES}
 
     def numbers(self, kind: str, state: str | None = None, *, before: int = 0, limit: int = 50) -> list[int]:
-        """Returns the highest item numbers below `before`, descending. `before` 0 and `state` None
-        mean any.
+        """Returns the highest item numbers below `before`, descending.
+
+        A `before` of 0 sets no bound, and a `state` of None means all states.
         """
         numbers: list[int] = []
         last = (before if 0 < before < NUMBER_MAX else NUMBER_MAX).to_bytes(4)
@@ -255,14 +264,18 @@ class IssueStore:
         page: list[TrackerItem] = []
         words = set(search.casefold().split())
         limit = max(1, min(limit, PAGE_ITEMS_MAX))
+
+        def matches(item: TrackerItem) -> bool:
+            """An empty filter admits every item."""
+            if label not in ("", *item.labels):
+                return False
+            if assignee not in ("", *item.assignees) or author not in ("", item.author):
+                return False
+            return all(word in item.title.casefold() for word in words)
+
         while numbers := self.numbers(kind, state, before=before, limit=_STEP):
             for item in map(self.item, numbers):
-                if (
-                    label in ("", *item.labels)
-                    and assignee in ("", *item.assignees)
-                    and author in ("", item.author)
-                    and all(word in item.title.casefold() for word in words)
-                ):
+                if matches(item):
                     page.append(item)
                     if len(page) == limit:
                         return page
@@ -305,6 +318,7 @@ class IssueStore:
         return patch
 
     def none_marked(self, ref: bytes, mark: str) -> Compare:
+        """Returns a compare that no open patch for the branch has the lookup key `mark`."""
         start = _mark_prefix(self.repository.id, ref, mark)
         return kv.range_empty(start, prefix_end(start))
 
@@ -356,12 +370,15 @@ class IssueStore:
         )
         if body is not None:
             operations.append(kv.put(self.key(rows.BODY, number), body.encode()))
-        old, new = index_keys(identity, former) if former else set(), index_keys(identity, item)
+        old = index_keys(identity, former) if former else set()
+        new = index_keys(identity, item)
         operations += [kv.delete(index_key) for index_key in sorted(old - new)]
         operations += [kv.put(index_key, b"") for index_key in sorted(new - old)]
         if former is None or former.state != item.state:
-            moved = [(item, 1), *([(former, -1)] if former else [])]
-            edits = [kv.add(8 * listing_of(version.kind, version.state), by) for version, by in moved]
+            # The row of counts has 8 bytes for each listing.
+            edits = [kv.add(8 * listing_of(item.kind, item.state), 1)]
+            if former:
+                edits.append(kv.add(8 * listing_of(former.kind, former.state), -1))
             operations.append(kv.merge(rows.COUNTS + identity, *edits))
 
     def remove(self, plan: TxnBuilder, item: TrackerItem) -> None:
@@ -391,7 +408,8 @@ class IssueStore:
         """
         former = self.store.get(key)
         value = pack_comment(comment)
-        more, more_bytes = (0, len(value) - len(former.value)) if former else (1, len(value))
+        more = 0 if former else 1
+        more_bytes = len(value) - len(former.value) if former else len(value)
         _, count, size = ACTIVITY.unpack_from(self._value(rows.ACTIVITY, number))
         if count + more > COMMENTS_MAX or size + more_bytes > COMMENTS_BYTES_MAX:
             raise errors.TooLarge(
@@ -399,6 +417,8 @@ class IssueStore:
                 "them: continue in a new issue"
             )
         activity = self.key(rows.ACTIVITY, number)
+        # In ACTIVITY, the count is at byte 8 and the size at 16. Comparing them with the limits, and not with
+        # their present values, lets concurrent comments succeed.
         plan.compares += [
             kv.compare_field(activity, 8, kv.LESS, COMMENTS_MAX - more + 1),
             kv.compare_field(activity, 16, kv.LESS, COMMENTS_BYTES_MAX - more_bytes + 1),

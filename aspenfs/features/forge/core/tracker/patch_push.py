@@ -63,6 +63,16 @@ def is_patch_option(option: str) -> bool:
     return option.partition("=")[0] in OPTIONS
 
 
+def _checked_option(name: str, value: str) -> str:
+    """Returns the value of a push option. Raises InvalidArgument for a wrong name or value."""
+    check_choice("push option", name, OPTIONS)
+    if name == "draft":
+        return check_choice(name, value or "yes", ("yes", "no"))
+    if name == "description":
+        return check_text(name, value)
+    return check_line(name, value)
+
+
 @dataclass
 class _PatchUpdate:
     """A patch as a push leaves it, with the events that lead there. A `body` of None keeps the stored one.
@@ -150,15 +160,10 @@ class PatchPush:
         self._branch = check_text("branch", self._ref.removeprefix(HEADS).decode(errors="surrogateescape"))
         topic, _, suffix = rest.removeprefix("/").partition("%")
         self._options = {"topic": topic}
-        for option in [
-            *map(unquote_plus, filter(None, suffix.split(","))),
-            *filter(is_patch_option, options),
-        ]:
+        options_in_ref = map(unquote_plus, filter(None, suffix.split(",")))  # refs/for/main%patch=2,draft
+        for option in [*options_in_ref, *filter(is_patch_option, options)]:
             name, _, value = option.partition("=")
-            check = check_text if check_choice("push option", name, OPTIONS) == "description" else check_line
-            self._options[name] = (
-                check_choice(name, value or "yes", ("yes", "no")) if name == "draft" else check(name, value)
-            )
+            self._options[name] = _checked_option(name, value)
 
     async def plan(self, plan: TxnBuilder, now_ns: int) -> tuple[list[RefChange], PatchPushResult]:
         """Adds the patch's rows to `plan`. Returns the changes of its refs, and the result for the pusher.
@@ -236,21 +241,23 @@ class PatchPush:
             raise errors.NotPermitted(f"only {item.author} and writers may update patch {item.number}")
 
     def _marks(self, content: bytes) -> dict[str, str]:
-        """Returns the lookup keys that tie this push to a patch, strongest first: topic, Change-Id, amended
-        commit.
-        """
+        """Returns the lookup keys that tie this push to a patch: topic, Change-Id, amended commit."""
         by_kind = {}
         author = self._who.name
         _, description = split_message(parse_commit(self._commit, content).message)
         if self._options["topic"]:
             by_kind["topic"] = f"{author} {self._options['topic']}"
-        if ids := _CHANGE_ID.findall(description.rstrip().rpartition("\n\n")[2]):
+        last_paragraph = description.rstrip().rpartition("\n\n")[2]
+        if ids := _CHANGE_ID.findall(last_paragraph):
             by_kind["change"] = ids[-1]
         marks = {kind: f"{kind} {value}" for kind, value in by_kind.items()}
         return marks | {"amended": self._amended_mark(content)}
 
     def _amended_mark(self, content: bytes) -> str:
-        """`commit --amend` and `rebase` keep the author's line with its date, and usually the subject."""
+        """Returns the lookup key by which the user's push of a rewritten commit finds its patch.
+
+        `commit --amend` and `rebase` keep the author's line with its date, and usually the subject.
+        """
         subject, _ = split_message(parse_commit(b"", content).message)
         written = b"".join(_AUTHOR.findall(content)[:1]) + subject.encode()
         return f"amended {self._who.name} {sha256(written).hexdigest()[:32]}"
@@ -266,18 +273,27 @@ class PatchPush:
         if wanted is not None:
             return None if wanted == "new" else self._named(wanted)
         explicit = [marks[kind] for kind in ("topic", "change") if kind in marks]
-        for mark in [*explicit, head_mark(self._commit.decode()), *([] if explicit else [marks["amended"]])]:
+        lookups = [*explicit, head_mark(self._commit.decode())]
+        if not explicit:  # a new topic or Change-Id asks for a new patch, even for an amended commit
+            lookups.append(marks["amended"])
+        for mark in lookups:
             if numbers := ledger.marked(self._ref, mark):
                 return ledger.item(numbers[-1])
             plan.compares.append(ledger.none_marked(self._ref, mark))
         if not explicit and ledger.marked(self._ref, limit=1):
-            for commit in await commits_between(self._repository, base, self._commit, SEARCHED_COMMITS_MAX):
-                rewritten = self._amended_mark(await read_commit(self._repository, commit))
-                for mark in (head_mark(commit.decode()), rewritten):
-                    for item in map(ledger.item, ledger.marked(self._ref, mark)):
-                        if self._who.was(item.author, item.created_ns):
-                            return item
-                await self._repository.chunks.yield_to_loop()
+            return await self._find_below(base)
+        return None
+
+    async def _find_below(self, base: bytes) -> TrackerItem | None:
+        """Returns the user's own open patch whose head is among the pushed commits, even if rewritten."""
+        issues = self._issues
+        for commit in await commits_between(self._repository, base, self._commit, SEARCHED_COMMITS_MAX):
+            rewritten = self._amended_mark(await read_commit(self._repository, commit))
+            for mark in (head_mark(commit.decode()), rewritten):
+                for patch in map(issues.item, issues.marked(self._ref, mark)):
+                    if self._who.was(patch.author, patch.created_ns):
+                        return patch
+            await self._repository.chunks.yield_to_loop()
         return None
 
     def _find_for_source(self, plan: TxnBuilder) -> TrackerItem | None:
@@ -323,11 +339,13 @@ async def follow_source(
     who: Principal,
     now_ns: int,
 ) -> tuple[list[RefChange], PatchPushResult]:
-    """Adds the new tip of a patch's source branch to `plan` as a revision; the result is as of
-    `PatchPush.plan`. `base` is the tip of the target branch, or empty.
+    """Adds the new tip of a patch's source branch to `plan` as a revision.
 
-    It never refuses the push. A user without a name adds no revision: the token's owner could approve it.
-    Nor does a branch without new commits. `Tracker.obstacles` then prevents the merge.
+    It returns the same as `PatchPush.plan`. `base` is the tip of the target branch, or empty.
+
+    It never refuses the push, but in some cases adds no revision, and `Tracker.obstacles` then prevents the
+    merge. One is a branch without new commits. Another is a token without a name, whose holder would be no
+    author, and could approve their own commits.
     """
     assert change.new is not None
     commit = change.new.decode()
@@ -341,7 +359,8 @@ async def follow_source(
     if patch.head == commit:
         plan.compares.append(issues.same(patch))
         return [], result
-    if not (is_new and who.is_named and patch.state == OPEN and len(patch.revisions) < REVISIONS_MAX):
+    takes_revisions = patch.state == OPEN and len(patch.revisions) < REVISIONS_MAX
+    if not (is_new and who.is_named and takes_revisions):
         return [], result._replace(action="not updated")
     revision = PatchRevision(len(patch.revisions) + 1, commit, base.decode(), who.name, now_ns)
     revised = await note_rebase(repository, patch._replace(revisions=(*patch.revisions, revision)))
@@ -359,6 +378,7 @@ def _revision_details(patch: TrackerItem) -> dict[str, str]:
 
 
 def _refs(patch: TrackerItem, revision: PatchRevision) -> list[RefChange]:
+    """Returns the changes of the patch's refs for a new revision. Raises TooLarge for one too many."""
     if revision.number > REVISIONS_MAX:
         raise errors.TooLarge(f"patch {patch.number} has {REVISIONS_MAX} revisions: close it and push again")
     start = PATCHES + b"%d/" % patch.number
@@ -370,7 +390,10 @@ def _refs(patch: TrackerItem, revision: PatchRevision) -> list[RefChange]:
 
 
 def _branch(repository: Repository, path: str) -> tuple[bytes, str]:
-    """Splits `path` into the ref of the branch that it starts with, and the rest."""
+    """Splits `path` into the ref of the branch that it starts with, and the rest.
+
+    The longest name wins: `release/1/fix%draft` means the branch `release/1` if there is no `release/1/fix`.
+    """
     for end in reversed([matched.start() for matched in re.finditer(r"[/%]|$", path)]):
         ref = symbolic_ref_chain(repository, HEADS + path[:end].encode())[-1]
         if ref.startswith(HEADS) and repository.refs.get(ref) is not None:

@@ -57,17 +57,20 @@ def progress_of(repository: Repository, patch: TrackerItem) -> PatchProgress:
 
     is_accepted = checks == SUCCESS if checks else approvals > 0
     meets_rules = not unmet_requirements(settings, rules, patch, results, repository.former_names)
+    has_passed = is_accepted and meets_rules and not has_objection
+    failed_checks = tuple(name for name, state in states.items() if state == "failure")
     return PatchProgress(
         checks=checks,
-        failed_checks=tuple(name for name, state in states.items() if state == "failure"),
+        failed_checks=failed_checks,
         approvals=approvals,
         required_approvals=max((rule.approvals for rule in rules), default=0),
         has_objection=has_objection,
-        is_ready=is_accepted and meets_rules and not has_objection and _is_offered(repository, patch),
+        is_ready=has_passed and _is_offered(repository, patch),
     )
 
 
 def _is_offered(repository: Repository, patch: TrackerItem) -> bool:
+    """Whether the patch's state and its two branches allow a merge."""
     has_left_branch = patch.source and repository.refs.get(patch.source_ref) != patch.head.encode()
     has_target = repository.refs.get(patch.ref) is not None
     return patch.state == OPEN and not patch.is_draft and has_target and not has_left_branch

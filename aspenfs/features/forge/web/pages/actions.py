@@ -80,24 +80,16 @@ async def _perform(place: RepositoryVisit, item: TrackerItem, who: Principal, fo
     action, _, field = form.get("action", "").partition(" ")
     match action:
         case "comment":
-            if (fragment := await _send(place, item, who, form)) and not body.strip():
-                return fragment
-            return f"#comment-{(await tracker.add_comment(item.number, who, body)).number}"
+            return await _comment(place, item, who, form)
         case "send" if field:
             if not (fragment := await _send(place, item, who, form, field)):
                 raise errors.InvalidArgument("comment: must not be empty")
             return fragment
         case "resolve" | "unresolve":
-            thread = number({"thread": field[5:]}, "thread")
             state = RESOLVED if action == "resolve" else OPEN
-            await tracker.set_thread_state(item.number, thread, who, state, form.get(field, ""))
-            form.pop(field, None)
-            return f"#thread-{thread}"
+            return await _set_thread_state(place, item, who, form, field, state)
         case "close" | "reopen":
-            if body.strip() and tracker.may_edit(item, who):
-                await tracker.add_comment(item.number, who, body)
-                del form["body"]  # it is stored, whatever follows
-            await tracker.edit(item.number, who, state=CLOSED if action == "close" else OPEN)
+            await _set_state(place, item, who, form, CLOSED if action == "close" else OPEN)
         case "edit":
             expected = {field: form.get(f"former_{field}", "") for field in ("title", "body")}
             await tracker.edit(item.number, who, title=form.get("title", ""), body=body, expected=expected)
@@ -106,12 +98,7 @@ async def _perform(place: RepositoryVisit, item: TrackerItem, who: Principal, fo
             await tracker.edit_comment(item.number, comment, who, body, form.get("former_body", ""))
             return f"#comment-{comment}"
         case "labels" | "assignees" | "reviewers":
-            old = names_in(form.get(f"former_{action}", ""))
-            new = names_in(form.get(action, ""))
-            change = {"labels": tracker.label, "assignees": tracker.assign}.get(
-                action, tracker.request_review
-            )
-            await change(item.number, who, add=sorted(new - old), remove=sorted(old - new))
+            await _change_names(place, item, who, form, action)
         case "retarget":
             expected = {"target": form.get("former_target", "")}
             await tracker.edit(item.number, who, target=form.get("new_target", ""), expected=expected)
@@ -123,7 +110,8 @@ async def _perform(place: RepositoryVisit, item: TrackerItem, who: Principal, fo
         case "merge":
             await _merge(place, item, who, form)
         case _ if action in VERDICTS:
-            if action != WITHDRAW:  # the comments wait with a verdict that would be refused
+            if action != WITHDRAW:
+                # If the verdict would be refused, the comments on lines stay unsent too.
                 tracker.check_shown(item.number, head, form.get("target"))
                 await _send(place, item, who, form)
             await tracker.review(item.number, who, action, head, body, target=form.get("target"))
@@ -131,6 +119,49 @@ async def _perform(place: RepositoryVisit, item: TrackerItem, who: Principal, fo
         case _:
             raise errors.InvalidArgument("this page has no such form: reload it")
     return ""
+
+
+async def _comment(place: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str]) -> str:
+    """Sends the comments on lines, the replies and the main comment. That may be empty beside others."""
+    body = form.get("body", "")
+    fragment = await _send(place, item, who, form)
+    if fragment and not body.strip():
+        return fragment
+    comment = await place.tracker.add_comment(item.number, who, body)
+    return f"#comment-{comment.number}"
+
+
+async def _set_thread_state(
+    place: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str], field: str, state: str
+) -> str:
+    """Resolves or reopens the thread whose reply box is `field`, together with that reply."""
+    thread = number({"thread": field[len("body:") :]}, "thread")
+    await place.tracker.set_thread_state(item.number, thread, who, state, form.get(field, ""))
+    form.pop(field, None)
+    return f"#thread-{thread}"
+
+
+async def _set_state(
+    place: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str], state: str
+) -> None:
+    """Closes or reopens an item, after sending the comment that was typed with it."""
+    tracker = place.tracker
+    body = form.get("body", "")
+    if body.strip() and tracker.may_edit(item, who):
+        await tracker.add_comment(item.number, who, body)
+        del form["body"]  # it is stored, whatever follows
+    await tracker.edit(item.number, who, state=state)
+
+
+async def _change_names(
+    place: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str], field: str
+) -> None:
+    """Applies the visitor's changes to the labels, assignees or reviewers, and keeps those of others."""
+    tracker = place.tracker
+    old = names_in(form.get(f"former_{field}", ""))
+    new = names_in(form.get(field, ""))
+    changes = {"labels": tracker.label, "assignees": tracker.assign, "reviewers": tracker.request_review}
+    await changes[field](item.number, who, add=sorted(new - old), remove=sorted(old - new))
 
 
 async def _merge(place: RepositoryVisit, item: TrackerItem, who: Principal, form: dict[str, str]) -> None:

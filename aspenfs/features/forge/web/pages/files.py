@@ -109,7 +109,10 @@ def _image_type(entry: GitTreeEntry) -> str | None:
 async def _last_commits(
     place: RepositoryVisit, at: CommitPath, entries: Sequence[GitTreeEntry]
 ) -> dict[bytes, dict[str, Any] | None]:
-    """Returns the last commit of each entry: None if it is too far back, and no item while it is unknown."""
+    """Returns the last commit of each entry, by name.
+
+    It is None if it lies too far back. An entry whose commit is not known yet is left out.
+    """
     names = [entry.name for entry in entries]
     finder = place.visitor.service.host.last_commits
     last_ids = await finder.of(place.repository, place.git, at.commit, at.path, names)
@@ -134,6 +137,7 @@ async def _readme(
                 if entry.is_link:
                     target = await (await place.history.open(entry.id)).read(0, _LINK_BYTES_MAX)
                     path = posixpath.normpath(posixpath.join(posixpath.dirname(path), target))
+                    # An absolute link leads out of the commit. No tree has `..`, so that raises NotFound.
                     entry = await place.history.entry(at.commit, b".." if target.startswith(b"/") else path)
             if _kind(entry) == "file":
                 return await _file(place, entry) | {"path": path}

@@ -100,8 +100,9 @@ class RepositoryVisit:
         visitor = self.visitor
         may_comment = visitor.may_author(self.repository) and settings.may_comment(visitor.who)
         ssh = visitor.service.host.ssh.settings
+        ssh_url = f"{ssh.clone_prefix}{settings.name}.git" if ssh and ssh.clone_prefix else ""
         shared = {
-            "ssh_url": f"{ssh.clone_prefix}{settings.name}.git" if ssh and ssh.clone_prefix else "",
+            "ssh_url": ssh_url,
             "repository": settings.name,
             "is_git": settings.kind == GIT,
             "description": settings.description,
