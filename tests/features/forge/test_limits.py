@@ -63,7 +63,7 @@ async def test_only_reviews_of_former_revisions_make_room(team: Team) -> None:
         await team.tracker.review(1, Principal(uid, frozenset(("*", str(uid))), "n1"), APPROVE, head)
     with pytest.raises(errors.TooLarge, match="reviews"):
         await team.tracker.review(1, BOB, APPROVE, head)
-    await team.push(FOR_MAIN, head := await team.commit(head))
+    await team.push(FOR_MAIN, head := await team.commit(head, files={b"f": b"changed"}))
     await team.tracker.review(1, BOB, APPROVE, head)
     assert [review.author for review in team.tracker.item(1).reviews] == ["bob"]
 
