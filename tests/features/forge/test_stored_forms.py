@@ -83,6 +83,7 @@ class WithOldMember(MemoryStore):
     alone = is_only_member = False
     health, level_checks = Mock(), (lambda level: ["n2"],)
     require_level = NodeStore.require_level
+    _check_members_know = NodeStore._check_members_know
 
 
 @in_trio
