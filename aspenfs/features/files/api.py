@@ -116,8 +116,9 @@ def written_state(file: OpenFile) -> tuple[int, int] | None:
 
 
 async def settle_file(file: OpenFile) -> tuple[int, int]:
-    """Decides the writes to a file that another node has accepted or proposed: a new revision of its inode
-    keeps out those that have not landed. Returns its ctime and size after that.
+    """Decides the writes to a file that another node has accepted or proposed.
+
+    A new revision of its inode keeps out those that have not landed. Returns its ctime and size after that.
     """
     assert isinstance(file, OpenInode)
     volume = file.files.volume

@@ -16,8 +16,9 @@ _DEPTH_MAX: Final = 100  # directories of a path; a deeper one begins with an in
 
 
 async def paths_of(volume: Volume, events: Sequence[Event], limit: int) -> list[bytes]:
-    """Returns up to `limit` paths below files/ for these events: changed names first, then other changed
-    inodes. The rows need not exist any more. `#` and a number stand for an inode without a name.
+    """Returns up to `limit` paths below files/ for these events: changed names, then other inodes.
+
+    The rows need not exist any more. `#` and a number stand for an inode without a name.
     """
     entries = [event for event in events if event.key.startswith(layout.DIRENT_PREFIX)]
     names = {_child(row.value): key for key, *rows in entries for row in rows if row is not None}
@@ -36,7 +37,8 @@ async def _path(volume: Volume, ino: int, below: list[bytes], names: dict[int, b
             await _search(volume, layout.dirent_key(layout.unpack_inode(row.value).parent, b""), {ino}, names)
         if ino not in names or len(below) > _DEPTH_MAX:
             return b"/".join([b"#%d" % ino, *below])
-        ino, below = _inode(names[ino]), [names[ino][11:], *below]
+        below = [names[ino][11:], *below]
+        ino = _inode(names[ino])
     return b"/".join(below)
 
 

@@ -30,9 +30,7 @@ _WITHOUT_KEYS: Final = frozenset((
 
 
 def of_name(key: bytes) -> tuple[int, int]:
-    """Returns the scope of a lookup of this directory entry, which includes the directory's delegation id and
-    permissions.
-    """
+    """Returns the scope of a lookup of this entry, with its directory's delegation id and permissions."""
     return -int.from_bytes(key[3:11], "big"), int.from_bytes(key, "big")
 
 

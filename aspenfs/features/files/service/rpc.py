@@ -125,8 +125,8 @@ class _Request:
     async def list_items(self) -> Any:
         since_ns = self._ago_ns("since_ms") or 0
 
-        async def visit(found: TrashListing) -> None:
-            for path, item in found:
+        async def visit(listing: TrashListing) -> None:
+            for path, item in listing:
                 if item.removed_ns >= since_ns and (inode := trash_rows.inode_of(self._store, item)):
                     await self._call.item(
                         {
@@ -157,13 +157,16 @@ class _Request:
                 await self._call.item({"path": path, "reason": reason})
             elif sends_names and path in restoration.doubtful:
                 await self._call.item({"path": path, "doubtful": True})
+            elif sends_names and path:
+                await self._call.item({"path": path})
             else:
-                await (self._call.item({"path": path}) if path and sends_names else self._progress(0))
+                await self._progress(0)
 
         mount = self._tree.mount
         chosen = str(self._call.params.get("id") or "")
         restoration = Restoration(self._tree.trash, mount.invalidate_name, report, is_dry_run=is_dry_run)
-        path, to = self._path("path"), self._path("to", is_optional=True)
+        path = self._path("path")
+        to = self._path("to", is_optional=True)
         await restoration.run(path, to=to, id=chosen, since_ns=self._ago_ns("since_ms"))
         await mount.wait_invalidated(layout.ROOT)
         note = {"note": restoration.note} if restoration.note else {}
@@ -211,6 +214,7 @@ class _Request:
         return None if age_ms is None else self._tree.volume.now() - age_ms * _NS_PER_MS
 
     async def _progress(self, count: int) -> None:
+        """Adds to the count of deleted items, and sends an empty item if a second has passed."""
         self._count += count
         if trio.current_time() >= self._beat_at:
             self._beat_at = trio.current_time() + _BEAT_S

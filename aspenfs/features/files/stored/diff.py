@@ -2,6 +2,7 @@
 
 import stat
 from collections.abc import AsyncIterator
+from operator import attrgetter
 from typing import NamedTuple
 
 from aspenfs import errors
@@ -51,35 +52,31 @@ async def paired_entries(
         )
 
 
+_type_and_rights = attrgetter("mode", "uid", "gid", "rdev")
+
+
 async def is_same(old: FilesReader, before: int, new: FilesReader, after: int, report: Report) -> bool:
-    """Whether two inodes have the same type, mode, owner and extended attributes; and unless they are
-    directories, the same content and time of modification.
+    """Whether two inodes have the same type, mode, owner and extended attributes.
+
+    Unless they are directories, their content and mtime must be the same too.
     """
     old_inode = old.inode(before)
     new_inode = new.inode(after)
-    if (old_inode.mode, old_inode.uid, old_inode.gid, old_inode.rdev) != (
-        new_inode.mode,
-        new_inode.uid,
-        new_inode.gid,
-        new_inode.rdev,
-    ):
+    if _type_and_rights(old_inode) != _type_and_rights(new_inode):
         return False
     if old.xattrs(before, old_inode) != new.xattrs(after, new_inode):
         return False
     if stat.S_ISDIR(old_inode.mode):
         return True
-    if (old_inode.size, old_inode.mtime, old.target(before)) != (
-        new_inode.size,
-        new_inode.mtime,
-        new.target(after),
-    ):
+    old_content = old_inode.size, old_inode.mtime, old.target(before)
+    new_content = new_inode.size, new_inode.mtime, new.target(after)
+    if old_content != new_content:
         return False
+    is_untouched = (before, old_inode.ctime) == (after, new_inode.ctime)
+    if is_untouched or not stat.S_ISREG(old_inode.mode):
+        return True
     offset = 0
-    while (
-        offset < old_inode.size
-        and stat.S_ISREG(old_inode.mode)
-        and (before, old_inode.ctime) != (after, new_inode.ctime)
-    ):
+    while offset < old_inode.size:
         end = offset + CHUNK_BYTES_MAX
         extents = old.content.overlapping(before, offset, end), new.content.overlapping(after, offset, end)
         if extents[0] != extents[1]:
@@ -171,9 +168,8 @@ class FilesDiff:
         if before.ino != after.ino or self._has_changed(before.ino):
             try:
                 sides = self._old, before.ino, self._new, after.ino
-                if (not before.is_directory and _is_relinked(*sides)) or not await is_same(
-                    *sides, self._report
-                ):
+                is_relinked = not before.is_directory and _is_relinked(*sides)
+                if is_relinked or not await is_same(*sides, self._report):
                     await self._report.note(MODIFIED, _path(after))
             except errors.NotFound:  # during the comparison with the present
                 await self._report.note(REMOVED, _path(before))

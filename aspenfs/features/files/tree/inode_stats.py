@@ -87,9 +87,7 @@ class InodeStats:
         self.atimes.pop(ino, None)
 
     def on_row_deleted(self, ino: int, row: Record, *, kernel_knows: bool) -> None:
-        """Handles the deletion of an inode's row by any node: keeps its last attributes if the kernel still
-        knows it.
-        """
+        """Keeps the last attributes of an inode that any node has deleted, if the kernel still knows it."""
         self.atimes.pop(ino, None)
         if kernel_knows and ino not in self.deleted:
             self.deleted[ino] = to_attr(ino, _unpack_inode(row.value))._replace(nlink=0)
@@ -110,8 +108,9 @@ class InodeStats:
     # --- access times ---
 
     def record_read(self, ino: int, inode: layout.Inode) -> None:
-        """Advances the access time in memory, by the rule of relatime: only if it is not newer than the last
-        change, or is a day old.
+        """Advances the access time in memory, by the rule of relatime.
+
+        It does so only if that time is not newer than the last change, or is a day old.
         """
         if not self.keep_atime:
             return

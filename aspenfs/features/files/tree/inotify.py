@@ -61,11 +61,11 @@ class FileChanges(ChangeSource):
     def path_of(self, ino: int) -> Sequence[bytes]:
         path = []
         while ino != layout.ROOT:
-            parent, name = self._files.volume.directory(ino).parent, self._names.get(ino)
+            parent = self._files.volume.directory(ino).parent
+            name = self._names.get(ino)
             if name is None or self._child(parent, name) != ino:
-                name = next(
-                    (entry[0] for page in self._pages(parent) for entry in page if entry[1] == ino), None
-                )
+                entries = (entry for page in self._pages(parent) for entry in page)
+                name = next((entry[0] for entry in entries if entry[1] == ino), None)
                 if name is None:
                     raise errors.NotFound(f"directory {ino} has no name")
             path.append(name)

@@ -63,7 +63,8 @@ class FilesScope:
             if ino in (root, layout.ROOT):
                 return ino == root
             try:
-                ino, inode = inode.parent, self.tree.volume.inode(inode.parent)
+                ino = inode.parent
+                inode = self.tree.volume.inode(ino)
             except errors.NotFound:
                 return False
         raise errors.NameTooLong(f"a client reaches {_DEPTH_MAX} levels of directories")

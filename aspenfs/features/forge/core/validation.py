@@ -29,9 +29,7 @@ def check_line(field: str, given: object, chars_max: int = TITLE_CHARS_MAX, *, e
 
 
 def check_text(field: str, given: object) -> str:
-    """Returns a text with its line ends converted to LF. Raises InvalidArgument if it is no text, or
-    TooLarge.
-    """
+    """Returns a text with LF as its line ends. Raises InvalidArgument if it is no text, or TooLarge."""
     text = _string(field, given).replace("\r\n", "\n").replace("\r", "\n")
     if (size := len(text.encode())) > TEXT_BYTES_MAX:
         raise errors.TooLarge(f"{field}: {size} bytes; the limit is {TEXT_BYTES_MAX}")

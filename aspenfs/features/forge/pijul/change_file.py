@@ -49,14 +49,14 @@ def check_size(size: int) -> None:
 
 
 async def verify(name: bytes, read: Read, size: int, pause: Pause) -> Change:
-    """Returns what a file of `size` bytes says. Raises InvalidArgument unless it is the whole change `name`,
-    and TooLarge.
+    """Verifies a file of `size` bytes, and returns its header.
+
+    Raises InvalidArgument unless it is the whole change `name`, and TooLarge.
     """
     if size < _TABLE.size:
         raise _damaged("it is cut short")
-    version, first_size, second, second_size, third, third_size, total = _TABLE.unpack(
-        await read(0, _TABLE.size)
-    )
+    table = _TABLE.unpack(await read(0, _TABLE.size))
+    version, first_size, second, second_size, third, third_size, total = table
     if version not in (_FORMAT, _OLD_FORMAT):
         raise _damaged(f"it has format {version}, and only {_OLD_FORMAT} and {_FORMAT} are known")
     if not _TABLE.size <= second <= third <= total == size:
@@ -68,7 +68,8 @@ async def verify(name: bytes, read: Read, size: int, pause: Pause) -> Change:
     if hashed.digest != name:
         raise _damaged(f"its hash is not {spell(name)}")
     await _section(read, second, third, second_size, pause)
-    if not hashed.tail.endswith(_BLAKE3 + (await _section(read, third, total, third_size, pause)).digest):
+    contents = await _section(read, third, total, third_size, pause)
+    if not hashed.tail.endswith(_BLAKE3 + contents.digest):
         raise _damaged("its contents do not match their hash")
     return _Header(hashed.head).change(version, size)
 
@@ -78,29 +79,33 @@ def _damaged(cause: str) -> errors.InvalidArgument:
 
 
 class _Section(NamedTuple):
+    """A section's hash, with its first bytes for the header and its last ones for a trailing hash."""
+
     digest: bytes
     head: bytes
     tail: bytes
 
 
 async def _section(read: Read, start: int, end: int, size: int, pause: Pause) -> _Section:
-    """Decompresses a section, and stops as soon as it exceeds `size`. No hash covers its seek table, by which
-    clients read it, so that is compared with the frames.
+    """Decompresses a section, and stops as soon as it exceeds `size`.
+
+    No hash covers its seek table, by which clients read it, so that is compared with the frames.
     """
     table_start, table_end = await _seek_entries(read, start, end)
     digest = blake3()
     head = bytearray()
     tail = b""
     frames = _Frames()
-    at = table_start
-    for offset in range(start, frames_end := table_start - _SEEK_HEAD.size, _INPUT_BYTES):
+    at = table_start  # the next entry of the seek table to compare
+    frames_end = table_start - _SEEK_HEAD.size
+    for offset in range(start, frames_end, _INPUT_BYTES):
         for piece in frames.decompress(await read(offset, min(_INPUT_BYTES, frames_end - offset))):
             if (left := size - len(piece)) < 0:
                 raise _damaged("a section is longer than it states")
             digest.update(piece)
             head += piece[: HEADER_BYTES_MAX - len(head)]
             tail = (tail + piece)[-len(_BLAKE3) - digest.digest_size :]
-            if left // _OUTPUT_BYTES != size // _OUTPUT_BYTES:
+            if left // _OUTPUT_BYTES != size // _OUTPUT_BYTES:  # once for each so many bytes
                 await pause()
             size = left
         entries = frames.take_entries()
@@ -139,7 +144,9 @@ class _Frames:
         self._error = zstd.ZstdError
         # An entry has the checksum with which a frame can end, so a compressor computes it.
         option = zstd.CompressionParameter
-        self._summer = zstd.ZstdCompressor(options={option.checksum_flag: 1, option.compression_level: -100})
+        self._checksummer = zstd.ZstdCompressor(
+            options={option.checksum_flag: 1, option.compression_level: -100}
+        )
         self._frame = self._begin()
         self._entries = bytearray()
         self._packed_size = self._size = 0
@@ -151,13 +158,15 @@ class _Frames:
             except self._error as error:
                 raise _damaged(str(error)) from None
             yield piece
-            self._summer.compress(piece)
+            self._checksummer.compress(piece)
             rest = self._frame.unused_data
             self._packed_size += len(packed) - len(rest)
             self._size = self._size + len(piece)
             packed = rest
             if self._frame.eof:
-                self._entries += _SEEK_ENTRY.pack(self._packed_size, self._size, self._summer.flush()[-4:])
+                self._entries += _SEEK_ENTRY.pack(
+                    self._packed_size, self._size, self._checksummer.flush()[-4:]
+                )
                 self._frame = self._begin()
                 self._packed_size = 0
                 self._size = 0
@@ -167,7 +176,8 @@ class _Frames:
         return bool(self._packed_size)
 
     def take_entries(self) -> bytearray:
-        entries, self._entries = self._entries, bytearray()
+        entries = self._entries
+        self._entries = bytearray()
         return entries
 
 

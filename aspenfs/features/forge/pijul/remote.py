@@ -98,7 +98,7 @@ class HttpRemote:
     """
 
     def __init__(self) -> None:
-        self._listed = Lru[Hashable, str](_LISTINGS_KEPT)
+        self._listed = Lru[Hashable, str](_LISTINGS_KEPT)  # the last listed channel, by user and connection
 
     async def answer(self, exchange: HttpExchange, visitor: Visitor, repository: Repository) -> None:
         pijul = PijulRepository(repository)
@@ -148,7 +148,10 @@ class HttpRemote:
 
 
 async def _answer_change(exchange: HttpExchange, pijul: PijulRepository, name: bytes) -> None:
-    """Reads the last piece first: the client repeats a broken answer for ever, but stops at an error."""
+    """Sends a change's file by HTTP.
+
+    It reads the last piece first: the client repeats a broken answer for ever, but stops at an error.
+    """
     change = pijul.change(name)
     read = partial(pijul.read, change.digests)
     last = max(change.size - _PIECE_BYTES, 0)
@@ -189,7 +192,10 @@ async def converse(session: SshSession, visitor: Visitor, repository: Repository
 
 
 async def _send_change(session: SshSession, pijul: PijulRepository, name: bytes) -> None:
-    """Sends the length in one write with the first piece: the client fails if a packet ends within it."""
+    """Sends a change's length and file by SSH.
+
+    The length goes in one write with the first piece: the client fails if a packet ends within it.
+    """
     change = pijul.change(name)
     read = partial(pijul.read, change.digests)
     first = min(change.size, _PIECE_BYTES)

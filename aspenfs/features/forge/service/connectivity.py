@@ -39,8 +39,9 @@ class GitProver:
 
 
 async def describe_broken_refs(path: Path, name: str, bare: str) -> list[str]:
-    """Returns lines that name the refs of the copy at `path` with an incomplete history, and the commands
-    that repair the repository `name`, which is mounted at `bare`.
+    """Returns lines that name the refs with an incomplete history, and the commands that repair them.
+
+    `path` is a copy of the repository `name`, which is mounted at `bare`.
     """
     broken: list[bytes] = []
 

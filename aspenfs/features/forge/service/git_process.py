@@ -25,8 +25,9 @@ WAITING_S: Final = 60
 _READ_BYTES: Final = 256 * KIB
 
 Sink = Callable[[bytes], Awaitable[None]]
-CPU_S: Final = 30  # to verify any input, and one more second for each
-BYTES_A_S: Final = MIB // 8  # of it
+# A verification gets `CPU_S` seconds, and one more for each `BYTES_A_S` of its input.
+CPU_S: Final = 30
+BYTES_A_S: Final = MIB // 8
 
 
 class ConcurrencyLimit:
@@ -38,9 +39,7 @@ class ConcurrencyLimit:
 
     @asynccontextmanager
     async def take(self) -> AsyncIterator[None]:
-        """Holds a slot during the block. Raises Overloaded if too many callers wait, or if the wait times
-        out.
-        """
+        """Holds a slot during the block. Raises Overloaded if too many wait, or the wait times out."""
         is_crowded = self._free.statistics().tasks_waiting >= WAITING_MAX
         with trio.move_on_after(0 if is_crowded else WAITING_S) as time_limit:
             await self._free.acquire()
@@ -57,9 +56,7 @@ class _Enough(Exception):
 
 
 def plain_environment(directory: Path) -> dict[str, str]:
-    """Returns an environment in which git ignores the host's configuration and any repository above
-    `directory`.
-    """
+    """Returns variables with which git ignores the host's configuration, and repositories further up."""
     return {
         "PATH": os.environ.get("PATH", os.defpath),
         "GIT_CONFIG_NOSYSTEM": "1",
@@ -158,11 +155,11 @@ async def _start(
         raise errors.Overloaded(f"this host cannot start git: {error.strerror}") from None
 
 
-async def _keep_stderr(process: trio.Process, kept: bytearray) -> None:
+async def _keep_stderr(process: trio.Process, stderr: bytearray) -> None:
     assert process.stderr is not None
     async for data in process.stderr:
-        kept.extend(data)
-        del kept[:-STDERR_BYTES_MAX]
+        stderr.extend(data)
+        del stderr[:-STDERR_BYTES_MAX]
 
 
 async def run_with_rlimits(

@@ -112,8 +112,9 @@ async def _verify(
 
 
 async def find_pointers(path: Path, revisions: Iterable[bytes] | None = None) -> set[Pointer]:
-    """Returns the pointers among all objects of a copy, or among those that `git rev-list` finds for
-    `revisions`. Raises Unavailable if git fails.
+    """Returns the pointers among the objects that `revisions` lead to, or among all objects of a copy.
+
+    Raises Unavailable if git fails.
     """
     if revisions is None:
         listing = await _git(path, "cat-file", *pointers.LIST_BLOBS, "--batch-all-objects", "--unordered")
@@ -187,8 +188,9 @@ async def _is_fetched_here(repository: Repository, path: Path, *commits: str) ->
 
 
 async def collect(repository: Repository, named: Collection[Pointer], now_ns: int, keep_ns: int) -> int:
-    """Marks the objects that are not `named`, drops those that were marked `keep_ns` ago, and returns their
-    number. `named` are the pointers among all git objects at `now_ns` or later.
+    """Marks the objects that are not `named`, and drops those that were marked `keep_ns` ago.
+
+    `named` are the pointers among all git objects at `now_ns` or later. Returns the number of dropped ones.
     """
     objects = repository.lfs
     dropped = 0

@@ -78,7 +78,8 @@ async def _follow_pushes(service: ForgeService) -> None:
 
 async def maintain_busy_repositories(forge: Forge, host: GitHost) -> None:
     """Maintains the repositories that have just received many packs."""
-    pushed, forge.with_new_packs = forge.with_new_packs, set()
+    pushed = forge.with_new_packs
+    forge.with_new_packs = set()
     for identity in pushed:
         async with host.packing:
             with _logged("a repository", "after a push"), suppress(errors.Stale):  # it was deleted
@@ -105,9 +106,7 @@ async def _maintain(forge: Forge, host: GitHost, repository: Repository) -> None
 
 
 async def _run_mirrors(service: ForgeService) -> None:
-    """Updates this node's mirrors when they are due, each in its own task, so a hanging remote delays no
-    other.
-    """
+    """Updates this node's due mirrors, each in its own task, so that a hanging remote delays no other."""
     forge = service.forge
     running = set[bytes]()
 

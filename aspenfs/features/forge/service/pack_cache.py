@@ -32,9 +32,7 @@ _NO_ROOM: Final = "this host's disk has no space for git's files: free some spac
 
 
 class RepositoryFile(NamedTuple):
-    """One file of a repository copy: `size` bytes from offset `start` of `content`, at the relative path
-    `place`.
-    """
+    """One file of a repository's copy: `size` bytes from `start` of `content`, at the path `place`."""
 
     row: bytes
     content: StoredBytes
@@ -76,10 +74,9 @@ class PackCache:
 
     @asynccontextmanager
     async def hold(self, store: Store, parts: Sequence[RepositoryFile]) -> AsyncIterator[list[str]]:
-        """Provides the paths of the cached files for `parts`, writing missing ones, and pins them during the
-        block.
+        """Provides the paths of the cached files for `parts`, and pins the files during the block.
 
-        Raises NoSpace, and any error from reading chunks.
+        It writes the missing ones. Raises NoSpace, and any error from reading chunks.
         """
         entries = [self._use(store, part) for part in parts]
         try:
@@ -100,9 +97,7 @@ class PackCache:
                 entry.used_s = now_s
 
     async def tidy(self) -> None:
-        """Evicts the files of deleted repositories and retired packs, idle files, and files beyond the size
-        limit.
-        """
+        """Evicts the files of deleted repositories and retired packs, idle ones, and any over the limit."""
         for key in list(self._entries):
             entry = self._entries.get(key)
             if entry is not None and (entry.is_obsolete or entry.used_s + IDLE_S < trio.current_time()):
@@ -138,9 +133,7 @@ class PackCache:
 
 
 async def write_part(part: RepositoryFile, target: Path) -> None:
-    """Writes a repository file to `target`, and removes it again on failure. Raises NoSpace if it does not
-    fit.
-    """
+    """Writes a repository's file to `target`, and removes it again on failure. May raise NoSpace."""
     check_room(target.parent, part.size)
     try:
         for offset in range(0, part.size, MIB):
@@ -151,9 +144,7 @@ async def write_part(part: RepositoryFile, target: Path) -> None:
 
 
 async def append(target: Path, data: bytes | bytearray) -> None:
-    """Appends to a file in a thread, because a busy disk blocks writers. Raises NoSpace if it does
-    not fit.
-    """
+    """Appends to a file in a thread, because a busy disk blocks writers. May raise NoSpace."""
 
     def write() -> None:
         check_room(target.parent, len(data))
@@ -164,17 +155,13 @@ async def append(target: Path, data: bytes | bytearray) -> None:
 
 
 def check_room(directory: Path, size: int) -> None:
-    """Raises NoSpace if `size` more bytes would leave the node's state too little room. Under 1 MiB always
-    passes.
-    """
+    """Raises NoSpace if `size` more bytes, at least a MiB, would leave the node's state too little room."""
     if size >= MIB and shutil.disk_usage(directory).free < size + FREE_BYTES_MIN:
         raise errors.NoSpace(_NO_ROOM)
 
 
 async def while_room_lasts(directory: Path, write: Callable[[], Awaitable[object]]) -> None:
-    """Runs `write`, whose size is unknown. Cancels it and raises NoSpace if the disk gets too full for the
-    state.
-    """
+    """Runs `write`, whose size is unknown. Cancels it and raises NoSpace if the disk gets too full."""
 
     async def watch() -> None:
         while True:

@@ -112,7 +112,8 @@ class SshSocket:
 
     def _close(self) -> None:
         if self._listening is not None:
-            (listening, inode), self._listening = self._listening, None
+            listening, inode = self._listening
+            self._listening = None
             listening.close()
             server.remove(str(self.path), inode)
             self._changed.set()

@@ -110,7 +110,8 @@ class RepositoryNode(Node):
         self._part = part
         self._inner = inner
         self._identity = identity
-        self.place, self.attr = (part.forge.store.revision, KIND, path), self._attr(None)
+        self.place = part.forge.store.revision, KIND, path
+        self.attr = self._attr(None)
         self._names: Sequence[bytes] = ()
         if identity and (stat.S_ISDIR(self.attr.mode) or not inner.kept.attr_timeout_s):
             self.attr_timeout_s = 0.0  # a computed file has its size only once it was opened

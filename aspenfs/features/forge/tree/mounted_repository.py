@@ -33,12 +33,12 @@ class UserIds(NamedTuple):
 
 
 class ApparentOwner:
-    """Chooses the user who appears to own a bare repository's directories, since git refuses those of other
-    users.
+    """Chooses the user who appears to own a bare repository's directories.
 
-    The owner is the last visitor. The kernel may cache that, unless another user has visited recently
-    (`is_shared`); then it requests the attributes for each caller. One inode per user would not work: when a
-    name resolves to another inode, getcwd(2), and so git, fails for all processes in the old one.
+    Git refuses a repository that another user owns, so the owner is the last visitor. The kernel may cache
+    that, unless another user has visited recently (`is_shared`); then it requests the attributes for each
+    caller. One inode per user would not work: when a name resolves to another inode, getcwd(2), and so git,
+    fails for all processes in the old one.
 
     The callback `changed` drops the attributes from the kernel's cache.
     """
@@ -48,6 +48,7 @@ class ApparentOwner:
         self._changed = changed
         self.user = user
         self.is_shared = False
+        # The last visit of `user`, and the last one of another user.
         self._visit_ns = self._other_ns = monotonic_ns() - RECENT_VISIT_NS
 
     def visit(self, user: UserIds) -> None:
@@ -102,7 +103,7 @@ class MountedRepository:
         self.time_ns = forge.clock.time_ns()  # of the last change of a ref, as far as this mount has seen
         self._refs_version = -1
         self._advised_pusher = 0  # the last thread for which `advise_first_push` has logged
-        self._any_loose = -1, False  # as of that version of the objects
+        self._any_loose = -1, False  # an `objects_version`, and whether it had any loose object
 
     @property
     def repository(self) -> Repository:
@@ -113,15 +114,14 @@ class MountedRepository:
         return self.people.who(user.uid, user.gid)
 
     def admit(self, user: UserIds) -> None:
-        """Records the user as the apparent owner. Raises AccessDenied if the user may not read the
-        repository.
-        """
+        """Makes the user the apparent owner. Raises AccessDenied if the user may not read the repository."""
         self.check_reader(*user)
         self.owner.visit(user)
 
     def check_reader(self, uid: int, gid: int) -> None:
         """Raises AccessDenied if the user may not read the repository, and Stale if it was deleted."""
-        if self._is_recent(key := (self.id, uid, gid)):
+        key = (self.id, uid, gid)
+        if self._is_recent(key):
             return
         settings = self.repository.settings
         who = self.people.who(uid, gid)
@@ -131,7 +131,8 @@ class MountedRepository:
         self._note_recent(key)
 
     def record_open(self, caller: Caller) -> None:
-        if self._is_recent(key := (self.id, caller.uid, caller.gid, caller.pid)):
+        key = (self.id, caller.uid, caller.gid, caller.pid)
+        if self._is_recent(key):
             return
         record_read(self.repository.settings.name, self.people.who(caller.uid, caller.gid), pid=caller.pid)
         self._note_recent(key)
@@ -188,5 +189,6 @@ class MountedRepository:
         with suppress(errors.AspenError):  # the repository is deleted, or the state cannot be read
             self.repository.replaced.drop_ended(self.host.callers.is_alive)
             self.creation.end_if_over()
-        for push in [push for push in self.push_deletions if not self.host.callers.is_alive(push[1])]:
-            del self.push_deletions[push]
+        for uid, pid in list(self.push_deletions):
+            if not self.host.callers.is_alive(pid):
+                del self.push_deletions[uid, pid]

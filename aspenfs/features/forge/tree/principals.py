@@ -31,12 +31,7 @@ class PrincipalResolver:
         self._known = Lru[Hashable, tuple[int, int, Principal]](USERS_MAX)
 
     def who(self, uid: int, gid: int | None = None) -> Principal:
-        """Returns the principal for a uid from the host's user and group databases, plus the process's group
-        `gid`.
-
-        Results are cached, so a user who leaves a group of the host keeps it for a few more seconds. A change
-        of an identity counts at once.
-        """
+        """Returns a uid's principal from the host's user and group databases, with the process's `gid`."""
         user = self._cached((uid, gid), lambda: self._of_user(uid, gid))
         return user._replace(subject=self._subjects(uid, gid))
 

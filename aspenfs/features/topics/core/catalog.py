@@ -75,9 +75,7 @@ class TopicCatalog:
         return state, rows.lanes(topic_state, state, dead)
 
     def gap(self, topic: str, group: str) -> int:
-        """Returns how many unacknowledged messages of a group retention has removed since that was last
-        reported to a consumer.
-        """
+        """Returns how many unacknowledged messages retention has taken from a group since the last report."""
         state, spans = self.group(topic, group)
         if not (missed := state.missed([span.first for span in spans])):
             return 0
@@ -95,9 +93,7 @@ class TopicCatalog:
         return int(time_ns) if is_current else 0
 
     def read(self, topic: str, partition: int, offset: int, limit: int = 1) -> list[StoredMessage]:
-        """Returns up to `limit` messages of a partition from `offset` on, or from the oldest if retention has
-        removed that one.
-        """
+        """Returns up to `limit` messages of a partition from `offset` on, or from the oldest that remains."""
         spans = rows.spans(self.topic(topic))
         if not 0 <= partition < len(spans):
             raise errors.NotFound(f"topic {topic} has the partitions 0 to {len(spans) - 1}")

@@ -109,9 +109,8 @@ class LongPolls:
         for topic, group in sorted({(waiter.topic, waiter.group) for waiter in self._abandoned}):
             with suppress(errors.AspenError):  # at worst the message is in flight until its ack deadline
                 state, _ = self._catalog.group(topic, group)
-                if leaseholders := ids.intersection(
-                    message.waiter for message in state.pending.values() if message.token
-                ):
+                served = {message.waiter for message in state.pending.values() if message.token}
+                if leaseholders := ids & served:
                     await self._batching_client.ask("give_back", topic, group, sorted(leaseholders))
         self._abandoned = {
             waiter: until_ns for waiter, until_ns in self._abandoned.items() if until_ns > now_ns

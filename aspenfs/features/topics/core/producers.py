@@ -18,7 +18,7 @@ from aspenfs.state_machine.keys import pack_u64
 
 _HASH_BYTES: Final = 6
 _BLOCK: Final = 128  # numbers whose fingerprints share a row; a largest batch writes 9 rows
-# No topic has the id 0.
+# The keys of the further rows begin like those of a topic with the id 0, which does not exist.
 _FINGERPRINTS = pack_u64(0) + b"f"
 _RUN = pack_u64(0) + b"r"
 
@@ -44,23 +44,28 @@ class Producer:
         self._draft = draft
         self._id = pack_u64(topic_id) + name
         self._caller = caller
+        # Its last batch had the numbers from `_begin` up to `_end`.
         self._begin, self._places = self._get(self._id) or (0, ())
         self._end = self._begin + len(self._places)
         self._run = _Run(self._end, self._end, self._end, None)
-        if caller is not None and (run := self._get(_RUN + self._id)) and _Run(*run).end == self._end:
-            self._run = _Run(*run)
+        if caller is not None and (fields := self._get(_RUN + self._id)):
+            run = _Run(*fields)
+            if run.end == self._end:  # otherwise a batch without fingerprints has come since
+                self._run = run
 
     def repeated(self, sequence: int, messages: Sequence[Any]) -> list[Any]:
-        """Returns the places of the first messages, as far as they are stored already; None for those before
-        the last batch. Raises Stale if a message is neither new nor a repetition.
+        """Returns the places of the first messages, as far as they are stored already.
+
+        One from before the last batch has the place None. Raises Stale if a message is neither new nor a
+        repetition.
         """
         numbers = range(sequence, min(self._end, sequence + len(messages)))
         run = self._run
         if self._caller is not None:
+            # The numbers that this caller has stored without a gap need no check.
             doubtful_end = min(numbers.stop, run.first) if run.caller == self._caller else numbers.stop
-            for block, block_numbers in groupby(
-                range(max(sequence, run.unchecked_end), doubtful_end), self._block
-            ):
+            doubtful = range(max(sequence, run.unchecked_end), doubtful_end)
+            for block, block_numbers in groupby(doubtful, self._block):
                 known = {slot: hashes for slot, *hashes in self._get(block)}
                 for number in block_numbers:
                     self._check(number, messages[number - sequence], *known.get(number % _BLOCK, ()))
@@ -112,4 +117,5 @@ class Producer:
         self._draft.set(self._key(name), rows.pack(*fields))
 
     def _key(self, name: bytes, days_ago: int = 0) -> bytes:
+        """Returns a row's key. It has the day of its writing, so that old rows can go as one range."""
         return rows.PRODUCER + pack_u64(self._draft.now_ms // rows.DAY_MS + 1 - days_ago) + name

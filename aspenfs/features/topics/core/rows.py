@@ -1,7 +1,7 @@
-"""The keys and values of topics, in the keyspace `q/`, and functions that read them
-(docs/dev/design/events.md).
+"""The keys and values of topics, in the keyspace `q/`, and functions that read them.
 
-`requests.py` changes them.
+`requests.py` changes them, and docs/dev/design/events.md describes them. The comment of each prefix below
+says what follows it in a key, and then what the row holds.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -68,9 +68,7 @@ def group_key(topic_id: int, name: str = "") -> bytes:
 
 
 def notes_key(group: bytes) -> bytes:
-    """Returns the key of a group's NOTES row, given its key from `group_key`. It works for prefixes of keys
-    too.
-    """
+    """Returns the key of a group's NOTES row for its key from `group_key`, or for a prefix of that."""
     return NOTES + group.removeprefix(GROUP)
 
 
@@ -80,8 +78,9 @@ def overdue_key(group: bytes) -> bytes:
 
 
 def last_skip_key(group: bytes) -> bytes:
-    """Returns the key of the row with `ConsumerGroup.skipped` and the wall clock of its last rise, which
-    releases up to 0.6.0 do not read.
+    """Returns the key of the row with `ConsumerGroup.skipped` and the time at which that last rose.
+
+    Releases up to 0.6.0 do not read it.
     """
     return notes_key(group) + b"/skipped"
 
@@ -194,24 +193,20 @@ def spans(topic: TopicState) -> list[MessageSpan]:
 
 
 def lanes(topic: TopicState, group: ConsumerGroup, dead: TopicState | None) -> Sequence[MessageSpan]:
-    """Returns the range of messages in each lane of a group: the topic's partitions, then the redriven dead
-    letters.
-    """
+    """Returns the messages of each lane of a group: the partitions, and then the redriven dead letters."""
     first = min(dead.partitions[0].first, group.redriven) if dead else group.redriven
     return [*spans(topic), MessageSpan(dead.id if dead else 0, 0, first, group.redriven)]
 
 
 def messages(state: RowReader, span: MessageSpan, offset: int = 0) -> Iterator[StoredMessage]:
-    """Yields the stored messages of `span` from `offset` on. Raises Corrupt if one is missing
-    before another.
-    """
+    """Yields the stored messages of `span` from `offset` on. Raises Corrupt at a gap."""
     topic_id, partition, first, end = span
     offset = max(offset, first)
     if offset >= end:
         return
-    for key, record in state.scan(
-        segment_key(topic_id, partition, offset), segment_key(topic_id, partition + 1, 0)
-    ):
+    # A segment's key ends in the offset of its last message, so the scan begins at the one with `offset`.
+    segments = state.scan(segment_key(topic_id, partition, offset), segment_key(topic_id, partition + 1, 0))
+    for key, record in segments:
         time_ns, log_ms, entries = _unpack_segment(record.value)
         begin = int.from_bytes(key[-8:], "big") + 1 - len(entries)
         if begin > offset:
@@ -224,8 +219,9 @@ def messages(state: RowReader, span: MessageSpan, offset: int = 0) -> Iterator[S
 
 
 def published_ns(state: RowReader, span: MessageSpan, offset: int) -> int | None:
-    """Returns the publishing time of the first message of `span` from `offset` on, or None. It decodes only
-    the row's header.
+    """Returns when the first message of `span` from `offset` on was published, or None.
+
+    It decodes only the row's header.
     """
     topic_id, partition, first, end = span
     offset = max(offset, first)

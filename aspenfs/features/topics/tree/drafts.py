@@ -107,7 +107,8 @@ class MessageDrafts:
         """Takes over the names of the previous daemon's drafts. New serials are above `last_serial`."""
         for key, (serial, uid, gid) in self._records.items():
             draft = self._named[key] = MessageDraft(serial, (uid, gid), self._budget, self._clock)
-            draft.is_lost, last_serial = True, max(last_serial, serial)
+            draft.is_lost = True
+            last_serial = max(last_serial, serial)
         self._serials = count(last_serial + 1)
 
     def hand_over(self) -> dict[int, Any]:
@@ -124,7 +125,8 @@ class MessageDrafts:
             if draft.serial in left:
                 content, draft.written_ns, failed = left[draft.serial]
                 draft.buffer.append(content)
-                draft.is_lost, draft.publisher = False, FilePublisher(failed and FailedWrite(*failed))
+                draft.is_lost = False
+                draft.publisher = FilePublisher(failed and FailedWrite(*failed))
 
     def reopen(self, serial: int) -> MessageDraftFile:
         """Returns an inherited open file. That of a published or removed draft can still be closed."""

@@ -21,9 +21,7 @@ _RETRY_S: Final = 0.1
 
 
 class PayloadFile(OpenFile):
-    """An open stored message. A large payload is read from its chunks on demand, and is never held
-    in memory.
-    """
+    """An open stored message. A large payload is read from its chunks on demand, and never as a whole."""
 
     direct_io = True
 
@@ -78,10 +76,10 @@ class NextFile(OpenFile):
         self._place = place
         self._check = check
         self._delivery: MessageDelivery | None = None
-        self._leasing: Signal | None = None
+        self._leasing: Signal | None = None  # while the request for a message runs
         self._failure: Exception | None = None
-        self._head = b""
-        self._position = 0
+        self._head = b""  # the lines before the payload
+        self._position = 0  # of the next read, in those lines and the payload
         self._all_leasing = leasing
         self._opener = opener
 
@@ -89,7 +87,8 @@ class NextFile(OpenFile):
         return {"opener": self._opener, "delivery": self._delivery, "head": self._head, "at": self._position}
 
     def resume(self, description: Mapping[str, Any]) -> None:
-        self._head, self._position = description["head"], description["at"]
+        self._head = description["head"]
+        self._position = description["at"]
         if description["delivery"] is not None:
             receipt, attempt, message, token = description["delivery"]
             self._delivery = MessageDelivery(receipt, attempt, StoredMessage(*message), token)
@@ -109,7 +108,8 @@ class NextFile(OpenFile):
             deliveries = await self._topics.receive(self._place.topic, self._place.group)
             self._place.find(self._topics)
             if deliveries:
-                self._head, self._delivery = await self._head_of(deliveries[0]), deliveries[0]
+                self._head = await self._head_of(deliveries[0])
+                self._delivery = deliveries[0]
         except Exception as error:  # the reader raises it
             self._failure = error
         finally:
@@ -147,10 +147,10 @@ class NextFile(OpenFile):
 
 
 class ReceiveFile(NextFile):
-    """A group's open file `receive`: like `next`, with a line of JSON after the id, and empty if no message
-    comes in time.
+    """A group's open file `receive`, which is like `next` with a line of JSON after the id.
 
-    A delivery that was requested in time is awaited; otherwise it would reach nobody and count as failed.
+    It is empty if no message comes in time. A delivery that was requested in time is awaited; otherwise it
+    would reach nobody and count as failed.
     """
 
     def __init__(
@@ -173,7 +173,8 @@ class ReceiveFile(NextFile):
 
     def resume(self, description: Mapping[str, Any]) -> None:
         super().resume(description)
-        self._deadline_ns, self._is_empty = description["deadline_ns"], description["is_empty"]
+        self._deadline_ns = description["deadline_ns"]
+        self._is_empty = description["is_empty"]
 
     async def _head_of(self, delivery: MessageDelivery) -> bytes:
         gap = 0

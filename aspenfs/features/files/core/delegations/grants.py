@@ -131,9 +131,8 @@ class OwnGrants:
         any grant whose creation took effect after it had timed out.
         """
         own_ids = (grant.number for grant in read_all(self._store) if self.is_own(grant))
-        return [number for number in own_ids if number not in self.open and number != self._opening][
-            :TXN_OPS_MAX
-        ]
+        closed = [number for number in own_ids if number not in self.open and number != self._opening]
+        return closed[:TXN_OPS_MAX]
 
     async def delete(self, numbers: list[int]) -> None:
         """Deletes closed grants. The changes accepted under them must already be committed."""

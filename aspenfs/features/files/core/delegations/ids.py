@@ -99,8 +99,9 @@ def read(store: Store, ino: int) -> int:
 
 
 def unchanged(store: Store, ino: int) -> Compare:
-    """Returns a compare that an inode keeps its delegation id and flags, which share one field, or stays
-    absent.
+    """Returns a compare that an inode keeps its delegation id and flags, or stays absent.
+
+    The two share one field.
     """
     key = inode_key(ino)
     row = store.get(key)
@@ -119,9 +120,7 @@ def guards(store: Store, compares: Sequence[Compare], inodes: Sequence[int]) -> 
 
 
 def is_outdated(store: Store, compares: Sequence[Compare]) -> bool:
-    """Whether a compared delegation id or revision has already changed, as a provisional revision does at its
-    commit.
-    """
+    """Whether a compared delegation id or revision has changed, as a provisional one does at its commit."""
     for compare in compares:
         target, _, key, operand = compare
         if target == MOD_REVISION:
@@ -146,12 +145,14 @@ def write(ino: int, number: int) -> Operation:
 
 def with_delegation_id(then: Sequence[Operation], number: int) -> list[Operation]:
     """Returns the operations with this delegation id set in each inode that they create."""
-    return [
-        put(operation[1], operation[2][:DELEGATION_ID] + _pack(number) + operation[2][TARGET:])
-        if operation[0] == PUT and operation[1].startswith(INODE_PREFIX)
-        else operation
-        for operation in then
-    ]
+    operations = []
+    for operation in then:
+        if operation[0] == PUT and operation[1].startswith(INODE_PREFIX):
+            key = operation[1]
+            row = operation[2]
+            operation = put(key, row[:DELEGATION_ID] + _pack(number) + row[TARGET:])
+        operations.append(operation)
+    return operations
 
 
 def _pack(number: int) -> bytes:

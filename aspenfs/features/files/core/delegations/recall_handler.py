@@ -81,9 +81,7 @@ class RecallHandler:
             self._peers.handle(LIST_LOCKS, list_locks)
 
     async def answer_recall(self, sender: int, body: Any) -> int:
-        """Releases the requested inodes. Replies DONE once the release is committed, after all
-        their changes.
-        """
+        """Releases the requested inodes. Replies DONE once that is committed, after all their changes."""
         number, inodes = _parse(body)
         if not self._has(number):
             return FAILED
@@ -91,16 +89,14 @@ class RecallHandler:
         self._policy.note_recalled(inodes)
         use = self._own.open.get(number)
         if use is not None:
-            use.recalled.update(inodes[:1])
+            use.recalled.update(inodes[:1])  # a request counts once, however many inodes it names
             if len(use.recalled) >= limits.GRANT_RECALLS_MAX:
                 self._own.close(number)
                 self._policy.back_off()
         return await self._in_time(partial(self._release, number, inodes))
 
     async def answer_commit(self, sender: int, body: Any) -> int:
-        """Commits the changes accepted on the requested inodes, or on all if the list is empty. Replies DONE
-        once they are committed.
-        """
+        """Commits the changes accepted on the requested inodes, or on all for none, and then replies DONE."""
         number, inodes = _parse(body)
         if not self._has(number):
             return FAILED
@@ -113,6 +109,7 @@ class RecallHandler:
                 self._reads.pop(ino, None)
             return await self._in_time(partial(delegations.wait_all_committed, inodes))
         if use is not None:
+            # Nothing was to commit. If that happens often, the delegation only slows other nodes' reads.
             use.reads += 1
             if use.reads >= limits.GRANT_READS_MAX:
                 self._own.close(number)
@@ -122,16 +119,14 @@ class RecallHandler:
         return DONE
 
     async def answer_leave(self, sender: int, body: Any) -> int:
-        """Prepares this node's removal from the cluster: commits its changes while it still can, and stops
-        accepting new ones early.
-        """
+        """Prepares this node's removal: commits its changes while it can, and accepts no more early."""
         self._policy.pause(limits.GRANT_IDLE_MS)
         self._own.close_all()
         await self._delegations.wait_committed()
         return DONE
 
     async def answer_sending(self, sender: int, body: Any) -> int:
-        """Replies BUSY while accepted changes are on their way, which postpones force."""
+        """Replies BUSY while accepted changes are on their way, which postpones a revocation by force."""
         return BUSY if self._store.ahead.is_sending else DONE
 
     def _has(self, number: int) -> bool:
@@ -140,12 +135,15 @@ class RecallHandler:
 
     def _count_reads(self, inodes: Sequence[int]) -> list[int]:
         """Counts a read of each inode; returns those that are read often enough to be released."""
-        self._reads = reads = self._reads if len(self._reads) <= _COUNTED_INODES_MAX else {}
+        if len(self._reads) > _COUNTED_INODES_MAX:
+            self._reads = {}
+        reads = self._reads
         for ino in inodes:
             reads[ino] = reads.get(ino, 0) + 1
         return [ino for ino in inodes if reads[ino] % limits.GRANT_READS_MAX == 0]
 
     async def _release(self, number: int, inodes: Sequence[int]) -> None:
+        """Gives up these inodes of a grant, or the whole grant if they are many or the disk is full."""
         tasks = self._volume.tasks
         if tasks is not None and any(map(self._policy.is_losing, inodes)):
             await self._store.barrier(inodes)
@@ -158,12 +156,14 @@ class RecallHandler:
         await self._delegations.end_closed()
 
     async def _in_time(self, work: Callable[[], Awaitable[None]]) -> int:
-        """Starts `work` in a task, and returns DONE, FAILED or BUSY before the request times out. A node
-        without uncommitted changes replies FAILED instead of BUSY, since a revocation loses nothing.
+        """Starts `work` in a task, and returns DONE, FAILED or BUSY before the request times out.
+
+        A node without uncommitted changes replies FAILED instead of BUSY, since a revocation loses nothing.
         """
         tasks = self._volume.tasks
         assert tasks is not None  # a volume with peers has tasks
-        answer, ended = BUSY, tasks.event()
+        answer = BUSY
+        ended = tasks.event()
 
         async def run() -> None:
             nonlocal answer
@@ -175,7 +175,7 @@ class RecallHandler:
             ended.set()
 
         tasks.spawn(run)
-        await tasks.wait(ended, limits.RECALL_REQUEST_MS / 2000)
+        await tasks.wait(ended, limits.RECALL_REQUEST_MS / 2000)  # half of it, in seconds
         ahead = self._store.ahead
         return FAILED if answer == BUSY and ahead.settled == ahead.position else answer
 
@@ -191,9 +191,7 @@ class RecallHandler:
 
 
 def _parse(body: Any) -> tuple[int, Sequence[int]]:
-    """Returns the delegation id and the inodes in a request's body. Raises InvalidArgument if it is
-    malformed.
-    """
+    """Returns the delegation id and the inodes in a request's body. Raises InvalidArgument."""
     match body:
         case (number, [*inodes]) if all(type(n) is int and 0 < n < 1 << 48 for n in (number, *inodes)):
             return number, inodes

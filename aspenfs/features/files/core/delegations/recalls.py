@@ -93,8 +93,9 @@ class Recalls:
         return False
 
     async def request(self, kind: str, grant: Grant, inodes: Sequence[int]) -> int:
-        """Sends a request to a grant's holder, repeating it while the reply is BUSY. Returns the last reply,
-        or FAILED if there is none.
+        """Sends a request to a grant's holder, and repeats it while the reply is BUSY.
+
+        Returns the last reply, or FAILED if there is none.
         """
         for _ in range(limits.RECALL_REQUESTS_MAX):
             answer: int = await self.send(grant.holder, kind, (grant.number, list(inodes)))
@@ -132,7 +133,8 @@ class Recalls:
             await self._store.barrier()
             if grants.read(self._store, grant.number) is None:
                 return True
-            before, writer = writer, self._store.get(key)
+            before = writer
+            writer = self._store.get(key)
             silent_ms = silent_ms + _POLL_MS if writer == before else 0
             if silent_ms > wait_ms:
                 break

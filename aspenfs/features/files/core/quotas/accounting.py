@@ -113,9 +113,7 @@ class QuotaAccounting:
         self.reserve(quota, -size_bytes)
 
     def must_commit(self, quota: int) -> bool:
-        """Whether this node's uncommitted growth in a quota has reached the most that it may hide from other
-        nodes.
-        """
+        """Whether this node's uncommitted growth in a quota is the most that it may hide from other nodes."""
         limits = quota_rows.limits_of(self._store, quota) if quota else None
         return limits is not None and self._is_far_ahead(limits, self._uncommitted(quota))
 
@@ -135,8 +133,10 @@ class QuotaAccounting:
         return "inodes" if wanted.inodes and 0 < limits.inodes < after.inodes else ""
 
     def _may_shrink(self, quota: int) -> bool:
-        """Whether the usage is likely to fall soon: an orphan is being freed, or there is a reservation,
-        which counts twice between its write's commit and its release.
+        """Whether the usage is likely to fall soon.
+
+        That is so if an orphan is being freed, or if there is a reservation, which counts twice between its
+        write's commit and its release.
         """
         ino, until_ns = self._freeing.get(quota, (0, 0))
         is_freeing = self._now() < until_ns and self._store.get(orphan_key(ino)) is not None

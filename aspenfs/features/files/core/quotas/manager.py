@@ -113,10 +113,9 @@ class Quotas:
             await self._walk_directory(*pending, progress)
 
     async def maintain(self) -> None:
-        """Finishes a walk that has made no progress since the last call, and deletes usage rows that are
-        zero.
-        """
-        last, self._last_pending = self._last_pending, self._first_pending()
+        """Finishes a walk that has stood still since the last call, and deletes usage rows that are zero."""
+        last = self._last_pending
+        self._last_pending = self._first_pending()
         if last is not None and last == self._last_pending:
             await self.walk()
         for key, row in self._store.range(layout.QUOTA_USAGE_PREFIX, prefix_end(layout.QUOTA_USAGE_PREFIX)):

@@ -76,8 +76,9 @@ def on_link(volume: Volume, change: Transaction, ino: int, inode: Inode, parent:
 def inherit_tag(
     volume: Volume, change: Transaction, ino: int, inode: Inode, quota: int, *, is_limited: bool = False
 ) -> None:
-    """Adds to `change` that an inode gets its directory's tag `quota`, unless it has a quota of its own or is
-    charged to one through another of its names.
+    """Adds to `change` that an inode gets its directory's tag `quota`.
+
+    It does not if the inode has a quota of its own, or is charged to one through another of its names.
     """
     if inode.quota == quota:
         return

@@ -132,8 +132,9 @@ def inode_of(rows: RowLookup, item: TrashItem) -> Inode | None:
 
 
 def successor(store: Store, directory: int) -> tuple[int, TrashItem | None]:
-    """Returns a directory's current inode number, which changes each time it is restored, and its item if it
-    is in the trash.
+    """Returns a directory's current inode number, and its item if it is in the trash.
+
+    A directory gets a new number each time it is restored.
     """
     while item_rows := store.range(*span(directory), limit=1):
         item = unpack(*item_rows[0])

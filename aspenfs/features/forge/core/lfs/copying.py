@@ -63,8 +63,9 @@ def groups(wanted: Iterable[Pointer]) -> Iterator[list[Pointer]]:
 
 
 def commit_of(group: Sequence[Pointer]) -> bytes:
-    """Returns the input of `git fast-import` for a commit with these pointers, since git-lfs fetches only by
-    commit.
+    """Returns the input of `git fast-import` for a commit with these pointers.
+
+    git-lfs fetches only by commit.
     """
     files = (
         b"M 644 inline %d\ndata %d\n%b" % (at, len(pointer.text), pointer.text)

@@ -64,9 +64,8 @@ async def lock(repository: Repository, path: object, who: Principal, now_ns: int
         start = _key(repository, "")
         if len(store.range(start, prefix_end(start), limit=LOCKS_MAX, keys_only=True)) == LOCKS_MAX:
             raise errors.TooLarge(f"a repository may have {LOCKS_MAX} locks: unlock some")
-        if (
-            await store.txn([repository.still_exists(), absent(key)], [put(key, msgpack.packb(new))])
-        ).succeeded:
+        compares = [repository.still_exists(), absent(key)]
+        if (await store.txn(compares, [put(key, msgpack.packb(new))])).succeeded:
             return new, True
 
 

@@ -150,8 +150,8 @@ class LfsObjects:
         if record.value != _ENDED and not (await self.store.txn([exists(key)], [put(key, _ENDED)])).succeeded:
             return
         async for part, row in self._rows(rows.LFS_PART + self.id + upload):
-            named = rows.refcount_changes(rows.split_digests(row.value), -1)
-            await self.chunks.txn([exists(part)], [delete(part)], named)
+            refcounts = rows.refcount_changes(rows.split_digests(row.value), -1)
+            await self.chunks.txn([exists(part)], [delete(part)], refcounts)
             await self.chunks.yield_to_loop()
         await self.store.txn([], [delete(key)])
 
@@ -181,9 +181,9 @@ class LfsUpload:
         self._upload = upload
         self._alive = alive
         self._key = objects.upload_key(upload)
-        self._own = absent(self._key)
-        self._digests: list[bytes] = []
-        self._parts = 0
+        self._own = absent(self._key)  # that the upload's row is as it left it, and no removal has begun
+        self._digests: list[bytes] = []  # of the part that is being filled
+        self._parts = 0  # the number of committed parts
 
     async def add(self, data: bytes, now_ns: int) -> None:
         """Adds a chunk, which is full unless it is the last. Raises NoSpace, NoQuorum or Stale."""
@@ -207,6 +207,7 @@ class LfsUpload:
                 raise _interrupted()
 
     async def _commit(self, compares: Sequence[Compare], operations: Sequence[Operation]) -> bool:
+        """Commits the current part together with these operations. Returns whether that succeeded."""
         objects = self._objects
         digests = self._digests
         part = [put(part_key(objects.id, self._upload, self._parts), b"".join(digests))] if digests else []

@@ -39,13 +39,12 @@ class SeekableZlibStream:
         self._content = content
         self.size = size
         self._yield_to_loop = yield_to_loop
+        # For each block that has been reached: the inflater before it, and the offset of its input.
         self._states = [(zlib.decompressobj(), offset)]
         self._key = object()
 
     async def block(self, number: int) -> bytes:
-        """Returns one inflated block. Concurrent calls are safe, because each copies the saved inflater
-        state.
-        """
+        """Returns one inflated block. Concurrent calls are safe, since each copies the saved state."""
         if number * BLOCK_BYTES >= self.size:
             raise corrupt_pack_error(self._states[0][1], "a delta points beyond the end of its base")
         while (block := _blocks.get((self._key, number))) is None:
@@ -77,6 +76,7 @@ class SeekableZlibStream:
         _blocks.keep((self._key, number), block, len(block))
 
     async def fill(self, result: bytearray, parts: list[CopyRange]) -> None:
+        """Copies ranges of the inflated bytes into `result`."""
         for count, (offset, size, place) in enumerate(sorted(parts), 1):
             while size:
                 number, start = divmod(offset, BLOCK_BYTES)
@@ -121,7 +121,7 @@ async def read_delta(
         while at < min(len(data), 8 * _STEP):
             code = data[at]
             at += 1
-            if code & 0x80:
+            if code & 0x80:  # a copy from the base; the other bits say which bytes of its fields follow
                 fields = 0  # four bytes of offset, three of size
                 for bit in range(7):
                     if code >> bit & 1:
@@ -129,7 +129,7 @@ async def read_delta(
                         at += 1
                 source = fields & 0xFFFFFFFF
                 size = fields >> 32 or 0x10000
-            else:
+            else:  # an insertion of the next `code` bytes
                 source = ~(offset + at)
                 size = code
                 at += code
@@ -143,9 +143,7 @@ async def read_delta(
 
 
 class LargeObjectReader:
-    """Reads a large object: `base` from offset `start` on, with `deltas` applied from the last to
-    the first.
-    """
+    """Reads a large object: `base` from offset `start` on, with `deltas` applied, the last one first."""
 
     def __init__(
         self,

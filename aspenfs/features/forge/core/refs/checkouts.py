@@ -25,8 +25,10 @@ _UNBORN_AT: Final = "unborn_at"
 
 
 class CheckedOut(NamedTuple):
-    """The content of a git index: the id of a `tree` in hex, or else the `digest` of the whole file, whose
-    parts are further rows. The other one is empty. `time_ns` is when git wrote the index.
+    """The content of a git index, as either the id of a `tree` in hex, or the `digest` of the whole file.
+
+    The other one is empty. With a digest, the parts of the file are further rows. `time_ns` is when git wrote
+    the index.
     """
 
     tree: bytes

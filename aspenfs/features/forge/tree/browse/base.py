@@ -34,9 +34,7 @@ ANYBODY: Final = Principal(NO_UID, frozenset(("*",)))
 
 
 class BrowseContext:
-    """The context that all nodes below one forge/NAME/ share: settings, tracker, history and access
-    checks.
-    """
+    """What all nodes below one forge/NAME/ share: settings, tracker, history and access checks."""
 
     def __init__(self, area: MountedRepository) -> None:
         self.area = area
@@ -69,15 +67,13 @@ class BrowseContext:
     def admit(self, caller: Caller | None = None) -> None:
         """Raises AccessDenied if the caller may not read the repository, and Stale if it was deleted."""
         if caller is None:
-            _ = self.settings
+            _ = self.settings  # raises Stale
         else:
             self.area.check_reader(caller.uid, caller.gid)
 
     @contextmanager
     def recording_errors(self, uid: int) -> Iterator[None]:
-        """Saves the message of an error in the block for the file `error`, since the kernel returns only an
-        errno.
-        """
+        """Saves the text of an error in the block for the file `error`. The kernel returns only an errno."""
         try:
             yield
         except errors.AspenError as error:
@@ -115,8 +111,10 @@ class BrowseNode(ForgeNode):
 
     def attr(self, ino: int) -> Attr:
         size = self.size
+        blocks = -(-size // 512)
+        time_ns = self.modified_ns
         # One link, also for a directory: find(1) takes two for "no subdirectories".
-        return Attr(ino, self.mode, 1, *self.owner, 0, size, -(-size // 512), *(self.modified_ns,) * 3)
+        return Attr(ino, self.mode, 1, *self.owner, 0, size, blocks, time_ns, time_ns, time_ns)
 
     def timeouts(self) -> ForgeCacheTimeouts:
         if stat.S_ISDIR(self.mode) and not self.view.is_public:
@@ -137,9 +135,7 @@ class BrowseNode(ForgeNode):
         self.view.area.record_open(caller)
 
     async def find_all(self, names: Sequence[bytes]) -> list[ForgeNode | None]:
-        """Looks up one page of a listing, letting other tasks run. Returns None for each name that
-        is gone.
-        """
+        """Looks up one page of a listing, letting other tasks run. A name that is gone gives None."""
         nodes: list[ForgeNode | None] = []
         for at in range(0, len(names), 32):
             if at:
@@ -220,9 +216,7 @@ class _OpenComputedFile(FrozenFile):
 
 
 class ComputedFile(BrowseNode):
-    """A file whose content is computed on open. Its size is 0 until then; sendfile(2) needs the true size
-    after.
-    """
+    """A file whose content is computed at open(2). Its size is 0 before, and true after, for sendfile(2)."""
 
     mode = stat.S_IFREG | 0o444
     kept = UNCACHED
@@ -245,9 +239,7 @@ class ComputedFile(BrowseNode):
 
 
 class LastErrorFile(BrowseNode):
-    """The file `error`, in which each user reads why their last change of the repository on this
-    host failed.
-    """
+    """The file `error`, which tells each user why their last change of the repository on this host failed."""
 
     mode = stat.S_IFREG | 0o444
 

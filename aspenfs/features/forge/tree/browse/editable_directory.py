@@ -73,9 +73,7 @@ class EditableDirectory(BrowseNode):
             return node, await node.open(flags | os.O_TRUNC, caller)
 
     def _new_file(self, name: bytes, caller: Caller) -> FieldFile:
-        """Creates a field file with an inode of its own, because several users may write comments/new at
-        once.
-        """
+        """Creates a field file with its own inode, since several users may write comments/new at once."""
         now_ns = self.view.area.forge.clock.time_ns()
         return FieldFile(self.new_field(name), object(), now_ns, self._swap(name), (caller.uid, caller.gid))
 

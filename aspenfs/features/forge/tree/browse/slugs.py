@@ -11,9 +11,7 @@ SLUG_CHARS_MAX: Final = 40
 
 
 def slug(title: str) -> str:
-    """Returns a short lower-case form of a title, with dashes between words, that needs no quoting in a
-    shell.
-    """
+    """Returns a short lower-case form of a title, with dashes between words, which a shell takes as it is."""
     return re.sub(r"\W+", "-", title.lower()).strip("-")[:SLUG_CHARS_MAX]
 
 
