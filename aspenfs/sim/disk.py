@@ -25,7 +25,7 @@ import os
 import random
 import threading
 from collections.abc import Callable
-from typing import Literal, NoReturn
+from typing import Literal, NamedTuple, NoReturn
 
 from aspenfs.sim.disk_image import NameChange, SimDirectory, SimInode, resize_image
 
@@ -44,9 +44,7 @@ Operation = Literal[
 
 
 class SimulatedCrash(BaseException):
-    """Raised when the simulated machine is down. It is no Exception, so the code under test cannot swallow
-    it.
-    """
+    """The simulated machine is down. This is no Exception, so the code under test cannot swallow it."""
 
 
 class _Fault:
@@ -57,6 +55,11 @@ class _Fault:
         self.at = at
         self.errno = errno_
         self.times = times
+
+
+class _ScheduledEnd(NamedTuple):
+    operation: int  # its number
+    is_power_failure: bool  # otherwise only the process is killed
 
 
 class SimFile:
@@ -93,9 +96,7 @@ class SimFile:
 
 
 class SimDisk:
-    """A fault-injecting disk, described in the module docstring. `capacity_bytes` may be changed at
-    any time.
-    """
+    """A disk that injects faults, as the module describes. `capacity_bytes` may be changed at any time."""
 
     def __init__(self, seed: int = 0, *, capacity_bytes: int = 1 << 40) -> None:
         self.capacity_bytes = capacity_bytes
@@ -104,18 +105,17 @@ class SimDisk:
         self._rng = random.Random(seed)
         self._lock = threading.RLock()
         self._root = SimDirectory()
-        self._names: list[NameChange] = []
-        self._used = 0
-        self._epoch = 0
+        self._names: list[NameChange] = []  # those that are not durable yet
+        self._used = 0  # bytes
+        self._epoch = 0  # rises at each crash and kill, which makes the open files invalid
         self._down = False
-        self._down_at: tuple[int, bool] | None = None
+        self._down_at: _ScheduledEnd | None = None
         self._faults: list[_Fault] = []
 
     # --- planning and causing faults ---
 
     def fail(self, operation: Operation, errno_: int, *, at: int = 0, times: int = 1) -> None:
-        """Makes the first `times` calls of `operation`, from operation number `at` on, raise OSError with
-        `errno_`.
+        """Makes the first `times` calls of `operation` fail with `errno_`, from operation number `at` on.
 
         A failed pwrite or allocate has written some prefix; a failed datasync has lost some of
         the unsynced data for good; the other calls change nothing. Negative `times`: until `heal()`.
@@ -126,12 +126,12 @@ class SimDisk:
     def crash_at(self, operation: int) -> None:
         """Schedules a power failure during the operation with this number; the first one is 1."""
         with self._lock:
-            self._down_at = (operation, True)
+            self._down_at = _ScheduledEnd(operation, is_power_failure=True)
 
     def kill_at(self, operation: int) -> None:
         """Schedules the death of the process during the operation with this number."""
         with self._lock:
-            self._down_at = (operation, False)
+            self._down_at = _ScheduledEnd(operation, is_power_failure=False)
 
     def crash(self) -> None:
         """Simulates a power failure: only a random, legal subset of the unsynced changes survives."""
@@ -142,9 +142,7 @@ class SimDisk:
             self._down_at = None
 
     def kill(self) -> None:
-        """Simulates the death of the process: its handles become invalid, but its writes survive in the page
-        cache.
-        """
+        """Simulates the death of the process: its handles become invalid, but all its writes survive."""
         with self._lock:
             self._epoch += 1
             self._down = True
@@ -376,15 +374,13 @@ class SimDisk:
             raise SimulatedCrash
 
     def _down_now(self) -> bool:
-        """Returns whether a scheduled crash or kill hits the next operation. Does not count that
-        operation.
-        """
-        return self._down_at is not None and self.operations + 1 >= self._down_at[0]
+        """Whether a scheduled crash or kill hits the next operation. It does not count that operation."""
+        return self._down_at is not None and self.operations + 1 >= self._down_at.operation
 
     def _go_down(self) -> NoReturn:
         assert self._down_at is not None
         self.operations += 1
-        if self._down_at[1]:
+        if self._down_at.is_power_failure:
             self.crash()
         else:
             self.kill()
@@ -411,10 +407,9 @@ class SimDisk:
         raise OSError(errno_, os.strerror(errno_))
 
     def _room(self, inode: SimInode, size: int) -> int:
-        """Returns `size`, or the largest size that the free space allows the file to grow to, if that is
-        less.
-        """
-        return min(size, max(len(inode.data), len(inode.data) + self.capacity_bytes - self._used))
+        """Returns the largest size up to `size` that the free space allows the file to have."""
+        free_bytes = max(0, self.capacity_bytes - self._used)
+        return min(size, len(inode.data) + free_bytes)
 
     def _resize(self, inode: SimInode, size: int) -> None:
         if inode.links:
@@ -433,6 +428,7 @@ class SimDisk:
         resize_image(inode.durable, len(inode.data))
 
     def _change_names(self, change: NameChange, down: bool) -> None:
+        """Applies a change of names. With `down`, the machine goes down just before it or just after it."""
         if down and self._rng.random() < 0.5:
             self._go_down()
         if change.removed is not None:
@@ -459,6 +455,7 @@ class SimDisk:
             self._used -= len(node.data)
 
     def _lose_unsynced(self) -> None:
+        # The chance that each change of a name survives: none, all, half, or any.
         survive = self._rng.choice((0.0, 1.0, 0.5, self._rng.random()))
         for change in self._names:
             if self._rng.random() < survive:

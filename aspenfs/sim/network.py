@@ -120,7 +120,12 @@ class SimNetwork:
 def between(some: Iterable[int], others: Iterable[int]) -> list[Link]:
     """Returns the links between two sets of nodes, in both directions."""
     others = list(others)
-    return [link for a in some for b in others if a != b for link in ((a, b), (b, a))]
+    links = []
+    for node in some:
+        for other in others:
+            if node != other:
+                links += [(node, other), (other, node)]
+    return links
 
 
 def halves(nodes: Sequence[int], first: Iterable[int]) -> list[Link]:
@@ -144,9 +149,10 @@ def bridge(nodes: Sequence[int], middle: int) -> list[Link]:
 def ring(nodes: Sequence[int]) -> list[Link]:
     """Returns the links to block so that each node reaches only its two neighbours."""
     size = len(nodes)
-    return [
-        (nodes[a], nodes[b])
-        for a in range(size)
-        for b in range(size)
-        if a != b and (a - b) % size not in (1, size - 1)
-    ]
+    links = []
+    for sender in range(size):
+        for receiver in range(size):
+            distance = (sender - receiver) % size
+            if distance not in (0, 1, size - 1):
+                links.append((nodes[sender], nodes[receiver]))
+    return links

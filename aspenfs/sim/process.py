@@ -67,6 +67,9 @@ class SimProcess(Consensus):
     """One run of a node: the real `Consensus` driver on a simulated disk, network and clock."""
 
     def __init__(self, machine: SimMachine, world: SimWorld) -> None:
+        """Recovers from the machine's disk: opens the log, checks what has survived, replays it, and builds
+        the Raft core. `begin` then starts the timers.
+        """
         self.machine = machine
         self.world = world
         self.node = machine.node
@@ -75,11 +78,12 @@ class SimProcess(Consensus):
         self.settings = self.world.settings
         self.alive = True
         self.paused = False
+        # The calls that have come during a pause, with their arguments.
         self._deferred: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
         self._sync_number = 0  # of the sync under way: late events of earlier syncs are ignored
-        self._sync_again = False
-        self._platters: ScheduledEvent | None = None  # the end of the running disk sync
-        self._when_committed: list[tuple[int, Callable[[], object]]] = []
+        self._sync_again = False  # another one was requested meanwhile
+        self._disk_event: ScheduledEvent | None = None  # the end of the running disk sync
+        self._when_committed: list[tuple[int, Callable[[], object]]] = []  # an index, and its callback
         self.deaths: list[Callable[[], object]] = []  # called when the process ends
         self.replaced: list[Callable[[], object]] = []  # called after a state transfer
         self.tasks: list[SimTask] = []
@@ -88,7 +92,7 @@ class SimProcess(Consensus):
         wal = Wal.open(
             machine.disk, "wal", CLUSTER_ID, segment_bytes=self.settings.segment_bytes, background=False
         )
-        if machine.reset_at is not None:
+        if machine.reset_at is not None:  # it crashed while it installed a state transfer
             self.reset_log(wal, machine.reset_at)
         applied = state.applied_index
         if not wal.first_index - 1 <= applied <= wal.last_index:
@@ -136,7 +140,7 @@ class SimProcess(Consensus):
             alone=self.alone_at_start,
             note_term=self.note_term,
         )
-        self._decided([entry for entry in entries if applied < entry.index <= engine.revision])
+        self._report_recovered([entry for entry in entries if applied < entry.index <= engine.revision])
         self.raft = self._make_raft(configuration, tail)
         make = partial(self.settings.make_replica, proposal_timeout_ms=self.settings.proposal_timeout_ms)
         self.start(self.raft, machine.clock.monotonic_ns, machine.incarnation, make)
@@ -144,7 +148,7 @@ class SimProcess(Consensus):
         self.replica.reads.guard_lease(self.clocks.rates.leases_allowed)
         self._quietly = not tail and not configuration.learners
 
-    def _decided(self, entries: Sequence[Entry]) -> None:
+    def _report_recovered(self, entries: Sequence[Entry]) -> None:
         """Reports the entries that a single node recovered from its log as committed and applied."""
         if entries:
             self.invariants.decides(self.node, entries[-1].index)
@@ -156,7 +160,8 @@ class SimProcess(Consensus):
         revision = self.engine.revision
         written = hard_state_of(self.wal)
         last_term = tail[-1].term if tail else self.term_at(revision)
-        hard = HardState(max(written.term, last_term), written.vote if written.term >= last_term else 0)
+        # A vote belongs to its term, so it does not count if the log has a later one.
+        hard = written if written.term >= last_term else HardState(last_term, 0)
         return self.settings.make_raft(
             self.node,
             configuration,
@@ -174,8 +179,8 @@ class SimProcess(Consensus):
         return self.machine.incarnation == 1
 
     def begin(self) -> None:
-        self._plan_tick()
-        self._plan_flush()
+        self._schedule_tick()
+        self._schedule_flush()
         self.clocks.begin()
         if self._only_voter():
             self.do(self._campaign)
@@ -186,9 +191,7 @@ class SimProcess(Consensus):
         self.replica.pump()
 
     def run_hooks(self) -> None:
-        """Does nothing, unlike `Syncer.run_hooks`: simulated entries refer to no chunks that must be synced
-        first.
-        """
+        """Does nothing, unlike `Syncer.run_hooks`: simulated entries refer to no chunks."""
 
     def described(self) -> str:
         raft = self.raft
@@ -200,9 +203,7 @@ class SimProcess(Consensus):
     # --- the loop ---
 
     def do(self, action: Callable[..., object], *arguments: Any) -> None:
-        """Runs `action` in this process: at once, after it resumes if it is paused, or never if it
-        is dead.
-        """
+        """Runs `action` in this process: at once, or when it resumes, or never if it is dead."""
         if not self.alive:
             return
         if self.paused:
@@ -233,9 +234,10 @@ class SimProcess(Consensus):
         self.alive = False
         for task in self.tasks:
             task.cancel()
-        deaths, self.deaths = self.deaths, []
-        for tell in deaths:
-            tell()
+        callbacks = self.deaths
+        self.deaths = []
+        for callback in callbacks:
+            callback()
 
     def pause(self) -> None:
         self.paused = True
@@ -245,7 +247,8 @@ class SimProcess(Consensus):
         if not self.alive or not self.paused:
             return
         self.paused = False
-        deferred, self._deferred = self._deferred, deque()
+        deferred = self._deferred
+        self._deferred = deque()
         for action, arguments in deferred:
             self.do(action, *arguments)
 
@@ -255,14 +258,14 @@ class SimProcess(Consensus):
         if self.invariants.looked_at(self.node, raft.role, raft.term, raft.commit, raft.configuration):
             self.world.elected(self.node, raft.term)
 
-    def _plan_tick(self) -> None:
+    def _schedule_tick(self) -> None:
         period_ns = _IDLE_TICK_NS if self.replica.alone else TICK_MS * MS
         late = self.machine.rng.randrange(2 * MS)
         self.scheduler.after(self.machine.clock.virtual_ns(period_ns) + late, self._tick_due, "tick")
 
     def _tick_due(self) -> None:
         if self.paused:
-            # A timer of a stopped process is looked at when the process goes on.
+            # A paused process gets a single tick when it resumes, however many it has missed.
             if all(step != self._tick_when_resumed for step, _ in self._deferred):
                 self._deferred.append((self._tick_when_resumed, ()))
             return
@@ -273,16 +276,16 @@ class SimProcess(Consensus):
             return
         self.do(self._ticked)
         if self.alive:
-            self._plan_tick()
+            self._schedule_tick()
 
     def _ticked(self) -> None:
         if not self.replica.alone:
             self.replica.tick()
 
     def deliver(self, sender: int, message: Message) -> None:
-        self.do(self._take, message)
+        self.do(self._receive, message)
 
-    def _take(self, message: Message) -> None:
+    def _receive(self, message: Message) -> None:
         raft = self.raft
         term = raft.term
         vote = raft.vote
@@ -290,8 +293,9 @@ class SimProcess(Consensus):
         own_ns = self.machine.clock.monotonic_ns()
         self.invariants.received(self.node, message, raft.term, own_ns)
         if message.type == MessageType.VOTE and message.context != CAMPAIGN_TRANSFER:
-            voted = (raft.term, raft.vote)
-            if voted == (message.term, message.sender) and voted != (term, vote) and not self._only_voter():
+            is_granted = (raft.term, raft.vote) == (message.term, message.sender)
+            is_new = (raft.term, raft.vote) != (term, vote)
+            if is_granted and is_new and not self._only_voter():
                 self.invariants.grants(self.node, message.sender, term, own_ns)
         if raft.role is Role.LEADER:  # a follower has not written its newly committed entries yet
             self.report_state()
@@ -322,6 +326,7 @@ class SimProcess(Consensus):
         return ticket
 
     def _check_release(self, entries: Sequence[Entry]) -> None:
+        """Reports each entry that raises the feature level, if this machine has an older release."""
         if self.machine.knows_level < levels.KNOWN:
             for entry in entries:
                 # No client proposes it, so it never comes as a PROPOSAL.
@@ -338,29 +343,30 @@ class SimProcess(Consensus):
             self._sync_number += 1
             self.invariants.sync_started(self.node)
             self.machine.thread.begin(self.wal.sync)
-            self._sync_goes_on(self._sync_number, self.ticket)
+            self._continue_sync(self._sync_number, self.ticket)
 
     def request_sync(self) -> None:
         self.request()
 
-    def _sync_goes_on(self, number: int, ticket: int) -> None:
+    def _continue_sync(self, number: int, ticket: int) -> None:
+        """Schedules the end of the sync's next wait for the disk, or of the sync if it has no more."""
         machine = self.machine
         if machine.thread.busy:
             due = max(self.scheduler.now_ns + self.world.sync_ns(), machine.stall_until_ns)
-            self._platters = self.scheduler.at(due, lambda: self._platters_done(number, ticket), "disk")
+            self._disk_event = self.scheduler.at(due, lambda: self._disk_done(number, ticket), "disk")
         else:
             self.scheduler.after(0, lambda: self.do(self._sync_ended, number, ticket), "synced")
 
     def end_stall(self) -> None:
         """Completes a stalled disk sync now."""
-        if self._platters is not None and self._platters.action is not None:
-            self.scheduler.at(self.scheduler.now_ns, self._platters.action, "disk")
-            self._platters.cancel()
+        if self._disk_event is not None and self._disk_event.action is not None:
+            self.scheduler.at(self.scheduler.now_ns, self._disk_event.action, "disk")
+            self._disk_event.cancel()
 
-    def _platters_done(self, number: int, ticket: int) -> None:
+    def _disk_done(self, number: int, ticket: int) -> None:
         if self.alive and number == self._sync_number:
             self.machine.thread.go_on()
-            self._sync_goes_on(number, ticket)
+            self._continue_sync(number, ticket)
 
     def _sync_ended(self, number: int, ticket: int) -> None:
         if number != self._sync_number:
@@ -392,8 +398,9 @@ class SimProcess(Consensus):
         return result
 
     def report(self, entry: Entry, *, accepted: bool = False) -> None:
-        """Reports an applied entry to the invariants. `accepted` means that a single node applied it before
-        its commit.
+        """Reports an applied entry to the invariants.
+
+        `accepted` means that a single node applied it before its commit.
         """
         effects = self.evaluated.effects.pop(entry.index, ())
         events = self.evaluated.events.pop(entry.index, ())
@@ -411,9 +418,9 @@ class SimProcess(Consensus):
     def committed(self, index: int) -> None:
         self._effect()
         super().committed(index)
-        self._tell_committed()
+        self._run_commit_callbacks()
 
-    def _tell_committed(self) -> None:
+    def _run_commit_callbacks(self) -> None:
         committed = self.engine.committed_revision
         due = [call for index, call in self._when_committed if index <= committed]
         self._when_committed = [waiter for waiter in self._when_committed if waiter[0] > committed]
@@ -428,19 +435,17 @@ class SimProcess(Consensus):
 
     # --- the state behind the log ---
 
-    def _plan_flush(self) -> None:
+    def _schedule_flush(self) -> None:
         self.scheduler.after(self.world.flush_ns(), lambda: self._flush_due(), "flush")
 
     def _flush_due(self) -> None:
         if self.alive:
             if not self.paused:
                 self.do(self._flush)
-            self._plan_flush()
+            self._schedule_flush()
 
     def _flush(self) -> None:
-        """Writes the committed effects to the state database, and trims the log up to the durable state, as
-        the daemon does.
-        """
+        """Writes the committed effects to the state database, and trims the log up to the durable state."""
         machine = self.machine
         state = self.machine.state
         engine = self.engine
@@ -488,11 +493,13 @@ class SimProcess(Consensus):
         self.replica.pump()
 
     def _install(self, image: StateImage) -> None:
-        """Installs a transferred state in one durable step, then resets the log. After a crash in between,
-        recovery does so.
+        """Installs a transferred state in one durable step, and then resets the log.
+
+        After a crash in between, the next start resets the log.
         """
         machine = self.machine
-        index, term = image.applied_index, int.from_bytes(image.meta[TERM], "big")
+        index = image.applied_index
+        term = int.from_bytes(image.meta[TERM], "big")
         if index <= self.engine.revision:
             self._fetch_failed()
             return
@@ -517,7 +524,7 @@ class SimProcess(Consensus):
         for notify in self.replaced:
             notify()
         self.replica.state_installed(position)
-        self._tell_committed()
+        self._run_commit_callbacks()
         self.request()  # replaces the sync that was cut short
 
     def reset_log(self, wal: Wal, index: int) -> None:
@@ -539,4 +546,7 @@ class _Entropy:
 
 def hard_state_of(wal: Wal) -> HardState:
     stored = wal.hard_state
-    return HardState(stored[0], int.from_bytes(stored[1], "little")) if stored else HardState(0, 0)
+    if not stored:
+        return HardState(0, 0)
+    term, vote = stored
+    return HardState(term, int.from_bytes(vote, "little"))

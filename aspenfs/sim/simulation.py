@@ -80,23 +80,24 @@ def plan(
     snapshots: bool = False,
     locks: bool = False,
 ) -> SimPlan:
-    """Derives the parameters of a run from `seed`. If `nodes` is 0, the seed also chooses the
-    cluster's size. `snapshots` and `locks` imply `files`.
+    """Derives the parameters of a run from `seed`.
+
+    If `nodes` is 0, the seed also chooses the cluster's size. `snapshots` and `locks` imply `files`.
     """
     files = files or snapshots or locks
     rng = RandomStreams(seed).stream("swarm")
-    chosen = rng.choice((1, 3, 3, 3, 5))
+    drawn_nodes = rng.choice((1, 3, 3, 3, 5))
     kinds = tuple(kind for kind in KINDS if rng.random() < 0.4)
-    if seed % 4 == 0:  # the other seeds stay the runs that they have always been
+    if seed % 4 == 0:  # not drawn from `rng`, which would change the run of every known seed
         kinds += (UPGRADE,)
     swarm = FaultMix(kinds, int(log_uniform(rng, 80 * MS, 3 * SECOND)))
     settings = _settings(rng, is_busy=seed % 5 == 0)
     mix = KvMix(clients=1, readers=0, think_ns=SECOND) if topics or files else _mix(rng)
     if not files:
-        return SimPlan(seed, steps, nodes or chosen, settings, swarm, mix, topics=topics)
+        return SimPlan(seed, steps, nodes or drawn_nodes, settings, swarm, mix, topics=topics)
     # A node alone has no delegations, and getting one takes a second without faults.
     swarm = FaultMix(kinds + ("exile",) * rng.choice((0, 4, 10)), swarm.gap_ns + SECOND // 2, voters_min=2)
-    nodes = max(nodes or chosen, 3)
+    nodes = max(nodes or drawn_nodes, 3)
     with_files = SimPlan(seed, steps, nodes, settings, swarm, mix, topics=topics, files=_file_mix(rng))
     if locks:
         with_files = _with_locks(with_files, RandomStreams(seed).stream("lock mix"))
@@ -109,9 +110,7 @@ def plan(
 
 
 def _settings(rng: random.Random, *, is_busy: bool) -> SimSettings:
-    """Draws random settings. With `is_busy`, leaders defer appends until the next tick at any rate of
-    commits.
-    """
+    """Draws random settings. With `is_busy`, leaders always defer appends until the next tick."""
     segment_bytes = rng.choice((32, 64, 256)) * KIB
     # In proportion to the segments, as the real bounds are: what is written at once fits into one.
     limits = RaftLimits(
@@ -175,8 +174,9 @@ def _with_locks(chosen: SimPlan, rng: random.Random) -> SimPlan:
 def run(
     plan: SimPlan, sink: Sink | None = None, watch: Callable[[SimCluster], object] | None = None
 ) -> SimResult:
-    """Runs a plan and returns its result. `sink` gets each line of the transcript; `watch` is called every
-    1,000 events.
+    """Runs a plan, and returns its result.
+
+    `sink` gets each line of the transcript, and `watch` is called every 1,000 events.
     """
     simulation = Simulation(plan, sink)
     result = SimResult(plan.seed)
@@ -184,12 +184,15 @@ def run(
         simulation.trouble(watch)
         simulation.peace()
     except Violation as violation:
-        result.check, result.message = violation.check, str(violation)
+        result.check = violation.check
+        result.message = str(violation)
     except AssertionError:
         # An assertion in the code under test, which would have stopped its node.
-        result.check, result.message = "assertion", traceback.format_exc(limit=-8)
+        result.check = "assertion"
+        result.message = traceback.format_exc(limit=-8)
     except (Exception, SimulatedCrash):
-        result.check, result.message = "exception", traceback.format_exc(limit=-12)
+        result.check = "exception"
+        result.message = traceback.format_exc(limit=-12)
     finally:
         simulation.report(result)
         simulation.topics.close()
@@ -216,6 +219,7 @@ class Simulation:
         )
 
     def trouble(self, watch: Callable[[SimCluster], object] | None = None) -> None:
+        """Starts the workloads, and runs the plan's steps with faults."""
         self.faults.start()
         self.workload.start()
         if self.plan.topics:
@@ -234,9 +238,7 @@ class Simulation:
                 watch(self.cluster)
 
     def peace(self) -> None:
-        """Heals all faults, checks that the cluster recovers and converges in time, then runs the workloads'
-        final checks.
-        """
+        """Heals all faults, checks that the cluster recovers in time, and runs the final checks."""
         self.faults.heal()
         self._until("leader", LEADER_WITHIN_NS, self._has_leader)
         self.workload.stop()
@@ -265,6 +267,7 @@ class Simulation:
             self.snapshots.check_gone()
 
     def _until(self, what: str, within_ns: int, holds: Callable[[], bool]) -> None:
+        """Runs until `holds`. Raises the Violation `liveness-WHAT` if that takes longer than `within_ns`."""
         scheduler = self.cluster.scheduler
         deadline = scheduler.now_ns + within_ns
         for _ in range(_EVENTS_MAX):
@@ -284,39 +287,39 @@ class Simulation:
 
     def _probe(self) -> None:
         """Checks that a write and a read succeed on every member."""
-        waiting: set[str] = set()
+        waiting: set[tuple[str, int]] = set()  # each unanswered probe, as its kind and its node
         for process in self.cluster.members():
             self._probe_write(process, waiting)
             self._probe_read(process, waiting)
 
         def answered() -> bool:
             """Returns whether all members have answered. A node that was removed meanwhile does not count."""
-            members = {str(process.node) for process in self.cluster.members()}
-            return not any(mark.split()[1] in members for mark in waiting)
+            members = {process.node for process in self.cluster.members()}
+            return not any(node in members for _, node in waiting)
 
         self._until("probe", ANSWERED_WITHIN_NS, answered)
 
-    def _probe_write(self, process: SimProcess, waiting: set[str]) -> None:
-        mark = f"write {process.node}"
-        waiting.add(mark)
+    def _probe_write(self, process: SimProcess, waiting: set[tuple[str, int]]) -> None:
+        probe = "write", process.node
+        waiting.add(probe)
 
         def ended(result: object) -> None:
-            if isinstance(result, Exception):  # a short time limit on a slow network: again
+            if isinstance(result, Exception):  # a short time limit can pass on a slow network
                 self._probe_write(process, waiting)
             else:
-                waiting.discard(mark)
+                waiting.discard(probe)
 
         command, _ = process.engine.txn_command([], [types.put(b"probe/%d" % process.node, b"")])
         process.do(client_requests.submit, process, command, ended)
 
-    def _probe_read(self, process: SimProcess, waiting: set[str]) -> None:
-        mark = f"read {process.node}"
-        waiting.add(mark)
+    def _probe_read(self, process: SimProcess, waiting: set[tuple[str, int]]) -> None:
+        probe = "read", process.node
+        waiting.add(probe)
         process.do(
             client_requests.read,
             process,
             lambda engine: None,
-            lambda seen, revision: waiting.discard(mark),
+            lambda seen, revision: waiting.discard(probe),
             lambda: self._probe_read(process, waiting),
         )
 
@@ -333,9 +336,7 @@ class Simulation:
         return all(member.engine.level == levels.KNOWN for member in members)
 
     def _converged(self) -> bool:
-        """Returns whether every member has applied all committed entries and written them to its state
-        database.
-        """
+        """Whether every member has applied all committed entries, and written them to its state database."""
         commit = self.cluster.invariants.commit
         members = self.cluster.members()
         return all(
@@ -347,8 +348,8 @@ class Simulation:
         result.faults = self.faults.done
         result.events = cluster.scheduler.events
         result.virtual_ns = cluster.scheduler.now_ns
-        result.committed, result.operations = cluster.invariants.commit, self.workload.operations()
-        result.operations += len(self.topics.published) + len(self.files.history)
+        result.committed = cluster.invariants.commit
+        result.operations = self.workload.operations() + len(self.topics.published) + len(self.files.history)
         result.figures = self.files.figures() + self.snapshots.figures + self.locks.all_figures()
         result.terms = len(cluster.invariants.leaders)
         result.transcript = cluster.transcript_hash()
@@ -359,8 +360,7 @@ def shrink(
     progress: Callable[[int, int], object] | None = None,
     runner: Callable[[SimPlan], SimResult] = run,
 ) -> tuple[SimPlan, SimResult]:
-    """Minimizes a failing run: omits ever smaller groups of its faults, as long as the same check fails
-    (ddmin).
+    """Minimizes a failing run by ddmin: omits ever smaller groups of faults while the same check fails.
 
     `progress` gets how many faults are left and how many runs it took.
     """

@@ -1,5 +1,4 @@
-"""A linearizability checker: searches for an order of the calls that respects real time and that a model
-accepts.
+"""Checks linearizability: searches for an order of the calls that respects real time and fits a model.
 
 The algorithm is Wing and Gong's with Lowe's memoization ("Testing for linearizability", 2017; WGL), as in
 Porcupine. It walks the calls in time order, tries each one that overlaps the first open return, backtracks at
@@ -16,17 +15,18 @@ from typing import Any, Final, Literal, NamedTuple
 from aspenfs.sim.consistency.history import HistoryOperation
 from aspenfs.sim.consistency.models import UNKNOWN, SequentialModel
 
-STEPS_MAX: Final = (
-    2_000_000  # tries a partition; some ten seconds. In steps, so that a seed says the same everywhere
-)
+# Of the search in one partition, some ten seconds. It counts steps, so that a seed gives the same verdict on
+# every machine.
+STEPS_MAX: Final = 2_000_000
 
 Outcome = Literal["linearizable", "violation", "unknown"]
 _SHOWN = 12  # calls of an explanation on either side of where the search got stuck
 
 
 class LinearizabilityVerdict(NamedTuple):
-    """The result of a check. On failure, `longest` is the longest valid order, and no call in `stuck` can
-    follow it.
+    """The result of a check.
+
+    On failure, `longest` is the longest valid order, and no call in `stuck` can follow it.
     """
 
     outcome: Outcome
@@ -38,9 +38,7 @@ class LinearizabilityVerdict(NamedTuple):
     steps: int = 0
 
     def explain(self) -> str:
-        """Describes the verdict for people: the end of the longest order, the state after it, and the calls
-        that do not fit.
-        """
+        """Describes the end of the longest order, the state after it, and the calls that do not fit."""
         if self.outcome == "linearizable":
             return f"linearizable: {self.operations} operations"
         lines = [f"{self.outcome} at {', '.join(sorted(map(repr, self.keys)))}"]
@@ -54,8 +52,9 @@ class LinearizabilityVerdict(NamedTuple):
 def check(
     operations: Sequence[HistoryOperation], model: SequentialModel, *, steps_max: int = STEPS_MAX
 ) -> LinearizabilityVerdict:
-    """Checks a history against `model`. Returns the first violation, else 'unknown' if a search was cut off,
-    else success.
+    """Checks a history against `model`.
+
+    Returns the first violation, else 'unknown' if a search was cut off, else success.
     """
     undecided: LinearizabilityVerdict | None = None
     steps = 0
@@ -75,10 +74,11 @@ def check(
 def partition(
     operations: Sequence[HistoryOperation], model: SequentialModel
 ) -> list[tuple[tuple[Hashable, ...], list[HistoryOperation]]]:
-    """Splits calls into groups that share no object. Returns (objects, calls) pairs, ordered by their first
-    calls.
+    """Splits calls into groups that share no object.
+
+    Returns (objects, calls) pairs, ordered by their first calls.
     """
-    parent: dict[Hashable, Hashable] = {}
+    parent: dict[Hashable, Hashable] = {}  # a union-find forest of the objects
 
     def root(key: Hashable) -> Hashable:
         parent.setdefault(key, key)
@@ -102,12 +102,13 @@ def partition(
 
 
 class _Timeline:
-    """The call and return events of completed calls, as a doubly linked list in time order. Index 0 is the
-    sentinel.
+    """The call and return events of completed calls, as a doubly linked list in time order.
+
+    A *place* is an event's index in the lists. The place 0 is the sentinel.
     """
 
     def __init__(self, operations: Sequence[HistoryOperation]) -> None:
-        # At one time calls come before returns: what touches overlaps.
+        # At equal times a call sorts before a return, so two operations that touch count as overlapping.
         events = [(call.called, 0, number) for number, call in enumerate(operations)]
         events += [(call.returned, 1, number) for number, call in enumerate(operations)]
         events.sort()
@@ -126,11 +127,13 @@ class _Timeline:
         following = self.next
         previous = self.previous
         for event in (place, self.return_of[self.operation[place]]):
-            before, after = previous[event], following[event]
+            before = previous[event]
+            after = following[event]
             following[before] = after
             previous[after] = before
 
     def unlift(self, place: int) -> None:
+        """Undoes the last `lift`. The two events still know their former neighbours."""
         following = self.next
         previous = self.previous
         for event in (self.return_of[self.operation[place]], place):
@@ -149,12 +152,10 @@ class _Frame(NamedTuple):
 
 
 class _Loose(NamedTuple):
-    """A state reached by applying the calls of unknown outcome in `chain`. `used` is the bit set of all
-    applied so far.
-    """
+    """A state that is reached by applying the calls of unknown outcome in `chain`."""
 
     state: Any
-    used: int
+    used: int  # the bit set of all such calls that are applied so far
     chain: tuple[int, ...]
 
 
@@ -175,8 +176,8 @@ class _Search:
         self.steps = 0
         self.state: Any = model.initial()
         self.placed = self.used = 0  # bit sets, by number in `known` and in `loose`
-        self.chain: tuple[int, ...] = ()
-        self.waiting: deque[_Loose] = deque()
+        self.chain: tuple[int, ...] = ()  # the loose calls applied since the last placed call
+        self.waiting: deque[_Loose] = deque()  # other such chains that are yet to be tried here
         self.stack: list[_Frame] = []
         # By placed calls and state: the sets of loose calls with which that was seen. A configuration that
         # has used up more of them can do nothing that the one with fewer cannot.
@@ -196,10 +197,12 @@ class _Search:
             if self.steps > steps_max:
                 return self._verdict("unknown")
             if is_call[place]:
-                call = known[number := operation_at[place]]
+                number = operation_at[place]
+                call = known[number]
                 self.steps += 1
                 fits, after = model.step(self.state, call, call.result)
-                if fits and self._visit(placed := self.placed | 1 << number, after, self.used):
+                placed = self.placed | 1 << number
+                if fits and self._visit(placed, after, self.used):
                     self._push(place)
                     self.state = after
                     self.placed = placed
@@ -210,7 +213,8 @@ class _Search:
             # A return whose call is not placed: what was placed last was wrong, or came too early, or a
             # call of unknown outcome took place here.
             if len(self.stack) >= len(self.longest):
-                self.longest, self.longest_state = self._order(), self.state
+                self.longest = self._order()
+                self.longest_state = self.state
             self._expand(known[operation_at[place]].returned)
             if self.waiting:
                 self.state, self.used, self.chain = self.waiting.popleft()
@@ -233,9 +237,7 @@ class _Search:
         return place
 
     def _expand(self, before: float) -> None:
-        """Queues in `waiting` each new state that results from one more call of unknown outcome made by the
-        time `before`.
-        """
+        """Queues in `waiting` each new state that one more loose call gives, if it was made by `before`."""
         for number, call in enumerate(self.loose):
             if call.called > before:
                 return

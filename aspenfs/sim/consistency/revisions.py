@@ -169,7 +169,7 @@ def _wanted(watch: WatchRecord, log: Mapping[int, LogChange], revision: int) -> 
     if change is None:
         return []
     start, end = watch.start, watch.end
-    return [event for event in change.events if start <= event[0] and (not end or event[0] < end)]
+    return [(key, value) for key, value in change.events if start <= key and (not end or key < end)]
 
 
 def _missing(watch: WatchRecord, log: Mapping[int, LogChange], first: int, last: int) -> list[str]:

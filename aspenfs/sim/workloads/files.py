@@ -40,14 +40,12 @@ Name = tuple[int, bytes]  # in a directory
 
 @dataclass(frozen=True, slots=True)
 class FileMix:
-    """Workload parameters: the fractions of mounts with `nowsync`, and of changes and reads that pick a
-    random home.
-    """
+    """How the programs on files/ behave."""
 
-    nowsync: float = 0.5
-    roaming_changes: float = 0.02
-    roaming_reads: float = 0.3
-    think_s: float = 0.05
+    nowsync: float = 0.5  # the fraction of mounts with that option
+    roaming_changes: float = 0.02  # the fraction of changes that pick a random home
+    roaming_reads: float = 0.3  # and of reads
+    think_s: float = 0.05  # the mean time between two calls of a program
 
 
 class RootCaller:
@@ -55,14 +53,19 @@ class RootCaller:
 
 
 class ReturnedCall(NamedTuple):
-    """A call that returned. It may depend on its host's transactions at the positions `after` + 1
-    to `last`.
-    """
+    """A call that returned, and may depend on its host's transactions from `after` + 1 to `last`."""
 
     call: HistoryCall
     host: SimFilesMount
     after: int
     last: int
+
+
+class _Home(NamedTuple):
+    """The inodes of a home directory, and of the file in it to which programs append."""
+
+    directory: int
+    log: int
 
 
 class FileWorkload:
@@ -150,21 +153,21 @@ class SimProgram:
         self._tree = host.tree
         self._ahead = host.store.ahead
         self._caller: Any = RootCaller()
-        self._homes: list[tuple[int, int]] = []  # the inodes of the directory and of its log
+        self._homes: list[_Home] = []
         self._descriptor = ErrorReportingFile(host.tree.gate, layout.ROOT)
         self._synced = 0  # up to this position, fsync has confirmed the host's work or reported its loss
         self.is_done = False
 
     async def run(self) -> None:
-        await self._insist(self._set_up)
+        await self._retry(self._set_up)
         while not self._workload.stopped:
             await self.host.store.sleep(self._rng.expovariate(1 / self._mix.think_s))
             with suppress(*FAILURES):
                 await self._step()
-        await self._insist(self._finish)
+        await self._retry(self._finish)
         self.is_done = True
 
-    async def _insist(self, work: Callable[[], Awaitable[None]]) -> None:
+    async def _retry(self, work: Callable[[], Awaitable[None]]) -> None:
         while True:
             with suppress(*FAILURES, errors.NotFound, errors.AlreadyExists):
                 return await work()
@@ -173,7 +176,7 @@ class SimProgram:
     async def _set_up(self) -> None:
         await self.host.volume.format()
         homes = [await self._ensure(layout.ROOT, b"%d" % number, stat.S_IFDIR) for number in range(HOMES)]
-        self._homes = [(home, await self._ensure(home, _LOG, stat.S_IFREG)) for home in homes]
+        self._homes = [_Home(home, await self._ensure(home, _LOG, stat.S_IFREG)) for home in homes]
         await self._fsync()
 
     async def _ensure(self, parent: int, name: bytes, kind: int) -> int:
@@ -188,16 +191,15 @@ class SimProgram:
         for _, log in self._homes:
             await self._record("read", self._read, log)
 
-    def _home(self, roaming: float) -> tuple[int, int]:
-        return (
-            self._rng.choice(self._homes)
-            if self._rng.random() < roaming
-            else self._homes[self.host.node % HOMES]
-        )
+    def _home(self, roaming: float) -> _Home:
+        """Returns a random home with the probability `roaming`, and otherwise this node's own."""
+        if self._rng.random() < roaming:
+            return self._rng.choice(self._homes)
+        return self._homes[self.host.node % HOMES]
 
     def _name(self, roaming: float) -> Name:
         epoch = len(self._workload.history) // _CALLS_AN_EPOCH
-        return self._home(roaming)[0], b"%d-%d" % (epoch, self._rng.randrange(2))
+        return self._home(roaming).directory, b"%d-%d" % (epoch, self._rng.randrange(2))
 
     async def _step(self) -> None:
         changes = self._mix.roaming_changes
@@ -208,7 +210,7 @@ class SimProgram:
         if self.host.process.configuration.members - self.host.connected():
             changes = max(changes, 0.1)  # the home of a node that is away has to be taken by force
         if draw < 0.2:
-            await self._record("read", self._read, self._home(reads)[1])
+            await self._record("read", self._read, self._home(reads).log)
         elif draw < 0.4:
             await self._record("lookup", self._lookup, self._name(reads))
         elif draw < 0.45:
@@ -218,12 +220,17 @@ class SimProgram:
         elif draw < 0.68:
             await self._record("unlink", self._unlink, self._name(changes))
         elif draw < 0.78:
-            if (old := self._name(changes)) != (new := self._name(changes)):
+            old = self._name(changes)
+            new = self._name(changes)
+            if old != new:
                 await self._record("rename", self._rename, old, new)
-        elif self.host.volume.inode(log := self._home(changes)[1]).size < _LOG_BYTES_MAX:
-            await self._record("append", self._append, log, self._workload.unique())
+        else:
+            log = self._home(changes).log
+            if self.host.volume.inode(log).size < _LOG_BYTES_MAX:
+                await self._record("append", self._append, log, self._workload.unique())
 
     async def _record(self, name: str, act: Callable[..., Awaitable[Any]], *arguments: Any) -> None:
+        """Makes a call, and records it with the uncommitted transactions that its result may depend on."""
         workload = self._workload
         host = self.host
         after = self._ahead.settled
@@ -276,9 +283,7 @@ class SimProgram:
         await file.release()
 
     async def _fsync(self) -> None:
-        """Calls fsync, and raises Violation if it succeeds although work since the last fsync is
-        uncommitted.
-        """
+        """Calls fsync. Raises Violation if that succeeds although work since the last one is uncommitted."""
         last = self._ahead.position
         try:
             await self._descriptor.sync(False)

@@ -175,27 +175,26 @@ class JournalWorkload:
         oldest = journal_reader.oldest(store)
         if oldest > self._start.revision and size < _BYTES_MAX - _ROW_BYTES_MAX:
             raise Violation("journal-size", f"trimmed to {size} bytes")
-        handled = [
-            from_envelope(envelope)
-            for _, change in sorted(self._cluster.log.items())
-            for key, value in change.events
-            if key == _HANDLED and value
-            for envelope in json.loads(value)
-        ]
+        handled = []
+        for _, change in sorted(self._cluster.log.items()):
+            for key, value in change.events:
+                if key == _HANDLED and value:
+                    handled += [from_envelope(envelope) for envelope in json.loads(value)]
         for who, events in {**self.seen, "the workers": handled}.items():
             self._check_events(who, events, self._start, oldest)
 
     def _check_events(
         self, who: str, events: Sequence[StreamEvent], start: StreamPosition, oldest: int
     ) -> None:
-        due = [
-            (revision, ordinal, key[2:].decode(), None if value is None else json_bytes("v", value)["v"])
-            for revision, change in sorted(self._cluster.log.items())
-            if revision >= start.revision
-            for ordinal, (key, value) in enumerate(
-                pair for pair in change.events if pair[0].startswith(b"k/")
-            )
-        ]
+        """Checks that a reader got each change of a key from `start` on, in order, except in true gaps."""
+        due = []  # the revision, ordinal, key and value of each event that has yet to come
+        for revision, change in sorted(self._cluster.log.items()):
+            if revision < start.revision:
+                continue
+            of_keys = [(key, value) for key, value in change.events if key.startswith(b"k/")]
+            for ordinal, (key, value) in enumerate(of_keys):
+                shown = None if value is None else json_bytes("v", value)["v"]
+                due.append((revision, ordinal, key[2:].decode(), shown))
         for event in events:
             if event.type == GAP:
                 first, last = event.data["from_revision"], event.data["to_revision"]

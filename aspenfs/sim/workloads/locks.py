@@ -36,28 +36,24 @@ _FAILURES: Final = (*FAILURES, errors.NoLocks)
 
 @dataclass(frozen=True, slots=True)
 class LockMix:
-    """Workload parameters: the fractions of bursts on a random file, of bursts that only read, and of
-    requests that wait; and the mean time between two bursts.
-    """
+    """How the lock programs behave."""
 
-    roaming: float = 0.3
-    reading: float = 0.5
-    waiting: float = 0.5
-    think_s: float = 0.5
+    roaming: float = 0.3  # the fraction of bursts on a random file, and not on their node's own
+    reading: float = 0.5  # the fraction of bursts that only read
+    waiting: float = 0.5  # the fraction of requests that wait
+    think_s: float = 0.5  # the mean time between two bursts
 
 
 @dataclass(eq=False, slots=True)
 class Claim:
-    """A lock from its request until its release is committed. `rivals` are the conflicting claims that
-    existed at some time since the request.
-    """
+    """A lock from its request until its release is committed."""
 
     host: SimFilesMount
     ino: int
     lock: Lock
     session: int  # the last under which it may be in the rows
     is_held: bool = False  # as its program believes
-    rivals: list["Claim"] = field(default_factory=list)
+    rivals: list["Claim"] = field(default_factory=list)  # all that have conflicted since the request
 
 
 class LockWorkload:
@@ -110,8 +106,9 @@ class LockWorkload:
             host.store.spawn(self._programs[-1].run)
 
     async def _keep_up(self, host: SimFilesMount) -> None:
-        """Maintains a host's session and locks. In place of the expiry of leases, it ends the sessions of
-        nodes that it does not reach.
+        """Maintains a host's session and locks.
+
+        In place of the expiry of leases, it ends the sessions of nodes that it does not reach.
         """
         session = host.tree.orphans.session
         while True:
@@ -159,8 +156,9 @@ class LockWorkload:
         self._claims.remove(claim)
 
     def check_grant(self, claim: Claim, had_ended: bool) -> None:
-        """Checks a lock that has been granted. `had_ended` is whether the session that its node had at the
-        request was over by then.
+        """Checks a lock that has been granted.
+
+        `had_ended` is whether its node's session was already over at the time of the request.
         """
         host = claim.host
         session = claim.host.tree.orphans.session.created
@@ -224,11 +222,13 @@ class LockProgram:
     def _lock(self, at: int, is_exclusive: bool) -> Lock:
         owner = self._owner
         start, end = self._rng.choice(_RANGES) if at == _FILES - 1 else _RANGES[0]
-        return Lock(self.host.node, owner, at == 0, is_exclusive, start, end, owner, owner, 0)
+        is_flock = at == 0
+        return Lock(self.host.node, owner, is_flock, is_exclusive, start, end, owner, owner, 0)
 
     async def _step(self, at: int, *, is_exclusive: bool) -> None:
-        """Locks a file, reads or raises its number, and unlocks it. Now and then it only tests the lock, or
-        locks a second file meanwhile, which may deadlock.
+        """Locks the file at the index `at`, reads or raises its number, and unlocks it.
+
+        Now and then it only tests the lock, or locks a second file meanwhile, which may deadlock.
         """
         draw = self._rng.random()
         wanted = self._lock(at, is_exclusive)
@@ -236,8 +236,11 @@ class LockProgram:
             await self._test(self._files[at], wanted)
         elif claim := await self._take(self._files[at], wanted):
             number = 0 if wanted.start else await self._count(claim)
-            if at and draw < 0.1 and (second := await self._take(self._files[3 - at], wanted)):
-                await self._release(second, 0)
+            uses_fcntl = at > 0
+            if uses_fcntl and draw < 0.1:
+                other_file = self._files[3 - at]  # of 1 and 2, the other one
+                if second := await self._take(other_file, wanted):
+                    await self._release(second, 0)
             await self._release(claim, number)
 
     async def _test(self, ino: int, wanted: Lock) -> None:
@@ -287,16 +290,18 @@ class LockProgram:
         return claim
 
     def _waiting(self, ino: int, wanted: Lock) -> set[tuple[Lock, int]]:
-        """Returns the conflicting requests that wait, each with its node's session. A request loses its place
-        with that session, and may then queue again with the same turn.
+        """Returns the conflicting requests that wait, each with its node's session.
+
+        A request loses its place with that session, and may then queue again with the same turn.
         """
         rows = lock_rows.read(self._tree.volume, ino)
         waiting = (lock for lock in rows.table if lock.turn and conflict(lock, wanted))
         return {(lock, rows.sessions[lock.host]) for lock in waiting}
 
     async def _count(self, claim: Claim) -> int:
-        """Reads the file's number without a barrier, and raises it under an exclusive lock. Returns the
-        number that it wrote, or 0.
+        """Reads the file's number without a barrier, and may raise it under an exclusive lock.
+
+        Returns the number that it wrote, or 0.
         """
         workload = self._workload
         tree = self._tree

@@ -85,12 +85,11 @@ class RetentionWorkload:
         self._check(topic, handled)
 
     def _check(self, topic: str, handled: set[int]) -> None:
-        states = [
-            rows.unpack_topic(value).partitions[0]
-            for _, change in sorted(self._clients.cluster.log.items())
-            for key, value in change.events
-            if key == rows.topic_key(topic) and value
-        ]
+        states = []  # of the topic's partition, after each change
+        for _, change in sorted(self._clients.cluster.log.items()):
+            for key, value in change.events:
+                if key == rows.topic_key(topic) and value:
+                    states.append(rows.unpack_topic(value).partitions[0])
         for old, new in pairwise(states):
             if not old.first <= new.first <= max(0, new.end - _LIMITS[topic][1]) or new.end < old.end:
                 raise Violation("retention-offsets", f"{topic}: {new} follows {old}")
