@@ -242,9 +242,7 @@ def aspen(ctx: click.Context, state_dir: str | None, timeout_s: float) -> None:
 
 
 def _on_broken_pipe(number: int, frame: object) -> None:
-    """Handles SIGPIPE: terminates if stdout or stderr is the broken pipe. Otherwise the failed write raises
-    an error.
-    """
+    """Terminates at a SIGPIPE of stdout or stderr. For any other pipe, the failed write raises an error."""
     import select
 
     outputs = select.poll()

@@ -104,7 +104,8 @@ def schedule(
     name here become the cluster's. Schedules on other hosts keep theirs, and the command lists them.
     """
     changes = {name: value for name, value in given.items() if value is not None}
-    if run + off + bool(changes or recipients or recipient_files) > 1:
+    has_settings = bool(changes or recipients or recipient_files)
+    if sum((run, off, has_settings)) > 1:
         raise click.UsageError("--run and --off go with no other setting")
     if changes.get("directory") == "":
         raise click.UsageError("DIR is empty")
@@ -166,25 +167,18 @@ def _change(settings: GlobalOptions, changes: dict[str, Any], reporter: Progress
     if new.has_timer:
         backup_timer.check()
     if "directory" in changes:
-        directory = Path(new.directory).resolve()
-        last = last_mount.find(settings.directory)
-        for place in (state.resolve(), *([Path(last.mountpoint)] if last and last.mountpoint else [])):
-            if directory.is_relative_to(place):
-                cause = f"{directory} is inside {place}, and would be lost with the cluster"
-                raise Failure(cause, advice="name a directory on another disk")
-        if str(directory) == old.directory:  # a playbook repeats the command, also while a share is away
-            _require_mounted(old)
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        directory = _prepare_directory(settings, new.directory, old)
         new = new._replace(directory=str(directory), disk=_disk_of(directory))
     if "recipients" in changes:
         # This precedes the backup, or a cluster that is restored from it would return to the former key.
         _share_recipients(settings, new, is_repetition=new.recipients == old.recipients)
-    elif not old.directory:
+    elif not old.directory:  # a new schedule takes the cluster's key
         inherited = backup_recipients.read(settings)
         if inherited != schedule_file.recipients_of(state, new):
             new = new._replace(recipients=" ".join(inherited))
     if old.directory and "keep" not in changes:
         _warn_of_shorter_history(old, new)
+    # A directory and a key that have produced a backup before need no trial.
     is_proven = (new.directory, new.recipients) == (old.directory, old.recipients)
     if not is_proven:
         _require_same_disk(new)
@@ -199,6 +193,23 @@ def _change(settings: GlobalOptions, changes: dict[str, Any], reporter: Progress
         _require_complete(new)
     elif is_gone or new.failure or new.is_overdue(time.time_ns()):
         _run(settings, reporter)
+
+
+def _prepare_directory(settings: GlobalOptions, given: str, old: BackupSchedule) -> Path:
+    """Makes the directory for the backups, and returns it resolved. Raises Failure if it is no safe place."""
+    directory = Path(given).resolve()
+    last = last_mount.find(settings.directory)
+    unsafe_places = [settings.directory.path.resolve()]
+    if last and last.mountpoint:
+        unsafe_places.append(Path(last.mountpoint))
+    for place in unsafe_places:
+        if directory.is_relative_to(place):
+            cause = f"{directory} is inside {place}, and would be lost with the cluster"
+            raise Failure(cause, advice="name a directory on another disk")
+    if str(directory) == old.directory:  # a playbook repeats the command, also while a share is unmounted
+        _require_mounted(old)
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    return directory
 
 
 def _warn_of_shorter_history(old: BackupSchedule, new: BackupSchedule) -> None:
@@ -266,7 +277,8 @@ def _prune(state: Path, plan: BackupSchedule) -> None:
     present = _file_at(state, plan, time.time())
     complete = [file for file in _own_files(state, plan) if file <= present]
     has_incomplete = bool(_own_files(state, plan, suffix=INCOMPLETE_SUFFIX))
-    for file in complete[: -max(1, plan.keep - has_incomplete)]:
+    keep_count = max(1, plan.keep - has_incomplete)
+    for file in complete[:-keep_count]:
         if file.name != plan.last_file:
             file.unlink()
 
@@ -322,17 +334,19 @@ def _take(settings: GlobalOptions, plan: BackupSchedule, reporter: ProgressRepor
         raise Failure(f"there is no key to encrypt for: {files[0]} is missing", advice=advice)
     keys = backup.read_recipients(plan.recipients.split(), files)
     is_post_quantum = any(isinstance(key, HybridRecipient) for key in keys)  # X25519 would weaken the file
-    once = (HybridIdentity if is_post_quantum else X25519Identity)(os.urandom(32))
+    identity_class = HybridIdentity if is_post_quantum else X25519Identity
+    one_time_key = identity_class(os.urandom(32))
     encode = partial(
-        encoding.encode, compress=True, recipients=[*keys, once.recipient], entropy=SystemEntropy()
+        encoding.encode, compress=True, recipients=[*keys, one_time_key.recipient], entropy=SystemEntropy()
     )
     file = _file_at(state, plan, time.time())
     draft = file.with_name(f".{file.name}.unverified")
     try:
         header, _, lost = backup.take(settings, str(draft), False, encode, reporter, skip_damaged=True)
         with draft.open("rb") as written:
+            # Drops the file from the page cache, so that it is really read from the disk.
             os.posix_fadvise(written.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-            plain = encoding.decode(written, str(file), [once])
+            plain = encoding.decode(written, str(file), [one_time_key])
             verification.read(plain, str(file), progress=backup.progress_callback(reporter))
         if lost:
             file = file.with_name(file.name.removesuffix(SUFFIX) + INCOMPLETE_SUFFIX)
@@ -376,6 +390,7 @@ def _require_mounted(plan: BackupSchedule) -> None:
 
 
 def _disk_of(directory: Path) -> str:
+    """Returns the mountpoint of the file system that holds a directory."""
     return str(next(filter(os.path.ismount, (directory, *directory.parents))))
 
 
@@ -385,13 +400,10 @@ def _show(state: Path, elsewhere: list[dict[str, Any]], recipients: list[str], a
     files = [str(file) for file in _own_files(state, plan)] if plan else []
     timer = f"{backup_timer.name(state)}.timer" if plan and plan.has_timer else None
     if as_json:
-        names = "directory", "every", "at", "keep", "failure"
-        shown = (
-            {name: getattr(plan, name) for name in names}
-            | {"timer": timer, "moved_away": plan.is_moved_away, "recipients": own_recipients}
-            if plan
-            else None
-        )
+        shown = None
+        if plan is not None:
+            shown = {name: getattr(plan, name) for name in ("directory", "every", "at", "keep", "failure")}
+            shown |= {"timer": timer, "moved_away": plan.is_moved_away, "recipients": own_recipients}
         print_json({"schedule": shown, "backups": files, "elsewhere": elsewhere, "recipients": recipients})
         return
     for other in elsewhere:
@@ -400,31 +412,33 @@ def _show(state: Path, elsewhere: list[dict[str, Any]], recipients: list[str], a
     if plan is None:
         click.echo("no backups are scheduled on this host; `aspen backup schedule DIR` schedules them")
     else:
-        at = f"minute {plan.at[3:]}" if plan.every == "hour" else plan.at
-        how = f"at {at}, by {timer}" if timer else "if you run `aspen backup schedule --run` that often"
-        click.echo(
-            f"a backup every {plan.every} {how}\n  {plan.directory} has {len(files)}, and keeps {plan.keep}"
-        )
-        if files:
-            click.echo(f"  the newest: {files[-1]}")
-            click.echo("  test your private key where you keep it: aspen backup --verify --identity KEY FILE")
-            if os.stat(plan.directory).st_dev == state.stat().st_dev:
-                click.echo("  they are on the same disk as the node: copy them to another place")
-        if foreign := schedule_file.foreign_files(_prefix(state), plan):
-            click.echo(
-                f"  it also has {len(foreign)} of other or former members, which this host never deletes"
-            )
-        if plan.is_moved_away:
-            click.echo("  another program moves them away, so the status does not look for them")
-        if warning := schedule_file.container_warning(plan):
-            click.echo(f"  warning: {'; '.join(warning)}")
-        if plan.failure:
-            click.echo(f"  the last run has failed: {plan.failure}")
+        _show_plan(state, plan, files, timer)
     used = {other["member"]: other.get("recipients") for other in elsewhere if not other["removed"]}
     if plan is not None:
         used["this host"] = own_recipients
     if recipients:
         _show_keys(recipients, used)
+
+
+def _show_plan(state: Path, plan: BackupSchedule, files: list[str], timer: str | None) -> None:
+    at = f"minute {plan.at[3:]}" if plan.every == "hour" else plan.at
+    how = f"at {at}, by {timer}" if timer else "if you run `aspen backup schedule --run` that often"
+    click.echo(
+        f"a backup every {plan.every} {how}\n  {plan.directory} has {len(files)}, and keeps {plan.keep}"
+    )
+    if files:
+        click.echo(f"  the newest: {files[-1]}")
+        click.echo("  test your private key where you keep it: aspen backup --verify --identity KEY FILE")
+        if os.stat(plan.directory).st_dev == state.stat().st_dev:
+            click.echo("  they are on the same disk as the node: copy them to another place")
+    if foreign := schedule_file.foreign_files(_prefix(state), plan):
+        click.echo(f"  it also has {len(foreign)} of other or former members, which this host never deletes")
+    if plan.is_moved_away:
+        click.echo("  another program moves them away, so the status does not look for them")
+    if warning := schedule_file.container_warning(plan):
+        click.echo(f"  warning: {'; '.join(warning)}")
+    if plan.failure:
+        click.echo(f"  the last run has failed: {plan.failure}")
 
 
 def _show_keys(recipients: list[str], used: dict[str, list[str] | None]) -> None:

@@ -76,9 +76,7 @@ _OPTIONS = (
 
 
 def node_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Decorates a command with the options for a new node, which it receives as one `NodeOptions` named
-    `node`.
-    """
+    """Decorates a command with the options for a new node, which it gets as the `NodeOptions` `node`."""
 
     @functools.wraps(command)
     def collected(*args: Any, **values: Any) -> Any:
@@ -133,9 +131,10 @@ class NodePlan:
         options = parse_mount(cluster, where, lists, environ=os.environ, uid=os.geteuid())
         self.options = _checked(options)
         self.directory = StateDirectory(Path(options.state_dir))
-        self.settings = peer_settings.decide(
-            node.node_name or "", node.listen or options.listen or "", node.advertise or options.advertise
-        )
+        # The flags --listen and --advertise prevail over the mount options of those names.
+        listen = node.listen or options.listen or ""
+        advertise = node.advertise or options.advertise
+        self.settings = peer_settings.decide(node.node_name or "", listen, advertise)
         refuse_existing_node(self.directory, self.options.mountpoint, joining=joining)
         check_listen(self.settings.listeners)
 
@@ -191,9 +190,7 @@ def mounted_node(directory: StateDirectory, mountpoint: str) -> identity.NodeIde
 
 
 def refuse_existing_node(directory: StateDirectory, mountpoint: str, *, joining: bool) -> None:
-    """Raises Failure if the directory holds a node or leftovers of one. With `joining`, an interrupted join
-    is allowed.
-    """
+    """Raises Failure if the directory holds a node or its remains. `joining` allows an interrupted join."""
     path = directory.path
     try:
         node = identity.read(path)
@@ -221,21 +218,20 @@ def refuse_existing_node(directory: StateDirectory, mountpoint: str, *, joining:
 
 
 def _is_interrupted_join(path: Path, remains: Sequence[str]) -> bool:
-    """Returns whether the directory holds only what an interrupted join leaves: the log id and perhaps a
-    certificate.
+    """Whether the directory holds only what an interrupted join leaves: the log id, perhaps a certificate.
 
     The cluster recognizes a repeated join by the log id and the key.
     """
     if not {*remains} <= {"wal", identity.NODE_CERTIFICATE_FILE}:
         return False
-    mark = (path / identity.LOG_ID_FILE).name
-    return "wal" not in remains or {entry.name for entry in (path / "wal").iterdir()} <= {mark, f"{mark}.new"}
+    if "wal" not in remains:
+        return True
+    log_id_name = (path / identity.LOG_ID_FILE).name
+    return {entry.name for entry in (path / "wal").iterdir()} <= {log_id_name, f"{log_id_name}.new"}
 
 
 def check_listen(listeners: Sequence[str], option: str = "--listen HOST:PORT") -> None:
-    """Raises Failure if the listen address cannot be bound. The daemon would notice only after the node was
-    created.
-    """
+    """Raises Failure if an address cannot be bound, which the daemon would notice only once the node exists."""
     for text in listeners:
         addresses.require_extra([text])
         where = addresses.parse(text, listen=True)
@@ -260,8 +256,7 @@ def check_listen(listeners: Sequence[str], option: str = "--listen HOST:PORT") -
 
 
 class StateDirectorySetup:
-    """A context manager that creates a state directory and rolls back the new files on any exception, unless
-    `keep` was called.
+    """Creates a state directory, and removes the new files on any exception, unless `keep` was called.
 
     It holds the directory's lock until `hand_over`, so that no other node can be created in it.
     """

@@ -3,7 +3,7 @@
 import shlex
 import sys
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -127,9 +127,7 @@ def _online(settings: GlobalOptions, quick: bool) -> tuple[list[dict[str, object
 def _check_objects_and_secrets(
     settings: GlobalOptions, **params: bool
 ) -> tuple[list[dict[str, object]], dict[str, int]]:
-    """Checks the object stores, passing `params`, and the encrypted rows of the secrets. Returns findings and
-    totals.
-    """
+    """Checks the object stores, with `params`, and the rows of the secrets. Returns findings and totals."""
     findings: list[dict[str, object]] = []
     totals: dict[str, int] = {}
     for method, arguments in (("chunks.check", params), ("secrets.check", {})):
@@ -195,20 +193,29 @@ def _compare(settings: GlobalOptions, quick: bool, as_json: bool) -> None:
             {"clean": clean, "index": comparison["index"], "digest": digest, "members": shown, **objects}
         )
     else:
-        rows = [
-            (member["name"], str(member["id"]), _digest(member["digest"]), _verdict(member, digest))
-            for member in members
-        ]
-        print_table(("NAME", "ID", "DIGEST", "STATE"), rows)
-        everybody = "all members" if all(member["digest"] for member in members) else "all that answered"
-        summary = f"{everybody} have the same state" if is_same else "PROBLEM: the states differ"
-        if digest is None and not any(member["differs"] for member in members):
-            summary = "too few members answered: aspen status shows who is missing"
-        click.echo(f"{summary}, at entry {comparison['index']}")
+        _print_comparison(members, digest, comparison["index"])
         if totals or findings:
             _show(findings, totals, offline=False)
     if not clean:
         sys.exit(EXIT_REFUSED)
+
+
+def _print_comparison(members: Sequence[Mapping[str, Any]], majority: str | None, index: int) -> None:
+    """Prints a row for each member, and a summary. `majority` is the digest that a majority has, if any."""
+    rows = [
+        (member["name"], str(member["id"]), _digest(member["digest"]), _verdict(member, majority))
+        for member in members
+    ]
+    print_table(("NAME", "ID", "DIGEST", "STATE"), rows)
+    if any(member["differs"] for member in members):
+        summary = "PROBLEM: the states differ"
+    elif majority is None:
+        summary = "too few members answered: aspen status shows who is missing"
+    elif all(member["digest"] for member in members):
+        summary = "all members have the same state"
+    else:
+        summary = "all that answered have the same state"
+    click.echo(f"{summary}, at entry {index}")
 
 
 def _digest(digest: str | None) -> str:
@@ -225,16 +232,19 @@ def _verdict(member: Mapping[str, Any], majority: str | None) -> str:
 
 def _show(findings: list[dict[str, object]], totals: dict[str, int], offline: bool) -> None:
     for finding in findings:
-        what = "repaired" if finding["mended"] else "can be repaired" if finding["mendable"] else "PROBLEM"
-        click.echo(f"{what}: {finding['part']}: {finding['where']}: {finding['text']}".replace(": :", ":"))
+        if finding["mended"]:
+            verdict = "repaired"
+        elif finding["mendable"]:
+            verdict = "can be repaired"
+        else:
+            verdict = "PROBLEM"
+        line = f"{verdict}: {finding['part']}: {finding['where']}: {finding['text']}"
+        click.echo(line.replace(": :", ":"))  # `where` may be empty
     if totals:
         counts = ", ".join(f"{count} {name}" for name, count in totals.items())
         click.echo(f"checked {counts.replace('_', ' ')}")
     if not findings:
         click.echo("clean")
     elif any(finding["mendable"] and not finding["mended"] for finding in findings):
-        click.echo(
-            "to repair what can be repaired: "
-            + ("" if offline else "unmount, then ")
-            + "aspen check --offline --repair"
-        )
+        first = "" if offline else "unmount, then "
+        click.echo(f"to repair what can be repaired: {first}aspen check --offline --repair")

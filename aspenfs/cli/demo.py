@@ -187,12 +187,13 @@ class _DemoCluster:
         self._is_ending = True
         descendants.end()
         self._pool.shutdown()
-        descendants.end()
+        descendants.end()  # the pool's threads may have started another command meanwhile
         for name in _MEMBERS:
             state = StateDirectory(self.top / "state" / name)
             for file in (state.keeper_pid, state.pid) if is_locked(state) else ():
                 with suppress(OSError, ValueError):
-                    os.kill(pid := int(file.read_text(encoding="ascii")), signal.SIGKILL)
+                    pid = int(file.read_text(encoding="ascii"))
+                    os.kill(pid, signal.SIGKILL)
                     umount.wait_for_end(state, pid)
             if mounts.find_mount(self.top / name):
                 mounts.detach(str(self.top / name))
@@ -291,6 +292,7 @@ class _DemoCluster:
         leader, second, third = sorted(_MEMBERS, key=lambda name: roles[_MEMBERS[name]] != "leader")
 
         def on(name: str, by_mount: str, command: str) -> str:
+            """Returns the line for a member: `by_mount` if that is given and can work, else `command`."""
             is_mounted = self._has_mounts and by_mount
             return by_mount.format(name) if is_mounted else f"aspen --state-dir state/{name} {command}"
 

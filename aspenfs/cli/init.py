@@ -67,13 +67,14 @@ def init(
     is a cluster already: what is written is on this disk, and others can join at any time.
     `aspen setup` also arranges the boot, the secrets and HTTPS.
     """
+
+    def is_running() -> bool:
+        mounted = mounted_node(node.directory(settings), directory)
+        return mounted is not None and mounted.name == cluster
+
     with failures():
-        skip_if(
-            lambda: (
-                (mounted := mounted_node(node.directory(settings), directory)) and mounted.name == cluster
-            ),
-            f"{cluster} is mounted at {directory} already" if directory else f"{cluster} is running already",
-        )
+        place = f"mounted at {directory}" if directory else "running"
+        skip_if(is_running, f"{cluster} is {place} already")
         wanted = NodePlan(settings, cluster, directory, node)
         # As options of this node, the two would override a later `aspen chunks set`.
         options = wanted.options.without("upload", "cache_bytes") if chunks else wanted.options

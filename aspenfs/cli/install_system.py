@@ -145,6 +145,7 @@ def install_system(remove: bool, root: Path) -> None:
 
 def _defer_to_package(root: Path, *, remove: bool) -> None:
     """Leaves the package's links and files to dpkg, and fails if the request was to change them."""
+    # The package's own `aspen` cannot remove them, and another installation cannot replace them.
     if remove == installed.is_package():
         raise Failure(
             "the Debian package aspenfs provides the mount helper, manual pages, unit and completion: "
@@ -177,7 +178,7 @@ def remove_local_files(root: Path) -> None:
             _unlink(path)
         else:
             click.echo(f"left {path}, which hides {packaged}: it was edited, or is not of aspenfs")
-    if not os.path.lexists(root / UNIT):
+    if not os.path.lexists(root / UNIT):  # the links that enable instances now have to lead to the package's
         for link in list(root.glob("etc/systemd/system/*/aspenfs@*.service")):
             if link.is_symlink() and link.readlink() == Path("/", UNIT):
                 fresh = _temporary_path(link)
@@ -192,12 +193,12 @@ def _install(root: Path) -> None:
             "them, install aspenfs where only root may write, for instance in /opt/aspenfs",
             err=True,
         )
-    strangers = [_link(root / place, installed.program(name)) for place, name in LINKS.items()]
-    strangers += [_write(root / copy.path, copy) for copy in copies()]
+    obstacles = [_link(root / place, installed.program(name)) for place, name in LINKS.items()]
+    obstacles += [_write(root / copy.path, copy) for copy in copies()]
     (root / CONFIGURATION).mkdir(mode=0o755, parents=True, exist_ok=True)
     updatedb.exclude_mounts(root)
     _warn_if_closed()
-    if left := [str(path) for path in strangers if path]:
+    if left := [str(path) for path in obstacles if path]:
         raise Failure(
             f"not made, since something else has that name: {', '.join(left)}",
             advice="move it away if nobody needs it, and run this again",
@@ -263,9 +264,7 @@ def _link(path: Path, program: Path) -> Path | None:
 
 
 def _is_our_program(path: Path) -> bool:
-    """Returns whether `path` is a symlink to a program of any aspenfs installation, including a
-    deleted one.
-    """
+    """Whether `path` is a symlink to a program of any aspenfs installation, even of a deleted one."""
     if not path.is_symlink() or path.readlink().name not in LINKS.values():
         return False
     try:
@@ -306,14 +305,12 @@ def _is_our_copy(path: Path, copy: InstalledFile) -> bool:
     if path.is_symlink():  # tools/up of release 0.1.0 linked the page
         return path.readlink().parts[-3:] == ("docs", "man", path.name)
     text = path.read_text(encoding="utf-8", errors="replace")
-    above = text[: text.rstrip("\n").rfind("\n") + 1]
-    return text == _with_checksum(copy._replace(text=above))
+    without_last_line = text[: text.rstrip("\n").rfind("\n") + 1]
+    return text == _with_checksum(copy._replace(text=without_last_line))
 
 
 def _temporary_path(path: Path) -> Path:
-    """Returns an unused temporary name next to `path`, for an atomic replacement. Creates the parent
-    directory.
-    """
+    """Returns an unused name next to `path`, for an atomic replacement. It makes the parent directory."""
     path.parent.mkdir(parents=True, exist_ok=True)
     fresh = path.with_name(f".{path.name}.new")
     fresh.unlink(missing_ok=True)

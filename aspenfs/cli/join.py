@@ -128,9 +128,10 @@ def join(
             members = _members(wanted.directory)
         with ControlClient(str(wanted.directory.control_socket), timeout_s=settings.timeout_s) as client:
             _log_in_to_store(client, _status(wanted.directory) or {})
-        result, notes = (
-            finish_join(settings, node, admission.encode(), not no_unit) if admission.sets_up else ({}, {})
-        )
+        result: dict[str, Any] = {}
+        notes: Mapping[str, str] = {}
+        if admission.sets_up:
+            result, notes = finish_join(settings, node, admission.encode(), not no_unit)
     name, listen, advertise, _ = wanted.addressed()
     cluster = joined.identity.name
     mountpoint = wanted.options.mountpoint
@@ -159,7 +160,8 @@ def join(
             click.echo(f"  {boot_advice(wanted.options)}")
         for warning in warnings:
             click.echo(f"  warning: {warning}")
-        if sum(row["name"] == name and row.get("state") != "unreachable" for row in members) > 1:  # clones
+        namesakes = [row for row in members if row["name"] == name and row.get("state") != "unreachable"]
+        if len(namesakes) > 1:  # as with hosts that were cloned from one image
             click.echo(
                 f'  another member is called {name} too: to change that, unmount, edit "name" in '
                 f"{wanted.directory.path / peer_settings.FILE_NAME}, and mount again"
@@ -183,9 +185,9 @@ def _resume_setup(
     has_unit: bool,
     as_json: bool,
 ) -> bool:
-    """Finishes the setup of a host that has joined already. Returns False if it has yet to join, and can."""
+    """Finishes the setup of a host that has joined already. Returns False if it has yet to join."""
     directory = node.directory(settings)
-    if has_unit:
+    if has_unit:  # also before a first join, which should not begin if the setup would fail
         unit.check(ticket.cluster_name, directory)
     existing = identity.read(directory.path)
     if existing is None or existing.cluster_id != ticket.cluster_id:
@@ -212,9 +214,7 @@ def _log_in_to_store(client: ControlClient, status: Mapping[str, Any]) -> None:
 
 
 def _from_stdin() -> JoinTicket:
-    """Reads a ticket from standard input. Stops at the ticket's last line, because the writer may keep the
-    pipe open.
-    """
+    """Reads a ticket from standard input, up to its last line, since the writer may keep the pipe open."""
     source = b""
     while True:
         line = sys.stdin.buffer.readline(tickets.TEXT_BYTES_MAX)
@@ -223,16 +223,15 @@ def _from_stdin() -> JoinTicket:
         try:
             return tickets.decode(text)
         except TicketMalformed:
-            if not line or len(source) > tickets.TEXT_BYTES_MAX or (sys.stdin.isatty() and not line.strip()):
+            has_ended = not line or (sys.stdin.isatty() and not line.strip())
+            if has_ended or len(source) > tickets.TEXT_BYTES_MAX:
                 raise
 
 
 def _become_member(
     wanted: NodePlan, ticket: JoinTicket, learner: bool, reporter: "_JoinReporter"
 ) -> JoinResult:
-    """Joins the cluster, creates the state directory and mounts it. The node may still be far behind on
-    return.
-    """
+    """Joins the cluster, creates the state directory and mounts it. The node may still be far behind."""
     reporter.say(f"asking {ticket.cluster_name} to let this host in")
     with StateDirectorySetup(wanted.directory) as making:
         joined = trio.run(request_admission, wanted, ticket, learner)
@@ -281,9 +280,7 @@ async def request_admission(wanted: NodePlan, ticket: JoinTicket, learner: bool)
 def _wait_until_caught_up(
     wanted: NodePlan, joined: JoinResult, learner: bool, reporter: "_JoinReporter"
 ) -> str:
-    """Waits until the node has caught up with the leader, and returns its role. Raises Failure if progress
-    stalls.
-    """
+    """Waits until the node has caught up, and returns its role. Raises Failure if progress stalls."""
     last_row: Any = None
     since = time.monotonic()
     while True:
@@ -342,21 +339,23 @@ def _warnings(members: Sequence[Mapping[str, Any]], name: str) -> list[str]:
     """Returns why the cluster survives fewer failures than its new number of hosts suggests."""
     voters = [row for row in members if row.get("role") in ("voter", "leader")]
     absent = [*filter(_is_absent_voter, voters)]
-    spare = len(voters) - len(absent) - (len(voters) // 2 + 1)
+    quorum = len(voters) // 2 + 1
+    spare = len(voters) - len(absent) - quorum
     survives = f"the cluster survives the failure of {spare if spare > 0 else 'none'} of the"
-    warnings = [
-        f"{'another' if row['name'] == name else 'the'} voter {row['name']} is unreachable, and {survives} "
-        f"running voters; if it is gone for good, run `aspen member remove {row['id']}`"
-        for row in absent
-    ]
+    warnings = []
+    for row in absent:
+        article = "another" if row["name"] == name else "the"  # such as this host's former self
+        warnings.append(
+            f"{article} voter {row['name']} is unreachable, and {survives} running voters; "
+            f"if it is gone for good, run `aspen member remove {row['id']}`"
+        )
     if not absent and len(voters) == 2:
         warnings.append("with two voters, the failure of either stops the cluster: add a third host")
     return warnings
 
 
 class _MountMonitor:
-    """The progress callback while the mount waits for its first state, which the leader must connect to
-    deliver.
+    """Shows the progress while the mount waits for the leader to connect and deliver the first state.
 
     Raises Refused if no leader has reached this host within _UNREACHED_S.
     """

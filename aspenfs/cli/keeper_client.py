@@ -132,13 +132,12 @@ class KeptMount:
         return answer
 
     def _check(self, options: MountOptions) -> None:
-        """Raises InvalidArgument for `options` that a restart cannot apply, before the old daemon stops.
+        """Raises InvalidArgument for `options` that a restart cannot apply, before the old daemon stops."""
+        self._check_needs_no_new_mount(options)
+        self._check_successor_can_start(options)
 
-        It first refuses what needs a new mount: the fixed fields, and flags of the kernel that this caller
-        cannot change. Then it checks inotify, the unseal file and the places of the files for TLS, each only
-        if its option is new or changed. A member's own files are checked at every restart, since a flaw in
-        them would stop the successor.
-        """
+    def _check_needs_no_new_mount(self, options: MountOptions) -> None:
+        """Refuses a change of a fixed field, and of a flag of the kernel that this caller cannot change."""
         running = self.options
         fixed = [name for name in FIXED_FIELDS if getattr(options, name) != getattr(running, name)]
         if "mountpoint" in fixed:
@@ -152,7 +151,8 @@ class KeptMount:
         new = options.fuse_options()
         old = running.fuse_options()
         flags = sorted(new - old or old - new) if running.mountpoint else []
-        if flags and not fixed and (os.geteuid() or not self.is_mounted):  # mount(2) cannot be called for it
+        can_remount = os.geteuid() == 0 and self.is_mounted
+        if flags and not fixed and not can_remount:
             raise errors.InvalidArgument(
                 f"only root can change {flags[0]}, and only where the mount is visible: unmount it, and "
                 "mount it again"
@@ -163,6 +163,13 @@ class KeptMount:
                 f"{fixed[0].replace('keeper', 'nokeeper')} cannot be changed while {running.mountpoint} is "
                 "mounted: unmount it, and mount it again"
             )
+
+    def _check_successor_can_start(self, options: MountOptions) -> None:
+        """Checks inotify, the unseal file and the files for TLS, each only if its option is new or changed.
+
+        A member's own files are checked at every restart, since a flaw in them would stop the successor.
+        """
+        running = self.options
         # With `ro` or without a mount, `options.inotify` is off even if it was asked for, and
         # `inotify_conflict` says why. `words` has the options as given. If the running daemon was given
         # inotify too, an obstacle does not block the restart: the successor reports it as a condition.

@@ -94,20 +94,25 @@ def list_(settings: GlobalOptions, removed: bool, as_json: bool) -> None:
 
 
 def print_members(rows: Sequence[Mapping[str, Any]], *, indent: str = "") -> None:
-    table = [
-        (
-            str(row["name"]),
-            str(row["id"]),
-            str(row["role"]),
-            state_of(row),
-            "-" if row["lag"] is None else f"{row['lag']:,}",
-            str(row.get("topology") or "-"),
-            " ".join(row["addresses"]) or "-",
-            row.get("release") or "-",
-        )
-        for row in sorted(rows, key=lambda row: str(row["name"]))
-    ]
-    print_table(_HEAD, table, indent=indent)
+    by_name = sorted(rows, key=lambda row: str(row["name"]))
+    print_table(_HEAD, [_cells(row) for row in by_name], indent=indent)
+
+
+def _cells(row: Mapping[str, Any]) -> tuple[str, ...]:
+    lag = "-" if row["lag"] is None else f"{row['lag']:,}"
+    topology = str(row.get("topology") or "-")
+    addresses = " ".join(row["addresses"]) or "-"
+    release = row.get("release") or "-"
+    return (
+        str(row["name"]),
+        str(row["id"]),
+        str(row["role"]),
+        state_of(row),
+        lag,
+        topology,
+        addresses,
+        release,
+    )
 
 
 def state_of(row: Mapping[str, Any]) -> str:

@@ -264,13 +264,13 @@ def _background(options: MountOptions, directory: StateDirectory) -> Callable[[]
     return leave
 
 
-def _restart(kept: KeptMount, options: MountOptions) -> None:
+def _restart(kept_mount: KeptMount, options: MountOptions) -> None:
     while True:
-        placed = kept.at_same_place(options)
+        placed = kept_mount.at_same_place(options)
         try:
-            return readiness.print_warnings(kept.restart(placed, plan(placed)).get("warning", ""))
+            return readiness.print_warnings(kept_mount.restart(placed, plan(placed)).get("warning", ""))
         except errors.Conflict:  # another restart came first
-            kept = KeptMount.require(StateDirectory(Path(options.state_dir)))
+            kept_mount = KeptMount.require(StateDirectory(Path(options.state_dir)))
 
 
 def _rejoin(options: MountOptions) -> bool:
@@ -369,20 +369,14 @@ def _exec_in_namespace(arguments: argparse.Namespace) -> NoReturn:
         "-v": arguments.verbose,
         "--restart": arguments.restart,
     }
-    os.execvp(
-        "nsenter",
-        [
-            "nsenter",
-            f"--mount={path}",
-            "--wd=/",
-            *module_command("aspenfs.cli.mount"),
-            arguments.spec,
-            arguments.mountpoint or "--no-mount",
-            *(word for word, is_given in flags.items() if is_given),
-            *(["--unit", arguments.unit] if arguments.unit else []),
-            *(word for options in arguments.options for word in ("-o", options)),
-        ],
-    )
+    command = ["nsenter", f"--mount={path}", "--wd=/", *module_command("aspenfs.cli.mount")]
+    command += [arguments.spec, arguments.mountpoint or "--no-mount"]
+    command += [flag for flag, is_given in flags.items() if is_given]
+    if arguments.unit:
+        command += ["--unit", arguments.unit]
+    for options in arguments.options:
+        command += ["-o", options]
+    os.execvp("nsenter", command)
 
 
 def check(options: MountOptions) -> MountOptions:

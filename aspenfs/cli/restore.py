@@ -137,14 +137,9 @@ def restore(
     The backup may be compressed with zstd and encrypted with age. FILE may also be s3://BUCKET/PREFIX, which
     has the points of continuous backups; that needs the bucket's credentials and --identity.
     """
-    # The command has three modes: --list, --path, and a new cluster. Each refuses the options that it would
-    # ignore. The first two print their own results, and return early.
-    if (lists or path is not None) and (pause_hooks or (own_state_dir, name, chunks) != (None, None, None)):
-        raise click.UsageError(
-            "--path and --list make no cluster: leave out --state-dir, --name, --chunks and --pause-hooks"
-        )
-    if to is not None and (lists or path is None):
-        raise click.UsageError("--list writes nothing: leave out --to" if lists else "--to needs --path")
+    # The command has three modes: --list, --path, and a new cluster. The first two return early.
+    has_cluster_option = pause_hooks or (own_state_dir, name, chunks) != (None, None, None)
+    _check_mode(path, to, lists=lists, has_cluster_option=has_cluster_option)
     choice = point_choice(file, at_ns, stored_before_ns)
     with failures():
         names = extraction.split_path(path or "")
@@ -170,10 +165,29 @@ def restore(
                 directory = state_directory(os.environ, os.geteuid(), os.path.abspath(own_state_dir))
             with ProgressReporter(quiet=as_json) as reporter:
                 restored = _restore(source, file, directory, name, chunks, reporter, pause_hooks)
+    _report_cluster(restored, directory.path, chunks, pause_hooks, as_json)
+
+
+def _check_mode(path: str | None, to: str | None, *, lists: bool, has_cluster_option: bool) -> None:
+    """Raises UsageError for an option that the chosen mode would ignore."""
+    if (lists or path is not None) and has_cluster_option:
+        raise click.UsageError(
+            "--path and --list make no cluster: leave out --state-dir, --name, --chunks and --pause-hooks"
+        )
+    if to is not None and lists:
+        raise click.UsageError("--list writes nothing: leave out --to")
+    if to is not None and path is None:
+        raise click.UsageError("--to needs --path")
+
+
+def _report_cluster(
+    restored: RestoreResult, state: Path, chunks: str | None, pause_hooks: bool, as_json: bool
+) -> None:
+    """Prints the new cluster, and exits with 1 if the backup has lacked chunks."""
     if as_json:
         print_json(
             {
-                "state_directory": str(directory.path),
+                "state_directory": str(state),
                 "cluster": restored.node.name,
                 "cluster_id": restored.node.cluster_id.hex(),
                 "node": restored.node.node_id,
@@ -183,7 +197,7 @@ def restore(
         )
         click.echo(_REVIVED, err=True)
     else:
-        _print_result(restored, directory.path, chunks, pause_hooks)
+        _print_result(restored, state, chunks, pause_hooks)
     # A backup with --keep-objects lacks the chunks of the object store, which keeps them only for a time.
     if 0 < restored.header.kept_until_ns < time.time_ns():
         click.echo("this backup's objects are not kept any more: aspen check shows what is left", err=True)

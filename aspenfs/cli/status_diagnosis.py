@@ -25,7 +25,7 @@ from aspenfs.host.problem import ClusterProblem
 
 UNIX_SOCKETS: Final = Path("/proc/net/unix")
 _TAIL_BYTES: Final = 4096  # of daemon.log, for its last line
-# By the daemon, by its keeper, and by a daemon of 0.1.0.
+# The error with which a daemon has ended, as logged by itself, by its keeper, or by a daemon of 0.1.0.
 _LAST_WORDS: Final = re.compile(r" ERROR (?:aspenfs\.daemon\.process|aspenfs\.daemon\.keeper|__main__) (.*)")
 _WAITING: Final = re.compile(r" INFO aspenfs\.daemon\.client (not mounted yet: .*)")
 _DISK_FAILURES: Final = (errno.EIO, errno.EUCLEAN, errno.EBADMSG)  # the last two: a damaged file system
@@ -34,9 +34,7 @@ _MAKE: Final = "make one: aspen init NAME MOUNTPOINT; or join a cluster: aspen j
 
 
 def diagnose(directory: StateDirectory) -> ClusterProblem:
-    """Returns the most likely reason why the state directory's control socket does not respond,
-    with advice.
-    """
+    """Returns the most likely reason why the state directory's control socket does not respond."""
     path = directory.path
     try:
         cluster = identity.read(path)
@@ -52,9 +50,9 @@ def diagnose(directory: StateDirectory) -> ClusterProblem:
         return _diagnose_unresponsive(directory, holder_pid(directory))
     if cluster is None and path.parent == runtime_path(os.geteuid()):
         words = _last_line(directory.log, _LAST_WORDS)
-        cause = "no daemon runs for this client" + (
-            f": the last one exited with an error: {words}" if words else ""
-        )
+        cause = "no daemon runs for this client"
+        if words:
+            cause += f": the last one exited with an error: {words}"
         return ClusterProblem(
             cause, f"mount it again, by fstab or `aspen attach`; its log is {directory.log}"
         )
@@ -87,8 +85,9 @@ def _diagnose_saved_client(missing: str) -> ClusterProblem | None:
 
 
 def is_locked(directory: StateDirectory) -> bool:
-    """Returns whether a daemon holds the state lock. Reads /proc/locks, because trying the lock could disturb
-    a starting daemon.
+    """Whether a daemon holds the state lock.
+
+    It reads /proc/locks, because trying the lock could disturb a starting daemon.
     """
     try:
         names = _names_in_lock_table(directory.lock)
@@ -175,16 +174,14 @@ def _last_line(log: Path, pattern: re.Pattern[str]) -> str:
 
 
 def _diagnose_other_node(missing: str) -> ClusterProblem | None:
-    """Returns a problem that points to a node in another state directory on this host, or None if there is
-    none.
-    """
+    """Returns a problem that points to a node in another state directory on this host, if there is one."""
     running = running_nodes()
     if not running:
         if os.geteuid() != 0 and ROOT_STATE_DIR.exists():
             where = f"you have no node ({missing}); root's is in {ROOT_STATE_DIR}"
             return ClusterProblem(where, "sudo aspen status")
         return None
-    path = min(running, key=lambda path: _owner(path) != os.geteuid())
+    path = min(running, key=lambda path: _owner(path) != os.geteuid())  # this user's own, if any
     owner = _owner(path)
     if os.geteuid() in (0, owner):
         whose = "" if owner == os.geteuid() else f" of {_user(owner)}"
@@ -203,14 +200,13 @@ def running_nodes() -> list[Path]:
     directories = set()
     for line in UNIX_SOCKETS.read_text(encoding="utf-8", errors="surrogateescape").splitlines():
         fields = line.split(maxsplit=7)  # Num RefCount Protocol Flags Type St Inode Path
+        if len(fields) < 8:
+            continue
+        is_listener = fields[3] == "00010000"
+        path = fields[7]
         # Any user can make a socket with such a name, and it is printed on root's terminal.
-        if (
-            len(fields) == 8
-            and fields[3] == "00010000"
-            and fields[7].isprintable()
-            and fields[7].endswith(_BOUND)
-        ):
-            directories.add(Path(fields[7].removesuffix(_BOUND)))
+        if is_listener and path.isprintable() and path.endswith(_BOUND):
+            directories.add(Path(path.removesuffix(_BOUND)))
     return sorted(directories)
 
 

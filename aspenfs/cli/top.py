@@ -238,11 +238,13 @@ def requests(settings: GlobalOptions, mountpoint: str | None, slower_ms: int, as
 
 def _line(row: Mapping[str, Any]) -> str:
     seconds, rest_ns = divmod(row["time_ns"], 10**9)
-    words = (
-        f"{time.strftime('%H:%M:%S', time.localtime(seconds))}.{rest_ns // 1000:06}",
-        *(_caller(row) if row["pid"] or row["address"] else ("-", _user(row["uid"]), "-")),
-        row["operation"],
-        *(row["paths"] or [row["group"]]),
-        *([] if row["bytes"] is None else [f"{row['bytes']} B"]),
-    )
+    words = [f"{time.strftime('%H:%M:%S', time.localtime(seconds))}.{rest_ns // 1000:06}"]
+    if row["pid"] or row["address"]:
+        words += _caller(row)
+    else:
+        words += "-", _user(row["uid"]), "-"
+    words.append(row["operation"])
+    words += row["paths"] or [row["group"]]
+    if row["bytes"] is not None:
+        words.append(f"{row['bytes']} B")
     return f"{' '.join(words)}: {row['result']}, {_time(row['seconds'])}"

@@ -159,16 +159,15 @@ class Client:
         It waits through restarts and outages, and reads the keys again if the history is gone or the
         user's rights have changed. Raises AccessDenied if the user cannot list the directory of `prefix`.
         """
-        return self._pool.stream(
-            lambda connection: (
-                {key: record.value or b"" for key, record in records.items()}
-                for records in follow_records(
-                    connection, to_bytes(prefix), is_patient=connection.has_answered, tracks_rights=True
-                )
-            )
-        )
 
-    # --- leases, locks and elections ---
+        def values(connection: ControlClient) -> Iterator[dict[bytes, bytes]]:
+            states = follow_records(
+                connection, to_bytes(prefix), is_patient=connection.has_answered, tracks_rights=True
+            )
+            for records in states:
+                yield {key: record.value or b"" for key, record in records.items()}
+
+        return self._pool.stream(values)
 
     def lease(self, ttl_s: float) -> Lease:
         """Grants a lease, and keeps it alive until it is revoked."""
@@ -197,11 +196,12 @@ class Client:
     def observe(self, name: Data) -> Generator[bytes | None, None, None]:
         """Yields what `leader` returns: now, and after each change of leader."""
         prefix = queue_prefix(ELECTIONS, to_bytes(name))
-        return self._pool.stream(
-            lambda client: (
-                claim and claim.value for claim in holders(client, prefix, is_patient=client.has_answered)
-            )
-        )
+
+        def leaders(connection: ControlClient) -> Iterator[bytes | None]:
+            for claim in holders(connection, prefix, is_patient=connection.has_answered):
+                yield None if claim is None else claim.value
+
+        return self._pool.stream(leaders)
 
     # --- topics ---
 
@@ -258,7 +258,7 @@ class Topic:
             link = self._link(connection, waits=follow)
             shown = link.call("show").result
             offsets = [partition["end" if from_end else "first"] for partition in shown["partitions"]]
-            return _whole(link, link.read(shown, offsets, follow=follow))
+            return _with_payloads(link, link.read(shown, offsets, follow=follow))
 
         return self._pool.stream(messages)
 
@@ -275,24 +275,25 @@ class Topic:
         link = self._link(connection, waits=True)
         ended = threading.Event()
         group_status = link.open_group(group)
-        consumer = GroupConsumer(
-            self.name, group, member_name() if group_status["mode"] != "competing" else ""
-        )
-        beside = self._pool.connect()
+        is_member = group_status["mode"] != "competing"
+        consumer = GroupConsumer(self.name, group, member_name() if is_member else "")
+        for_renewals = self._pool.connect()
 
         def renew() -> None:
             period_s = renewal_period_s(group_status)
-            with beside:
+            with for_renewals:
                 while not ended.wait(period_s):
                     with suppress(errors.AspenError):  # the loop meets it too, and reports it
-                        consumer.renew(beside)
-                        latest_status = beside.call("topic.groups", topic=self.name, group=group).items[0]
+                        consumer.renew(for_renewals)
+                        latest_status = for_renewals.call("topic.groups", topic=self.name, group=group).items[
+                            0
+                        ]
                         period_s = renewal_period_s(latest_status)
 
         threading.Thread(target=renew, daemon=True).start()
         try:
             while True:
-                yield from _whole(link, consumer.receive(link, 1, link.wait_ms), group)
+                yield from _with_payloads(link, consumer.receive(link, 1, link.wait_ms), group)
                 consumer.let_go()
         finally:
             ended.set()
@@ -319,7 +320,7 @@ class Topic:
         return TopicClient(connection, self.name, lambda: waits, note=note)
 
 
-def _whole(link: TopicClient, received: Iterable[Received], group: str = "") -> Iterator[Message]:
+def _with_payloads(link: TopicClient, received: Iterable[Received], group: str = "") -> Iterator[Message]:
     """Yields messages with their payloads, and leaves out those whose payload retention has removed."""
     for message in received:
         try:
@@ -348,7 +349,7 @@ class _Pool:
         self._idle: list[ControlClient] = []
         self._streaming: set[ControlClient] = set()
 
-    def _leave_parent(self) -> None:
+    def _drop_inherited(self) -> None:
         """Drops the connections that a fork has inherited. Sharing their client ids would lose writes."""
         if self._pid != os.getpid():
             inherited = self._idle
@@ -365,7 +366,7 @@ class _Pool:
 
     @contextmanager
     def _borrowed(self) -> Iterator[ControlClient]:
-        self._leave_parent()
+        self._drop_inherited()
         try:
             connection = self._idle.pop()
         except IndexError:
@@ -395,7 +396,7 @@ class _Pool:
 
     def stream(self, items: Callable[[ControlClient], Iterator[T]]) -> Generator[T, None, None]:
         """Yields `items` of a new connection, until the pool is closed."""
-        self._leave_parent()
+        self._drop_inherited()
         streaming = self._streaming
         with self.connect() as connection, suppress(Cancelled):
             streaming.add(connection)
@@ -406,7 +407,7 @@ class _Pool:
                 streaming.discard(connection)
 
     def close(self) -> None:
-        self._leave_parent()
+        self._drop_inherited()
         self._is_closed = True
         idle, self._idle = self._idle, []
         for connection in list(self._streaming):

@@ -1,5 +1,4 @@
-"""The queue for a lock or an election. Each *claim* is a key with a lease, and the oldest claim holds the
-lock.
+"""The queue for a lock or an election. Each *claim* is a key with a lease, and the oldest holds the lock.
 
 This module creates the keys (docs/reference/kv.md), watches them, and renews the lease. `Lock` waits for a
 claim in a program, and `aspen lock` has a runner that handles signals too.
@@ -25,9 +24,9 @@ LOCKS = b"locks/"
 ELECTIONS = b"elections/"
 TTL_MS_MIN: Final = 2_000  # a shorter lease would not outlast a change of leader
 RENEWALS_PER_TTL: Final = 5
-# Parts of a lease without a renewal. The holder must have stopped before the next one can start.
-START_BEFORE = 0.5
-LOST_AT = 0.8
+# Fractions of the TTL since the last renewal. The holder must have stopped before the next one can start.
+START_BEFORE = 0.5  # after this, a claim that has come to the front first waits for a renewal
+LOST_AT = 0.8  # after this, the holder regards the lock as lost
 FIRST_ANSWER_S: Final = 10.0  # even the shortest timeout waits so long to learn whether the lock is free
 SLEEP_S_MAX: Final = 2.0  # the timer of a sleep stands still while the host is suspended
 NOT_RENEWED: Final = "its lease could not be renewed in time"
@@ -59,9 +58,7 @@ def now_s() -> float:
 
 
 def in_order(prefix: bytes, records: Iterable[KeyRecord]) -> list[KeyRecord]:
-    """Returns the claims among the keys below `prefix`, oldest first; the first is the holder's. Other keys
-    are ignored.
-    """
+    """Returns the claims among the keys below `prefix`, the oldest first. A claim is named by its lease."""
     claims = (record for record in records if record.lease and record.key == b"%s%d" % (prefix, record.lease))
     return sorted(claims, key=lambda record: record.create_revision)
 
@@ -85,8 +82,9 @@ def holders(client: ControlClient, prefix: bytes, *, is_patient: bool = False) -
 
 
 class LockClaim:
-    """One place in a lock's queue. Two background threads watch the queue and renew the lease, so the owner
-    never waits for the daemon.
+    """One place in a lock's queue.
+
+    Two background threads watch the queue and renew the lease, so the owner never waits for the daemon.
     """
 
     def __init__(
@@ -107,9 +105,7 @@ class LockClaim:
 
     @property
     def spent(self) -> float:
-        """The fraction of the lease's TTL that may have passed, counted from just before the last successful
-        renewal was sent.
-        """
+        """The fraction of the TTL that has passed since the last successful renewal was sent."""
         return (now_s() - self._renewed_s) / self.ttl_s
 
     def start(self, changed: Callable[[], None]) -> None:
@@ -136,9 +132,7 @@ class LockClaim:
         threading.Thread(target=run, args=[queue], daemon=True).start()
 
     def release(self) -> bool:
-        """Revokes the claim's lease. Returns False if that failed, so the key may stay until the lease
-        expires.
-        """
+        """Revokes the claim's lease. Returns False if that failed, so the key may stay until it expires."""
         self.failure = self.failure or errors.LockLost("it was released")
         self._is_released = True
         self._client.cancel()  # first, so that no key is put if the grant is still under way
@@ -181,7 +175,8 @@ class LockClaim:
             # The holders of a host renew at common instants, so that their entries share a sync of the log.
             period_s = self.ttl_s / RENEWALS_PER_TTL
             due_s = self._renewed_s + period_s
-            time.sleep(max(_RETRY_S, due_s - due_s % (period_s / _INSTANTS_PER_RENEWAL) - now_s()))
+            common_instant_s = due_s - due_s % (period_s / _INSTANTS_PER_RENEWAL)
+            time.sleep(max(_RETRY_S, common_instant_s - now_s()))
             if self._is_released:
                 return
             sent_s = now_s()
@@ -242,7 +237,8 @@ class Lock:
         deadline_s = now_s() + (math.inf if timeout_s is None else timeout_s)
         with self._changed:
             while not (self._loss or self._is_released):
-                safe_s, left_s = (LOST_AT - claim.spent) * claim.ttl_s, deadline_s - now_s()
+                safe_s = (LOST_AT - claim.spent) * claim.ttl_s
+                left_s = deadline_s - now_s()
                 if claim.failure is not None or safe_s <= 0:
                     self._loss = str(claim.failure or NOT_RENEWED) or "its connection has failed"
                 elif left_s <= 0:
@@ -254,7 +250,7 @@ class Lock:
     def release(self) -> bool:
         """Gives the lock to the next waiter. Returns False if that failed; it is then free within the TTL."""
         with self._changed:
-            self.wait_lost(0)
+            self.wait_lost(0)  # records a loss up to now, which `__exit__` reports
             self._is_released = True
             self._changed.notify_all()
         return self._claim.release()
@@ -280,6 +276,7 @@ class Lock:
                     wait_s = 0
                 elif holder is not None and claim.spent < START_BEFORE:
                     return holder
-                if (left_s := begun_s + max(timeout_s, wait_s) - now_s()) <= 0:
+                left_s = begun_s + max(timeout_s, wait_s) - now_s()
+                if left_s <= 0:
                     raise errors.WouldBlock(f"did not get the lock within {timeout_s:g} s: {cause}")
                 self._changed.wait(min(left_s, SLEEP_S_MAX))

@@ -1,5 +1,7 @@
 """Translates a command line that click has refused, by `habit_table.py`.
 
+For example, Vault's `aspen read PATH` becomes `aspen secrets read PATH`. "Ours" is the spelling of `aspen`.
+
 A line that parses never gets here, so it keeps its meaning and does not pay for this import. A translation
 never runs a destructive command, but only names it.
 """
@@ -33,7 +35,7 @@ class _Line:
 def translate(root: click.Context, typed: Sequence[str], error: click.UsageError) -> list[str] | None:
     """Returns the words to run in place of those that have caused `error`, or None if the error stands.
 
-    Raises UsageError with our commands, if they are not to be run unseen.
+    Raises UsageError that only suggests our command, if that is destructive or does not mean quite the same.
     """
     top = _read(root, typed)
     words = top.arguments
@@ -49,9 +51,10 @@ def translate(root: click.Context, typed: Sequence[str], error: click.UsageError
         return None
     is_changed = top.is_changed or line.is_changed or renamed != words
     if is_destructive(context.command):
-        if is_changed and not {"-h", "--help"} & set(line.options):
+        wants_help = "-h" in line.options or "--help" in line.options
+        if is_changed and not wants_help:
             ours = shlex.join([*top.options, *_names(context), *line.words()])
-            raise _naming(context, "That is spelled differently here, and nothing was done.", [ours])
+            raise _suggesting(context, "That is spelled differently here, and nothing was done.", [ours])
     elif _lacks_repository(context.command, line):
         line.arguments.insert(0, FROM_ORIGIN + "".join(line.arguments[:1]))
         is_changed = True
@@ -59,34 +62,37 @@ def translate(root: click.Context, typed: Sequence[str], error: click.UsageError
     if is_changed and not is_login_by_fields:
         return [*top.options, *_names(context), *line.words()]
     for spelling, habit in _spellings():
-        if spelling == _plain(_names(context)):  # another program's command of this name has other arguments
-            raise _naming(context, error.format_message(), habit.ours)
+        # Another program may have a command of this name, with other arguments.
+        if spelling == _canonical(_names(context)):
+            raise _suggesting(context, error.format_message(), habit.ours)
     return None
 
 
-def _naming(context: click.Context, cause: str, ours: Iterable[str]) -> click.UsageError:
+def _suggesting(context: click.Context, cause: str, ours: Iterable[str]) -> click.UsageError:
     lines = "".join(f"\n  {spelled_out(command)}" for command in ours)
     return click.UsageError(f"{cause} Did you mean:{lines}", context)
 
 
 def _spellings() -> Iterator[tuple[list[str], Habit]]:
+    """Yields the words of each spelling in the table, with its habit."""
     for habits in HABITS.values():
         for habit in habits:
             yield from ((spelling.split(), habit) for spelling in habit.typed.split(", "))
 
 
-def _plain(words: Iterable[str]) -> list[str]:
+def _canonical(words: Iterable[str]) -> list[str]:
     """Replaces each synonym with the first of its kind."""
     return [next((kind[0] for kind in SYNONYMS if word in kind), word) for word in words]
 
 
 def _names(context: click.Context) -> list[str]:
+    """Returns the words of a command without `aspen`, such as ["kv", "get"]."""
     return [*_names(context.parent), str(context.info_name)] if context.parent else []
 
 
 def _is_within(context: click.Context, command: str) -> bool:
-    words = _plain(command.split())
-    return _plain(_names(context))[: len(words)] == words
+    words = _canonical(command.split())
+    return _canonical(_names(context))[: len(words)] == words
 
 
 def _is_flag(word: str) -> bool:
@@ -106,46 +112,54 @@ def _resolve(root: click.Context, words: Sequence[str]) -> tuple[click.Context, 
 
 
 def _with_our_command(root: click.Context, words: list[str]) -> list[str]:
-    """Replaces the longest habit that reaches beyond our own names, repeatedly: `pr view` takes two steps."""
+    """Replaces another program's command at the start of `words` with ours.
+
+    The longest habit wins, and it must have more words than our own commands match. That is repeated, so
+    `pr view` takes two steps.
+    """
     context, rest = _resolve(root, words)
     known = len(words) - len(rest)
     matches = [
         (len(spelling), habit)
         for spelling, habit in _spellings()
-        if len(spelling) > known and spelling == _plain(words[: len(spelling)])
+        if len(spelling) > known and spelling == _canonical(words[: len(spelling)])
     ]
     if not matches:
         return words
     length, habit = max(matches)
     if not habit.is_same:
-        raise _naming(context, f"No such command {' '.join(words[known:length])!r}.", habit.ours)
+        raise _suggesting(context, f"No such command {' '.join(words[known:length])!r}.", habit.ours)
     return _with_our_command(root, [*habit.ours[0].split(), *words[length:]])
 
 
 def _refuse_vault_kv(context: click.Context, words: list[str]) -> None:
-    """Names the command for secrets. Running it would teach that `aspen kv` encrypts."""
+    """Raises UsageError for a line of `vault kv`, and suggests the command for secrets.
+
+    If that ran in its place, the user would come to believe that `aspen kv` encrypts.
+    """
     has_flag = any(_is_flag(word) and word.lstrip("-").partition("=")[0] in VAULT_KV_FLAGS for word in words)
     has_path = any(word.startswith("secret/") for word in words)
     has_fields = sum("=" in word and not _is_flag(word) for word in words) > 1
     for of_keys, of_secrets in VAULT_KV.items():
         if _is_within(context, of_keys) and (has_flag or has_path or has_fields):
-            line = _read(_resolve(context.find_root(), of_secrets.split())[0], words)
-            # Errors get into logs. `secrets put` asks for the value of a bare name.
+            secrets_context, _ = _resolve(context.find_root(), of_secrets.split())
+            line = _read(secrets_context, words)
+            # The values are left out, since errors get into logs. `secrets put` then asks for them.
             line.arguments[1:] = [
                 word.split("=")[0] if "=" in word else "value" for word in line.arguments[1:]
             ]
             cause = "`aspen kv` is for unencrypted keys, and does not take these arguments."
-            raise _naming(context, cause, [f"{of_secrets} {shlex.join(line.words())}"])
+            raise _suggesting(context, cause, [f"{of_secrets} {shlex.join(line.words())}"])
 
 
 def _options(context: click.Context) -> dict[str, bool]:
     """Maps each flag of a command to whether it takes a value."""
-    return {
-        flag: not (param.is_flag or param.count)
-        for param in context.command.get_params(context)
-        if isinstance(param, click.Option)
-        for flag in param.opts + param.secondary_opts
-    }
+    takes_value = {}
+    for param in context.command.get_params(context):
+        if isinstance(param, click.Option):
+            for flag in param.opts + param.secondary_opts:
+                takes_value[flag] = not (param.is_flag or param.count)
+    return takes_value
 
 
 def _read(context: click.Context, words: Sequence[str]) -> _Line:
@@ -182,21 +196,23 @@ def _take_habit(context: click.Context, word: str, pending: list[str], line: _Li
     """Adds our form of a flag to `line`, if the table has one. It takes a separate value from `pending`."""
     flag, has_value, value = word.partition("=")
     values = [value] if has_value else pending[:1]
-    for (theirs, *wanted), habit in _spellings():
-        applies = any(_is_within(context, command) for command in habit.on.split(", "))
-        if not applies or not _is_flag(theirs) or theirs.lstrip("-") != flag.lstrip("-"):
+    for (theirs, *wanted), habit in _spellings():  # `wanted` has the flag's value in the table, if any
+        if not _is_habit_for(context, flag, theirs, habit):
             continue
         if not habit.is_same:
-            raise _naming(context, f"No such option {flag!r}.", habit.ours)
+            raise _suggesting(context, f"No such option {flag!r}.", habit.ours)
         ours = habit.ours[0].split()
-        # A switch with a value, as in --squash=false, must not count as set.
-        fits = bool(values) and (wanted[0].isupper() or wanted == values) if wanted else not has_value
+        if wanted:
+            takes_any_value = wanted[0].isupper()
+            fits = bool(values) and (takes_any_value or wanted == values)
+        else:  # a switch with a value, as in --squash=false, must not count as set
+            fits = not has_value
         lacks_ours = any(_is_flag(part) and part not in _options(context) for part in ours)
         if not fits or lacks_ours:
             continue
         if wanted and not has_value:
             pending.pop(0)
-        if ours and not _is_flag(ours[0]):
+        if ours and not _is_flag(ours[0]):  # we take that value as an argument
             line.named[ours[0]] = values[0]
         else:
             line.options += [values[0] if part.isupper() else part for part in ours]
@@ -204,7 +220,14 @@ def _take_habit(context: click.Context, word: str, pending: list[str], line: _Li
     return False
 
 
+def _is_habit_for(context: click.Context, flag: str, theirs: str, habit: Habit) -> bool:
+    """Whether `flag` is the habit's flag `theirs`, with any number of dashes, on one of its commands."""
+    is_same_flag = _is_flag(theirs) and theirs.lstrip("-") == flag.lstrip("-")
+    return is_same_flag and any(_is_within(context, command) for command in habit.on.split(", "))
+
+
 def _place_named(context: click.Context, line: _Line) -> None:
+    """Moves the values that came as flags to their places among the arguments."""
     for name, value in line.named.items():
         if name == "REPO":
             line.arguments.insert(0, value)
@@ -229,6 +252,6 @@ def _lacks_repository(command: click.Command, line: _Line) -> bool:
         return False
     is_short = len(line.arguments) < len(required)
     if line.arguments and [argument.name for argument in required[1:2]] == ["number"]:
-        # A count cannot decide for `issue label 1 bug urgent`.
+        # `issue label 1 bug urgent` has enough words, so only the place of the number shows what it lacks.
         return line.arguments[0].isdigit() and (is_short or not line.arguments[1].isdigit())
     return is_short

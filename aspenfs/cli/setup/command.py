@@ -111,14 +111,8 @@ def setup(
         given_flags = {name: value for name, value in flags.items() if value not in (None, ())}
         asks = before is None and not (yes or as_json) and sys.stdin.isatty()
         last = last_mount.find(directory)
-        cluster = cluster or (
-            existing.name if existing else _answer("Name of the cluster", "aspen", asks, identity.check_name)
-        )
-        # A member that last ran without a mount can get one, but only if it is stopped and DIR is given.
-        if last and not last.mountpoint and (not mountpoint or KeptMount.find(directory)):
-            advice = "run `aspen stop`, and then `aspen setup NAME DIR`"
-            raise Failure("this member has no mount, and `aspen setup` needs one", advice=advice)
-        mountpoint = mountpoint or (last.mountpoint if last else _answer("Mountpoint", "/mnt/aspen", asks))
+        cluster = cluster or _cluster_name(existing, asks)
+        mountpoint = _mountpoint(mountpoint, last, directory, asks)
         if existing and existing.name != cluster:
             advice = "give that name, or another --state-dir"
             raise Failure(f"{directory.path} holds the cluster {existing.name!r}", advice=advice)
@@ -143,8 +137,31 @@ def setup(
     if as_json:
         print_json(result)
         return
+    _print_result(cluster, result, steps.notes, chosen)
+
+
+def _cluster_name(existing: identity.NodeIdentity | None, asks: bool) -> str:
+    if existing is not None:
+        return existing.name
+    return _answer("Name of the cluster", "aspen", asks, identity.check_name)
+
+
+def _mountpoint(
+    given: str | None, last: last_mount.LastMount | None, directory: StateDirectory, asks: bool
+) -> str:
+    # A member that last ran without a mount can get one, but only if it is stopped and DIR is given.
+    had_no_mount = last is not None and not last.mountpoint
+    if had_no_mount and (not given or KeptMount.find(directory)):
+        advice = "run `aspen stop`, and then `aspen setup NAME DIR`"
+        raise Failure("this member has no mount, and `aspen setup` needs one", advice=advice)
+    if given:
+        return given
+    return last.mountpoint if last else _answer("Mountpoint", "/mnt/aspen", asks)
+
+
+def _print_result(cluster: str, result: Mapping[str, Any], notes: Mapping[str, str], chosen: Choices) -> None:
     click.echo(f"{cluster} is mounted at {result['mountpoint']}; this host is {result['name']}")
-    print_notes(steps.notes)
+    print_notes(notes)
     click.echo(
         "\nNext:\n  aspen backup continuous s3://BUCKET/PREFIX\n"
         "                                 without a bucket: aspen backup schedule DIR\n"
@@ -176,8 +193,11 @@ def finish_join(
 
 def print_notes(notes: Mapping[str, str]) -> None:
     for topic, text in notes.items():
-        lines = textwrap.wrap(text, 98, break_long_words=False, break_on_hyphens=False)
-        click.echo(f"  {topic:9}" + (text if topic == "at boot" else f"\n{'':11}".join(lines)))
+        if topic == "at boot":  # it may have a line for fstab, which must stay whole
+            lines = [text]
+        else:
+            lines = textwrap.wrap(text, 98, break_long_words=False, break_on_hyphens=False)
+        click.echo(f"  {topic:9}" + f"\n{'':11}".join(lines))
 
 
 def _with_acls(node: NodeOptions) -> NodeOptions:
@@ -188,6 +208,7 @@ def _with_acls(node: NodeOptions) -> NodeOptions:
 
 
 def _with_options(before: Choices | None, node: NodeOptions) -> Choices:
+    """Returns the former choices, or the defaults, with what -o says about inotify."""
     chosen = before or Choices()
     return chosen._replace(inotify=given_options(node.mount_options).get("inotify", chosen.inotify))
 
@@ -229,7 +250,8 @@ def _chosen(
         advice = f"repeat this command with --keys {before.keys}"
         raise Failure("an interrupted run had another file for the shares", advice=advice)
     shares = SHARES if chosen.shares is None else chosen.shares
-    check_shares(shares, min(THRESHOLD, shares) if chosen.threshold is None else chosen.threshold)
+    threshold = min(THRESHOLD, shares) if chosen.threshold is None else chosen.threshold
+    check_shares(shares, threshold)
     return chosen._replace(keys=keys, https_names=chosen.https_names and _host_names(chosen.https_names))
 
 
@@ -252,7 +274,8 @@ def _arrange_network(directory: StateDirectory, node: NodeOptions) -> None:
     wanted = peer_settings.decide(node.node_name or "", node.listen or "", node.advertise)
     if network is None:
         check_listen(wanted.listeners)
-        peer_settings.write(directory.path, network := wanted)
+        peer_settings.write(directory.path, wanted)
+        network = wanted
     for name, flag in {"name": node.node_name, "listen": node.listen, "advertise": node.advertise}.items():
         if flag and getattr(wanted, name) != getattr(network, name):
             advice = f"leave --{name} out, or change it in {directory.path / peer_settings.FILE_NAME}"

@@ -59,7 +59,8 @@ def ensure_mounted(
     last = last_mount.find(directory)
     if not KeptMount.find(directory) and last and has_unit and unit.is_enabled(last.mountpoint):
         unit.start(last.mountpoint)
-    words = changed_words([*(last.options if last else ()), f"state_dir={directory.path}"], option_lists)
+    last_words = last.options if last else ()
+    words = changed_words([*last_words, f"state_dir={directory.path}"], option_lists)
     spec = f"{cluster}:{last.subtree if last else '/'}"
     options = parse_mount(spec, mountpoint, [join_options(words)], environ=os.environ, uid=os.geteuid())
     if not options.keeper:
@@ -89,31 +90,35 @@ class HostSetup:
         self._network = network or peer_settings.decide()
         # After a change of the mountpoint, the options still name the files in the former directory.
         used = {os.path.dirname(file) for file in (running.http_cert, running.of_features["unseal"]) if file}
-        self._files = Path(chosen.files) if chosen.files in used else unit.host_files(running.mountpoint)
-        self._key = self._files / "unseal.key"
+        self._host_files = Path(chosen.files) if chosen.files in used else unit.host_files(running.mountpoint)
+        self._key = self._host_files / "unseal.key"
         node = identity.read(directory.path)
         assert node is not None
         self._node = node.node_id
         self.notes: dict[str, str] = {}
 
     def run(self, ticket: str = "", *, new_port: int | None = None) -> dict[str, Any]:
-        """Returns the fields for --json. Raises Failure, an AspenError or OSError."""
-        self._files.mkdir(mode=0o700, parents=True, exist_ok=True)
-        user_files.sync(self._files)
+        """Runs all steps, and returns the fields for --json. Raises Failure, an AspenError or OSError.
+
+        `shared`, the result of `setup.shared`, has the choices that the cluster keeps for later hosts.
+        """
+        self._host_files.mkdir(mode=0o700, parents=True, exist_ok=True)
+        user_files.sync(self._host_files)
         # A second run would take an init in progress for an interrupted one.
-        with locked_directory(self._files, "another `aspen setup` is running on this host"):
+        with locked_directory(self._host_files, "another `aspen setup` is running on this host"):
             self._check_membership()
             if ticket and choices.read(self._directory.path) is None:
                 self._retire_key()  # of a former node on this host
-            self._choose(files=str(self._files), is_finished=False)
-            with suppress(errors.Sealed):  # it waits for the current state, which a seal's status does not
+            self._save_choices(files=str(self._host_files), is_finished=False)
+            # This call only waits until the node has the current state. `sys/seal-status` would not wait.
+            with suppress(errors.Sealed):
                 self._call("setup.shared")
             self._initialize()
             self._unseal(ticket)
             shared = self._call("setup.shared")
             recipients = self._arrange_backups(shared)
             if self._chosen.unseals is None:
-                self._choose(unseals=shared.get("unseals", True))
+                self._save_choices(unseals=shared.get("unseals", True))
             if "unseals" not in shared:
                 self._call("setup.shared", backup_recipients=recipients, unseals=self._chosen.unseals)
             words = [*self._arrange_unsealing(), *self._arrange_https(shared, new_port)]
@@ -121,12 +126,14 @@ class HostSetup:
             names = self._chosen.https_names
             self._call("setup.shared", backup_recipients=recipients, https_port=port, https_names=names)
             https = self._call("setup.show")
-            self._apply(words + (self._arrange_inotify() if self._chosen.inotify else []))
-            try:
+            if self._chosen.inotify:
+                words += self._arrange_inotify()
+            self._apply(words)
+            try:  # `_apply` may have started a new daemon
                 self._unseal("")
             except Failure:
                 self.notes["now"] = "the new daemon is sealed: run `aspen secrets unseal`"
-            self._choose(is_finished=True)
+            self._save_choices(is_finished=True)
         running = self._running
         keys = self._chosen.keys
         if keys and not os.path.exists(keys):
@@ -148,7 +155,7 @@ class HostSetup:
             "backup_recipients": recipients,
         }
 
-    def _choose(self, **changes: Any) -> None:
+    def _save_choices(self, **changes: Any) -> None:
         self._chosen = self._chosen._replace(**changes)
         choices.write(self._directory.path, self._chosen)
 
@@ -156,7 +163,7 @@ class HostSetup:
         with self._settings.client() as client:
             return client.call(method, **params).result
 
-    def _ask(self, operation: str, path: str, **data: Any) -> Any:
+    def _call_secrets(self, operation: str, path: str, **data: Any) -> Any:
         return ask(self._settings, operation, path, data)["data"]
 
     def _check_membership(self) -> None:
@@ -172,24 +179,25 @@ class HostSetup:
         """Initializes the secrets if there are none, or if an interrupted run has lost their shares."""
         chosen = self._chosen
         file = Path(self._chosen.keys)
-        status = self._ask("read", "sys/seal-status")
+        status = self._call_secrets("read", "sys/seal-status")
         is_lost = status["initialized"] and chosen.is_initializing and not file.exists()
         if is_lost or not status["initialized"]:
             keys_file.check_new(file, self._directory.path)
-            self._choose(is_initializing=True, written=str(file))
+            self._save_choices(is_initializing=True, written=str(file))
             counts = {"secret_shares": chosen.shares, "secret_threshold": chosen.threshold}
             with _uninterrupted():
-                self._hand_over(file, again=is_lost, **counts)
+                self._write_new_shares(file, again=is_lost, **counts)
         elif chosen.shares not in (None, status["n"]) or chosen.threshold not in (None, status["t"]):
-            self._choose(shares=None, threshold=None)
+            self._save_choices(shares=None, threshold=None)
             cause = f"the secrets have {status['n']} shares with a threshold of {status['t']} already"
             raise Failure(cause, advice="`aspen secrets rekey --output FILE` changes that")
-        self._choose(is_initializing=False, shares=None, threshold=None)
+        self._save_choices(is_initializing=False, shares=None, threshold=None)
 
-    def _hand_over(self, file: Path, **request: Any) -> None:
+    def _write_new_shares(self, file: Path, **request: Any) -> None:
+        """Initializes the secrets, and writes their shares into `file`."""
         needs_key = not cluster_recipients.read(self._settings)
         try:
-            initialized = self._ask("update", "sys/init", **request)
+            initialized = self._call_secrets("update", "sys/init", **request)
         except Failure as failure:
             if request["again"] and failure.name == "InvalidArgument":
                 record = self._directory.path / choices.FILE_NAME
@@ -198,13 +206,13 @@ class HostSetup:
         try:
             keys_file.write(file, self._running.name, initialized, with_key=needs_key)
         except OSError as error:
-            self._ask("update", "sys/seal")  # so that nothing is stored under shares that nobody has
+            self._call_secrets("update", "sys/seal")  # so that nothing is stored under shares that nobody has
             advice = "nothing is lost: fix that or choose another --keys FILE, and repeat this command"
             raise Failure(f"{file} cannot be written: {error.strerror}", advice=advice) from None
 
     def _unseal(self, ticket: str) -> None:
         """Unseals by this host's key, the ticket, or the shares in the keys file. Raises Failure."""
-        if not self._ask("read", "sys/seal-status")["sealed"]:
+        if not self._call_secrets("read", "sys/seal-status")["sealed"]:
             return
         cause = "the secrets are sealed on this host"
         if ticket or self._key.exists():
@@ -214,12 +222,13 @@ class HostSetup:
             except errors.AccessDenied as error:
                 cause += f": {error}"
         for share in keys_file.shares(Path(self._chosen.keys)) if self._chosen.keys else ():
-            if not self._ask("update", "sys/unseal", key=share)["sealed"]:
+            if not self._call_secrets("update", "sys/unseal", key=share)["sealed"]:
                 return
         advice = "run `aspen secrets unseal` and repeat this command, or run `aspen setup --keys SAVED_FILE`"
         raise Failure(cause, advice=advice, name="Sealed")
 
     def _recipient(self) -> str:
+        """Returns the public half of this host's unseal key, which it makes if there is none."""
         if not self._key.exists():
             identity.write_file(self._key, keys_file.new_key().encode())
         return read_recipient(self._key)
@@ -230,16 +239,16 @@ class HostSetup:
             self._key.rename(f"{self._key}.{self._recipient()[KEY_END]}.old")
 
     def _arrange_unsealing(self) -> list[str]:
-        """Returns the mount options, like the other `_arrange` methods for the daemon."""
+        """Registers this host's key as an opener of the secrets, or removes it. Returns the mount options."""
         file = self._running.of_features["unseal"] or str(self._key)
         node = self._node
-        openers = self._ask("list", "sys/openers")["keys"]
+        openers = self._call_secrets("list", "sys/openers")["keys"]
         own_paths = {f"sys/openers/{name}" for name in openers if node_of(name) == node}
         if not self._chosen.unseals:
             for path in own_paths:
-                self._ask("delete", path)
+                self._call_secrets("delete", path)
             self.notes["secrets"] = "sealed after each boot, until you run `aspen secrets unseal`"
-            for key in (*self._files.glob("unseal.key"), *self._files.glob("unseal.key.*.old")):
+            for key in (*self._host_files.glob("unseal.key"), *self._host_files.glob("unseal.key.*.old")):
                 identity.remove_file(key)
             if os.path.exists(file):
                 advice = "delete it, or revoke it with `aspen secrets opener rm`"
@@ -247,22 +256,26 @@ class HostSetup:
             return ["unseal="] if self._running.of_features["unseal"] else []
         self.notes["secrets"] = f"unsealed at boot by {file}; so {TRADE}"
         self._key = Path(file)
-        if self._key.parent == self._files or not self._key.exists():  # else it is the administrator's own
+        is_ours = self._key.parent == self._host_files or not self._key.exists()
+        if is_ours:  # an administrator's own key is left as it is
+            # The cluster does not know this key, so it may have been revoked and must not come back.
             if self._key.exists() and self._recipient()[KEY_END] not in [name[KEY_END] for name in own_paths]:
                 self._retire_key()
             recipient = self._recipient()
-            self._ask("update", path := opener_path(self._network.name, node, recipient), recipient=recipient)
+            path = opener_path(self._network.name, node, recipient)
+            self._call_secrets("update", path, recipient=recipient)
             for former in own_paths - {path}:
-                self._ask("delete", former)
+                self._call_secrets("delete", former)
         return [f"unseal={file}"]
 
     def _arrange_backups(self, shared: dict[str, Any]) -> list[str]:
         """Returns the cluster's recipients of backups. Only a cluster that has none gets a new key."""
         if not (recipients := cluster_recipients.read(self._settings)):
             file = Path(self._chosen.keys)
-            if not shared and not (file.exists() and self._chosen.written == str(file)):
+            is_written = self._chosen.written == str(file) and file.exists()
+            if not shared and not is_written:
                 keys_file.check_new(file, self._directory.path)
-                self._choose(written=str(file))
+                self._save_choices(written=str(file))
                 keys_file.write(file, self._running.name, {})
             recipients = [*shared.get("backup_recipients", ())] or [read_recipient(file)]
         if not backup_recipients(self._directory):  # or else a schedule may use that file
@@ -272,20 +285,22 @@ class HostSetup:
     # --- the daemon ---
 
     def _arrange_https(self, shared: dict[str, Any], new_port: int | None) -> list[str]:
+        """Has a certificate issued, and returns the mount options. An administrator's own http= stays."""
         running = self._running
         chosen = self._chosen
-        file = str(self._files / "https.pem")
-        if running.http and running.http_cert != file and not new_port:
+        file = str(self._host_files / "https.pem")
+        has_own_address = running.http and running.http_cert != file
+        if has_own_address and not new_port:
             if chosen.certificate and (url := self._call("setup.url")):
                 login = shlex.join(["aspen", "login", url, "--user", "NAME", "--git", "--system-ca"])
                 self.notes["laptops"] = f"`{login}` moves each from the former CA to its system's CAs"
-            self._choose(certificate="")
+            self._save_choices(certificate="")
             self.notes["HTTPS"] = f"your http={running.http} stays as it is; --https-port PORT replaces it"
             return []
         served = addresses.parse(running.http, listen=True) if running.http else None
         port = new_port or chosen.https_port or shared.get("https_port") or HTTPS_PORT
         where = addresses.PeerAddress(addresses.parse(self._network.listen, listen=True).host, port)
-        if served and running.http_cert == file:
+        if served and running.http_cert == file:  # an earlier run has set it up, and its host stays
             moved = where._replace(port=new_port or served.port)
             where = served._replace(port=moved.port)
             if served.host not in ("", "0.0.0.0", "::", moved.host):  # the member's address has changed
@@ -293,8 +308,10 @@ class HostSetup:
                 self.notes["warning"] = f"HTTPS listens only on {where}; to move it, run `{move}`"
         if not served or served.port != where.port:
             check_listen([str(where)], "`aspen setup --https-port PORT`")
-        names = chosen.https_names if chosen.https_names is not None else [*(shared.get("https_names") or ())]
-        self._choose(https_port=where.port, https_names=names, host_name=_host_name(), certificate=file)
+        names = chosen.https_names
+        if names is None:
+            names = [*(shared.get("https_names") or ())]
+        self._save_choices(https_port=where.port, https_names=names, host_name=_host_name(), certificate=file)
         self._call("setup.certify")
         return [f"http={where}", f"http_cert={file}", f"http_key={file}"]
 
@@ -308,7 +325,7 @@ class HostSetup:
         running = self._running
         changes = [join_options(words)]
         if self._chosen.has_unit and not running.unit:
-            self._spare_quorum()
+            self._keep_quorum_for_restart()
             last = last_mount.find(self._directory) or last_mount.LastMount.of(running)
             new_options = tuple(
                 word for word in changed_words(last.options, changes) if not word.endswith("=")
@@ -317,13 +334,14 @@ class HostSetup:
             unit.take_over(running)
         else:
             if not {*words} <= {*running.words}:
-                self._spare_quorum()
-                readiness.print_warnings(replace_daemon(self._directory, changes)[1].get("warning", ""))
+                self._keep_quorum_for_restart()
+                _, report = replace_daemon(self._directory, changes)
+                readiness.print_warnings(report.get("warning", ""))
             if self._chosen.has_unit and running.unit == unit.name(running.mountpoint):
                 unit.enable(running.mountpoint)
         if self._chosen.is_demoted:
             self._change_role("promote")
-            self._choose(is_demoted=False)
+            self._save_choices(is_demoted=False)
         self._running = running = KeptMount.require(self._directory).options
         by_hand = boot_advice(running).removeprefix("at boot: ")
         self.notes["at boot"] = f"mounted by {running.unit}" if running.unit else f"left to you: {by_hand}"
@@ -332,16 +350,17 @@ class HostSetup:
         rows = self._call("member.list")["members"]
         return {row["id"]: row["role"] for row in rows if row["role"] in ("voter", "leader")}
 
-    def _spare_quorum(self) -> None:
+    def _keep_quorum_for_restart(self) -> None:
         """Makes the follower among two voters a learner, so that the leader has a quorum while it is down."""
         if len(voters := self._voters()) == 2 and voters.get(self._node) == "voter":
-            self._choose(is_demoted=True)
+            self._save_choices(is_demoted=True)
             self._change_role("demote")
 
     def _change_role(self, act: str) -> None:
         end_s = time.monotonic() + _ROLE_S
         cause = "it has not taken effect"
-        while (self._node in self._voters()) != (act == "promote"):
+        should_vote = act == "promote"
+        while (self._node in self._voters()) != should_vote:
             if time.monotonic() > end_s:
                 raise Failure(f"cannot {act} this member: {cause}", advice="repeat this command")
             try:
