@@ -113,12 +113,19 @@ def forget_objects(entries: OfflineApplier) -> None:
 
 def borrowed_prefixes(state: RowReader, cluster_id: bytes) -> tuple[BucketAddress, ...]:
     """Returns the object store prefixes that the state depends on but that other clusters own."""
-    now = settings.read(state)
-    return tuple(
-        place.address
-        for place in now.places.values()
-        if place.owner != cluster_id and (place.id == now.target or rows.totals(state, place.id)[0])
-    )
+    current = settings.read(state)
+    borrowed = []
+    for place in current.places.values():
+        if place.owner == cluster_id:
+            continue
+        if place.id == current.target or _has_objects(state, place.id):
+            borrowed.append(place.address)
+    return tuple(borrowed)
+
+
+def _has_objects(state: RowReader, place: int) -> bool:
+    object_count, _ = rows.totals(state, place)
+    return object_count > 0
 
 
 def _pages(engine: Engine, prefix: bytes) -> Iterator[list[tuple[bytes, Record]]]:

@@ -47,15 +47,13 @@ Progress = Callable[[BackupProgress], object]
 
 @dataclass
 class Extracted:
-    """What was copied to `path`. `left_out` has the cause for each missing name, by its path in the backup.
-    `unset` counts the attributes that could not be set, by their names.
-    """
+    """What was copied to `path`."""
 
     path: Path
     entries: int = 0
     file_bytes: int = 0
-    left_out: dict[bytes, str] = field(default_factory=dict)
-    unset: dict[bytes, int] = field(default_factory=dict)
+    left_out: dict[bytes, str] = field(default_factory=dict)  # the cause, by the path in the backup
+    unset: dict[bytes, int] = field(default_factory=dict)  # how often each attribute could not be set
     lost: tuple[tuple[bytes, str], ...] = ()  # chunks that the archive or the path lacks, and why
     repositories: list[RepositoryAdvice] = field(default_factory=list)
 
@@ -127,6 +125,7 @@ def _point_state(reader: PointReader, progress: Progress) -> Iterator[PointState
 
 @contextmanager
 def _naming_tmpdir() -> Iterator[None]:
+    """Turns a lack of space for temporary files into an error that tells the user about TMPDIR."""
     try:
         yield
     except (errors.NoSpace, sqlite3.OperationalError) as error:
@@ -144,11 +143,12 @@ def open_rows(
             yield point_state, file.point.header
         return
     with _temporary_state() as state:
-        verifier = BackupVerifier(name, rows := _Rows(state, prefixes))
+        rows = _Rows(state, prefixes)
+        verifier = BackupVerifier(name, rows)
         while data := file.read(MIB):
             verifier.feed(data)
             if (seen := verifier.progress) is not None:
-                if seen.chunk_count:
+                if seen.chunk_count:  # all rows precede the first chunk
                     break
                 progress(seen)
         else:
@@ -178,7 +178,7 @@ def extract(
     Corrupt if the backup is damaged. An error leaves nothing behind.
     """
     with ExitStack() as always, ExitStack() as on_failure:
-        plan = always.enter_context(closing(sqlite3.connect("")))
+        plan = always.enter_context(closing(sqlite3.connect("")))  # a temporary database on disk
         for missing in reversed([path for path in (directory, *directory.parents) if not path.exists()]):
             missing.mkdir()
             on_failure.callback(_remove_if_empty, missing)
@@ -263,6 +263,7 @@ class _Copy:
         self._is_root = os.geteuid() == 0
         self._linked: dict[int, bytes] = {}  # the first path of each file that has several names
         self._plan = plan
+        # A row says that `length` bytes from `start` of a chunk belong at `offset` of a file, until written.
         plan.execute("CREATE TABLE extents (digest, path, offset, start, length)")
 
     def _require_absent(self) -> None:
@@ -341,14 +342,15 @@ class _Copy:
             os.rename(self._draft, self.result.path)
 
     def _refuse_part_of_database(self, name: bytes) -> None:
-        """Raises InvalidArgument if a database would leave its journal, or get one of another time."""
+        """Raises InvalidArgument for an SQLite database that would lack its journal, or meet another one."""
         with open(self._draft, "rb") as file:
             if not units.HEADER.match(file.read(units.HEADER_BYTES)):
                 return
         journals = [name + suffix for suffix in units.JOURNALS]
         above = self._names[:-1]
         for entry in self._entries.find(above).children():
-            if entry.name in journals and entry.attr.size and not entry.name.endswith(b"-shm"):  # an index
+            is_index = entry.name.endswith(b"-shm")  # SQLite rebuilds that
+            if entry.name in journals and entry.attr.size and not is_index:
                 raise errors.InvalidArgument(
                     f"{os.fsdecode(name)} is incomplete without its journal {os.fsdecode(entry.name)}: "
                     f"take both out with --path {os.fsdecode(b'/'.join(above))}"
@@ -359,6 +361,7 @@ class _Copy:
                 raise errors.InvalidArgument(f"{path} belongs to a database of another time: {advice}")
 
     def _complete(self, entry: Entry, path: bytes, incomplete: set[bytes]) -> None:
+        """Counts an entry and all below it, and sets their attributes. It removes the `incomplete` files."""
         attr = entry.attr
         result = self.result
         if self._linked.get(attr.ino, path) in incomplete:
@@ -374,29 +377,33 @@ class _Copy:
             result.repositories.append(entry.advise(os.fsdecode(copy)))
         result.entries += 1
         result.file_bytes += attr.size if stat.S_ISREG(attr.mode) else 0
-        if not stat.S_ISDIR(attr.mode) and self._linked.get(attr.ino, path) != path:
-            return
+        is_further_link = not stat.S_ISDIR(attr.mode) and self._linked.get(attr.ino, path) != path
+        if not is_further_link:
+            self._set_attributes(entry, path)
+
+    def _set_attributes(self, entry: Entry, path: bytes) -> None:
+        attr = entry.attr
         # The owner comes first, since chown(2) clears set-ID bits and capabilities.
         chown = partial(os.chown, path, attr.uid, attr.gid, follow_symlinks=False)
         is_owned = self._is_root and self._set(b"owner", chown)
         for key, value in reversed(entry.xattrs):  # user.* before an ACL, which may forbid writing them
             self._set(key, partial(os.setxattr, path, key, value, follow_symlinks=False))
         if not stat.S_ISLNK(attr.mode):
-            allowed_bits = (
-                0o7777 if is_owned or stat.S_ISDIR(attr.mode) else 0o1777
-            )  # no set-ID for another owner
-            self._set(
-                b"mode", partial(os.chmod, path, attr.mode & allowed_bits, follow_symlinks=not is_owned)
-            )
+            mode = stat.S_IMODE(attr.mode)
+            if not is_owned and not stat.S_ISDIR(attr.mode):
+                mode &= ~(stat.S_ISUID | stat.S_ISGID)  # the file would run as its new owner
+            self._set(b"mode", partial(os.chmod, path, mode, follow_symlinks=not is_owned))
         times = attr.atime_ns, attr.mtime_ns
         self._set(b"times", partial(os.utime, path, ns=times, follow_symlinks=False))
 
     def _set(self, what: bytes, change: Callable[[], object]) -> bool:
+        """Sets an attribute, and returns whether that has worked. A refusal is only counted."""
         if cause := _refusal_of(change):
             self.result.unset[what] = self.result.unset.get(what, 0) + 1
         return not cause
 
     def discard(self) -> None:
+        """Removes the draft, whose directories may already have modes that forbid that."""
         if os.path.islink(self._draft) or not os.path.isdir(self._draft):
             with suppress(OSError):
                 os.unlink(self._draft)

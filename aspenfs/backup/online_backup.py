@@ -99,9 +99,7 @@ class _Source(NamedTuple):
 
 
 class OnlineBackup:
-    """Serves the control method `backup`, one backup at a time. Call its methods only on the event loop's
-    thread.
-    """
+    """Serves the control method `backup`, one backup at a time. Use it only on the event loop's thread."""
 
     def __init__(
         self,
@@ -114,17 +112,18 @@ class OnlineBackup:
         commit_delegated: Callable[[], Awaitable[None]],
         keeping: PinObjects = lambda _: nullcontext(),
     ) -> None:
-        """Registers with chunk garbage collection. A list of digests that outgrows memory spills into
-        `directory`. `commit_delegated` has all nodes commit the changes that they have accepted.
+        """Registers with the garbage collection of chunks.
+
+        A list of digests that outgrows memory spills into `directory`. `commit_delegated` has all nodes
+        commit the changes that they have accepted. `keeping` is `pin_objects`.
         """
         self._store = store
         self._commit_delegated = commit_delegated
         self._keeping = keeping
         self._source = _Source(store, chunks, chunk_store, clock, directory, release)
-        self._needed_above: bytes | None = None  # chunks with greater names must stay; None: no backup runs
-        self._waiting: tuple[int, float] | None = (
-            None  # while an item is sent: the client's pid, and since when
-        )
+        self._needed_above: bytes | None = None  # chunks with greater digests must stay; None: no backup runs
+        # While an item is being sent: the client's pid, and since when.
+        self._waiting: tuple[int, float] | None = None
         chunks.garbage.protect(self._needs)
 
     @property
@@ -215,9 +214,7 @@ class _Run:
         skip_damaged: bool,
         kept_until_ns: int,
     ) -> None:
-        """Prepares the run. `on_read` is called with the digest of each chunk once it is read, in ascending
-        order.
-        """
+        """`on_read` gets the digest of each chunk once that is read, in ascending order."""
         self._source = source
         self._send = send
         self._on_read = on_read
@@ -225,23 +222,26 @@ class _Run:
         self._kept_until_ns = kept_until_ns
         self._writer: BackupFrameWriter  # created once the read view is open
         self._state = blake3()
+        # What has been written so far, and what there is in all.
         self._rows = self._row_bytes = self._chunks = self._chunk_bytes = self._lost = 0
         self._rows_total = self._chunks_total = 0
 
     async def run(self) -> dict[str, Any]:
         source = self._source
-        with tempfile.SpooledTemporaryFile(BACKUP_DIGESTS_BYTES, dir=str(source.directory)) as names:
+        with tempfile.SpooledTemporaryFile(BACKUP_DIGESTS_BYTES, dir=str(source.directory)) as digest_file:
             deadline = trio.current_time() + TRANSFER_AGE_MAX_S
             with source.store.read_view() as read_view, trio.move_on_at(deadline) as time_limit:
                 header = await self._write_rows(read_view)
                 is_thin = bool(self._kept_until_ns)
-                self._chunks_total = await trio.to_thread.run_sync(_write_digests, read_view, names, is_thin)
+                self._chunks_total = await trio.to_thread.run_sync(
+                    _write_digests, read_view, digest_file, is_thin
+                )
             if time_limit.cancelled_caught:
                 raise errors.Overloaded(
                     f"the rows were not taken within {TRANSFER_AGE_MAX_S} s, and no longer must they wait: "
                     "write the backup to a faster disk first"
                 )
-            await self._write_chunks(names)
+            await self._write_chunks(digest_file)
         end = BackupTrailer(
             self._rows, self._row_bytes, self._state.digest(), self._chunks, self._chunk_bytes, self._lost
         )
@@ -282,28 +282,29 @@ class _Run:
         after = b""
         end = False
         while not end:
-            data, count, after, end = await trio.to_thread.run_sync(self._rows_behind, read_view, after)
+            data, count, after, end = await trio.to_thread.run_sync(self._rows_after, read_view, after)
             if count:
                 self._rows += count
                 await self._write(data)
         self._rows_total = self._rows
         return header
 
-    def _rows_behind(self, read_view: ReadView, after: bytes) -> tuple[bytes, int, bytes, bool]:
-        """Reads the rows after the key `after`, in a thread. Returns (frame, row count, last key, whether
-        done).
+    def _rows_after(self, read_view: ReadView, after: bytes) -> tuple[bytes, int, bytes, bool]:
+        """Reads a block of the rows after the key `after`, in a thread.
+
+        Returns its frame, its count of rows, its last key, and whether it is the last block.
         """
         block = next_block(read_view, after, TRANSFER_BLOCK_BYTES)
         self._state.update(block.rows)
         self._row_bytes += len(block.rows)
         return self._writer.frame(BackupFrameKind.ROWS, block.rows), block.row_count, block.last, block.end
 
-    async def _write_chunks(self, names: IO[bytes]) -> None:
-        names.seek(0)
+    async def _write_chunks(self, digest_file: IO[bytes]) -> None:
+        digest_file.seek(0)
         parts: list[tuple[bytes, bytes]] = []
         size = 0
-        while packed := names.read(_DIGESTS_A_TURN * DIGEST_BYTES):
-            digests = list(_cut(packed))
+        while packed := digest_file.read(_DIGESTS_A_TURN * DIGEST_BYTES):
+            digests = list(_split_digests(packed))
             for following, digest in enumerate(digests, 1):
                 data = await self._chunk(digest, digests[following : following + _CHUNKS_AHEAD])
                 if parts and size + len(data) > TRANSFER_BLOCK_BYTES:
@@ -317,9 +318,7 @@ class _Run:
             await self._write(await trio.to_thread.run_sync(self._framed, parts))
 
     async def _chunk(self, digest: bytes, ahead: Sequence[bytes]) -> bytes:
-        """Reads a chunk from this disk, another node or an object store. Returns b"" if it is skipped as
-        lost.
-        """
+        """Reads a chunk from this disk, another node or an object store; b"" if it is skipped as lost."""
         await trio.lowlevel.checkpoint()
         try:
             return self._source.chunk_store.read(digest)
@@ -351,23 +350,21 @@ class _Run:
         return b"".join(frames)
 
 
-def _write_digests(read_view: ReadView, names: IO[bytes], is_thin: bool) -> int:
-    """Writes the sorted digests of the chunks to back up to `names`, and returns their number. Runs in a
-    thread.
-    """
+def _write_digests(read_view: ReadView, digest_file: IO[bytes], is_thin: bool) -> int:
+    """Writes the sorted digests of the chunks to back up, and returns their number. Runs in a thread."""
     count = 0
     for key, record in read_view.rows(CHUNK_PREFIX):
         if not key.startswith(CHUNK_PREFIX):
             break
         if is_carried(record, is_thin):
-            names.write(key[len(CHUNK_PREFIX) :])
+            digest_file.write(key[len(CHUNK_PREFIX) :])
             count += 1
     return count
 
 
-def _cut(names: bytes) -> Iterator[bytes]:
-    for at in range(0, len(names), DIGEST_BYTES):
-        yield names[at : at + DIGEST_BYTES]
+def _split_digests(packed: bytes) -> Iterator[bytes]:
+    for at in range(0, len(packed), DIGEST_BYTES):
+        yield packed[at : at + DIGEST_BYTES]
 
 
 @asynccontextmanager

@@ -63,13 +63,19 @@ class Assignment(NamedTuple):
     recipients: Sequence[str]
 
 
+class _Child(NamedTuple):
+    process: trio.Process
+    stream: trio.SocketStream
+    assignment: Assignment
+
+
 class MemberRuns:
     """Carries out the runs of this member. `assignment` returns None while it is not the working one."""
 
     def __init__(self, node: BackedUpNode, assignment: Callable[[], Assignment | None]) -> None:
         self._node = node
         self._assignment = assignment
-        self._child: tuple[trio.Process, trio.SocketStream, Assignment] | None = None
+        self._child: _Child | None = None
         self._run: _Run | None = None
         node.chunks.garbage.protect(lambda digest: self._run is not None and self._run.needs(digest))
 
@@ -78,10 +84,11 @@ class MemberRuns:
         return None if self._run is None else self._run.progress
 
     async def run(self, settings: BackupSettings, assignment: Assignment) -> bool:
-        """Takes a point. Returns False if the rows were not all uploaded in time, so that the next run must
-        continue with the rest. Raises what has stopped it.
+        """Takes a point. Raises what has stopped it.
+
+        Returns False if the rows were not all uploaded in time, so the next run must go on with the rest.
         """
-        if self._child is not None and self._child[2] != assignment:
+        if self._child is not None and self._child.assignment != assignment:
             await self.stop()
         last = rows.read_record(self._node.store)
         job = {
@@ -110,18 +117,18 @@ class MemberRuns:
         return failure is None
 
     async def _connected(self, assignment: Assignment) -> trio.SocketStream:
-        if self._child is not None and self._child[0].poll() is not None:  # it was killed between two runs
-            await self.stop()
+        if self._child is not None and self._child.process.poll() is not None:
+            await self.stop()  # it was killed between two runs
         if self._child is None:
             options = python_child.prepare(
                 f"{__package__}.process", self._node.directory, variables=_VARIABLES
             )
-            ours, theirs = socket.socketpair()
-            with ours, theirs:
-                process = await children.start(**options, stdin=theirs.fileno(), stdout=subprocess.DEVNULL)
-                stream = trio.SocketStream(trio.socket.from_stdlib_socket(ours.dup()))
-            self._child = process, stream, assignment
-        return self._child[1]
+            own_end, child_end = socket.socketpair()
+            with own_end, child_end:
+                process = await children.start(**options, stdin=child_end.fileno(), stdout=subprocess.DEVNULL)
+                stream = trio.SocketStream(trio.socket.from_stdlib_socket(own_end.dup()))
+            self._child = _Child(process, stream, assignment)
+        return self._child.stream
 
     async def stop(self) -> None:
         """Ends the child process, if there is one, and with it all that this member knows of the bucket."""
@@ -183,6 +190,7 @@ class _Run:
                         await pipe.send(stream, "answer", answer)
 
     async def _next_request(self, stream: trio.SocketStream) -> Any:
+        """Returns the child's next request. If the read view becomes too old meanwhile, it is closed."""
         if self._view is not None:
             with trio.move_on_at(self._view_deadline) as time_limit:
                 await trio.lowlevel.wait_readable(stream.socket)
@@ -206,6 +214,7 @@ class _Run:
         self._burst = _Burst(cpu_s, requests)
 
     async def _begin(self, stored_generation: int) -> tuple[Any, ...]:
+        """Opens the read view. Returns the header, the feature level, the generation and the written keys."""
         node = self._node
         store = node.store
         recorded = rows.read_record(store).generation
@@ -249,7 +258,7 @@ class _Run:
         except (errors.NotFound, errors.Corrupt):
             with suppress(errors.Unavailable):
                 content = await self._node.chunks.replicas.fetch(digest, ahead)
-        self._needed_above = digest
+        self._needed_above = digest  # the child reads them in ascending order
         return content
 
     async def _record(self, changes: dict[str, Any]) -> RunRecord:

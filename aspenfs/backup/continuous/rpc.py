@@ -74,12 +74,14 @@ class BackupControl:
         settings = self._required()
         is_paused = backups.is_paused(settings)
         record = RunRecord() if is_paused else backups.record()
-        newest_point = {
-            "time": utc(record.point_s * 10**9),
-            "revision": record.revision,
-            "stored_bytes": record.stored_bytes,
-            "lost_chunks": record.lost_chunks,
-        }
+        newest_point = None
+        if record.point_s:
+            newest_point = {
+                "time": utc(record.point_s * 10**9),
+                "revision": record.revision,
+                "stored_bytes": record.stored_bytes,
+                "lost_chunks": record.lost_chunks,
+            }
         return {
             "url": settings.address.url,
             "endpoint": settings.address.endpoint,
@@ -91,13 +93,14 @@ class BackupControl:
             "running": progress and progress._asdict(),
             "request": record.request,
             "failure": record.failure or None,
-            "point": newest_point if record.point_s else None,
+            "point": newest_point,
             "lost_objects": record.lost_objects,
             "may_delete": record.may_delete,
             "unable_members": members,
         }
 
     async def _access_of_members(self) -> list[dict[str, str]]:
+        """Has each member try the target, and returns the name and cause of those that fail."""
         names = {node: name_of(self._members, node) for node in self._members.configuration.members}
         causes: dict[int, str] = {}
 
@@ -135,16 +138,18 @@ class BackupControl:
             await self._backups.recipients.name(recipients)
 
             def started(settings: BackupSettings | None, record: RunRecord) -> Rows:
-                was_on = settings is not None and settings.is_on and settings.mark == chosen.mark
-                if settings is None or settings.mark != chosen.mark:
+                is_same_target = settings is not None and settings.mark == chosen.mark
+                was_on = is_same_target and settings is not None and settings.is_on
+                if not is_same_target:
                     record = RunRecord()
-                if has_url and (record.failure or not was_on):  # this member has just used the target
+                if has_url and (record.failure or not was_on):
+                    # This member takes the next run, since it has just shown that it can use the target.
                     record = record._replace(node=self._store.node_id, is_running=False)
+                former_every_s = settings.every_s if settings else EVERY_S
+                last_request = settings.request if settings else 0
+                since_s = chosen.since_s if was_on else self._backups.node.clock.time_ns() // 10**9
                 new_settings = chosen._replace(
-                    every_s=every_s or (settings.every_s if settings else EVERY_S),
-                    is_on=True,
-                    since_s=chosen.since_s if was_on else self._backups.node.clock.time_ns() // 10**9,
-                    request=settings.request + 1 if settings else 1,
+                    every_s=every_s or former_every_s, is_on=True, since_s=since_s, request=last_request + 1
                 )
                 return new_settings, record
 
@@ -171,9 +176,9 @@ class BackupControl:
     async def _chosen_recipients(self, text: object) -> list[str]:
         if text is None:
             await self._backups.recipients.offer()
-        recipients = (
-            self._backups.recipients.current() if text is None else schedule.parse_recipients(str(text))
-        )
+            recipients = self._backups.recipients.current()
+        else:
+            recipients = schedule.parse_recipients(str(text))
         if not recipients:
             raise errors.InvalidArgument(
                 "the cluster has no key for backups; give --encrypt-to the public key that "
@@ -191,25 +196,14 @@ class BackupControl:
         has_same_url = former is not None and former.address.url == address.url
         if former is not None and has_same_url and not address.endpoint and not logins.has_credentials(login):
             address = former.address  # the command is repeated in a shell without the variables
-        if former is not None and target.lies_within(address, former.address):
-            raise errors.InvalidArgument(
-                f"{address.url} lies within the earlier backups in {former.address.url}, and would be "
-                f"deleted with them; name a prefix beside it, such as {former.address.url}-2"
-            )
-        for place in chunk_settings.read(self._store).places.values():
-            if target.overlaps(address, place.address):
-                raise errors.InvalidArgument(
-                    f"{address.url} shares its prefix with the cluster's chunks in {place.address.url}; "
-                    "name another bucket, so that one loss does not take both"
-                )
+        self._refuse_overlap(address, former)
         login = await self._with_saved_credentials(address, login)
         active = former if former is not None and not self._backups.is_paused(former) else None
         identity = self._store.identity
         entropy = self._backups.node.entropy
         with open_bucket(address, login) as bucket:
             marker = await target.read_marker(bucket)
-            is_at_former_address = active is not None and str(active.address) == str(address)
-            if active is not None and (marker.mark == active.mark if marker else is_at_former_address):
+            if active is not None and _is_present_target(active, address, marker):
                 chosen = active._replace(address=address)
                 await target.add_marker(bucket, target.marker_of(chosen, identity.name))
             else:
@@ -224,6 +218,19 @@ class BackupControl:
             )
         await self._backups.access.save(address, login)
         return chosen
+
+    def _refuse_overlap(self, address: BucketAddress, former: BackupSettings | None) -> None:
+        if former is not None and target.lies_within(address, former.address):
+            raise errors.InvalidArgument(
+                f"{address.url} lies within the earlier backups in {former.address.url}, and would be "
+                f"deleted with them; name a prefix beside it, such as {former.address.url}-2"
+            )
+        for place in chunk_settings.read(self._store).places.values():
+            if target.overlaps(address, place.address):
+                raise errors.InvalidArgument(
+                    f"{address.url} shares its prefix with the cluster's chunks in {place.address.url}; "
+                    "name another bucket, so that one loss does not take both"
+                )
 
     async def _with_saved_credentials(self, address: BucketAddress, login: Login) -> Login:
         if logins.has_credentials(login):
@@ -287,6 +294,13 @@ class BackupControl:
             command = f"aspen backup continuous {settings.address.url}"
             raise errors.NotFound(f"continuous backups are off; `{command}` turns them on again")
         return settings
+
+
+def _is_present_target(active: BackupSettings, address: BucketAddress, marker: TargetMarker | None) -> bool:
+    """Whether a prefix has the present backups. Its marker decides; if it has none, its address does."""
+    if marker is not None:
+        return marker.mark == active.mark
+    return str(active.address) == str(address)
 
 
 def _reworded(handler: Handler) -> Handler:

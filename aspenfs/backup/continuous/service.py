@@ -51,9 +51,10 @@ class ContinuousBackups:
         self._is_member = is_member
         self._runs = MemberRuns(node, self._assignment)
         self._next_run_s = -math.inf
-        self._attempted: tuple[Assignment, int] | None = None  # and the request, of this member's last run
-        self._watched = 0  # the other member that works
-        self._asked_s = -math.inf
+        # The assignment and the number of the request for which this member has last run.
+        self._attempted: tuple[Assignment, int] | None = None
+        self._watched = 0  # the working member, if that is another one
+        self._asked_s = -math.inf  # when this member last asked it for its progress
         self._answered_s = 0.0  # when that last answered
         self._succeeded_s = 0.0  # when its record was last without a failure
         peers.handle(PROGRESS, self._answer_progress)
@@ -163,6 +164,7 @@ class ContinuousBackups:
         return pause_s
 
     def _has_duties(self) -> bool:
+        """Whether `_stand_by` has something to check or to reset."""
         settings = self.active_settings()
         if settings is None:
             return self.access.failure is not None or bool(self._watched)
@@ -207,13 +209,13 @@ class ContinuousBackups:
 
     async def _take_over(self, settings: BackupSettings, record: RunRecord) -> None:
         if self.access.failure is None:
-            await self.access.check(
-                settings
-            )  # if the store is down, changing the member only costs a listing
+            # If the store itself is down, a change of the member would not help, and would cost a listing.
+            await self.access.check(settings)
         if self.access.failure is not None or self.record() != record:
             return
         own_record = record._replace(node=self._store.node_id, is_running=False)
-        if (await self._store.txn(rows.unchanged(self._store), [rows.saving(own_record)])).succeeded:
+        outcome = await self._store.txn(rows.unchanged(self._store), [rows.saving(own_record)])
+        if outcome.succeeded:
             log.info("this member now takes the continuous backups, in place of node=%d", record.node)
 
     # --- between members ---
