@@ -79,7 +79,7 @@ class ClusterParts:
         self.lags = ReplicationLag(consensus)
         settings = peer_settings.effective(path, options.listen, options.advertise)
         own_member = self.members.table().get(store.node_id)
-        if settings is None and own_member is not None and not store.alone:
+        if settings is None and own_member is not None and not store.alone:  # peer.json is lost
             settings = peer_settings.recreate(path, own_member.name, own_member.addresses)
         self.has_network = has_network
         self.peering = PeerService(
@@ -201,10 +201,8 @@ class ClusterParts:
 
     def is_member(self, node_id: int) -> bool:
         current = self._store.consensus.configuration
-        return any(
-            node_id in group
-            for group in (current.voters, current.outgoing, current.learners, current.learners_next)
-        )
+        groups = current.voters, current.outgoing, current.learners, current.learners_next
+        return any(node_id in group for group in groups)
 
     def was_removed(self) -> bool:
         return WAS_REMOVED in self.describe().problems
@@ -216,14 +214,17 @@ class ClusterParts:
 
     def removed_since_ca(self) -> list[str]:
         """Returns the names of removed members whose disks may have the key of a CA that is still trusted."""
-        ca_row = read_row(self._store)
-        rotated_at = ca_row[1] if ca_row is not None and len(ca_row[0].certificates) == 1 else 0
-        rows = ((member, self._store.get(key_of(node))) for node, member in self.members.table().items())
-        return [
-            member.name
-            for member, row in rows
-            if member.state == "removed" and row and row.mod_revision > rotated_at
-        ]
+        rotated_at = 0  # the revision from which only the present CA is trusted
+        if (ca_row := read_row(self._store)) is not None:
+            bundle, revision = ca_row
+            if len(bundle.certificates) == 1:
+                rotated_at = revision
+        names = []
+        for node, member in self.members.table().items():
+            row = self._store.get(key_of(node))
+            if member.state == "removed" and row and row.mod_revision > rotated_at:
+                names.append(member.name)
+        return names
 
     def acl_problems(self) -> list[ClusterProblem]:
         problem = self.acl.problem(partial(name_of, self.members, self._store.node_id))
@@ -262,9 +263,7 @@ class ClusterParts:
         return {**answer, "digest": answer["digest"].hex()}
 
     async def _compare(self, call: Call) -> Mapping[str, Any]:
-        """Handles `aspen check --cluster`: has all members compare their states. The streamed items only
-        report progress.
-        """
+        """Has all members compare their states, for `aspen check --cluster`. Its items report progress."""
         verdict = await self.divergence.compare(lambda index: call.item({"index": index}))
         rows = [
             {

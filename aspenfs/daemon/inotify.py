@@ -1,10 +1,12 @@
 """The task behind `-o inotify`: collects changes, finds the watches, and has their events raised.
 
-Changes are only listed until a search has found a watch.
-
 Linux raises inotify events only in system calls, and does not tell a FUSE daemon about watches. So with
 `-o inotify` a child of the daemon, the *echo process*, repeats each change on the mount, and the daemon
 answers those calls without changing anything.
+
+The work goes in *rounds*. Each has the echo process *search* /proc for watches on this mount, and raises the
+events of the changes to watched inodes. A search costs CPU time, so a *rest* follows, which grows with that
+cost. As long as no search finds a watch, changes are only collected and dropped.
 
 The ledger has the state of watched names whose events were raised, and the files that still need a
 CLOSE_WRITE. A successor announces the events with which it catches up, and then compares all watched inodes
@@ -56,7 +58,9 @@ _LASTING: Final = (errno.ECHILD, errno.EROFS, errno.ENODEV, errno.ENOTCONN)  # t
 
 
 class Inotify:
-    """Construct it before the store runs, so that a successor sees the changes with which it catches up.
+    """Raises the inotify events of one mount.
+
+    Construct it before the store runs, so that a successor sees the changes with which it catches up.
     A client has no store: its trees fetch their changes, and call `wake`.
     """
 
@@ -68,12 +72,16 @@ class Inotify:
         self._trees = [Watches(fs.inodes, *pair, trio.lowlevel.checkpoint) for pair in trees]
         self._origins = [tree.origin for tree, _ in trees if tree.origin is not None]
         self._facts = fs.inodes.table("inotify")
-        self._batches: list[Batch] = []
-        self._event_count = self._event_bytes = 0
+        self._batches: list[Batch] = []  # the changes since the last round
+        self._event_count = 0
+        self._event_bytes = 0
+        # When a client has last changed each name through this member, for _CLIENT_NAME_S.
         self._client_names: dict[Place, float] = {}
+        # The inodes that clients have changed since the last round, each with whether it was their data.
         self._client_edits: dict[Tree, set[tuple[int, bool]]] = {}
-        self._has_gap = self._is_watched = is_successor
-        self._rested_s = float("-inf")  # when the searches so far have had their rest
+        self._has_gap = is_successor  # changes were missed, so the next round compares all watched inodes
+        self._is_watched = is_successor  # the last search has found a watch
+        self._rested_s = float("-inf")  # when the rest for all searches so far ends
         self._watched_until_s = float("-inf")
         self._changed = trio.Event()
         self._failure = ""
@@ -101,9 +109,8 @@ class Inotify:
         if by is None:
             return
         if changed.parent is not None:
-            self._client_names[self._fs.inodes.inode_of(tree, changed.parent), changed.name] = (
-                time.monotonic()
-            )
+            place = self._fs.inodes.inode_of(tree, changed.parent), changed.name
+            self._client_names[place] = time.monotonic()
         elif changed.ino is not None:
             self._client_edits.setdefault(tree, set()).add((changed.ino, changed.data))
             self._changed.set()
@@ -116,12 +123,10 @@ class Inotify:
         self._changed.set()
 
     def warnings(self) -> list[conditions.Finding]:
+        if not self._failure:
+            return []
         advice = "they follow once the cause is fixed; the mount must be writable and at its mountpoint"
-        return (
-            [conditions.INOTIFY_INCOMPLETE(f"inotify events are held up: {self._failure}", advice)]
-            if self._failure
-            else []
-        )
+        return [conditions.INOTIFY_INCOMPLETE(f"inotify events are held up: {self._failure}", advice)]
 
     async def run(self, echo: Echo, stop: trio.Event) -> None:
         """Raises events until `stop` is set. Call it when the mount answers."""
@@ -170,7 +175,9 @@ class Inotify:
         with_watches, cost_s = await echo.search()
         watched: dict[Tree, set[int]] = {watches.tree: set() for watches in self._trees}
         for inode in filter(inodes.knows, with_watches):
-            watched.get(inodes.locate(inode)[0], set()).add(inode)
+            tree, _ = inodes.locate(inode)
+            if tree in watched:
+                watched[tree].add(inode)
         self._is_watched = any(watched.values())
         for watches in self._trees:
             await watches.update(
@@ -188,7 +195,7 @@ class Inotify:
         return cost_s
 
     async def _rest(self, echo: Echo, cost_s: float) -> None:
-        """Raises the CLOSE_WRITEs that become due, and returns when the next round is."""
+        """Raises the CLOSE_WRITEs that become due, and returns when the next round may begin."""
         began_s = trio.current_time()
         if self._is_watched:
             self._watched_until_s = began_s + _WATCHED_S
@@ -197,12 +204,15 @@ class Inotify:
             for watches in self._trees:
                 await self._close_files(echo, watches)
             last_s = max((at_s for watches in self._trees for at_s in watches.unclosed.values()), default=0)
-            with trio.move_on_after(min(_IDLE_S, _WRITERS_S + (time.monotonic() - last_s) / 10)):
+            # The longer the open files have not changed, the less often it asks about them.
+            pause_s = min(_IDLE_S, _WRITERS_S + (time.monotonic() - last_s) / 10)
+            with trio.move_on_after(pause_s):
                 await self._changed.wait()
             if self._changed.is_set():
                 break
             if trio.current_time() > began_s + max(_IDLE_S, cost_s * self._rest_idle):
                 return  # this search has had its rest, and must not use up what is saved for a change
+        # Something has changed. Time that has passed without searches counts as rest, up to `saved_s`.
         rest_s = cost_s * (_REST_WATCHED if began_s < self._watched_until_s else _REST_UNWATCHED)
         saved_s = max(_REST_SAVED_S, _SEARCHES_SAVED * cost_s * _REST_UNWATCHED)
         self._rested_s = max(self._rested_s, began_s - saved_s) + rest_s
@@ -234,27 +244,32 @@ class Inotify:
         echo.reached.clear()
         with suppress(errors.AspenError, trio.TooSlowError):  # they wait for a majority, or an unseal
             for start in range(0, len(places), _CLOSES_MAX):
-                ino_and_name = {
-                    place: (watches.ino(place[0]), place[1]) for place in places[start : start + _CLOSES_MAX]
-                }
-                entries = {place: await source.entry(*pair) for place, pair in ino_and_name.items()}
-                names = {place: source.shared_name(*pair) for place, pair in ino_and_name.items()}
-                busy = await self._writers.find(
-                    watches.tree.name, {names[place]: unclosed[place] for place in ino_and_name}
-                )
-                for place in (place for place in ino_and_name if names[place] not in busy):
-                    if (entry := entries[place]) is not None:
-                        is_inode = source.has_links or watches.tree.is_remote
-                        gate = watches.tree.read_gate if is_inode else None
-                        with trio.fail_after(ANSWER_S):
-                            await (gate.before_read(entry.number) if gate else self._store.barrier())
-                        await self._wait_invalidated()
-                        if await source.entry(*ino_and_name[place]) != entry:
-                            continue
+                batch = places[start : start + _CLOSES_MAX]
+                in_tree = {place: (watches.ino(place[0]), place[1]) for place in batch}
+                entries = {place: await source.entry(*in_tree[place]) for place in batch}
+                names = {place: source.shared_name(*in_tree[place]) for place in batch}
+                changed_s = {names[place]: unclosed[place] for place in batch}
+                still_open = await self._writers.find(watches.tree.name, changed_s)
+                for place in batch:
+                    if names[place] in still_open:
+                        continue
+                    entry = entries[place]
+                    if entry is not None:
+                        await self._catch_up_with(watches, entry.number)
+                        if await source.entry(*in_tree[place]) != entry:
+                            continue  # its writer has changed it once more before closing it
                         await _send(echo, watches, InotifyEvent("close_write", place, entry.mode))
                     elif self._changed.is_set():  # the next round may find it renamed
                         continue
                     del unclosed[place]
+
+    async def _catch_up_with(self, watches: Watches, number: int) -> None:
+        """Waits until this node and its kernel have all changes of a file. Raises TooSlowError."""
+        is_inode = watches.source.has_links or watches.tree.is_remote
+        gate = watches.tree.read_gate if is_inode else None
+        with trio.fail_after(ANSWER_S):
+            await (gate.before_read(number) if gate else self._store.barrier())
+        await self._wait_invalidated()
 
 
 async def _send(echo: Echo, watches: Watches, event: InotifyEvent) -> None:

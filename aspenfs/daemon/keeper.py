@@ -41,11 +41,12 @@ class _Daemon:
 
     def __init__(self, plan: Plan, output: int | None) -> None:
         self.plan = plan
-        self.is_loaded = self.is_gone = False
+        self.is_loaded = False  # it has imported its modules, and waits for "begin"
+        self.is_gone = False  # its channel has closed; the kernel may still hold up one of its threads
         self.serves_since_s: float | None = None
-        self.heard_s = time.monotonic()
-        self.report: readiness.ReadinessReport | None = None
-        self.format = 0
+        self.heard_s = time.monotonic()  # of its last message
+        self.report: readiness.ReadinessReport | None = None  # that it is ready, or why it has failed
+        self.format = 0  # of what daemons hand over to each other; 0 until it is loaded
         self.process: subprocess.Popen[bytes] | None = None
         self.channel, daemon_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         for_daemon = {readiness.OPTIONS_VARIABLE: plan["options"], CHANNEL_VARIABLE: str(daemon_end.fileno())}
@@ -103,16 +104,22 @@ class Keeper:
         self._manager = {"NOTIFY_SOCKET": os.environ.get("NOTIFY_SOCKET", "")}
         for name in (readiness.READY_FD_VARIABLE, "NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"):
             os.environ.pop(name, None)
-        self._kept: dict[str, int] = {}  # for every successor
-        self._left: dict[str, int] = {}  # only until a successor is ready
+        # Descriptors by name. The first daemon sends those that every successor gets, such as "device" for
+        # /dev/fuse. So `_kept` is empty until the mount is served, and again once it has ended.
+        self._kept: dict[str, int] = {}
+        self._left: dict[str, int] = {}  # what the last daemon has left, until a successor is ready
         self._listener: socket.socket | None = None
         self._clients: list[socket.socket] = []  # whose request is not read yet
         self._requests: list[tuple[socket.socket, Message]] = []  # that wait for a daemon that is ready
         self._stoppers: list[socket.socket] = []  # that have asked for a stop
         self._daemons: list[_Daemon] = []  # whose processes may still exist
-        self._connection = self._format = self._failures = 0
-        self._is_stopping = self._has_crashed = False
+        self._connection = 0  # the kernel's number of the FUSE connection
+        self._format = 0  # of the first daemon; a successor must have the same
+        self._failures = 0  # see FAILURES_MAX
+        self._is_stopping = False
+        self._has_crashed = False  # since the last request "wait" or "restart"
         self._pinged_s = time.monotonic()
+        # Each signal writes its number into this pair of sockets, which wakes `_wait`.
         self._signals, wake = socket.socketpair()
         wake.setblocking(False)
         signal.set_wakeup_fd(wake.detach())
@@ -131,7 +138,9 @@ class Keeper:
                 status = self._daemon.status(DYING_S)
                 if status != 0:
                     self._fail_stops(self._daemon.cause())
-                return EXIT_MOUNT if status is None else 128 - status if status < 0 else status
+                if status is None:
+                    return EXIT_MOUNT
+                return 128 - status if status < 0 else status  # a signal becomes 128 + N, as in a shell
             else:
                 self._has_crashed = True
                 self._fail_stops(self._daemon.cause())
@@ -155,7 +164,7 @@ class Keeper:
         send(daemon.channel, {"do": "begin", "pid": os.getpid(), "watchdog_s": self._watchdog_s}, descriptors)
 
     def _take_over(self, successor: _Daemon, deadline_s: float) -> bool:
-        """Gives the mount to `successor`. Returns False, with the successor gone, unless that serves."""
+        """Gives the mount to `successor`. Returns whether that serves in time; otherwise it is killed."""
         self._begin(successor)
         self._wait(
             lambda: bool(successor.serves_since_s) or successor.is_gone or self._is_abandoned(), deadline_s
@@ -174,11 +183,10 @@ class Keeper:
             status = last.status()
             if last.serves_since_s and time.monotonic() - last.serves_since_s > STEADY_S:
                 self._failures = 0
-            if status in (-signal.SIGTERM, -signal.SIGINT):  # before it had its handlers
+            has_failed_by_itself = status not in (None, -signal.SIGKILL) or "error" in (last.report or {})
+            if status in (-signal.SIGTERM, -signal.SIGINT):  # it was told to stop before it had its handlers
                 self._is_stopping = True
-            elif last.plan is self._plan and (
-                status not in (None, -signal.SIGKILL) or "error" in (last.report or {})
-            ):
+            elif has_failed_by_itself and last.plan is self._plan:  # a failed restart has another plan
                 self._failures += 1
             if self._is_unmounted():
                 return "it is unmounted"
@@ -192,7 +200,12 @@ class Keeper:
             self._wait(lambda: False, time.monotonic() + RETRY_S)
 
     def _restart(self, plan: Plan) -> Message:
-        """Replaces a daemon that serves. If the successor fails, goes back to the present plan."""
+        """Replaces a daemon that serves, and returns the answer for the command that has asked for it.
+
+        The successor loads while the old daemon still serves. The pause then has three parts, each a third of
+        its limit: the old daemon hands over, the successor begins to serve, and if that fails, a daemon of
+        the present plan does.
+        """
         old = self._daemon
         successor = self._spawn(plan)
         third_s = max(plan["pause_max_s"], RESTART_S_MIN) / 3
@@ -236,7 +249,7 @@ class Keeper:
         if not self._kept:  # a daemon has ended it
             return True
         device = select.poll()
-        device.register(self._kept["device"], 0)
+        device.register(self._kept["device"], 0)  # only POLLERR, which /dev/fuse has after an unmount
         return bool(device.poll(0))
 
     def _is_abandoned(self) -> bool:
@@ -263,11 +276,14 @@ class Keeper:
         return 0 if is_unmounted else EXIT_MOUNT
 
     def _refuse_requests(self) -> None:
-        """Answers ENOTCONN for as long as a thread of an ended daemon waits in the kernel for a request's
-        caller. That thread has the device open, so closing ours would not end the connection.
+        """Answers all requests with ENOTCONN, until the processes of all ended daemons are gone.
+
+        One of their threads may be waiting in the kernel for the caller of a request. That thread has the
+        device open, so closing ours would not end the connection.
         """
         device = self._kept["device"]
         slots = self._kept["slots"]
+        # It begins with the requests that a daemon has read and not answered, which the slots have.
         used, slot_bytes = _SLOTS.unpack(os.pread(slots, _SLOTS.size, 0))
         requests = [os.pread(slots, _REQUEST.size, _FIRST_SLOT_AT + n * slot_bytes) for n in range(used)]
         while any(daemon.status(0) is None for daemon in self._daemons):
@@ -289,7 +305,7 @@ class Keeper:
             if timeouts_s and timeouts_s[0] <= 0:
                 return False
             if self._watchdog_s is not None:
-                timeouts_s.append(self._watch(self._watchdog_s))
+                timeouts_s.append(self._run_watchdog(self._watchdog_s))
             if not self._daemon.serves_since_s and self._kept:
                 timeouts_s.append(RETRY_S / 10)  # for `_is_abandoned`
             self._daemons = [
@@ -299,7 +315,7 @@ class Keeper:
             sockets = [*daemons, self._signals, *self._clients, *filter(None, [self._listener])]
             for ready in select.select(sockets, [], [], min(timeouts_s, default=None))[0]:
                 if ready in daemons:
-                    self._hear(daemons[ready])
+                    self._on_message(daemons[ready])
                 elif ready is self._signals:
                     self._on_signals(ready.recv(64))
                 elif ready is self._listener:
@@ -308,7 +324,7 @@ class Keeper:
                     self._read_request(ready)
         return True
 
-    def _watch(self, timeout_s: float) -> float:
+    def _run_watchdog(self, timeout_s: float) -> float:
         """Pings systemd's watchdog, and kills a daemon whose loop hangs. Returns when to call it again."""
         now_s = time.monotonic()
         period_s = timeout_s / _PINGS_PER_WATCHDOG
@@ -336,11 +352,12 @@ class Keeper:
             self._daemon.signal(signal.SIGTERM)
 
     def _fail_stops(self, cause: str) -> None:
+        """Tells the commands that have asked for a stop why the daemon has not ended in order."""
         while self._stoppers:
             with self._stoppers.pop() as client:
                 send(client, {"error": cause})
 
-    def _hear(self, daemon: _Daemon) -> None:
+    def _on_message(self, daemon: _Daemon) -> None:
         message, descriptors = receive(daemon.channel)
         daemon.heard_s = time.monotonic()
         match message.get("is"):
@@ -348,12 +365,14 @@ class Keeper:
                 daemon.is_gone = True
                 daemon.channel.close()
             case "loaded":
-                daemon.is_loaded, daemon.format = True, message["format"]
+                daemon.is_loaded = True
+                daemon.format = message["format"]
             case "serving":
                 daemon.serves_since_s = daemon.heard_s
-                if descriptors:
+                if descriptors:  # only the first daemon sends any
                     self._listener = socket.socket(fileno=descriptors.pop("socket"))
-                    self._kept, self._connection = descriptors, message["connection"]
+                    self._kept = descriptors
+                    self._connection = message["connection"]
                     self._format = daemon.format
                 if self._is_stopping:
                     self._stop()
@@ -396,7 +415,7 @@ class Keeper:
             case "stop":
                 if request.get("reports"):  # an older command takes any message for the end
                     self._stoppers.append(client.dup())
-                client.detach()  # the client sees this process end
+                client.detach()  # it stays open, so that the client sees when this process ends
                 self._stop()
             case "restart" | "wait":
                 self._requests.append((client, request))

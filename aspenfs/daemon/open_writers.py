@@ -38,10 +38,11 @@ class OpenWriters:
 
     async def _answer(self, sender: int, body: Any) -> list[bytes]:
         await self._fs.coherence.store.barrier()
-        await pause()  # a create that the sender has seen gets its handle
+        await pause()  # so that a file whose creation the sender has seen has its handle here
         return list(self._here(*body))
 
     def _here(self, tree_name: str, names: Collection[bytes]) -> set[bytes]:
+        """Returns those of `names` that are open for writing on this node, or are being opened."""
         tree = self._fs.inodes.root_tree.trees.get(tree_name.encode())
         if tree is None or tree.inotify is None:
             return set()
@@ -58,7 +59,10 @@ class OpenWriters:
         self._open_s = {key: at_s for key, at_s in self._open_s.items() if now_s < at_s + _WRITER_SILENT_S}
 
     async def find(self, tree: str, changed_s: Mapping[bytes, float]) -> set[bytes]:
-        """Returns the files that may be open for writing, of those that last changed at these times."""
+        """Returns those of a tree's files that may be open for writing on any node.
+
+        `changed_s` maps each file's shared name to the time of its last change.
+        """
         open_files = set[bytes]()
         now_s = time.monotonic()
 
@@ -68,10 +72,13 @@ class OpenWriters:
                 with suppress(errors.AspenError), trio.move_on_after(ANSWER_S):
                     answer = await self._peers.request(node, _KIND, (tree, [*changed_s]), timeout_s=ANSWER_S)
                 if answer is None:
-                    self._retry_s[node] = 3 * time.monotonic() - 2 * now_s  # twice as long as it has cost
+                    failed_s = time.monotonic()
+                    self._retry_s[node] = failed_s + 2 * (failed_s - now_s)  # twice as long as it has cost
             for name, at_s in changed_s.items():
                 if answer is None:
-                    if now_s - _SILENT_S < at_s < self._connected_s.get(node, 0) + 2 * ANSWER_S:
+                    is_recent = at_s > now_s - _SILENT_S
+                    may_be_writer = at_s < self._connected_s.get(node, 0) + 2 * ANSWER_S
+                    if is_recent and may_be_writer:
                         open_files.add(name)
                 elif name in answer:
                     self._open_s[node, tree, name] = now_s

@@ -90,8 +90,9 @@ class Takeover:
     """
 
     def __init__(self, directory: StateDirectory | None = None) -> None:
-        """Tells the keeper that this process is loaded, and blocks until the previous daemon is gone. Raises
-        NotBegun.
+        """Tells the keeper that this process is loaded, and blocks until the previous daemon is gone.
+
+        Raises NotBegun.
         """
         self._channel = socket.socket(fileno=int(os.environ.pop(CHANNEL_VARIABLE)))
         self._channel.set_inheritable(False)
@@ -107,11 +108,13 @@ class Takeover:
         device = self._inherited.pop("device", None)
         self.is_successor = device is not None
         self.is_keeper_gone = False
-        inherited = self._inherited.pop
         names = [name for name in self._inherited if name.startswith(ports.PREFIX)]
-        self.ports = ports.Ports({name: inherited(name) for name in names})
+        self.ports = ports.Ports({name: self._inherited.pop(name) for name in names})
         try:
-            self._memory = slots.create() if device is None else (inherited("slots"), inherited("ledger"))
+            if self.is_successor:
+                self._memory = self._inherited.pop("slots"), self._inherited.pop("ledger")
+            else:
+                self._memory = slots.create()
             self.slots = slots.Slots(*self._memory, device)
         except OSError as error:
             self.report({"error": _NO_MEMORY.format(error.strerror), "exit": _EXIT_SYSTEM})
@@ -178,6 +181,7 @@ class Takeover:
             self.leave("drafts", file.fileno())
 
     def take_files(self) -> Mapping[int | str, Any]:
+        """Returns what the previous daemon has given to `leave_files`; nothing after a crash."""
         if (descriptor := self.take("drafts")) is None:
             return {}
         with open(descriptor, "rb") as file:
@@ -199,15 +203,21 @@ class Takeover:
             listener.bind(str(directory.keeper_socket))
             listener.listen()
             _write_pid(directory.keeper_pid, self._keeper_pid)
-            names = "device", "lock", "slots", "ledger", "socket"
             # Without a mount the keeper holds a descriptor on which nothing ever happens.
             if (device := tap.device()) < 0:
                 device = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM).detach()
-            descriptors = device, lock, *self._memory, listener.fileno()
-            message = {"is": "serving", "connection": connection}
-            send(self._channel, message, dict(zip(names, descriptors, strict=True)))
+            slots_memory, ledger_memory = self._memory
+            descriptors = {
+                "device": device,
+                "lock": lock,
+                "slots": slots_memory,
+                "ledger": ledger_memory,
+                "socket": listener.fileno(),
+            }
+            send(self._channel, {"is": "serving", "connection": connection}, descriptors)
 
     def report(self, report: ReadinessReport) -> None:
+        """Tells the keeper that this daemon is ready, or why it has failed."""
         while self._inherited:  # what no feature has taken
             os.close(self._inherited.popitem()[1])
         send(self._channel, {"is": "reporting", "report": report})
@@ -236,7 +246,7 @@ class Takeover:
             message, _ = receive(self._channel)
             if not message:
                 self.is_keeper_gone = True
-                log.warning("%s", _KEEPER_GONE[0])
+                log.warning("%s", _KEEPER_GONE.cause)
                 return keeper_gone()
             if message["do"] == "hand over":
                 with self._waiting_lock(fcntl.LOCK_EX) as is_taken:

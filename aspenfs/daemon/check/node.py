@@ -1,5 +1,4 @@
-"""Verifies a whole node for `aspen check`: the log, the state database, the chunks and each tree's
-invariants.
+"""Verifies a whole node for `aspen check`: the log, the state database, the chunks and each tree's rows.
 
 The offline check has exclusive use of the state directory, and verifies the log by recovering from it as the
 next mount would. The online check runs inside the daemon and skips the log, which the daemon verified at
@@ -85,24 +84,23 @@ def check_offline(
             return
         try:
             if repair:
-                for where, text in repair_state(
-                    directory.path, lambda: _open_store(directory.path, chunk_store)
-                ):
-                    yield CheckFinding("state", where, text, True, True)
+                open_store = partial(_open_store, directory.path, chunk_store)
+                for where, text in repair_state(directory.path, open_store):
+                    yield CheckFinding("state", where, text, mendable=True, mended=True)
             store = _open_store(directory.path, chunk_store)
         except errors.StorageError as error:
             chunk_store.close()
             yield CheckFinding("log", "", str(error))
             return
-        unnamed: list[bytes] = []
+        unreferenced: list[bytes] = []
         try:
-            yield from _verify_opened(store, chunk_store, repair, done, unnamed)
+            yield from _verify_opened(store, chunk_store, repair, done, unreferenced)
         finally:
             try:
                 store.close()
                 # Only after the close can no restart replay an entry that refers to these chunks. While a
                 # damaged state file is kept, they may be all that is left of a file, so they stay.
-                chunk_store.delete([] if salvage.kept_files(directory.path) else unnamed)
+                chunk_store.delete([] if salvage.kept_files(directory.path) else unreferenced)
             finally:
                 chunk_store.close()
 
@@ -122,42 +120,45 @@ def _verify_opened(
     chunk_store: ChunkStore,
     repair: bool,
     done: Callable[[CheckTotals], None],
-    unnamed: list[bytes],
+    unreferenced: list[bytes],
 ) -> Iterator[CheckFinding]:
+    """Checks the rows, the chunks and the trees. With `repair`, it also fills `unreferenced`."""
     try:
-        seen = store.state.verify()
+        summary = store.state.verify()
     except errors.Corrupt as error:
         yield CheckFinding("state", error.file, str(error))
         return
     with store.read_view() as read_view:
-        yield from _damaged_rows(read_view, seen)
+        yield from _damaged_rows(read_view, summary)
     chunks = 0
     for digest, damage in chunk_store.verify(quarantine=repair):
         chunks += 1
         if damage is not None:
-            yield CheckFinding("blobs", digest.hex() if digest else damage.file, str(damage), True, repair)
-    if seen.damaged:  # further findings might only be consequences of the damaged rows
-        done(CheckTotals(seen.keys, 0, chunks))
+            yield CheckFinding(
+                "blobs", digest.hex() if digest else damage.file, str(damage), mendable=True, mended=repair
+            )
+    if summary.damaged:  # further findings might only be consequences of the damaged rows
+        done(CheckTotals(summary.keys, 0, chunks))
         return
 
     def is_kept(digest: bytes) -> bool:
         return chunk_store.has(digest) or location_in(store.get(CHUNK_PREFIX + digest)) is not None
 
-    look = TreesCheck(store, is_kept)
+    trees = TreesCheck(store, is_kept)
     for _ in range(PASSES_MAX if repair else 0):
-        mends = [problem.mend for _, problem in look.problems if problem.mend is not None]
+        mends = [problem.mend for _, problem in trees.problems if problem.mend is not None]
         if not mends:
             break
-        for part, problem in look.problems:
+        for part, problem in trees.problems:
             if problem.mend is not None:
-                yield CheckFinding(part, problem.where, problem.text, True, True)
+                yield CheckFinding(part, problem.where, problem.text, mendable=True, mended=True)
         trio.run(_mend, store, mends)
-        look = TreesCheck(store, is_kept)
-    yield from look.findings()
+        trees = TreesCheck(store, is_kept)
+    yield from trees.findings()
     if repair:
         # A crash between storing a chunk and referencing it leaves a chunk that is never collected.
-        unnamed += unreferenced_chunks(store, _digests(chunk_store))
-    done(CheckTotals(seen.keys, look.files.inodes, chunks))
+        unreferenced += unreferenced_chunks(store, _digests(chunk_store))
+    done(CheckTotals(summary.keys, trees.files.inodes, chunks))
 
 
 class TreesCheck:
@@ -178,9 +179,9 @@ class TreesCheck:
             yield CheckFinding(part, problem.where, problem.text, problem.mend is not None)
 
 
-def _damaged_rows(read_view: ReadView, seen: StateCheckSummary) -> Iterator[CheckFinding]:
+def _damaged_rows(read_view: ReadView, summary: StateCheckSummary) -> Iterator[CheckFinding]:
     """Yields a finding for each damaged row, named by its path or key if the intact rows allow that."""
-    for place in describe_rows(read_view, seen.damaged).values() if seen.damaged else ():
+    for place in describe_rows(read_view, summary.damaged).values() if summary.damaged else ():
         text = f"{place.what}: not what was written" if place.where else "not what was written"
         yield CheckFinding("state", place.where or place.what, text)
 
@@ -231,49 +232,63 @@ class OnlineCheck:
             raise errors.Busy("the state does not follow the log: is the disk full? see aspen status")
         call.report("checking the state")
         try:
-            seen, findings = await trio.to_thread.run_sync(self._verify_checksums)
+            summary, findings = await trio.to_thread.run_sync(self._verify_checksums)
         except errors.Corrupt as error:
             self.store.damage.note(error)
             await call.item([*CheckFinding("state", error.file, str(error))])
             return {"keys": 0, "inodes": 0, "chunks": 0}
-        self.store.damage.note_rows(seen.damaged)
+        self.store.damage.note_rows(summary.damaged)
         for finding in findings:
             await call.item([*finding])
-        named: Iterable[bytes] = ()
+        referenced: Iterable[bytes] = ()
         inodes = 0
-        if not seen.damaged:  # further findings might only be consequences of the damaged rows
+        if not summary.damaged:  # further findings might only be consequences of the damaged rows
             call.report("checking names and inodes")
-            look = await trio.to_thread.run_sync(self._walk)
-            named = look.files.references
-            inodes = look.files.inodes
-            for finding in look.findings():
+            trees = await trio.to_thread.run_sync(self._walk)
+            referenced = trees.files.references
+            inodes = trees.files.inodes
+            for finding in trees.findings():
                 await call.item([*finding])
+        await self._check_presence(call, referenced)
+        chunks = await self._check_contents(call)
+        return {"keys": summary.keys, "inodes": inodes, "chunks": chunks}
+
+    async def _check_presence(self, call: Call, digests: Iterable[bytes]) -> None:
+        """Fetches the chunks that this node lacks, and reports those that are lost, with their files."""
         gone: set[bytes] = set()
-        for count, digest in enumerate(named):
+        for count, digest in enumerate(digests):
             if not self.chunk_store.has(digest) and needs_disks(self.store.get(CHUNK_PREFIX + digest)):
                 # In a cluster the chunk may still be replicating to this node, which is no finding.
-                lost = await self._fetched(digest, "bytes are lost: there is no such blob")
-                if lost:
+                failure = await self._fetch(digest, "bytes are lost: there is no such blob")
+                if failure:
                     gone.add(digest)
-                    await call.item([*CheckFinding("files", digest.hex(), lost)])
+                    await call.item([*CheckFinding("files", digest.hex(), failure)])
             if not count % CHUNKS_PER_CHECKPOINT:
                 await trio.lowlevel.checkpoint()
-        for finding in await trio.to_thread.run_sync(self._files_with, gone) if gone else ():
-            await call.item([*finding])
-        chunks = 0
-        total = self.chunk_store.stats().chunks
-        for chunk_digest, damage in self.chunk_store.verify():
-            call.report("checking chunks", chunks, total)
-            chunks += 1
-            if damage is not None:
-                lost = await self._fetched(chunk_digest, "") if chunk_digest else "its digest is unreadable"
-                where = chunk_digest.hex() if chunk_digest else damage.file
-                await call.item([*CheckFinding("blobs", where, str(damage), True, mended=not lost)])
-            await trio.lowlevel.checkpoint()
-        return {"keys": seen.keys, "inodes": inodes, "chunks": chunks}
+        if gone:
+            for finding in await trio.to_thread.run_sync(self._files_with, gone):
+                await call.item([*finding])
 
-    async def _fetched(self, digest: bytes, otherwise: str) -> str:
-        """Fetches a chunk from another node or an object store. Returns the reason for a failure, or ""."""
+    async def _check_contents(self, call: Call) -> int:
+        """Verifies each chunk on this disk, and fetches damaged ones again. Returns the number of chunks."""
+        count = 0
+        total = self.chunk_store.stats().chunks
+        for digest, damage in self.chunk_store.verify():
+            call.report("checking chunks", count, total)
+            count += 1
+            if damage is not None:
+                failure = await self._fetch(digest, "") if digest else "its digest is unreadable"
+                where = digest.hex() if digest else damage.file
+                finding = CheckFinding("blobs", where, str(damage), mendable=True, mended=not failure)
+                await call.item([*finding])
+            await trio.lowlevel.checkpoint()
+        return count
+
+    async def _fetch(self, digest: bytes, otherwise: str) -> str:
+        """Fetches a chunk from another node or an object store. Returns the reason for a failure, or "".
+
+        `otherwise` is the reason if there is no place to fetch it from.
+        """
         is_uploaded = location_in(self.store.get(CHUNK_PREFIX + digest)) is not None
         if not self.replicas.is_clustered and not is_uploaded:
             return otherwise or "this node is alone"
@@ -286,9 +301,9 @@ class OnlineCheck:
 
     def _verify_checksums(self) -> tuple[StateCheckSummary, list[CheckFinding]]:
         """Verifies the checksums of all rows, and returns the summary and the findings. Runs in a thread."""
-        seen = self.store.state.verify()
+        summary = self.store.state.verify()
         with self.store.read_view() as read_view:
-            return seen, list(_damaged_rows(read_view, seen))
+            return summary, list(_damaged_rows(read_view, summary))
 
     def _files_with(self, gone: set[bytes]) -> list[CheckFinding]:
         """Returns a finding for each file that contains one of the lost chunks. Runs in a thread."""
@@ -302,8 +317,9 @@ class OnlineCheck:
             ]
 
     def _walk(self) -> TreesCheck:
-        """Checks the rows of all trees. Runs in a thread, so the caller looks up the chunks afterwards: only
-        the event loop may use the chunk store.
+        """Checks the rows of all trees, in a thread.
+
+        The caller looks up the chunks afterwards, since only the event loop may use the chunk store.
         """
         with self.store.read_view() as read_view:
             return TreesCheck(read_view, None)

@@ -12,7 +12,7 @@ functions block, and the caller must hold the state directory's lock.
 
 In files/, a lost inode is rebuilt from its name and its data, with owner root and mode 0600. Lost data
 becomes a chunk that no node has, so it stays EIO; if a file has fewer bytes than its inode counts, all of its
-holes are treated as lost data. Files without a name go to `lost+found`.
+holes are treated as lost data. Files without a name go to `lost+salvaged`.
 """
 
 import math
@@ -55,8 +55,7 @@ RepairNote = tuple[str, str]  # where, and what was done or given up
 
 
 def repair_state(directory: Path, open_store: Callable[[], NodeStore]) -> Iterator[RepairNote]:
-    """Replaces the log and the state database if they are damaged, and yields (location, description) of each
-    step.
+    """Replaces the log and the state database if they are damaged, and yields a note for each step.
 
     Raises Corrupt, naming the next step, if log and state do not belong together or the node has other
     members. If NoSpace is raised, nothing has been discarded.
@@ -67,23 +66,24 @@ def repair_state(directory: Path, open_store: Callable[[], NodeStore]) -> Iterat
         return
     if (broken := _find_log_damage(directory, node)) is not None:
         yield from _replace_log(directory, node, broken)
-    damage: Corrupt | None = None
+    damage: Corrupt | None = None  # why the state does not open; None if only single rows are damaged
     try:
-        seen = scrubber.before_start(file.parent, math.inf)
+        scrubbed = scrubber.before_start(file.parent, math.inf)
     except Corrupt as error:
         damage = error
-        seen = None
+        scrubbed = None
     else:
         try:
             open_store().close()  # applies the log to the state while that is still possible
-            if seen is None or not seen.damaged:
+            if scrubbed is None or not scrubbed.damaged:
                 return
         except Corrupt as error:
             damage = error
     salvaged = collect(file)
     with closing(_open_log(directory, node)) as wal:
         last = wal.last_index
-    if not last and salvaged.index and (directory / identity.NODE_CERTIFICATE_FILE).exists():
+    is_log_gone = not last and salvaged.index
+    if is_log_gone and (directory / identity.NODE_CERTIFICATE_FILE).exists():
         advice = f"mount its disk if that is missing; else {_rejoin_advice(directory)}"
         raise Corrupt(
             state_swap.WAL_DIRECTORY, 0, "the log that the node's certificate names is gone", advice
@@ -94,10 +94,10 @@ def repair_state(directory: Path, open_store: Callable[[], NodeStore]) -> Iterat
         yield from repair_state(directory, open_store)
         return
     with closing(_open_log(directory, node)) as wal:
-        if damage is not None and seen is not None and not _continues(wal, salvaged):
+        if damage is not None and scrubbed is not None and not _continues(wal, salvaged):
             raise damage  # both are sound, but they do not belong together
         if not _is_alone(directory, node.node_id, salvaged, wal):
-            raise _member_error(directory, node.node_id, salvaged, None if seen else damage)
+            raise _member_error(directory, node.node_id, salvaged, None if scrubbed else damage)
         changes = list(_replace(directory, node.node_id, _best_base(file, salvaged, wal), wal, damage))
     yield from changes
 
@@ -122,11 +122,9 @@ def _replace_log(directory: Path, node: NodeIdentity, damage: Corrupt) -> Iterat
     remains = collect_entries(disk, state_swap.WAL_DIRECTORY, node.cluster_id, salvaged.index)
     if salvaged.is_whole and remains.base > salvaged.index:
         raise damage  # a sound state that does not belong to this log
-    if (directory / identity.NODE_CERTIFICATE_FILE).exists() and (
-        not salvaged.has_meta
-        or decode_configuration(salvaged.meta[CONFIGURATION]) != Configuration((node.node_id,))
-        or any(frame.kind == EntryKind.CONFIGURATION for frame in remains.entries)
-    ):  # a member that has forgotten entries or votes must not come back
+    has_certificate = (directory / identity.NODE_CERTIFICATE_FILE).exists()
+    if has_certificate and not _was_surely_alone(node, salvaged, remains):
+        # A member that has forgotten entries or votes must not come back.
         raise Corrupt(damage.file, damage.offset, "the log of a member is damaged", _rejoin_advice(directory))
     try:
         _write_log(directory, node, salvaged, remains)
@@ -139,32 +137,34 @@ def _replace_log(directory: Path, node: NodeIdentity, damage: Corrupt) -> Iterat
     last = remains.base + len(remains.entries)
     lost = f"entries {last + 1} to {remains.last_index}" if remains.last_index > last else "any later ones"
     yield state_swap.WAL_DIRECTORY, f"{damage.file}: {damage.finding}"
-    yield (
-        state_swap.WAL_DIRECTORY,
-        (
-            f"a new log was made. All entries up to {last} are kept, {lost} are given up. "
-            f"The old log is kept as {old_log}: delete it when you no longer need "
-            "it"
-        ),
-    )
+    outcome = f"a new log was made. All entries up to {last} are kept, {lost} are given up"
+    advice = f"The old log is kept as {old_log}: delete it when you no longer need it"
+    yield state_swap.WAL_DIRECTORY, f"{outcome}. {advice}"
 
 
-def _write_log(directory: Path, node: NodeIdentity, found: SalvagedRows, left: SalvagedLog) -> None:
-    """Writes `wal.new` durably. Empty entries replace the lost ones, so that their revisions are
-    not reused.
-    """
+def _write_log(directory: Path, node: NodeIdentity, salvaged: SalvagedRows, remains: SalvagedLog) -> None:
+    """Writes `wal.new` durably. Empty entries replace the lost ones, so that no revision is reused."""
     disk = RealDisk(directory)
     new = state_swap.WAL_DIRECTORY + state_swap.NEW
-    term = max(left.last_term, int.from_bytes(found.meta.get(TERM, b""), "big"), 1)
-    write_log(directory, node.cluster_id, term, left.base, WAL_SEGMENT_BYTES)
+    term = max(remains.last_term, int.from_bytes(salvaged.meta.get(TERM, b""), "big"), 1)
+    write_log(directory, node.cluster_id, term, remains.base, WAL_SEGMENT_BYTES)
     with closing(Wal.open(disk, new, node.cluster_id, background=False)) as wal:
-        for frame in left.entries:
+        for frame in remains.entries:
             wal.append(frame.kind, frame.term, frame.index, bytes(frame.payload))
-        for index in range(wal.last_index + 1, left.last_index + 1):
+        for index in range(wal.last_index + 1, remains.last_index + 1):
             wal.append(EntryKind.NORMAL, term, index, b"")
     if (log_id := directory / identity.LOG_ID_FILE).exists():
         identity.write_file(directory / new / log_id.name, log_id.read_bytes())
     state_swap.sync_tree(disk, new)
+
+
+def _was_surely_alone(node: NodeIdentity, salvaged: SalvagedRows, remains: SalvagedLog) -> bool:
+    """Whether the state has this node as the only member, and no entry of the log changes that."""
+    if not salvaged.has_meta:
+        return False
+    if decode_configuration(salvaged.meta[CONFIGURATION]) != Configuration((node.node_id,)):
+        return False
+    return all(frame.kind != EntryKind.CONFIGURATION for frame in remains.entries)
 
 
 def _keep_log(directory: Path) -> Path:
@@ -184,34 +184,34 @@ def _rejoin_advice(directory: Path) -> str:
     )
 
 
-def _continues(wal: Wal, found: SalvagedRows) -> bool:
-    return wal.first_index - 1 <= found.index <= wal.last_index
+def _continues(wal: Wal, salvaged: SalvagedRows) -> bool:
+    """Whether the log goes on from the state's last entry without a gap."""
+    return wal.first_index - 1 <= salvaged.index <= wal.last_index
 
 
-def _is_alone(directory: Path, node: int, found: SalvagedRows, wal: Wal) -> bool:
-    """Returns whether the node is certainly the only member. A member that continued alone would split its
-    cluster.
-    """
+def _is_alone(directory: Path, node: int, salvaged: SalvagedRows, wal: Wal) -> bool:
+    """Whether the node is certainly the only member. A member that went on alone would split its cluster."""
     if not (directory / identity.NODE_CERTIFICATE_FILE).exists():
         return True
-    stored = found.meta.get(CONFIGURATION)
+    stored = salvaged.meta.get(CONFIGURATION)
     if stored is not None and decode_configuration(stored) != Configuration((node,)):
         return False
-    since = found.index + 1 if found.has_meta and _continues(wal, found) else wal.first_index
+    since = salvaged.index + 1 if salvaged.has_meta and _continues(wal, salvaged) else wal.first_index
     if any(frame.kind == EntryKind.CONFIGURATION for frame in wal.replay(since)):
         return False
-    if found.has_meta or wal.first_index == 1:
+    if salvaged.has_meta or wal.first_index == 1:
         return stored is not None or node == 1  # only the founder begins without a configuration
+    # The state's metadata and the log's beginning are both lost, so the members' rows have to tell.
     table = [
         manager.unpack(records.unpack(row).value)
-        for key, row in found.rows.items()
+        for key, row in salvaged.rows.items()
         if key.startswith(manager.PREFIX)
     ]
     present = {member.node for member in table if member.state != "removed"}
     return present == {node} or (not present and stored is not None)
 
 
-def _member_error(directory: Path, node: int, found: SalvagedRows, damage: Corrupt | None) -> Corrupt:
+def _member_error(directory: Path, node: int, salvaged: SalvagedRows, damage: Corrupt | None) -> Corrupt:
     """Returns the error that explains how a cluster member recovers its state from the other members.
 
     If `damage` prevents the state from opening, its rows are first salvaged into a quarantined state.
@@ -226,7 +226,7 @@ def _member_error(directory: Path, node: int, found: SalvagedRows, damage: Corru
         cause = "too little is left to tell whether other nodes are members and have what is damaged here"
         return Corrupt(str(file), 0, cause, _rejoin_advice(directory))
     cause = (
-        f"{_ELSEWHERE}; {len(found.rows)} rows were copied into a new state, and the old file is kept "
+        f"{_ELSEWHERE}; {len(salvaged.rows)} rows were copied into a new state, and the old file is kept "
         f"in {directory}"
     )
     return Corrupt(
@@ -239,86 +239,96 @@ def _member_error(directory: Path, node: int, found: SalvagedRows, damage: Corru
     )
 
 
-def _best_base(file: Path, found: SalvagedRows, wal: Wal) -> SalvagedRows:
-    """Returns the rows to rebuild from: `found`, or, if pages are lost, an earlier state that the log can
-    update without loss.
+def _best_base(file: Path, salvaged: SalvagedRows, wal: Wal) -> SalvagedRows:
+    """Returns the rows to rebuild from.
+
+    These are `salvaged`, unless pages are lost and the log can update an earlier state without loss.
     """
-    if found.has_meta and not found.gaps and _continues(wal, found):
-        return found
-    if found.has_meta and found.index < wal.first_index - 1:
+    if salvaged.has_meta and not salvaged.gaps and _continues(wal, salvaged):
+        return salvaged
+    if salvaged.has_meta and salvaged.index < wal.first_index - 1:
         return collect(file, uses_heads=False)  # the newer head is lost
     previous = collect(file, previous=True)
     if previous.is_whole and _continues(wal, previous):
         return previous
-    return SalvagedRows({}, has_meta=True) if wal.first_index == 1 and _continues(wal, found) else found
+    if wal.first_index == 1 and _continues(wal, salvaged):
+        return SalvagedRows({}, has_meta=True)  # the log has every entry, so it can start from nothing
+    return salvaged
 
 
 def _replace(
-    directory: Path, node: int, found: SalvagedRows, wal: Wal, damage: Corrupt | None
+    directory: Path, node: int, salvaged: SalvagedRows, wal: Wal, damage: Corrupt | None
 ) -> Iterator[RepairNote]:
+    """Installs a new state, made of the salvaged rows and the rest of the log."""
     file = str(salvage.file_of(directory))
-    index = max(found.index, wal.first_index - 1)
+    index = max(salvaged.index, wal.first_index - 1)
     if index > wal.last_index:
         cause = f"it ends with entry {wal.last_index}, the state has entry {index}"
         raise Corrupt(
             state_swap.WAL_DIRECTORY, 0, cause, "put the log of this state back, or restore a backup"
         )
-    named: dict[bytes, RowDescription] = {}
+    descriptions: dict[bytes, RowDescription] = {}
 
     def complete(state: StateDb) -> None:
         with state.read_view() as read_view:
-            named.update(describe_rows(read_view, [*found.lost, *found.doubtful[:_NAMED_MAX]]))
-            stand_ins = [*replacement_rows(read_view, found.lost, index), *rebuilt_rows(read_view, index)]
+            descriptions.update(describe_rows(read_view, [*salvaged.lost, *salvaged.doubtful[:_NAMED_MAX]]))
+            stand_ins = [*replacement_rows(read_view, salvaged.lost, index), *rebuilt_rows(read_view, index)]
         state.apply(stand_ins, index)
         state.refresh()
         # Replayed now, because a normal start rejects an entry whose chunks were collected long ago.
         entries = OfflineApplier(state, SystemClock(), SystemEntropy())
-        term = int.from_bytes(found.meta.get(TERM, b""), "big") if found.has_meta else _last_term(wal)
+        term = int.from_bytes(salvaged.meta.get(TERM, b""), "big") if salvaged.has_meta else _last_term(wal)
         for frame in wal.replay(index + 1):
             entries.replay(frame.kind, frame.payload)
             term = frame.term
         entries.close(term, Configuration((node,)))
 
-    old_file = salvage.rebuild(directory, found, index, {}, complete)
+    old_file = salvage.rebuild(directory, salvaged, index, {}, complete)
     if damage is not None:
         yield file, damage.finding
-    is_whole = found.is_whole and index == found.index
-    yield (
-        file,
-        (
-            f"a new state was made of {len(found.rows)} rows and {wal.last_index - index} entries of "
-            f"the log{', and nothing is lost' if is_whole else ''}. The old file is kept as {old_file}: "
-            "delete it when you no longer need it"
-        ),
+    is_whole = salvaged.is_whole and index == salvaged.index
+    outcome = (
+        f"a new state was made of {len(salvaged.rows)} rows and {wal.last_index - index} entries of the log"
     )
-    if index > found.index:
-        yield file, f"changes of entries {found.index + 1} to {index} may be lost: the log no longer has them"
-    yield from _loss_notes(file, found, named)
+    if is_whole:
+        outcome += ", and nothing is lost"
+    yield file, f"{outcome}. The old file is kept as {old_file}: delete it when you no longer need it"
+    if index > salvaged.index:
+        yield (
+            file,
+            f"changes of entries {salvaged.index + 1} to {index} may be lost: the log no longer has them",
+        )
+    yield from _loss_notes(file, salvaged, descriptions)
 
 
 def _last_term(wal: Wal) -> int:
     last = list(wal.replay(max(wal.first_index, wal.last_index)))
-    return last[0].term if last else (wal.hard_state or (1, b""))[0]
+    if last:
+        return last[0].term
+    term, _vote = wal.hard_state or (1, b"")
+    return term
 
 
-def _loss_notes(file: str, found: SalvagedRows, named: dict[bytes, RowDescription]) -> Iterator[RepairNote]:
-    for key in found.lost:
-        place = named[key]
+def _loss_notes(
+    file: str, salvaged: SalvagedRows, descriptions: dict[bytes, RowDescription]
+) -> Iterator[RepairNote]:
+    for key in salvaged.lost:
+        place = descriptions[key]
         yield place.where or place.what, f"{place.what}: lost, and given up"
-    if found.nameless:
-        yield file, f"{found.nameless} rows whose keys are damaged: lost, and given up"
-    for low, high in found.gaps:
+    if salvaged.nameless:
+        yield file, f"{salvaged.nameless} rows whose keys are damaged: lost, and given up"
+    for low, high in salvaged.gaps:
         yield file, f"pages are lost, and rows may be missing: {key_range(low, high)}"
-    if found.gaps:
+    if salvaged.gaps:
         yield file, "what is missing can only come from a backup (aspen restore)"
-    for key in found.doubtful[:_NAMED_MAX]:
-        place = named[key]
+    for key in salvaged.doubtful[:_NAMED_MAX]:
+        place = descriptions[key]
         yield place.where or place.what, f"{place.what}: kept, but it may have been changed or deleted since"
-    if len(found.doubtful) > _NAMED_MAX:
+    if len(salvaged.doubtful) > _NAMED_MAX:
         yield (
             file,
             (
-                f"{len(found.doubtful) - _NAMED_MAX} more rows were kept that may have been changed or "
+                f"{len(salvaged.doubtful) - _NAMED_MAX} more rows were kept that may have been changed or "
                 "deleted since: check files, keys and revoked credentials"
             ),
         )

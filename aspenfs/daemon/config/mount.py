@@ -44,9 +44,8 @@ def _option_setting(
 ) -> Setting:
     name = option.name
     value = option.value
-    if (
-        kernel_flags.get(name, value) != value
-    ):  # `mount -o remount` has changed it, without telling the daemon
+    if kernel_flags.get(name, value) != value:
+        # `mount -o remount` has changed it, without telling the daemon.
         value = kernel_flags[name]
         source = "remount"
     elif not option.is_given:

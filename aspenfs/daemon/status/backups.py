@@ -30,8 +30,8 @@ from aspenfs.state_machine.types import delete, prefix_end, put
 KIND: Final = "backup.last"
 OLD_DAYS: Final = 8  # a weekly backup is never that old
 _ROWS: Final = b"c/backup/"
-_SOON_S = 3.0
-_ASK_S = 30.0
+_SOON_S = 3.0  # until the first exchange with the other members
+_ASK_S = 30.0  # between later ones
 _ANSWER_S = 2.0
 _SHOWN: Final = ("member", "directory", "every", "at", "keep", "recipients")
 _LIST_S: Final = 20.0  # a disk may have to spin up
@@ -57,7 +57,7 @@ class BackupFiles(NamedTuple):
     """What this host has found in the directory of `plan`."""
 
     plan: schedule.BackupSchedule | None = None
-    gone_ns: int | None = None
+    gone_ns: int | None = None  # these two are as in `SharedSchedule`
     kept_ns: int = 0
     warnings: Sequence[conditions.Finding] = ()
 
@@ -66,7 +66,8 @@ def _find_files(state: Path, plan: schedule.BackupSchedule) -> BackupFiles:
     """Lists the directory, which may block. Raises OSError."""
     warnings = [*filter(None, [schedule.container_warning(plan)])]
     node = identity.read(state)
-    if node is None or not plan.lacks_last(files := schedule.files(schedule.prefix(node), plan)):
+    files = schedule.files(schedule.prefix(node), plan) if node else []
+    if node is None or not plan.lacks_last(files):
         return BackupFiles(plan, None, plan.last_ns, warnings)
     missing = conditions.BACKUP_MISSING(
         f"the last backup is no longer in {plan.directory}, which has {len(files) or 'no'} others",
@@ -118,13 +119,15 @@ class ClusterSchedules:
             for key, row in self._store.range(_ROWS, prefix_end(_ROWS)):
                 is_active = key.startswith(self._prefix) and self._is_member(int.from_bytes(key[-8:]))
                 fields = map(msgpack.unpackb(row.value).get, SharedSchedule._fields)
-                (active if is_active else orphaned)[key] = SharedSchedule._make(fields)
+                schedules = active if is_active else orphaned
+                schedules[key] = SharedSchedule._make(fields)
         return active, orphaned
 
     def active(self) -> list[SharedSchedule]:
         return list(self._read()[0].values())
 
     async def look_for_files(self) -> None:
+        """Updates `files` from the directory of this host's schedule, and reports its last run as a task."""
         try:
             plan = schedule.read(self._state)
         except errors.InvalidArgument:  # a warning reports it
@@ -159,25 +162,38 @@ class ClusterSchedules:
             plan = schedule.read(self._state)
         except errors.InvalidArgument:  # a warning reports it
             return
-        (active, orphaned), key = self._read(), self._key(self._store.node_id)
-        own_schedule = plan and SharedSchedule(self._name(), plan.directory, plan.every, plan.at, plan.keep)
-        if own_schedule:
-            own_schedule = own_schedule._replace(recipients=schedule.recipients_of(self._state, plan))
-        others = (shared.gone_ns for at, shared in active.items() if at != key)
-        if own_schedule and self.files.plan == plan and (self.files.gone_ns or any(others)):
-            own_schedule = own_schedule._replace(gone_ns=self.files.gone_ns, kept_ns=self.files.kept_ns)
-        changes = [delete(orphan) for orphan in orphaned if forgets]
+        active, orphaned = self._read()
+        key = self._key(self._store.node_id)
+        own_schedule = None
+        if plan is not None:
+            others = [shared for other_key, shared in active.items() if other_key != key]
+            own_schedule = self._shared(plan, others)
+        changes = [delete(orphan) for orphan in orphaned] if forgets else []
         if own_schedule != active.get(key) and self._is_member(self._store.node_id):
             changes.append(put(key, msgpack.packb(own_schedule._asdict())) if own_schedule else delete(key))
         if self._is_member(self._store.node_id):
             with suppress(errors.Corrupt, errors.Diverged):  # the status reports these
                 await self.recipients.offer(active[key].recipients if key in active else None)
         if changes:
-            await self._store.committed((await self._store.txn([], changes)).revision)
+            outcome = await self._store.txn([], changes)
+            await self._store.committed(outcome.revision)
+
+    def _shared(self, plan: schedule.BackupSchedule, others: Sequence[SharedSchedule]) -> SharedSchedule:
+        """Returns the row for this host's schedule."""
+        recipients = schedule.recipients_of(self._state, plan)
+        shared = SharedSchedule(
+            self._name(), plan.directory, plan.every, plan.at, plan.keep, recipients=recipients
+        )
+        # `kept_ns` changes with each backup, so the row has it only while `counted` needs it.
+        is_any_file_gone = self.files.gone_ns or any(other.gone_ns for other in others)
+        if self.files.plan == plan and is_any_file_gone:
+            return shared._replace(gone_ns=self.files.gone_ns, kept_ns=self.files.kept_ns)
+        return shared
 
     async def handle(self, call: Call) -> list[dict[str, Any]]:
-        """Handles `backup.schedules`, and returns the schedules of other hosts. With `changed`, an operator
-        has just set or removed this host's schedule, which settles the orphaned ones.
+        """Handles `backup.schedules`, and returns the schedules of other hosts.
+
+        With `changed`, an operator has just set or removed this host's schedule, so the orphaned ones go.
         """
         await self.look_for_files()
         if call.params.get("changed"):
@@ -229,6 +245,8 @@ class ClusterSchedules:
 
 
 class BackupStatus:
+    """Keeps the time of the cluster's last backup, and warns if backups fail, are late or are missing."""
+
     def __init__(
         self,
         state: Path,
@@ -281,6 +299,7 @@ class BackupStatus:
         return self._last_ns
 
     def _credible(self, time_ns: object) -> int:
+        """Returns a reported time, or 0 if it is no number or lies too far in the future."""
         return time_ns if isinstance(time_ns, int) and time_ns < self._clock.time_ns() + _AHEAD_NS else 0
 
     async def _note(self, created_ns: object) -> None:
@@ -338,9 +357,6 @@ class BackupStatus:
         return []
 
     def figures(self) -> dict[str, int]:
-        return {
-            "backup_last_timestamp_seconds": self._counted_ns() // 10**9,
-            "backup_overdue": int(
-                any(warning.kind != conditions.BACKUP_IN_CONTAINER for warning in self.warnings())
-            ),
-        }
+        last_s = self._counted_ns() // 10**9
+        is_overdue = any(warning.kind != conditions.BACKUP_IN_CONTAINER for warning in self.warnings())
+        return {"backup_last_timestamp_seconds": last_s, "backup_overdue": int(is_overdue)}

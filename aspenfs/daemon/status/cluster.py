@@ -130,13 +130,15 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
         warnings.append(_BEHIND)
     current = facts.conditions.update(problems + warnings, reports)
     shown = [member_for_display(row) for row in rows if row["state"] != "removed"]
+    leader = overview.name_of(members, consensus.leader) if consensus.leader else None
+    listen = peering.settings.listen if network is not None and peering.settings is not None else None
     fields: dict[str, Any] = {
         "node": facts.node,
         "release": facts.reports.releases(facts.node)[facts.node],
-        "leader": overview.name_of(members, consensus.leader) if consensus.leader else None,
+        "leader": leader,
         "term": consensus.term,
         "members": shown,
-        "listen": peering.settings.listen if network is not None and peering.settings is not None else None,
+        "listen": listen,
         "certificate_expires": utc(certificates.expires_ns) if certificates is not None else None,
     }
     fields["feature_level"] = level = facts.upgrades.level

@@ -79,30 +79,61 @@ class NodeStatus:
         self.series: list[Callable[[], Mapping[str, float]]] = []  # metrics that only Prometheus gets
 
     def document(self, *, with_paths: bool = False) -> Mapping[str, Any]:
-        """Returns the status document, as plain values. `with_paths` adds the paths of lost changes and
-        the details of all conditions, which cluster/ must not show.
+        """Returns the status document, as plain values.
+
+        `with_paths` adds the paths of lost changes and the details of all conditions, which cluster/ must not
+        show.
         """
         options = self._options
+        of_store = dict(self._store.status())
+        cluster = self._cluster()
+        visible = [condition if with_paths else condition.public() for condition in cluster.conditions]
+        problems = self._failing_health(visible)
+        health = {"ok": False, **problems[0]} if problems else {"ok": True}
+        state = str(of_store.pop("state"))
+        undo_since_s = _exact_undo_since_s(self._store)
+        figures = self._figures(of_store, cluster, undo_since_s)
+        installation = installation_guard.pinned()
+        tasks = {"tasks": recurring.for_status()} if with_paths else {}
+        return {
+            "name": str(of_store["cluster"]),
+            "cluster_id": of_store["cluster_id"],
+            "pid": os.getpid(),
+            "installation": installation.digest if installation else "",
+            "mountpoint": options.mountpoint,
+            "subtree": options.subtree,
+            "listeners": self._listeners(),
+            "wsync": not options.nowsync,
+            "health": health,
+            **condition_list.status_fields(visible, self._store.node_id),
+            "notes": [note for source in self.notes for note in source()],
+            "state": state,
+            **cluster.fields,
+            "members": _with_causes(cluster.fields["members"], visible),
+            "revision": of_store["revision"],
+            "exact_undo_since": None if undo_since_s is None else utc(undo_since_s * 10**9),
+            "figures": figures,
+            "metrics": with_types(figures),
+            **self._chunks.summary(),
+            **tasks,
+            "losses": self._losses.rows(with_paths=with_paths),
+            "events": self._events.for_status(),
+        }
+
+    def _figures(
+        self, of_store: Mapping[str, Any], cluster: ClusterStatus, undo_since_s: int | None
+    ) -> dict[str, int | float]:
+        """Returns the field `figures`. It counts the conditions alike for every reader."""
         filesystem = self._filesystem
-        figures = dict(self._store.status())
         chunks = self._chunk_store.stats()
         notified = self._notifier.statistics()
-        others = self._cluster()
-        visible = [condition if with_paths else condition.public() for condition in others.conditions]
-        detailed = condition_list.status_fields(others.conditions, self._store.node_id)
-        listed = condition_list.status_fields(visible, self._store.node_id)
-        problems = self._failing_health(visible)
-        worst = {
-            condition.node: condition.cause for condition in reversed(visible) if fails_health(condition)
-        }
-        members = [{**row, "cause": worst.get(row["id"], row["cause"])} for row in others.fields["members"]]
-        state = str(figures.pop("state"))
-        name = str(figures["cluster"])
-        undo_since_s = _exact_undo_since_s(self._store)
-        numbers: dict[str, int | float] = {
-            **{key: value for key, value in figures.items() if isinstance(value, int) and key not in _IDS},
+        warnings = condition_list.status_fields(cluster.conditions, self._store.node_id)["warnings"]
+        counts = {key: value for key, value in of_store.items() if isinstance(value, int) and key not in _IDS}
+        undo = {} if undo_since_s is None else {"kv_exact_undo_since_timestamp_seconds": undo_since_s}
+        return {
+            **counts,
             **_state_metrics(self._volume),
-            **({} if undo_since_s is None else {"kv_exact_undo_since_timestamp_seconds": undo_since_s}),
+            **undo,
             "inodes_known": len(filesystem.inodes.known),
             "handles": len(filesystem.handles),
             "blob_chunks": chunks.chunks,
@@ -112,44 +143,29 @@ class NodeStatus:
             "blob_repaired_total": chunks.repaired,
             "invalidations": notified.calls,
             "invalidations_pending": notified.pending + filesystem.coherence.inodes.held_count,
-            "problems": len(self._failing_health(others.conditions)),
-            "warnings": len(detailed["warnings"]),
-            **_disk_metrics(options.state_dir),
+            "problems": len(self._failing_health(cluster.conditions)),
+            "warnings": len(warnings),
+            **_disk_metrics(self._options.state_dir),
             **process_usage.figures(),
             **_merged(self.figures),
-            **others.figures,
-        }
-        return {
-            "name": name,
-            "cluster_id": figures["cluster_id"],
-            "pid": os.getpid(),
-            "installation": installation.digest if (installation := installation_guard.pinned()) else "",
-            "mountpoint": options.mountpoint,
-            "subtree": options.subtree,
-            "listeners": self._listeners(),
-            "wsync": not options.nowsync,
-            "health": {"ok": not problems, **(problems[0] if problems else {})},
-            **listed,
-            "notes": [note for source in self.notes for note in source()],
-            "state": state,
-            **others.fields,
-            "members": members,
-            "revision": figures["revision"],
-            "exact_undo_since": None if undo_since_s is None else utc(undo_since_s * 10**9),
-            "figures": numbers,
-            "metrics": with_types(numbers),
-            **self._chunks.summary(),
-            **({"tasks": recurring.for_status()} if with_paths else {}),
-            "losses": self._losses.rows(with_paths=with_paths),
-            "events": self._events.for_status(),
+            **cluster.figures,
         }
 
-    def _failing_health(self, found: Iterable[Condition]) -> list[dict[str, Any]]:
-        return condition_list.status_fields([*filter(fails_health, found)], self._store.node_id)["problems"]
+    def _failing_health(self, conditions: Iterable[Condition]) -> list[dict[str, Any]]:
+        failing = [*filter(fails_health, conditions)]
+        return condition_list.status_fields(failing, self._store.node_id)["problems"]
 
     def metrics(self) -> Metrics:
         """Returns all metrics, for Prometheus."""
         return for_prometheus({**self.document()["figures"], **_merged(self.series)})
+
+
+def _with_causes(rows: Iterable[Mapping[str, Any]], conditions: Sequence[Condition]) -> list[dict[str, Any]]:
+    """Returns the members' rows, each with the first problem that its member reports as the `cause`."""
+    causes: dict[int, str] = {}
+    for condition in filter(fails_health, conditions):
+        causes.setdefault(condition.node, condition.cause)
+    return [{**row, "cause": causes.get(row["id"], row["cause"])} for row in rows]
 
 
 def _merged(sources: Iterable[Callable[[], Mapping[str, float]]]) -> dict[str, float]:

@@ -88,7 +88,8 @@ class LostChanges:
 
     def rows(self, *, with_paths: bool) -> list[dict[str, Any]]:
         """Returns the status field `losses`, oldest first: time, count (None if unknown), cause and paths."""
-        return [{key: row[key] for key in row if with_paths or key != "paths"} for row in self._rows]
+        hidden = () if with_paths else ("paths",)
+        return [{key: row[key] for key in row if key not in hidden} for row in self._rows]
 
     def problems(self) -> list[ClusterProblem]:
         """Returns a problem while `aspen sync` has yet to report a loss.

@@ -48,14 +48,17 @@ class NextStart:
         await recurring.EARLY_WARNINGS.repeat(_SOON_S, self.look)
 
     async def look(self) -> float:
-        """Returns the seconds until the next look. A finding counts when two looks in a row have it, since a
-        renewal replaces one file after the other.
+        """Runs all checks, and returns the seconds until the next look.
+
+        A finding counts when two looks in a row have it, since a renewal replaces one file after the other.
         """
+        # These are generators, so their work is done in the thread.
         checks = self._of_state(), self._of_listeners(), self._of_stores(self._stores()), self._of_boot()
         findings = await trio.to_thread.run_sync(
             lambda: [finding for check in checks for finding in check], abandon_on_cancel=True
         )
-        self._last, self._confirmed = findings, [finding for finding in findings if finding in self._last]
+        self._confirmed = [finding for finding in findings if finding in self._last]
+        self._last = findings
         return LOOK_S if findings == self._confirmed else _SOON_S
 
     def warnings(self) -> list[conditions.Finding]:
@@ -82,9 +85,11 @@ class NextStart:
     def _of_listeners(self) -> Iterator[_Finding]:
         wanted = {name: getattr(self._options, name) for name in ("listen", "http", "etcd", "metrics")}
         with suppress(errors.Corrupt, OSError):  # `_of_state` reports it
-            wanted["listen"] = wanted["listen"] or ((saved := settings.read(self._state)) and saved.listen)
+            if not wanted["listen"] and (saved := settings.read(self._state)):
+                wanted["listen"] = saved.listen
         for name, where in wanted.items():
-            if where and (host := addresses.parse(where, listen=True).host) and not is_own_address(host):
+            host = addresses.parse(where, listen=True).host if where else ""
+            if host and not is_own_address(host):
                 yield f"{name} would fail: this host lacks the address {host}", f"change the option {name}="
         for name, files in self._options.tls_files.items():
             try:
@@ -136,7 +141,7 @@ class NextStart:
 
 
 def _matches(file: Path, pattern: str) -> list[str]:
-    """Returns the pattern's group for each line that begins with it; nothing for an unreadable file."""
+    """Returns a match for each line of the file that begins with the pattern; none if it is unreadable."""
     with suppress(OSError):
         return re.findall(rf"(?m)^\s*{pattern}", file.read_text(errors="replace"))
     return []

@@ -78,13 +78,11 @@ class RecentEvents:
 
 def _summarize(cluster: ObservedCluster, status: Mapping[str, Any]) -> StatusSummary:
     rows = {row["id"]: row for row in status["members"]}  # without those that are marked as removed
+    members = {node: member for node, member in cluster.members.items() if node in rows}
+    problems = frozenset(problem["cause"] for problem in status["problems"])
+    listener = next((node for node, row in rows.items() if row["state"] == "here" and row["addresses"]), 0)
     return StatusSummary(
-        status["leader"] or "",
-        cluster.term,
-        {node: member for node, member in cluster.members.items() if node in rows},
-        frozenset(problem["cause"] for problem in status["problems"]),
-        status["feature_level"],
-        next((node for node, row in rows.items() if row["state"] == "here" and row["addresses"]), 0),
+        status["leader"] or "", cluster.term, members, problems, status["feature_level"], listener
     )
 
 

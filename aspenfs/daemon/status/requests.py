@@ -65,6 +65,8 @@ class _Program(NamedTuple):
 
 
 class _Answered(NamedTuple):
+    """A request with its outcome, as the observers get it."""
+
     key: tuple[str, str, str]  # as in `Timings`
     program: _Program
     result: str
@@ -76,6 +78,15 @@ class _Answered(NamedTuple):
     names: tuple[Name, ...] = ()
     entry: int = 0  # the inode that the reply has given for the name
     places: tuple[tuple[int | bytes, bytes], ...] = ()  # as in `EntranceRequest`
+
+
+class _Waiting(NamedTuple):
+    """A request that has no answer yet."""
+
+    age_ns: int
+    group: str  # its tree or API
+    operation: str
+    requester: Requester
 
 
 @dataclass(slots=True)
@@ -97,12 +108,15 @@ def _program(thread: int, uid: int | None) -> _Program:
 
 def _labels(key: tuple[str, str, str]) -> tuple[str, str]:
     """Returns the tree or API of a request, and its operation or method."""
-    return key[1:] if key[2] else key[:2]
+    kind, group, detail = key
+    return (group, detail) if detail else (kind, group)
 
 
 def _api_of(path: str) -> str:
-    if path.startswith(("/v1/", "/api/")):
-        return "vault" if path.startswith("/v1/") else "api"
+    if path.startswith("/v1/"):
+        return "vault"
+    if path.startswith("/api/"):
+        return "api"
     return "git" if path.endswith(_GIT_PATHS) or "/info/lfs/" in path else "pages"
 
 
@@ -115,7 +129,9 @@ class RequestMonitor:
         self._inodes = inodes
         self._counts: RequestCounts | None = None
         self._observers: list[Callable[[_Answered], None]] = []
+        # Maps the id of each FUSE request to its header, caller, names and written size, until its reply.
         self._begun: dict[int, tuple[tap.FuseInHeader, _Program, tuple[Name, ...], int | None]] = {}
+        # Caches the program by thread and uid. It is emptied at `_programs_end_ns`.
         self._programs: dict[tuple[int, int | None], _Program] = {}
         self._programs_end_ns = 0
 
@@ -177,12 +193,14 @@ class RequestMonitor:
         if (now_ns := time.monotonic_ns()) > self._programs_end_ns:
             self._programs = {}
             self._programs_end_ns = now_ns + _CALLER_NS
-        if (program := self._programs.get(caller := (requester.pid, requester.uid))) is None:
+        caller = requester.pid, requester.uid
+        if (program := self._programs.get(caller)) is None:
             program = self._programs[caller] = _program(*caller)
         return program
 
     @contextmanager
     def _observing(self, observer: Callable[[_Answered], None]) -> Iterator[None]:
+        """Passes each answered request to `observer` during the block."""
         self._observers.append(observer)
         self.entrances.observer = self._on_answer
         if self._counts is not None:
@@ -236,16 +254,16 @@ class RequestMonitor:
         """Returns the requests that have waited longest. Those that wait for a lock come last."""
         now_ns = time.monotonic_ns()
         waiting = [
-            (now_ns - request.began_ns, *_labels(request.key), request.requester)
+            _Waiting(now_ns - request.began_ns, *_labels(request.key), request.requester)
             for request in self.entrances.unanswered
         ]
         of_mount = self._counts.unanswered() if self._counts else []
         waiting += [
-            (request.age_ns, request.tree, request.operation, Requester(request.uid, request.thread))
+            _Waiting(request.age_ns, request.tree, request.operation, Requester(request.uid, request.thread))
             for request in of_mount
         ]
-        late = [row for row in waiting if row[0] >= _WAITING_NS]
-        late.sort(key=lambda row: (row[2] in LOCK_WAITS, -row[0]))
+        late = [row for row in waiting if row.age_ns >= _WAITING_NS]
+        late.sort(key=lambda row: (row.operation in LOCK_WAITS, -row.age_ns))
         return [
             {
                 **self._program_of(who).fields(),
@@ -264,9 +282,11 @@ class RequestMonitor:
 
         def add(request: _Answered) -> None:
             load = loads.get(request.program)
-            if request.key[2] in _OF_KERNEL or (load is None and len(loads) >= _REMEMBERED_MAX):
+            if request.key[2] in _OF_KERNEL:
                 return
             if load is None:
+                if len(loads) >= _REMEMBERED_MAX:
+                    return
                 load = loads[request.program] = _Load()
             load.groups[_labels(request.key)[0]] += 1
             load.errors += request.has_failed
@@ -328,24 +348,30 @@ def _milliseconds(call: Call, name: str) -> int:
 
 
 def _request_rows(changes: Timings) -> list[dict[str, Any]]:
-    return [
-        {
-            "kind": kind,
-            "group": group,
-            "detail": detail,
-            "count": histogram.count,
-            "errors": histogram.errors,
-            "seconds": histogram.sum_ns / 1e9,
-            "p99_seconds": (bound_ns := histogram.bound_ns(0.99)) and bound_ns / 1e9,
-        }
-        for (kind, group, detail), histogram in sorted(changes.items(), key=lambda item: -item[1].count)
-        if histogram.count
-    ]
+    """Returns a row for each kind of request that has occurred, the most frequent first."""
+    rows = []
+    for (kind, group, detail), histogram in sorted(changes.items(), key=lambda item: -item[1].count):
+        if not histogram.count:
+            continue
+        p99_ns = histogram.bound_ns(0.99)
+        rows.append(
+            {
+                "kind": kind,
+                "group": group,
+                "detail": detail,
+                "count": histogram.count,
+                "errors": histogram.errors,
+                "seconds": histogram.sum_ns / 1e9,
+                "p99_seconds": p99_ns and p99_ns / 1e9,
+            }
+        )
+    return rows
 
 
 async def _caller_rows(loads: dict[_Program, _Load]) -> list[dict[str, Any]]:
-    """Returns the busiest callers. Processes that have ended count for their parent, such as a script that
-    runs `cat` in a loop.
+    """Returns the busiest callers.
+
+    Processes that have ended count for their parent, such as a script that runs `cat` in a loop.
     """
     rows: dict[_Program, _Load] = {}
     children: dict[_Program, Counter[str]] = {}
@@ -357,7 +383,8 @@ async def _caller_rows(loads: dict[_Program, _Load]) -> list[dict[str, Any]]:
         if process is not None and not process.is_exiting:
             counted_for = _program(program.pid, program.uid)  # it may have run another program since
         elif (parent := _program(program.parent, program.uid)).command:
-            children.setdefault(counted_for := parent, Counter())[program.command] += load.groups.total()
+            counted_for = parent
+            children.setdefault(parent, Counter())[program.command] += load.groups.total()
         total = rows.setdefault(counted_for, _Load())
         total.groups += load.groups
         total.errors += load.errors
