@@ -154,7 +154,12 @@ def end(
         send(left, signal.SIGTERM)
         wait(grace_s, living)
     killed: set[int] = set()
-    # Some may fork meanwhile. One that forks and ends during a walk of /proc hides its child from that walk.
-    while left := [pid for pid in living() or living() if pid not in killed]:
+    while True:  # some may fork meanwhile
+        # A process that forks and ends during a walk of /proc hides its child from that walk, so an empty
+        # result is checked once more.
+        alive = living() or living()
+        left = [pid for pid in alive if pid not in killed]
+        if not left:
+            return
         send(left, signal.SIGKILL)
         killed.update(left)

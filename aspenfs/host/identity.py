@@ -1,5 +1,4 @@
-"""The identity of a state directory: cluster, node, log id and incarnation, in small, atomically written
-files.
+"""The identity of a state directory: cluster, node, log id and incarnation, in atomically written files.
 
     cluster.json   {"format": 1, "cluster_id": 32 hex digits, "name": the cluster's name, "node_id": 1}
     incarnation    {"format": 1, "incarnation": n, "marks": [16 hex digits, ...]}: how often the node has
@@ -43,7 +42,7 @@ CA_BUNDLE_FILE = "ca.crt"
 CA_KEY_FILE = "ca.key"
 
 _SECTOR_NONCES = 23  # so many keep the incarnation within 512 bytes, which a disk writes atomically
-_PROMISED = ("wal", "state")
+_DATA_DIRECTORIES = ("wal", "state")
 _ADVICE = (
     "join the cluster again with an empty directory, or mend the file: "
     "the cluster id also stands in the head of each file in wal/"
@@ -57,9 +56,7 @@ class NodeIdentity(NamedTuple):
 
 
 def read(directory: Path) -> NodeIdentity | None:
-    """Returns the identity of a state directory, or None if it has none. Raises Corrupt if it is
-    malformed.
-    """
+    """Returns the identity of a state directory, or None if it has none. Raises Corrupt."""
     path = directory / FILE_NAME
     try:
         text = path.read_bytes()
@@ -146,9 +143,7 @@ def create_log_id(directory: Path, entropy: Entropy) -> bytes:
 
 
 def check_log_id(directory: Path, expected: bytes) -> None:
-    """Raises IdentityLost unless the log in `directory` has the id `expected`, from the node's
-    certificate.
-    """
+    """Raises IdentityLost unless the log has the id `expected`, which the node's certificate names."""
     if read_log_id(directory) != expected:
         raise IdentityLost(
             f"{directory} has the certificate of a cluster member, but not the log that belongs to it: the "
@@ -159,16 +154,16 @@ def check_log_id(directory: Path, expected: bytes) -> None:
 
 
 def check_data_present(directory: Path) -> None:
-    """Raises IdentityLost if this directory belonged to a node whose log and state are both gone. Also for a
-    node without a certificate, which would otherwise be taken for a new cluster.
+    """Raises IdentityLost if this directory belonged to a node whose log and state are both gone.
 
-    The log id is durable before the first incarnation, so a node killed at its first start has one. Logs of
-    earlier versions may have none."""
+    A node without a certificate would otherwise be taken for a new cluster. The log id is durable before the
+    first incarnation, so a node killed at its first start has one. Logs of earlier versions may have none.
+    """
     if read_log_id(directory) is not None or not incarnation(directory):
         return
-    if not any(_has_files(directory / name) for name in _PROMISED):
+    if not any(_has_files(directory / name) for name in _DATA_DIRECTORIES):
         raise IdentityLost(
-            f"{directory} was a node's, but its log and its state ({', '.join(_PROMISED)}) are not there: a "
+            f"{directory} was a node's, but its log and its state ({', '.join(_DATA_DIRECTORIES)}) are not there: a "
             "disk is not mounted, or they were removed. Nothing was changed. Mount the disk that is missing; "
             f"else move {directory} away, and restore a backup (`aspen restore`), join the other members "
             "again (`aspen join`), or begin with an empty cluster (`aspen init`)"
@@ -208,12 +203,8 @@ def _read_incarnations(directory: Path) -> tuple[int, list[int]]:
         return 0, []
     except (ValueError, KeyError, TypeError, AttributeError):
         pass
-    if (
-        type(number) is not int
-        or not 0 < number <= INCARNATION_MAX
-        or len(nonces) > number
-        or not all(nonce < 1 << 8 * NONCE_BYTES for nonce in nonces)
-    ):
+    nonces_fit = all(nonce < 1 << 8 * NONCE_BYTES for nonce in nonces)
+    if type(number) is not int or not 0 < number <= INCARNATION_MAX or len(nonces) > number or not nonces_fit:
         advice = "write the number of the member's row (`aspen member list`), or any greater one, into it"
         raise Corrupt(str(path), 0, "not an incarnation", advice)
     return number, nonces

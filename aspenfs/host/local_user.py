@@ -38,16 +38,19 @@ class LocalUser(NamedTuple):
         This is the algorithm of acl(5). `acl` has the tag, permissions and id of each entry. Users other than
         root count as having no capabilities.
         """
-        if self.uid in (0, uid):
-            return not self.uid or mode >> 6 & wanted == wanted
+        if self.uid == 0:
+            return True
+        if self.uid == uid:
+            return mode >> 6 & wanted == wanted
         if not acl:
             return (mode >> 3 if gid in self.groups else mode) & wanted == wanted
-        matching = [bits for tag, bits, id_ in acl if (tag, id_) == (USER, self.uid)] or [
-            bits
-            for tag, bits, id_ in acl
-            if (tag == GROUP and id_ in self.groups) or (tag == GROUP_OBJ and gid in self.groups)
-        ]
+        matching = [bits for tag, bits, id_ in acl if (tag, id_) == (USER, self.uid)]
+        if not matching:  # the entries of groups count only if none names the user
+            for tag, bits, id_ in acl:
+                if (tag == GROUP and id_ in self.groups) or (tag == GROUP_OBJ and gid in self.groups):
+                    matching.append(bits)
         masked = [bits & mode >> 3 for bits in matching]  # the group's bits of the mode are the mask
+        # If no entry matches, the mode's bits for others decide.
         return any(bits & wanted == wanted for bits in masked or [mode])
 
     def passes_sticky_bit(self, directory_mode: int, directory_uid: int, file_uid: int) -> bool:

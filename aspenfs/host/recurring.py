@@ -136,29 +136,29 @@ def warnings() -> list[conditions.Finding]:
         for name, outcome in _outcomes().items()
         if outcome.hangs()
     ]
-    return hanging + [
-        conditions.TASK_FAILING(
-            f"the task {name} fails ({last_success(outcome.succeeded_ns)}): {causes[0]}",
-            "fix that cause, of which daemon.log may have more; the task is tried again by itself",
-            subject=conditions.HOST,
-        )
-        for name, outcome in _outcomes().items()
-        if outcome.failures
-        and (causes := [failure.cause for failure in outcome.failures.values() if failure.is_condition])
-    ]
+    failing = []
+    for name, outcome in _outcomes().items():
+        causes = [failure.cause for failure in outcome.failures.values() if failure.is_condition]
+        if causes:
+            failing.append(
+                conditions.TASK_FAILING(
+                    f"the task {name} fails ({last_success(outcome.succeeded_ns)}): {causes[0]}",
+                    "fix that cause, of which daemon.log may have more; the task is tried again by itself",
+                    subject=conditions.HOST,
+                )
+            )
+    return hanging + failing
 
 
 def for_status() -> list[dict[str, Any]]:
     """Returns the status field `tasks`: those that have run in this daemon."""
-    return [
-        {
-            "name": name,
-            "last_success": utc(outcome.succeeded_ns) if outcome.succeeded_ns else None,
-            "failure": outcome.failure(),
-        }
-        for name, outcome in sorted(_outcomes().items())
-        if outcome.succeeded_ns or outcome.failure()
-    ]
+    rows = []
+    for name, outcome in sorted(_outcomes().items()):
+        succeeded_at = utc(outcome.succeeded_ns) if outcome.succeeded_ns else None
+        failure = outcome.failure()
+        if succeeded_at or failure:
+            rows.append({"name": name, "last_success": succeeded_at, "failure": failure})
+    return rows
 
 
 def series() -> Mapping[str, int]:

@@ -49,15 +49,12 @@ def read_identities(data: bytes, passphrase: Callable[[], str] | None = None) ->
 
 
 def read_recipients(text: str) -> list[KeyRecipient]:
-    """Parses recipients separated by line ends or commas. Raises InvalidArgument with the number of a bad
-    line.
-    """
-    return [
-        recipient(part, number)
-        for number, line in _lines(text)
-        for part in (piece.strip() for piece in line.split(","))
-        if part
-    ]
+    """Parses recipients that line ends or commas separate. Raises InvalidArgument with a line's number."""
+    recipients = []
+    for number, line in _lines(text):
+        parts = [part.strip() for part in line.split(",")]
+        recipients += [recipient(part, number) for part in parts if part]
+    return recipients
 
 
 def _lines(text: str) -> Iterator[tuple[int, str]]:

@@ -39,9 +39,8 @@ def data_key(
 
 
 def _open_group(group: Group, identities: Sequence[age.AgeIdentity], unwrap: Unwrap) -> bytes | None:
-    for key in sorted(
-        group, key=lambda master: master.kind != "age"
-    ):  # those that need no other program first
+    # The keys of age come first, since they need no other program.
+    for key in sorted(group, key=lambda master: master.kind != "age"):
         share = _open_age(key, identities) if key.kind == "age" else unwrap(key)
         if share:
             return share

@@ -29,12 +29,10 @@ _MERGE: Final = "<<"
 
 
 class _End(NamedTuple):
-    """The offset at which a document's metadata is inserted, and the column of its keys (-1 in flow
-    style).
-    """
+    """Where a document's metadata is inserted."""
 
-    at: int
-    column: int
+    at: int  # the offset in the text
+    column: int  # of the document's keys; -1 in flow style, that is, in braces
 
 
 class YamlDocument(SopsDocument):
@@ -44,13 +42,15 @@ class YamlDocument(SopsDocument):
         super().__init__(text)
         self.ends: list[_End] = []
         self.indent = 0  # the file's own indentation width
-        self._hollow: set[tuple[str | int, ...]] = set()  # lists of which comments alone are left
+        # The places of the lists whose items have all decrypted to comments. They are written as `[]`.
+        self._hollow: set[tuple[str | int, ...]] = set()
 
     def render(self, values: Sequence[Value], metadata: Mapping[str, Any] | None = None) -> str:
         filled = list(zip(self.slots, values, strict=True))
-        comments = {slot.place[:-1] for slot, value in filled if _is_listed_comment(slot, value)}
-        others = (slot.place for slot, value in filled if comments and not isinstance(value, SopsComment))
-        self._hollow = comments - {place[:length] for place in others for length in range(len(place))}
+        self._hollow = {slot.place[:-1] for slot, value in filled if _is_listed_comment(slot, value)}
+        for slot, value in filled:
+            if self._hollow and not isinstance(value, SopsComment):  # no container around it is empty
+                self._hollow -= {slot.place[:length] for length in range(len(slot.place))}
         return super().render(values, metadata)
 
     def edit(self, slot: Slot, value: Value) -> TextEdit:
@@ -58,7 +58,8 @@ class YamlDocument(SopsDocument):
             return TextEdit(slot.start, slot.end, scalars.write_comment(str(value)))
         if _is_listed_comment(slot, value):
             dash = self.text.rindex("-", 0, slot.start)
-            start = "[] #" if slot.place[:-1] in self._hollow and slot.place[-1] == 0 else "#"
+            begins_empty_list = slot.place[:-1] in self._hollow and slot.place[-1] == 0
+            start = "[] #" if begins_empty_list else "#"
             return TextEdit(dash, slot.end, start + scalars.write_comment(str(value)))
         try:
             return TextEdit(
@@ -75,7 +76,7 @@ class YamlDocument(SopsDocument):
     def _attached(self, end: _End, metadata: Mapping[str, Any]) -> str:
         if end.column >= 0:
             return scalars.block({METADATA: metadata}, end.column)
-        inside = scalars.below({METADATA: metadata}, -1, False)[1:-1]
+        inside = scalars.below({METADATA: metadata}, -1, False)[1:-1]  # without the outer braces
         return inside if self.text[: end.at].rstrip().endswith(("{", ",")) else f", {inside}"
 
 
@@ -90,24 +91,21 @@ def _is_listed_comment(slot: Slot, value: Value) -> bool:
 
 @dataclass(slots=True, eq=False)
 class _Container:
-    """A mapping or list that is being parsed.
-
-    `item` is the index of the first slot of its latest entry, `first` the slot range of its first entry.
-    `comments` apply to its next entry.
-    """
+    """A mapping or list that is being parsed."""
 
     place: tuple[str | int, ...]
     column: int  # -1 in braces
     is_list: bool
-    count: int = 0
-    key: str | None = None
+    count: int = 0  # of its complete entries
+    key: str | None = None  # of the entry whose value comes next
     keys: set[str] = field(default_factory=set)
-    comments: list[str] = field(default_factory=list)
-    item: int = 0
-    first: tuple[int, int] = (0, 0)
+    comments: list[str] = field(default_factory=list)  # they apply to its next entry
+    item: int = 0  # the index of the first slot of its latest entry
+    first: tuple[int, int] = (0, 0)  # the range of the slots of its first entry
 
     @property
     def next(self) -> tuple[str | int, ...]:
+        """The place of its next entry."""
         return (*self.place, self.count if self.is_list else self.key or "")
 
 
@@ -120,7 +118,8 @@ def resolve_merge_keys(data: Any) -> Any:
     merged: dict[str, Any] = {key: resolve_merge_keys(value) for key, value in data.items()}
     others = merged.pop(_MERGE, {})
     for other in others if isinstance(others, list) else [others]:
-        merged = {**(other if isinstance(other, Mapping) else {_MERGE: other}), **merged}
+        inherited = other if isinstance(other, Mapping) else {_MERGE: other}
+        merged = {**inherited, **merged}
     return merged
 
 
@@ -134,16 +133,18 @@ def read(text: str) -> YamlDocument:
 
 
 class _Reader:
+    """Builds a YamlDocument from the parser's events, and finds the comments in the text between them."""
+
     def __init__(self, text: str) -> None:
         self.text = text
         self.sheet = YamlDocument(text)
-        self.stack: list[_Container] = []
+        self.stack: list[_Container] = []  # the open containers, the outermost first
         self.around: Sequence[_Container] = ()  # the containers around the last key or value
         self.behind = (0, 0)  # the range of slots that a trailing comment applies to
         self.at = 0  # up to here the text was searched for comments
         self.end = 0  # of the last value
         self.metadata: list[Slot] = []  # of the first document
-        self.metadata_from = -1  # while it is being read
+        self.metadata_from = -1  # the offset of the key `sops` while its section is being read
 
     def finish(self) -> YamlDocument:
         sheet = self.sheet
@@ -193,18 +194,21 @@ class _Reader:
         if parent and not parent.is_list and parent.key is None:
             raise line_error(self.text, start, "a key that is no text")
         self.stack.append(_Container(parent.next if parent else (), column, is_list))
-        if parent and not self.sheet.indent and self.metadata_from < 0 and not parent.is_list:
+        # The first container below a key, outside the metadata, shows how the file is indented.
+        if parent and not parent.is_list and not self.sheet.indent and self.metadata_from < 0:
             self.sheet.indent = max(column - parent.column, 0)
         self._find_comments(start)
         if parent and parent.is_list:
             parent.item = len(self.sheet.slots)
         if column < 0:
-            self.at, self.around = end, [*self.stack]
+            self.at = end
+            self.around = [*self.stack]
 
     def _close(self, start: int, end: int) -> None:
         if self.stack[-1].column < 0:
             self.at = self.end = end
-            self.around, self.behind = [*self.stack], self.stack[-1].first
+            self.around = [*self.stack]
+            self.behind = self.stack[-1].first
         closed = self.stack.pop()
         if not closed.count:
             empty = EmptyContainer.LIST if closed.is_list else EmptyContainer.MAPPING
@@ -246,7 +250,8 @@ class _Reader:
             raise line_error(self.text, start, "a key that is no text: put it in quotes")
         if key in container.keys:
             raise line_error(self.text, start, f"the key {key[:80]!r} is there twice")
-        container.key, container.item = key, len(self.sheet.slots)
+        container.key = key
+        container.item = len(self.sheet.slots)
         container.keys.add(key)
         if len(self.stack) == 1 and key == METADATA:
             self.metadata_from = start
@@ -271,6 +276,7 @@ class _Reader:
         container.comments = []
 
     def _cut(self, start: int, end: int, column: int) -> TextEdit:
+        """Returns the edit that removes the metadata: its whole lines, or in braces itself and one comma."""
         if column >= 0:
             line = self.text.rfind("\n", 0, start) + 1
             return TextEdit(line, self.text.index("\n", end - 1) + 1, "")
@@ -285,19 +291,21 @@ class _Reader:
     def _find_comments(self, end: int) -> None:
         """Adds a slot for each comment between the last key or value and the offset `end`."""
         blanks = _BLANKS.match(self.text, self.at)
-        part = blanks.end() if blanks else self.at  # where no comment begins, but a colon or a dash, say
+        next_token = blanks.end() if blanks else self.at  # the offset of, say, a colon or a dash
         for match in _COMMENT.finditer(self.text, self.at, end):
             line = self.text.rfind("\n", 0, match.start()) + 1
             before = self.text[line : match.start()]
-            chain = self.around if self.around and match.start() < part else self.stack
+            # `chain` becomes the containers that the comment lies in.
+            chain = self.around if self.around and match.start() < next_token else self.stack
             if before.strip("- "):
                 chain = self.around  # behind a key or value
             else:
                 column = len(before) - len(before.lstrip(" "))
-                chain = chain[: self._depth(chain, column, _ITEM.match(self.text, part) is not None)]
+                has_next_item = _ITEM.match(self.text, next_token) is not None
+                chain = chain[: self._depth(chain, column, has_next_item)]
             comment = SopsComment(match[1])
             above = _comments(chain)
-            if chain and (match.start() >= part or not before.strip()):
+            if chain and (match.start() >= next_token or not before.strip()):
                 chain[-1].comments.append(comment)
             else:  # behind a value: it counts for that one
                 for slot in self.sheet.slots[slice(*self.behind)]:
@@ -306,19 +314,18 @@ class _Reader:
             self._add(Slot(match.start(1), match.end(1), place, comment, above))
         self.at = max(self.at, end)
 
-    def _depth(self, chain: Sequence[_Container], column: int, goes_on: bool) -> int:
-        """Returns how many containers of `chain` enclose a full-line comment at `column`, judging by its
-        indentation.
+    def _depth(self, chain: Sequence[_Container], column: int, has_next_item: bool) -> int:
+        """Returns how many containers of `chain` enclose a comment that has its own line, at `column`.
 
-        A list may have the same column as its key; then it counts only if `goes_on`, that is, another item
-        follows.
+        A list may have the same column as its key. It then counts only if another item follows.
         """
         for depth in range(len(chain), 1, -1):
             inner = chain[depth - 1]
             outer = chain[depth - 2]
             if inner.column < 0 and inner not in self.stack:
                 continue  # its closing brace stands before the comment
-            if inner.column <= column and (goes_on or not inner.is_list or inner.column != outer.column):
+            is_unindented_list = inner.is_list and inner.column == outer.column
+            if inner.column <= column and (has_next_item or not is_unindented_list):
                 return depth
         return min(len(chain), 1)
 

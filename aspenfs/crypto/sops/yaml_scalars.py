@@ -117,9 +117,13 @@ def _float(value: float) -> str:
 
 
 def _text(text: str, quote: str, column: int) -> str:
-    if column and not quote and "\n" in text and (lines := _literal(text, column)):
+    """Formats a string. `column` is the indentation of its further lines, or 0 in flow style."""
+    may_be_block = column and not quote and "\n" in text
+    if may_be_block and (lines := _literal(text, column)):
         return lines
-    if is_plain(text) and (not quote or (quote == "'" and not column)):
+    # In flow style, `write` itself has put single quotes around an encrypted value.
+    may_be_bare = not quote or (quote == "'" and not column)
+    if is_plain(text) and may_be_bare:
         return text
     if quote == "'" and "\n" not in text and not _UNPRINTABLE.search(text):
         return "'" + text.replace("'", "''") + "'"

@@ -96,7 +96,12 @@ def _ended(
     """Returns the raised conditions that are over or muted."""
     # A member that is down reports nothing, which does not mean that its conditions have ended.
     silent = {member.name for member in seen.members.values() if not member.is_up}
-    return [key for key in raised if key not in current and (key in muted or key[1] not in silent)]
+    ended = []
+    for key in raised:
+        _, member_name = key
+        if key not in current and (key in muted or member_name not in silent):
+            ended.append(key)
+    return ended
 
 
 def _data(condition: Condition) -> dict[str, Any]:

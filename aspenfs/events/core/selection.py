@@ -31,7 +31,9 @@ class EventSelection:
     def matches(self, event: StreamEvent) -> bool:
         if event.type == GAP:
             return True
-        return event.type in self.types and (
+        if event.type not in self.types:
+            return False
+        return (
             event.subject.startswith(self.prefix)
             or any(subject.startswith(self.prefix) for subject in event.also)
             or self.prefix.startswith(tuple(event.below))
@@ -52,10 +54,12 @@ def _matching(pattern: str) -> list[str]:
     names = [name for name in TYPES if fnmatchcase(name, pattern)]
     if not names:
         area = pattern.partition(".")[0] + "."
-        offers = [name for name in TYPES if name.startswith(area)] or dict.fromkeys(
-            name.partition(".")[0] + ".*" for name in TYPES if name != GAP
-        )
+        offers = [name for name in TYPES if name.startswith(area)]
+        if not offers:  # no such area, so it offers the areas
+            areas = [name.partition(".")[0] + ".*" for name in TYPES if name != GAP]
+            offers = list(dict.fromkeys(areas))
         raise errors.InvalidArgument(f"no event type matches {pattern!r:.80}: use {', '.join(offers)}")
     if len(names) > 1 and CHECK_REPORTED in names:
+        # It has to be named, or a hook on forge.* would get the results of its own builds.
         names.remove(CHECK_REPORTED)
     return names

@@ -94,12 +94,14 @@ class EventStream:
         self._read_ns = self.clock.monotonic_ns()
         if position.revision == journal_reader.known_from(self.store, position.revision):
             page = await self._read(position, selection)
-            if position.revision >= journal_reader.oldest(self.store):  # decoders depend on that too
+            # The journal may have been trimmed during the read, and the decoders depend on it too.
+            if position.revision >= journal_reader.oldest(self.store):
                 return page
         oldest = journal_reader.known_from(self.store, position.revision)
         if not gaps:
             raise errors.Compacted(oldest)
-        if position.revision >= journal_reader.oldest(self.store):
+        is_skipped_by_restore = position.revision >= journal_reader.oldest(self.store)
+        if is_skipped_by_restore:
             return EventPage([], StreamPosition(oldest))
         lost = {"from_revision": position.revision, "to_revision": oldest - 1}
         gap = StreamEvent(GAP, "cluster/stream", lost, oldest - 1, 0, self.clock.time_ns(), self.source, True)
@@ -110,6 +112,7 @@ class EventStream:
         selected: list[StreamEvent] = []
         end_ns = self.clock.monotonic_ns() + _PAGE_NS
         committed = await self._committed()
+        # A page ends before a *leap*, the revisions that a restore has skipped, so that `read` notices it.
         leap = journal_reader.next_leap(self.store, position.revision)
         page = journal_reader.page(self.store, position.revision, leap.start - 1 if leap else committed)
         if leap and not page:
@@ -127,9 +130,7 @@ class EventStream:
         return EventPage(selected, position)
 
     async def _events(self, entry: JournalEntry) -> list[StreamEvent]:
-        """Decodes an entry with all decoders, because ordinals must not depend on a selection. The result is
-        cached.
-        """
+        """Decodes and caches an entry. It uses all decoders, so that no selection changes the ordinals."""
         if (cached := self._decoded.get(entry.revision)) is not None:
             return cached
         decoded: list[StreamEvent] = []
@@ -153,16 +154,15 @@ class EventStream:
     async def wait(self, position: StreamPosition) -> None:
         """Waits until `read` would advance beyond `position`, or would find that position trimmed."""
         while True:
-            changes = self.store.watch(*_JOURNALED)  # before the look; dropping it ends it
+            # The watch begins before the check, so that it misses no change. It ends when it is dropped.
+            changes = self.store.watch(*_JOURNALED)
             if self.has_more(position, await self._committed()):
                 return
             with suppress(errors.Lagged):
                 await anext(changes)
 
     def has_more(self, position: StreamPosition, revision: int) -> bool:
-        """Returns whether the journal has an entry from `position` up to `revision`, or a gap at or after
-        `position`.
-        """
+        """Whether the journal has an entry from `position` up to `revision`, or a gap from `position` on."""
         rows = journal.row_key(position.revision), journal.row_key(revision + 1)
         if position.revision < journal_reader.oldest(self.store) or self.store.range(*rows, limit=1):
             return True
@@ -194,9 +194,7 @@ class EventStream:
         return [decoder for decoder in self._decoders if selection.may_match(decoder.types, decoder.subjects)]
 
     async def _committed(self) -> int:
-        """Returns the revision that is already committed. Waiting for a later one would force a sync for each
-        write.
-        """
+        """Returns the revision that is committed already. Waiting for more would force a sync per write."""
         return await self.store.committed(0)
 
     # --- registered followers ---
@@ -215,7 +213,9 @@ class EventStream:
         """
         cursor = put(FOLLOWERS + name.encode(), _CURSOR.pack(*start) if start else b"")
         revision = await self._start([cursor, *operations], compares)
-        return None if revision is None else start or StreamPosition(revision + 1)
+        if revision is None:
+            return None
+        return start or StreamPosition(revision + 1)
 
     async def unregister(self, name: str) -> None:
         result = await self.store.txn([], [delete(FOLLOWERS + name.encode())])
@@ -229,9 +229,9 @@ class EventStream:
         row = self.store.get(FOLLOWERS + name.encode())
         if row is None:
             return None
-        return (
-            StreamPosition(*_CURSOR.unpack(row.value)) if row.value else StreamPosition(row.mod_revision + 1)
-        )
+        if not row.value:  # it was registered without a start, and so begins after that revision
+            return StreamPosition(row.mod_revision + 1)
+        return StreamPosition(*_CURSOR.unpack(row.value))
 
     async def acknowledge(
         self,
@@ -257,16 +257,19 @@ class EventStream:
         """
         await self.store.require_level(journal.LEVEL)
         begin = [put(HEAD, journal.HEAD_FIELDS.pack(0, 0)), put(VIEW, self.view().pack())]
-        runs = self.store.get(HEAD) is not None
+        # This node's state may be stale, so the transaction checks whether the journal really runs.
+        is_running = self.store.get(HEAD) is not None
         while True:
-            guess, first = (exists(HEAD), []) if runs else (absent(HEAD), begin)
-            result = await self.store.txn([guess, *compares], [*first, *operations], [get(HEAD)])
+            assumption = exists(HEAD) if is_running else absent(HEAD)
+            first = [] if is_running else begin
+            result = await self.store.txn([assumption, *compares], [*first, *operations], [get(HEAD)])
             await self.store.committed(result.revision)
             if result.succeeded:
                 return result.revision
-            if runs == (result.responses[0] is not None):
-                return None
-            runs = not runs
+            was_running = result.responses[0] is not None
+            if was_running == is_running:
+                return None  # the assumption has held, so one of `compares` has failed
+            is_running = was_running
 
     # --- guests ---
 
@@ -302,9 +305,7 @@ class EventStream:
             self._renewed_ns = now_ns
 
     async def tend(self) -> None:
-        """Keeps the journal running for followers, and frees unused caches. Every node calls it
-        periodically.
-        """
+        """Keeps the journal running for followers, and frees unused caches. Every node calls it regularly."""
         if self.has_followers() and not self.store.get(HEAD):
             await self._start([])  # `aspen check --repair` has dropped the row
         if self.guest_count:
