@@ -231,7 +231,7 @@ def _is_interrupted_join(path: Path, remains: Sequence[str]) -> bool:
 
 
 def check_listen(listeners: Sequence[str], option: str = "--listen HOST:PORT") -> None:
-    """Raises Failure if an address cannot be bound, which the daemon would notice only once the node exists."""
+    """Raises Failure if an address cannot be bound. The daemon would notice that too late."""
     for text in listeners:
         addresses.require_extra([text])
         where = addresses.parse(text, listen=True)

@@ -162,8 +162,9 @@ def check_data_present(directory: Path) -> None:
     if read_log_id(directory) is not None or not incarnation(directory):
         return
     if not any(_has_files(directory / name) for name in _DATA_DIRECTORIES):
+        names = ", ".join(_DATA_DIRECTORIES)
         raise IdentityLost(
-            f"{directory} was a node's, but its log and its state ({', '.join(_DATA_DIRECTORIES)}) are not there: a "
+            f"{directory} was a node's, but its log and its state ({names}) are not there: a "
             "disk is not mounted, or they were removed. Nothing was changed. Mount the disk that is missing; "
             f"else move {directory} away, and restore a backup (`aspen restore`), join the other members "
             "again (`aspen join`), or begin with an empty cluster (`aspen init`)"
