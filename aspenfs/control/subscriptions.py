@@ -119,13 +119,6 @@ class SharedFeeds:
             if page.is_full or is_out_of_step or (feed, item_end) in stops:
                 break
         return page
-        for value, following in await group.source.read(max(start, page.following)):
-            if following > page.following:
-                key = feed, page.following
-                page.add(*(self._cache.get(key) or self._pack(key, value, following)))
-                if page.is_full or page.following != following or (feed, following) in stops:
-                    break
-        return page
 
     def _pack(self, key: tuple[_Feed, Cursor], value: object, following: Cursor) -> tuple[bytes, Cursor]:
         """Packs an item, and caches it if another group has the same selection."""
