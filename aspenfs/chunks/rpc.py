@@ -62,6 +62,8 @@ _REMOVAL_POLL_S: Final = 1.0
 
 
 class ChunksControl:
+    """The handlers of the methods `chunks.*`. A *place* is a prefix in a bucket that the settings list."""
+
     def __init__(
         self,
         store: NodeStore,
@@ -102,9 +104,7 @@ class ChunksControl:
             nursery.start_soon(recurring.OBJECTS.repeat, _REMOVAL_POLL_S, self.log_out_if_removed)
 
     async def log_out_if_removed(self) -> None:
-        """Deletes the saved credentials of a removed node, so that it can no longer delete the cluster's
-        objects.
-        """
+        """Deletes the saved credentials of a removed node, so that it can no longer delete objects."""
         if (self._directory / logins.FILE_NAME).exists() and self._was_removed():
             await self._logout()
             log.info("deleted %s: this node was removed from the cluster", logins.FILE_NAME)
@@ -113,10 +113,11 @@ class ChunksControl:
 
     def used(self) -> list[int]:
         """Returns the ids of the places in use: the target, and the others that still have objects."""
-        now = self._buckets.settings
-        return [place for place in now.places if place == now.target or self._totals(place)[0]]
+        current = self._buckets.settings
+        return [place for place in current.places if place == current.target or self._totals(place)[0]]
 
     def _totals(self, place: int) -> tuple[int, int]:
+        """Returns the number of a place's objects, and their bytes."""
         with suppress(errors.Diverged, errors.Corrupt):  # the status must work without the state
             return rows.totals(self._store, place)
         return 0, 0
@@ -125,42 +126,48 @@ class ChunksControl:
         texts = self.probes.failures
         if not texts and self._objects.failure is not None:
             texts = [str(self._objects.failure)]
-        parts = (text.partition("; ") for text in texts)
-        return [
-            conditions.OBJECT_STORE_FAILING(f"object store: {cause}", advice) for cause, _, advice in parts
-        ]
+        problems: list[ClusterProblem] = []
+        for text in texts:
+            cause, _, advice = text.partition("; ")
+            problems.append(conditions.OBJECT_STORE_FAILING(f"object store: {cause}", advice))
+        return problems
 
     def summary(self) -> dict[str, Any]:
         """Returns the field `chunks` of the node's status, or {} if the cluster uses no object store."""
         return {"chunks": self._described()} if self.used() else {}
 
     def _described(self) -> dict[str, Any]:
-        now = self._buckets.settings
+        current = self._buckets.settings
         stores = []
         for place in self.used():
-            address = now.places[place].address
+            address = current.places[place].address
             count, size = self._totals(place)
             stores.append(
                 {
                     "url": address.url,
                     "endpoint": address.endpoint,
                     "region": address.region,
-                    "is_target": place == now.target,
+                    "is_target": place == current.target,
                     "read_only": not self._buckets.owns(place),
                     "objects": count,
                     "bytes": size,
                 }
             )
-        target = "local" if now.target == LOCAL else now.places[now.target].address.url
-        return {"target": target, "upload": now.upload, "keep_until_ns": now.keep_until_ns, "stores": stores}
+        return {
+            "target": "local" if current.target == LOCAL else current.places[current.target].address.url,
+            "upload": current.upload,
+            "keep_until_ns": current.keep_until_ns,
+            "stores": stores,
+        }
 
     async def _status(self, call: Call) -> dict[str, Any]:
         progress = await self._objects.progress()
         figures = self._objects.figures()
-        is_home = self._buckets.settings.target == LOCAL and not progress.left
-        return {
-            **self._described(),
-            **({"incomplete": await self._incomplete()} if is_home else {}),
+        is_all_on_disks = self._buckets.settings.target == LOCAL and not progress.left
+        status = self._described()
+        if is_all_on_disks:
+            status["incomplete"] = await self._incomplete()
+        return status | {
             "chunks": progress.chunks,
             "moved": progress.moved,
             "left": progress.left,
@@ -169,8 +176,9 @@ class ChunksControl:
         }
 
     async def _incomplete(self) -> list[dict[str, Any]]:
-        """Returns the members that lack chunks or do not answer. A move to the disks waits only for a
-        majority.
+        """Returns the members that lack chunks or do not answer.
+
+        There may be some after a move to the disks, which waits only for a majority.
         """
         nodes = [manager.unpack(row.value).node for _, row in self._store.range(manager.PREFIX, manager.END)]
         missing: dict[int, int | None] = dict.fromkeys(nodes)
@@ -205,15 +213,16 @@ class ChunksControl:
         if call.params.get("url") != "local":
             place = await self._claimed(address_in(call.params), login_in(call.params))
             if failing := await self.failing_members(place.id):
+                names = ", ".join(name for name, _ in failing)
+                causes = "\n".join(f"  {name}: {cause}" for name, cause in failing)
                 raise errors.BucketRefused(
                     f"nothing is moved yet: run `aspen chunks login {shlex.quote(place.address.url)}` on "
-                    f"{', '.join(name for name, _ in failing)}, then repeat this command\n"
-                    + "\n".join(f"  {name}: {cause}" for name, cause in failing)
+                    f"{names}, then repeat this command\n{causes}"
                 )
             target = place.id
         elif self._buckets.settings.target != LOCAL and not call.params.get("force"):
             await self._check_room()
-        await settings.change(self._store, lambda now: replace(now, target=target))
+        await settings.change(self._store, lambda latest: replace(latest, target=target))
 
     async def _check_room(self) -> None:
         """Raises TooLarge if the objects would not fit on the disk of a reachable member."""
@@ -235,24 +244,26 @@ class ChunksControl:
         return shutil.disk_usage(self._directory).free + self._objects.figures().get("objects_cache_bytes", 0)
 
     async def _claimed(self, address: BucketAddress, login: Login) -> BucketPlace:
-        """Claims the prefix at `address` for this cluster, adds it to the settings if it is new, and returns
-        its place.
-        """
+        """Claims the prefix at `address` for this cluster, and returns its place, which it adds if new."""
         cluster = self._store.identity
         known = self._named(address)
-        if known is not None and not address.endpoint:  # a move is taken up from a shell without variables
+        if known is not None and not address.endpoint:
+            # A move is repeated from a shell that lacks the AWS variables, so use those of the first time.
             address = known.address
             login = {}
         if not logins.has_credentials(login):
-            login = {**await trio.to_thread.run_sync(logins.find, self._directory, address), **login}
+            saved = await trio.to_thread.run_sync(logins.find, self._directory, address)
+            login = {**saved, **login}
         with closing(S3Bucket(address, lambda: login)) as bucket:
             mark = await ownership.claim(bucket, cluster, self._entropy)
         await self._store.require_level(levels.OBJECTS)
 
-        def added(now: ChunkSettings) -> ChunkSettings:
+        def added(latest: ChunkSettings) -> ChunkSettings:
             key = self._entropy.random_bytes(KEY_BYTES)
-            claimed = now.marked(mark) or BucketPlace(now.next_id, address, cluster.cluster_id, key, mark)
-            return now.with_place(replace(claimed, is_abandoned=False))
+            claimed = latest.marked(mark)
+            if claimed is None:
+                claimed = BucketPlace(latest.next_id, address, cluster.cluster_id, key, mark)
+            return latest.with_place(replace(claimed, is_abandoned=False))
 
         await settings.change(self._store, added)
         place = settings.read(self._store).marked(mark)
@@ -279,7 +290,7 @@ class ChunksControl:
                     raise errors.InvalidArgument(f"{name} cannot be set to {value!r}")
         await self._store.barrier()
         await self._store.require_level(levels.OBJECTS)
-        await settings.change(self._store, lambda now: replace(now, **call.params))
+        await settings.change(self._store, lambda latest: replace(latest, **call.params))
 
     async def _relocate(self, call: Call) -> str:
         address = address_in(call.params)
@@ -294,13 +305,11 @@ class ChunksControl:
             )
         place = replace(old, address=address, is_abandoned=False)
         await self._save(place, login)
-        await settings.change(self._store, lambda now: now.with_place(place))
+        await settings.change(self._store, lambda latest: latest.with_place(place))
         return str(old.address)
 
     async def _abandon(self, call: Call) -> None:
-        """Marks a failing former place as abandoned. Its key stays, so `chunks.relocate` can bring
-        it back.
-        """
+        """Marks a failing former place as abandoned. Its key stays, so `chunks.relocate` can revive it."""
         url = parse_url(str(call.params.get("url"))).url
         await self._store.barrier()
         current = self._buckets.settings
@@ -327,23 +336,20 @@ class ChunksControl:
     # --- credentials ---
 
     def _named(self, address: BucketAddress) -> BucketPlace | None:
-        """Returns the newest place with this URL, preferring one with the same endpoint; None if there is
-        none.
-        """
-        matches = [
-            place for place in self._buckets.settings.places.values() if place.address.url == address.url
-        ]
-        return max(
-            matches, key=lambda place: (place.address.endpoint == address.endpoint, place.id), default=None
-        )
+        """Returns the newest place with this URL, if any. One with the same endpoint is preferred."""
+
+        def rank(place: BucketPlace) -> tuple[bool, int]:
+            return place.address.endpoint == address.endpoint, place.id
+
+        places = self._buckets.settings.places.values()
+        matches = [place for place in places if place.address.url == address.url]
+        return max(matches, key=rank, default=None)
 
     async def _login(self, call: Call) -> str:
-        """Handles `chunks.login`: tests the credentials, and saves them if they work. It needs no
-        majority.
-        """
-        now = self._buckets.settings
+        """Handles `chunks.login`: tests the credentials, and saves them if they work. Needs no majority."""
+        current = self._buckets.settings
         login = login_in(call.params)
-        place = now.places.get(now.target or now.next_id - 1)
+        place = current.places.get(current.target or current.next_id - 1)  # the target, else the newest
         if call.params.get("url"):
             place = self._named(address_in(call.params))
         if place is None:

@@ -84,9 +84,7 @@ _ROLE_AFTER: Final = {"promote": "voter", "demote": "learner", "remove": "none"}
 
 
 class PeerServicePort(Protocol):
-    """The parts of `PeerService` that the methods use. Its properties are None until the node has a
-    network.
-    """
+    """The parts of `PeerService` that the methods use. Its properties are None until there is a network."""
 
     @property
     def settings(self) -> PeerSettings | None: ...
@@ -159,7 +157,9 @@ class ClusterControl:
             raise InvalidArgument(f"seed must be at least {tickets.SECRET_BYTES} random bytes")
         secret = hashlib.sha256(seed).digest()[: tickets.SECRET_BYTES]
         ticket_hash = tickets.secret_hash(self._node.cluster_id, secret)
-        began = await self._begin({} if tickets.find(self._store, ticket_hash) else call.params)
+        # The first request has started the network, so the addresses of a repetition would be refused.
+        is_repeated = tickets.find(self._store, ticket_hash) is not None
+        began = await self._begin({} if is_repeated else call.params)
         certificates = self._peering.certificates
         settings = self._peering.settings
         assert certificates is not None
@@ -208,9 +208,8 @@ class ClusterControl:
         own_row = self._members.table().get(self._node.node_id)
         settings = self._peering.settings
         assert settings is not None
-        contacts = list(
-            own_row.addresses if own_row is not None and own_row.addresses else settings.advertise
-        )
+        own_addresses = own_row.addresses if own_row is not None else ()
+        contacts = list(own_addresses or settings.advertise)
         for node, member in sorted(self._members.table().items()):
             if node != self._node.node_id and self._members.role(node) in ("voter", "leader"):
                 contacts += member.addresses[:1]
@@ -238,9 +237,7 @@ class ClusterControl:
         return "open" if ticket.expires_ns > self._clock.time_ns() else "expired"
 
     async def ticket_revoke(self, call: Call) -> dict[str, Any]:
-        """Deletes the ticket whose id or text is the parameter `ticket`, and returns {id}. Raises
-        NotFound.
-        """
+        """Deletes the ticket whose id or text is the parameter `ticket`. Returns {id}, or raises NotFound."""
         text = call.params.get("ticket")
         if type(text) is not str or not text:
             raise InvalidArgument("ticket must be an id or a ticket")
@@ -252,6 +249,7 @@ class ClusterControl:
         return {"id": ticket_id(ticket_hash)}
 
     def _known_hash(self, text: str) -> bytes:
+        """Returns the hash of the stored ticket that `text` is, or whose id begins with `text`."""
         text = text.strip()
         if tickets.TEXT_PREFIX in text:
             wanted = tickets.decode(text).hash
@@ -269,9 +267,7 @@ class ClusterControl:
     # --- members ---
 
     async def member_list(self, call: Call) -> dict[str, Any]:
-        """Returns {members} as `member_rows` describes them; removed ones only with the parameter
-        `removed`.
-        """
+        """Returns {members} as `member_rows` has them; removed ones only with the parameter `removed`."""
         removed = bool(call.params.get("removed"))
         rows = member_rows(
             self._members,
@@ -284,8 +280,9 @@ class ClusterControl:
         return {"members": [row for row in rows if removed or row["state"] != "removed"]}
 
     async def member_change(self, call: Call) -> dict[str, Any]:
-        """Promotes, demotes or removes (`act`) the `member` with that id or name. Returns {node,
-        name, role, warnings}.
+        """Promotes, demotes or removes (`act`) the `member` with that id or name.
+
+        Returns {node, name, role, warnings}.
         """
         act = _ACTS.get(call.params.get("act", ""))
         word = call.params.get("member")
@@ -313,9 +310,12 @@ class ClusterControl:
         pairs = self._reports.reach(self._node.node_id).apart()
         name = partial(name_of, self._members)
         voters = [*{voter, *self._members.configuration.voters}]
-        return [
-            "; ".join(describe_apart(pair, pairs, voters, leader, name)[0]) for pair in pairs if voter in pair
-        ]
+        warnings = []
+        for pair in pairs:
+            if voter in pair:
+                cause_and_advice, _ = describe_apart(pair, pairs, voters, leader, name)
+                warnings.append("; ".join(cause_and_advice))
+        return warnings
 
     async def member_find(self, call: Call) -> dict[str, Any]:
         """Looks for disconnected members at `addresses`, until none is missing or ten seconds have passed.
@@ -352,8 +352,9 @@ class ClusterControl:
         return member
 
     async def leader_transfer(self, call: Call) -> dict[str, Any]:
-        """Transfers leadership to `member` (id or name; "" for the voter that lags least). Returns {node,
-        name, warnings}.
+        """Transfers leadership to `member`: an id, a name, or "" for the voter that lags least.
+
+        Returns {node, name, warnings}.
         """
         word = call.params.get("member")
         if type(word) is not str:
@@ -363,7 +364,7 @@ class ClusterControl:
         return {"node": node, "name": name_of(self._members, node), "warnings": self._warnings(node, node)}
 
     def _best_follower(self) -> int:
-        """Returns the best connected follower that lags least. Raises Busy if there is none."""
+        """Returns the follower that misses the fewest members, and then lags least. Raises Busy if none."""
         configuration = self._members.configuration
         followers = [node for node in configuration.voters if self._members.role(node) != "leader"]
         lags = {node: lag for node in followers if (lag := self._lags.of(node)) is not None}

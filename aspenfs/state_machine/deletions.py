@@ -102,10 +102,12 @@ async def resumption(
 
 def _may_have_deleted(state: State, start: bytes, end: bytes, first: int) -> bool:
     since, spans = _read(state)
-    if first < since or any(
-        low < end and start < high and revision >= first for low, high, revision in spans
-    ):
+    if first < since:
         return True
+    for low, high, revision in spans:
+        overlaps = low < end and start < high
+        if overlaps and revision >= first:
+            return True
     # Compaction moves its mark at once, and drops the revisions below it in steps.
     left = state.items(keys.changed_key(first), keys.changed_key(history.compacted(state)))
     for count, (_, row) in enumerate(left):

@@ -84,7 +84,10 @@ def unpack_list(key: bytes, row: Record) -> tuple[int, list[Kept]]:
 
 
 def chunks_of(key: bytes, record: Record) -> Sequence[bytes]:
-    """Returns the digests that a row of files/ or forge/ names. It repeats their formats."""
+    """Returns the digests of the chunks that a row of files/ or forge/ names.
+
+    This layer may not import those features, so it repeats where the digests begin in each kind of row.
+    """
     kind = key[:3]
     value = record.value
     if kind == b"f/e" and value[:1] == b"\1":
@@ -115,6 +118,7 @@ def holders(revisions: Sequence[int], birth: int, death: int) -> Sequence[int]:
 
 def extended(state: State, index: int, outcome: Outcome, revisions: Sequence[int]) -> Outcome:
     """Returns `outcome` with the effects that keep the rows that it replaces, or that continue a deletion.
+
     `revisions` is `revisions_in(state)`.
     """
     newest = revisions[-1] if revisions else 0
@@ -123,7 +127,7 @@ def extended(state: State, index: int, outcome: Outcome, revisions: Sequence[int
         key, record, previous = event
         if previous is None:
             continue
-        if previous[2] <= newest and is_in_snapshots(key):
+        if previous.mod_revision <= newest and is_in_snapshots(key):
             replaced.append((key, previous))
         elif key[:3] == DELETED and record is not None:
             return _dropping(state, index, outcome, event, revisions)
@@ -136,7 +140,8 @@ def extended(state: State, index: int, outcome: Outcome, revisions: Sequence[int
         stored = kept_key(key, index)
         digests = chunks_of(key, previous)
         effects.append((stored, previous))
-        entries.append((key, previous[2], len(stored) + len(previous[0]) + _ROW_OVERHEAD_BYTES, digests))
+        size = len(stored) + len(previous.value) + _ROW_OVERHEAD_BYTES
+        entries.append((key, previous.mod_revision, size, digests))  # the fields of `Kept`
         named += digests
     for part, at in enumerate(range(0, len(entries), _PART_ROWS)):
         effects.append((list_key(index, part), internal(index, msgpack.packb(entries[at : at + _PART_ROWS]))))
@@ -153,13 +158,16 @@ def _dropping(state: State, index: int, outcome: Outcome, step: Event, revisions
     key, row, previous = step
     assert row is not None
     assert previous is not None
-    later = holders(revisions, int.from_bytes(key[3:], "big"), row.create_revision)
+    deleted_snapshot = int.from_bytes(key[3:], "big")
+    later = holders(revisions, deleted_snapshot, row.create_revision)
     end = list_key((later[0] if later else row.create_revision) + 1)
     effects: list[Effect] = []
     named: list[bytes] = []
     examined = read_bytes = 0
-    rest = None
-    for at, listed in state.items(previous.value, end) if KEPT_AT < previous.value < end else ():
+    rest = None  # the row of `step` afterwards; None once the deletion is complete
+    start = previous.value
+    lists = state.items(start, end) if KEPT_AT < start < end else ()
+    for at, listed in lists:
         if examined >= _STEP_ROWS or read_bytes >= _STEP_BYTES:
             rest = row._replace(value=at)
             break
@@ -169,7 +177,10 @@ def _dropping(state: State, index: int, outcome: Outcome, step: Event, revisions
         for entry in entries:
             if holders(revisions, entry.birth, death):
                 staying.append(entry)
-            elif (kept_row := state.get(stored := kept_key(entry.key, death))) is not None:
+                continue
+            stored = kept_key(entry.key, death)
+            kept_row = state.get(stored)
+            if kept_row is not None:
                 effects.append((stored, None))
                 named += chunks_of(entry.key, kept_row)
                 read_bytes += entry.size
@@ -182,17 +193,19 @@ def _dropping(state: State, index: int, outcome: Outcome, step: Event, revisions
 def _counted(
     state: State, index: int, events: Sequence[Event], digests: Iterable[bytes], by: int
 ) -> list[Event]:
-    """Returns `events` with the reference count of each of the chunks `digests` changed `by` one."""
+    """Returns `events`, with `by` (1 or -1) added to the reference count of each of the chunks `digests`."""
     by_key = {event[0]: event for event in events}
     for digest in digests:
         key = _REFERENCES + digest
         if key in by_key:
             _, row, previous = by_key[key]
-        elif row := (previous := state.get(key)):
-            row = row._replace(mod_revision=index, version=row.version + 1)
-        value, *others = row or internal(index, b"")
-        count = max(0, int.from_bytes(value[:8], "little", signed=True) + by)
-        by_key[key] = Event(key, Record._make((count.to_bytes(8, "little") + value[8:], *others)), previous)
+        else:
+            previous = state.get(key)
+            row = previous._replace(mod_revision=index, version=previous.version + 1) if previous else None
+        row = row or internal(index, b"")
+        # The count is the first eight bytes of the value.
+        count = max(0, int.from_bytes(row.value[:8], "little", signed=True) + by)
+        by_key[key] = Event(key, row._replace(value=count.to_bytes(8, "little") + row.value[8:]), previous)
     return list(by_key.values())
 
 

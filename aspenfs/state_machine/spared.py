@@ -68,7 +68,22 @@ _STEP_BYTES: Final = 4 * MIB  # that one command reads, about: some 10 ms
 _ROW_WORK_BYTES: Final = 8 * 1024  # of a value, which take as long as handling one row
 
 Step = tuple[int, list[Effect]]
-_Entry = tuple[bytes, int, bytes]  # the fields of `_ENTRY`
+
+
+class _Place(NamedTuple):
+    """The fields of `_PLACE`, which stand in the row key of a spared value."""
+
+    queue: int
+    ended: int  # a revision
+    time_s: int  # when it was spared
+
+
+class _Entry(NamedTuple):
+    """The fields of `_ENTRY`: one spared value in the list of its key."""
+
+    place: bytes  # a packed `_Place`, so its first byte is the queue
+    size: int
+    digest: bytes
 
 
 class KeyValue(NamedTuple):
@@ -85,7 +100,7 @@ def key_of(row_key: bytes) -> bytes:
 
 def _entries(state: State, key: bytes) -> list[_Entry]:
     row = state.get(keys.SPARED_OF + key)
-    return list(_ENTRY.iter_unpack(row.value)) if row else []
+    return list(map(_Entry._make, _ENTRY.iter_unpack(row.value))) if row else []
 
 
 def _queue(state: State, queue: int) -> Iterator[tuple[bytes, Record]]:
@@ -97,8 +112,8 @@ def _queue_bytes(state: State, queue: int) -> int:
     return int.from_bytes(row.value, "big") if row else 0
 
 
-def _place(row_key: bytes) -> tuple[int, int, int]:
-    return _PLACE.unpack_from(row_key, len(keys.SPARED))
+def _place(row_key: bytes) -> _Place:
+    return _Place._make(_PLACE.unpack_from(row_key, len(keys.SPARED)))
 
 
 def _size(key: bytes, record: Record) -> int:
@@ -117,8 +132,8 @@ class _Changes:
         self._state = state
         self._index = index
         self._step_bytes = step_bytes
-        self._values: dict[bytes, Record | None] = {}
-        self._entries: dict[bytes, list[_Entry]] = {}
+        self._values: dict[bytes, Record | None] = {}  # by row key: the values spared, or None if dropped
+        self._entries: dict[bytes, list[_Entry]] = {}  # by key: each list that was read, as it will be
         self._added_bytes = [0 for _ in _QUEUES]
         self._work_bytes = 0
         level = levels.in_force(state)
@@ -135,6 +150,10 @@ class _Changes:
         return self._entries[key]
 
     def spare(self, key: bytes, version: Record, ended: int, time_s: int, *, is_deleted: bool) -> None:
+        """Spares a version that the revision `ended` has replaced or deleted, if it counts as a value.
+
+        It displaces the key's newest spared value if that is equal, else the oldest if the key has ROWS_MAX.
+        """
         self._work_bytes += _ROW_WORK_BYTES + len(version.value)
         if not is_value(version, is_deleted=is_deleted):
             return
@@ -152,18 +171,20 @@ class _Changes:
             if moved_to and not is_traced_backup(key, moved_to):
                 identity += moved_to  # so that the same bytes, written again, do not erase the rename
             note = _NOTE.pack(min(time_ns, 2**63 - 1), is_deleted) + (moved_to or b"")
-            version = Record(*version[:6], {**version.attributes, _ENDING: note})
+            version = version._replace(attributes={**version.attributes, _ENDING: note})
             version = with_stamp(version, _DELETED_BY, deleted_by)
         entries = self._of(key)
         digest = blake3(identity).digest(16)
-        if entries and entries[-1][2] == digest:
-            version = self._with_first_writer(key, version, entries[-1][0])
-            self._drop(key, *entries.pop()[:2])
+        if entries and entries[-1].digest == digest:
+            equal = entries.pop()
+            version = self._with_first_writer(key, version, equal.place)
+            self._drop(key, equal.place, equal.size)
         elif len(entries) == ROWS_MAX:
-            self._drop(key, *entries.pop(0)[:2])
+            oldest = entries.pop(0)
+            self._drop(key, oldest.place, oldest.size)
         place = _PLACE.pack(queue, ended, time_s)
         size = _size(key, version)
-        entries.append((place, size, digest))
+        entries.append(_Entry(place, size, digest))
         self._values[keys.SPARED + place + key] = version
         self._added_bytes[queue] += size
 
@@ -182,14 +203,18 @@ class _Changes:
         return all(place[0] in _BRIEF_QUEUES for place, _, _ in self._of(key))
 
     def _with_first_writer(self, key: bytes, version: Record, place: bytes) -> Record:
-        """Returns a version that displaces the equal value at `place`. If an editor has only saved that
-        value again, its writer stays.
+        """Returns `version` as it displaces the equal value at `place`.
+
+        If an editor has only saved that value again, it keeps the stamp of the earlier writer.
         """
         if BY not in version.attributes:
             return version
         row_key = keys.SPARED + place + key
         equal = self._values.get(row_key) or self._state.get(row_key)
-        if equal is None or not isinstance(note := equal.attributes.get(_ENDING), bytes):
+        if equal is None:
+            return version
+        note = equal.attributes.get(_ENDING)
+        if not isinstance(note, bytes):
             return version
         was_set_aside = is_traced_backup(key, note[_NOTE.size :])
         return with_stamp(version, BY, stamp_of(equal)) if was_set_aside else version
@@ -205,7 +230,7 @@ class _Changes:
                 return 1
             key = key_of(row_key)
             place = _PLACE.pack(*_place(row_key))
-            self._entries[key] = [entry for entry in self._of(key) if entry[0] != place]
+            self._entries[key] = [entry for entry in self._of(key) if entry.place != place]
             self._drop(key, place, _size(key, record))
             self._work_bytes += _ROW_WORK_BYTES + len(record.value)
         return 0
@@ -213,7 +238,8 @@ class _Changes:
     def drop_key(self, key: bytes) -> None:
         entries = self._of(key)
         while entries:
-            self._drop(key, *entries.pop()[:2])
+            entry = entries.pop()
+            self._drop(key, entry.place, entry.size)
             self._work_bytes += _ROW_WORK_BYTES
 
     def effects(self) -> list[Effect]:
@@ -230,14 +256,16 @@ class _Changes:
 
 
 def excess(state: State, time_ns: int, bytes_max: int, age_s: int) -> Iterator[tuple[bytes, Record]]:
-    """Yields the rows of the spared values that exceed these bounds. A time far ahead counts as old, or one
-    wrong clock would keep a whole queue for ever.
+    """Yields the rows of the spared values that exceed these bounds.
+
+    A time far ahead counts as old, or one wrong clock would keep a whole queue for ever.
     """
     for queue in _QUEUES:
         total = _queue_bytes(state, queue)
         queue_bytes_max = bytes_max // _BRIEF_SHARE if queue in _BRIEF_QUEUES else bytes_max
         for row_key, record in _queue(state, queue):
-            if total <= queue_bytes_max and abs(time_ns // 10**9 - _place(row_key)[2]) <= age_s:
+            is_recent = abs(time_ns // 10**9 - _place(row_key).time_s) <= age_s
+            if total <= queue_bytes_max and is_recent:
                 break
             total -= _size(key_of(row_key), record)
             yield row_key, record
@@ -253,9 +281,10 @@ def sparing(
     steps: int,
     busy: Sequence[bytes],
 ) -> Step:
-    """Evaluates SPARE: drops the `excess` if there is any, and otherwise compacts and spares. It does
-    the work of 1 + `steps` commands. The proposer knows that the `busy` keys have enough newer values, so
-    theirs are not even read.
+    """Evaluates SPARE: drops the `excess` if there is any, and otherwise compacts and spares.
+
+    It does the work of 1 + `steps` commands. The proposer knows that the `busy` keys have enough newer
+    values, so theirs are not even read.
     """
     revision = max(revision, history.compacted(state))
     effects = history.marked(state, index, revision)
@@ -290,8 +319,9 @@ def sparing(
 
 
 def compaction(state: State, index: int, revision: int) -> Step:
-    """Evaluates COMPACT, which spares nothing. Below the mark it raises Compacted only when it has dropped
-    all values that ended before `revision`.
+    """Evaluates COMPACT, which spares nothing, and also drops the spared values that ended before `revision`.
+
+    For a `revision` below the mark it raises Compacted, but only once no such value is left.
     """
     if levels.in_force(state) < levels.SPARED_VALUES:
         return history.compaction(state, index, revision)
@@ -299,7 +329,8 @@ def compaction(state: State, index: int, revision: int) -> Step:
     changes = _Changes(state, index)
     more, effects = history.dropped(state, revision, history.marked(state, index, max(revision, mark)))
     for queue in _QUEUES:
-        more |= changes.drop_rows(takewhile(lambda row: _place(row[0])[1] < revision, _queue(state, queue)))
+        ended_before = takewhile(lambda row: _place(row[0]).ended < revision, _queue(state, queue))
+        more |= changes.drop_rows(ended_before)
     effects += changes.effects()
     effects += deletions.forgotten(state, index, revision)
     if revision < mark and not effects:
@@ -310,7 +341,8 @@ def compaction(state: State, index: int, revision: int) -> Step:
 def erasure(state: State, index: int, start: bytes, end: bytes) -> Step:
     """Evaluates ERASE: drops the spared values of the keys in [start, end)."""
     changes = _Changes(state, index)
-    for row_key, _ in state.items(keys.SPARED_OF + start, keys.SPARED_OF + end) if start < end else ():
+    lists = state.items(keys.SPARED_OF + start, keys.SPARED_OF + end) if start < end else ()
+    for row_key, _ in lists:
         if changes.is_full:
             return 1, changes.effects()
         changes.drop_key(row_key[len(keys.SPARED_OF) :])
@@ -322,27 +354,33 @@ def values_of(state: State, key: bytes, successor: Record | None) -> Iterator[tu
     for place, _, _ in reversed(_entries(state, key)):
         if record := state.get(keys.SPARED + place + key):
             attributes = dict(record.attributes)
-            ended = _PLACE.unpack(place)[1]
+            _, ended, _ = _PLACE.unpack(place)
             if isinstance(note := attributes.pop(_ENDING, None), bytes):
                 by = attributes.pop(_DELETED_BY, b"")
                 ending = Ending._make((ended, *_NOTE.unpack_from(note), note[_NOTE.size :], by))
+            # A value that was spared below feature level 7 has no note, so its ending is inferred.
             elif successor is not None and successor.create_revision == record.create_revision:
                 ending = Ending(ended, written_ns(successor), False, b"")
             else:
                 ending = Ending(ended, 0, True, None)
-            yield (successor := record._replace(attributes=attributes)), ending
+            successor = record._replace(attributes=attributes)  # of the next older value
+            yield successor, ending
 
 
 def deleted_ns(row: Record) -> int:
     """Returns the time at which the value in a row of SPARED was deleted; 0 if it was not, or if unknown."""
     note = row.attributes.get(_ENDING)
-    time_ns, is_deletion = _NOTE.unpack_from(note) if isinstance(note, bytes) else (0, False)
-    return time_in(stamp_of(row, _DELETED_BY)) or time_ns if is_deletion else 0
+    if not isinstance(note, bytes):
+        return 0
+    time_ns, is_deletion = _NOTE.unpack_from(note)
+    if not is_deletion:
+        return 0
+    return time_in(stamp_of(row, _DELETED_BY)) or int(time_ns)
 
 
 def spared_ns(row_key: bytes) -> int:
     """Returns a time by which the value in a row of SPARED had ended. It rises along each queue."""
-    return (_place(row_key)[2] + 1) * 10**9
+    return (_place(row_key).time_s + 1) * 10**9
 
 
 def first_with_history(state: Listable, start: bytes, end: bytes) -> bytes | None:

@@ -93,15 +93,15 @@ class _Body(io.RawIOBase):
         super().close()
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        self._position = (0, self._position, len(self._data))[whence] + offset
+        origins = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: len(self._data)}
+        self._position = origins[whence] + offset
         return self._position
 
     def read(self, size: int = -1) -> Any:
-        """Returns the next piece as a view. Pieces are larger than requested, as each costs a wait for the
-        GIL.
-        """
+        """Returns the next piece as a view. It is larger than requested, as each costs a wait for the GIL."""
         self._check()
-        piece = self._data[self._position :][: None if size < 0 else _PIECE_BYTES]
+        rest = self._data[self._position :]
+        piece = rest if size < 0 else rest[:_PIECE_BYTES]
         self._position += len(piece)
         return piece
 
@@ -112,9 +112,7 @@ class S3Requests:
     def __init__(
         self, address: BucketAddress, login: Login, stall_s: float, *, awaits_role: bool = False
     ) -> None:
-        """With `awaits_role`, missing credentials are a transient failure if the machine's role can supply
-        some.
-        """
+        """With `awaits_role`, missing credentials are transient if the machine's role can supply some."""
         self._address = address
         disabled = logins.environment(login, os.environ).get("AWS_EC2_METADATA_DISABLED", "")
         self._awaits_role = awaits_role and disabled.lower() != "true"
@@ -139,9 +137,7 @@ class S3Requests:
             return self._made.credentials.get_frozen_credentials()
 
     def put(self, name: str, data: bytes | bytearray, exclusive: bool, check: Callable[[], None]) -> None:
-        """Uploads an object. Returns only with proof that it is stored, since the caller may then drop its
-        copy.
-        """
+        """Uploads an object. Returns only with proof that it is stored, as the caller may drop its copy."""
         # With a checksum in a header, botocore does not use trailers, which many stores do not support.
         crc32 = _base64(zlib.crc32(data).to_bytes(4, "big"))
         if self._client.meta.config.request_checksum_calculation == "when_required":
@@ -199,9 +195,7 @@ class S3Requests:
     def stream(
         self, name: str, offset: int, length: int, consume: Callable[[Read], T], begun: Callable[[], None]
     ) -> T:
-        """Reads a range through `consume`, like `Bucket.stream`. Calls `begun` when the store
-        starts sending.
-        """
+        """Reads a range through `consume`, like `Bucket.stream`. Calls `begun` when the answer begins."""
 
         def read(count: int) -> bytes:
             piece: bytes = body.read(count)
@@ -217,9 +211,7 @@ class S3Requests:
 
     @contextmanager
     def _download(self, name: str, offset: int, length: int | None) -> Iterator[tuple[Any, int | None]]:
-        """Sends a GET and checks the returned range. Yields the body, and its size if the store
-        states one.
-        """
+        """Sends a GET and checks the returned range. Yields the body, and its size if that is stated."""
         last = "" if length is None else offset + length - 1
         more = {"Range": f"bytes={offset}-{last}"} if offset or length else {}
         with self._translated(name, (404, 416)):
@@ -241,8 +233,10 @@ class S3Requests:
                 yield answer["Body"], size
 
     def _get_object(self, name: str, more: Mapping[str, str]) -> Any:
-        """Sends a GET. Some stores deny access to an absent object if the credentials may only list a prefix,
-        as Ceph did until 2026. So after a denial the listing decides whether to raise NotFound.
+        """Sends a GET. After a denial, the listing decides whether to raise NotFound.
+
+        Some stores deny access to an absent object if the credentials may only list a prefix, as Ceph did
+        until 2026.
         """
         try:
             return self._client.get_object(**self._object(name), **more)
@@ -265,12 +259,13 @@ class S3Requests:
                 page = self._client.list_objects_v2(
                     Bucket=self._address.bucket, Prefix=root + prefix, MaxKeys=BUCKET_PAGE_NAMES, **more
                 )
-                objects = [
-                    ListedObject(entry["Key"][len(root) :], entry["Size"], _time_ns(entry["LastModified"]))
-                    for entry in page.get("Contents", ())
-                    if entry["Key"] != root + after
-                    and not entry["Key"].endswith("/")  # consoles make "folders"
-                ]
+                objects = []
+                for entry in page.get("Contents", ()):
+                    key = entry["Key"]
+                    is_folder = key.endswith("/")  # the web consoles of stores make such objects
+                    if key != root + after and not is_folder:
+                        modified_ns = _time_ns(entry["LastModified"])
+                        objects.append(ListedObject(key[len(root) :], entry["Size"], modified_ns))
                 if objects or not page.get("NextContinuationToken"):
                     return objects
                 more = {"ContinuationToken": page["NextContinuationToken"]}
@@ -306,7 +301,8 @@ class S3Requests:
         if response.status_code != 200 or not length.isdecimal() or int(length) > bytes_max:
             response.raw.close()
             response.raw.release_conn()
-            self._gets_directly &= response.status_code in (200, 404)
+            if response.status_code not in (200, 404):
+                self._gets_directly = False
             return None
         begun()
         content: bytes = response.raw.read()
@@ -362,8 +358,9 @@ class S3Requests:
 
     @contextmanager
     def _translated(self, name: str, expected: tuple[int, ...] = ()) -> Iterator[None]:
-        """Translates failures in the block into BucketError. `expected` statuses give errors such as NotFound
-        instead.
+        """Translates failures in the block into BucketError.
+
+        The `expected` statuses give errors such as NotFound instead.
         """
         self.credentials()  # first, so that a failure of their supplier is not taken for the store's
         try:
@@ -448,9 +445,7 @@ class S3Requests:
 
     @contextmanager
     def _supplied(self) -> Iterator[None]:
-        """Translates failures to get credentials into BucketError. It drops their text, which may contain
-        secrets.
-        """
+        """Translates failures to get credentials into BucketError. Their text may be secret, so it goes."""
         try:
             yield
         except (boto.NoCredentialsError, boto.PartialCredentialsError) as error:
@@ -458,7 +453,8 @@ class S3Requests:
             kind = errors.BucketUnavailable if can_pass else errors.BucketRefused
             raise kind(f"there are no credentials for {self._address}; {_LOG_IN_AGAIN}") from None
         except Exception as error:  # credential providers raise anything on unexpected input
-            cause, can_pass = type(error).__name__, isinstance(error, _SUPPLIER_FAILURES)
+            cause = type(error).__name__
+            can_pass = isinstance(error, _SUPPLIER_FAILURES)
             if isinstance(error, boto.ClientError):
                 status, code = _status_and_code(error.response)
                 cause = f"{status} {code}".strip()
@@ -509,25 +505,22 @@ def _status_and_code(response: Mapping[str, Any]) -> tuple[int, str]:
 
 
 def _is_transient(status: int, code: str) -> bool:
-    """Whether a retry may succeed. An answer without a code comes from a proxy, whose server may just be
-    down.
-    """
-    return status != 501 and (not code or status in (408, 429) or status >= 500 or code in _PASSING)
+    """Whether a retry may succeed."""
+    if status == 501:  # not implemented
+        return False
+    is_from_proxy = not code  # its server may just be down
+    return is_from_proxy or status in (408, 429) or status >= 500 or code in _PASSING
 
 
 def _is_page(answer: Mapping[str, Any]) -> bool:
-    """Whether the answer to a GET is a web page instead of an object. No object of a cluster is empty or
-    HTML.
-    """
+    """Whether the answer to a GET is a web page. No object of a cluster is empty or HTML."""
     kind = answer.get("ContentType", "")
     is_bare = answer.get("ContentLength") == 0 or kind.startswith(("text/", "application/xml"))
     return kind.startswith("text/html") or (is_bare and "ETag" not in answer)
 
 
 def _require_listing(element: bytes, response_dict: Mapping[str, Any], **_: object) -> None:
-    """Rejects a response that is no S3 listing. botocore would treat an empty body, or any XML, as an empty
-    one.
-    """
+    """Rejects a response that is no S3 listing. botocore would take any XML, or none, for an empty one."""
     if response_dict["status_code"] < 300 and element not in response_dict["body"]:
         raise ResponseParserError
 

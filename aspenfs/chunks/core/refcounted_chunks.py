@@ -72,24 +72,25 @@ class RefcountedChunks:
             except errors.Corrupt:
                 if not self.replicas.is_clustered and self.replicas.objects is None:
                     raise
-        return (await self.replicas.fetch(digest, [later for later in ahead if not self.local.has(later)]))[
-            offset : offset + size
-        ]
+        missing_ahead = [later for later in ahead if not self.local.has(later)]
+        data = await self.replicas.fetch(digest, missing_ahead)
+        return data[offset : offset + size]
 
     async def txn(
         self, compares: Sequence[Compare], then: Sequence[Operation], named: Mapping[bytes, int]
     ) -> TxnResult:
-        """Runs a transaction like `Store.txn`, which also adds the deltas in `named`, by digest, to the
-        reference counts of chunks.
+        """Runs a transaction like `Store.txn`, and changes the reference counts of chunks with it.
+
+        `named` has the delta for each digest.
         """
         objects = self.replicas.objects
         counts = References()
-        if objects is not None and (
-            new := [digest for digest in named if named[digest] > 0 and digest in self.pinned]
-        ):
-            await objects.wait_for_room()
-            if objects.writes_through:
-                await objects.secure(new)
+        if objects is not None:
+            new = [digest for digest, delta in named.items() if delta > 0 and digest in self.pinned]
+            if new:
+                await objects.wait_for_room()
+                if objects.writes_through:
+                    await objects.secure(new)
         for digest, delta in named.items():
             counts.change(digest, delta)
         operations = [*then, *counts.operations()]

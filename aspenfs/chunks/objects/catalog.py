@@ -1,5 +1,4 @@
-"""Reads and writes objects together with their rows: the steps shared by uploads, reads, collection and
-checks.
+"""Reads and writes objects together with their rows, for uploads, reads, collection and checks.
 
 An object is stored first and registered afterwards, so no row ever points at missing bytes.
 """
@@ -50,8 +49,9 @@ Page = list[tuple[bytes, Record]]
 
 
 def points_at(digest: bytes, object_id: bytes, operator: int = EQUAL) -> Compare:
-    """Returns a compare of a chunk's object with `object_id`, by its first 64 bits. It fails without a
-    location.
+    """Returns a compare of the id of a chunk's object with `object_id`, by their first 64 bits.
+
+    The compare fails if the chunk has no location.
     """
     number = int.from_bytes(object_id[:8], "little", signed=True)
     return compare_field(CHUNK_PREFIX + digest, LOCATION_AT, operator, number)
@@ -113,8 +113,9 @@ class ObjectCatalog:
         return _Pages(self.store, prefix)
 
     async def renew(self, digests: Sequence[bytes]) -> bool:
-        """Restarts the grace period of up to OBJECT_CHUNKS_MAX chunks. Returns False if a location has
-        changed.
+        """Restarts the grace period of up to OBJECT_CHUNKS_MAX chunks, by raising their rows' mod revision.
+
+        Returns False if a location has changed.
         """
         compares = [points_at(digest, at.object) for digest in digests if (at := self.location(digest))]
         touches = [merge(CHUNK_PREFIX + digest, add(0, 0)) for digest in digests]
@@ -128,10 +129,12 @@ class ObjectCatalog:
         unnamed = [digest for digest in digests if count_in(self.row(digest)) <= 0][:OBJECT_CHUNKS_MAX]
         renewed = set(unnamed) if unnamed and await self.renew(unnamed) else set()
         await self.store.barrier()
-        current = ((digest, self.row(digest)) for digest in digests)
-        return {
-            digest for digest, row in current if location_in(row) and (count_in(row) > 0 or digest in renewed)
-        }
+        lasting = set()
+        for digest in digests:
+            row = self.row(digest)
+            if location_in(row) and (count_in(row) > 0 or digest in renewed):
+                lasting.add(digest)
+        return lasting
 
     # --- objects ---
 
@@ -142,11 +145,10 @@ class ObjectCatalog:
         return self.buckets.settings.places[place].key
 
     async def write(self, chunks: dict[bytes, bytes]) -> bool:
-        """Uploads the chunks as one object to the target, and registers it. Empties `chunks` to free their
-        memory.
+        """Uploads the chunks as one object to the target, and registers it.
 
-        Returns False if the target, its address or the fence has changed. Raises BucketError, or a
-        transaction's error.
+        It empties `chunks` to free their memory. Returns False if the target, its address or the fence has
+        changed. Raises BucketError, or a transaction's error.
         """
         await self.store.barrier()  # without a majority, each attempt would leave an orphan object
         if not self.can_upload:
@@ -162,7 +164,8 @@ class ObjectCatalog:
 
         def rename(sent: bytes | bytearray) -> tuple[str, bytearray]:
             nonlocal manifest
-            former, manifest = manifest, manifest._replace(id=self._entropy.random_bytes(ID_BYTES))
+            former = manifest
+            manifest = manifest._replace(id=self._entropy.random_bytes(ID_BYTES))
             return manifest.name, fmt.reseal(key, former, sent, manifest.id)
 
         seal = partial(fmt.seal, key, manifest, chunks.values())
@@ -187,7 +190,8 @@ class ObjectCatalog:
 
         Raises BucketError.
         """
-        first, last = min(wanted.values()), max(wanted.values())
+        first = min(wanted.values())
+        last = max(wanted.values())
         if self.buckets.is_abandoned(first.place):
             return {}
         key = self.key(first.place)
@@ -204,9 +208,7 @@ class ObjectCatalog:
 
 
 class _Pages:
-    """An async iterator over pages of rows. Unlike an async generator, it need not be closed when
-    left early.
-    """
+    """An async iterator over pages of rows. Unlike an async generator, it can be left without closing it."""
 
     def __init__(self, store: Store, prefix: bytes) -> None:
         self._store = store

@@ -1,5 +1,4 @@
-"""The leader's garbage collection of registered objects: deletes them, repacks them, and moves them to the
-target.
+"""The leader's garbage collection of registered objects: deletes, repacks, and moves them to the target.
 
 A chunk keeps its location for OBJECT_GRACE_S after its last reference is gone. Every step is a transaction
 that compares what it relies on, so a former leader, or one with stale reads, does no harm. No progress is
@@ -64,9 +63,7 @@ class ObjectCollector:
     # --- finding work ---
 
     def reset(self) -> None:
-        """Clears the queue and schedules a search of all objects, as needed after a change of settings or
-        state.
-        """
+        """Clears the queue and schedules a search of all objects, as after a change of settings or state."""
         self._due_at.clear()
         self._search_at = 0.0
         self._lost = None
@@ -74,12 +71,12 @@ class ObjectCollector:
 
     def note(self, row: Record | None, previous: Record | None) -> None:
         """Schedules an object for examination if a change of a chunk's row may have left garbage in it."""
-        now = location_in(row)
-        before = location_in(previous)
-        if before is not None and before != now:
-            self._examine_later(rows.manifest_key(before.place, before.object))
-        if now is not None and count_in(row) <= 0:
-            self._examine_later(rows.manifest_key(now.place, now.object))
+        location = location_in(row)
+        former = location_in(previous)
+        if former is not None and former != location:
+            self._examine_later(rows.manifest_key(former.place, former.object))
+        if location is not None and count_in(row) <= 0:
+            self._examine_later(rows.manifest_key(location.place, location.object))
 
     def _examine_later(self, key: bytes) -> None:
         due_at = trio.current_time() + OBJECT_GRACE_S * 1.05  # the horizon moves in steps
@@ -89,8 +86,9 @@ class ObjectCollector:
             self._search_at = due_at
 
     async def sample(self) -> None:
-        """Records the current revision, to know later which one is OBJECT_GRACE_S old. Every node calls it
-        each second.
+        """Records the current revision, to know later which one is OBJECT_GRACE_S old.
+
+        Every node calls it each second.
         """
         now = trio.current_time()
         self._revisions.append((now, self._store.revision))
@@ -98,6 +96,7 @@ class ObjectCollector:
             self._horizon = self._revisions.popleft()[1]
 
     async def step(self) -> None:
+        """On the leader, searches all objects if that is due, and then examines the due ones."""
         now = trio.current_time()
         if not self._leads():
             self.reset()
@@ -110,9 +109,13 @@ class ObjectCollector:
             finally:
                 if not is_complete:
                     self._search_at = 0.0
-        while due := list(takewhile(lambda key: self._due_at[key] <= now, islice(self._due_at, PAGE_ROWS))):
+        while due := self._due_keys(now):
             if not await self._examine_all(due):
                 return
+
+    def _due_keys(self, now: float) -> list[bytes]:
+        first_keys = islice(self._due_at, PAGE_ROWS)
+        return list(takewhile(lambda key: self._due_at[key] <= now, first_keys))
 
     async def _search(self) -> bool:
         """Examines all objects, first those that must move. Returns False if it was interrupted."""
@@ -131,15 +134,13 @@ class ObjectCollector:
                     self._examine_later(rows.MANIFESTS + key[len(rows.DEFERRALS) :])
 
     async def _examine_all(self, keys: Sequence[bytes]) -> bool:
-        """Examines objects, several concurrently. Returns False if an error or the loss of leadership stopped
-        it.
-        """
-        left = deque(keys)
+        """Examines several objects at a time. Returns False if an error or a lost leadership stopped it."""
+        unexamined = deque(keys)
         failures: list[errors.AspenError] = []
 
         async def work() -> None:
-            while left and not failures and self._leads():
-                key = left.popleft()
+            while unexamined and not failures and self._leads():
+                key = unexamined.popleft()
                 self._due_at.pop(key, None)
                 try:
                     await self._examine(key)
@@ -158,11 +159,15 @@ class ObjectCollector:
         if failure is not None and self._error is None:
             logger.info("the collection of objects waits: %s", failure)
         self._error = failure
-        return not left and not failures
+        return not unexamined and not failures
 
     # --- one object ---
 
     async def _examine(self, key: bytes) -> None:
+        """Expires an object's unreferenced chunks, and then moves, repacks or deletes it as needed.
+
+        It is repacked once at most half of its bytes are in use. Unfinished work is examined again later.
+        """
         catalog = self._catalog
         if self._lost is not None and self._lost[0] == key:
             self._lost = None
@@ -172,10 +177,14 @@ class ObjectCollector:
         await self._expire(manifest)
         residents = catalog.residents(manifest)
         if manifest.place != catalog.target:
-            await (self._rewrite if catalog.target else self._bring_home)(manifest, residents)
+            if catalog.target:
+                await self._rewrite(manifest, residents)
+            else:
+                await self._bring_home(manifest, residents)
             residents = catalog.residents(manifest)
         elif residents and all(map(self._is_named, residents)):
-            if 2 * _bytes_of(residents) > _bytes_of(manifest.locations()) or not catalog.can_upload:
+            is_mostly_used = 2 * _bytes_of(residents) > _bytes_of(manifest.locations())
+            if is_mostly_used or not catalog.can_upload:
                 return
             await self._rewrite(manifest, residents)  # the old object stays a while, for readers that lag
         try:
@@ -190,19 +199,17 @@ class ObjectCollector:
 
     async def _expire(self, manifest: Manifest) -> None:
         """Deletes the rows of the chunks whose grace period is over."""
-        keys = [
-            CHUNK_PREFIX + digest
-            for digest in self._catalog.residents(manifest)
-            if (row := self._catalog.row(digest)) and not count_in(row) and row.mod_revision <= self._horizon
-        ]
+        keys = []
+        for digest in self._catalog.residents(manifest):
+            row = self._catalog.row(digest)
+            if row and not count_in(row) and row.mod_revision <= self._horizon:
+                keys.append(CHUNK_PREFIX + digest)
         if keys and not self._store.range(*_HOLDS, limit=1):
             compares = [kv.range_empty(*_HOLDS), *map(self._catalog.unchanged, keys)]
             await self._store.txn(compares, [kv.delete(key) for key in keys])
 
     async def _gather(self, manifest: Manifest, wanted: dict[bytes, Location]) -> dict[bytes, bytes]:
-        """Returns the obtainable `wanted` chunks in their order, read from this disk, the object, or other
-        nodes.
-        """
+        """Returns the `wanted` chunks in order, as far as this disk, the object or other nodes have them."""
         chunks = await self._replicator.copies(filter(self._replicator.has, wanted))
         if len(chunks) < len(wanted):
             chunks |= await self._read(manifest.place, wanted)
@@ -215,10 +222,10 @@ class ObjectCollector:
         return {digest: chunks[digest] for digest in wanted if digest in chunks}
 
     async def _read(self, place: int, wanted: dict[bytes, Location]) -> dict[bytes, bytes]:
-        """Reads chunks from an object. Returns {} if a former place fails, and raises BucketError for the
-        target.
+        """Reads chunks from an object. Raises BucketError if the target fails.
 
-        A former place may be gone for good, and then the nodes' caches have the last copies.
+        If a former place fails, it returns {}: that place may be gone for good, and then the nodes' caches
+        have the last copies.
         """
         try:
             return {} if place in self._unreadable else await self._catalog.read(wanted)
@@ -237,19 +244,15 @@ class ObjectCollector:
                 return
 
     async def _bring_home(self, manifest: Manifest, residents: dict[bytes, Location]) -> None:
-        """Moves the referenced chunks of an object to the disks: replicates them, then removes their
-        locations.
-        """
+        """Moves an object's referenced chunks to the disks: replicates them, then removes their locations."""
         same_target = self._catalog.unchanged(settings.KEY)  # no node evicts while this holds
-        chunks = await self._gather(
-            manifest, {digest: at for digest, at in residents.items() if self._is_named(digest)}
-        )
+        referenced = {digest: at for digest, at in residents.items() if self._is_named(digest)}
+        chunks = await self._gather(manifest, referenced)
         if chunks:
             await self._replicator.replicate(chunks)
             compares = [same_target, *(points_at(digest, manifest.id) for digest in chunks)]
-            await self._store.txn(
-                compares, [kv.merge(CHUNK_PREFIX + digest, kv.cut(LOCATION_AT)) for digest in chunks]
-            )
+            cuts = [kv.merge(CHUNK_PREFIX + digest, kv.cut(LOCATION_AT)) for digest in chunks]
+            await self._store.txn(compares, cuts)
 
     def _is_kept(self, deferral: Record | None) -> bool:
         """Whether a backup may need an empty object. Backups made after its deferral do not."""

@@ -42,8 +42,13 @@ class LostChunks:
                 self._lost[digest] = None
 
     def _needed(self) -> dict[bytes, Location]:
-        rows = ((digest, self._catalog.row(digest)) for digest in self._lost)
-        return {digest: at for digest, row in rows if count_in(row) > 0 and (at := location_in(row))}
+        """Returns the lost chunks that are still referenced, with their locations."""
+        needed = {}
+        for digest in self._lost:
+            row = self._catalog.row(digest)
+            if count_in(row) > 0 and (location := location_in(row)):
+                needed[digest] = location
+        return needed
 
     def problems(self) -> list[conditions.Finding]:
         if not (needed := self._needed()):

@@ -34,6 +34,8 @@ _OBJECTS_REMEMBERED: Final = 16
 
 
 class _Request:
+    """One ranged read of an object, shared by all readers of the `wanted` chunks."""
+
     def __init__(self, wanted: dict[bytes, Location]) -> None:
         self.wanted = wanted
         self.done = trio.Event()
@@ -57,7 +59,9 @@ class CacheAdmission:
             known[object_id] = True
         elif is_long_read and len(known) < self._objects_max:
             known[object_id] = False
-        elif is_long_read:  # admitted, or repeated reads of more objects than are remembered would cache none
+        elif is_long_read:
+            # The list is full, so this object is admitted. Otherwise repeated reads of more objects than the
+            # list holds would cache none of them.
             known.popitem(last=False)
 
     def admits(self, object_id: bytes) -> bool:
@@ -79,8 +83,9 @@ class ObjectReader:
         self._chunks = chunk_store
         self._keep = keep
         self._nursery = nursery
-        self._requests: dict[bytes, _Request] = {}
-        self._unread: OrderedDict[bytes, tuple[bytes, float]] = OrderedDict()  # with the time of arrival
+        self._requests: dict[bytes, _Request] = {}  # by the digest of each chunk that is on its way
+        # By digest: the data and time of arrival of each chunk that has been fetched but not read.
+        self._unread: OrderedDict[bytes, tuple[bytes, float]] = OrderedDict()
         self._unread_bytes = 0
         self._missed: dict[bytes, Location] = {}  # by object: the latest chunk that a reader waited for
         self.admission = CacheAdmission()
@@ -108,12 +113,15 @@ class ObjectReader:
         return request.chunks.get(digest)
 
     def read_ahead(self, digests: Sequence[bytes]) -> None:
+        """Starts to fetch those of these chunks that are in an object, and neither here nor on their way."""
         digests = digests[: max(0, _REQUESTED_MAX - len(self._requests))]
         located = {digest: at for digest in digests if (at := self._catalog.location(digest))}
         is_long_read = sum(at.length for at in located.values()) >= OBJECT_RANGE_BYTES
         if is_long_read:
-            located |= self._rest_of_object(next(reversed(located.values())))
-        for run in _runs(item for item in located.items() if not self._is_near(item[0])):
+            last = next(reversed(located.values()))
+            located |= self._rest_of_object(last)
+        missing = ((digest, at) for digest, at in located.items() if not self._is_near(digest))
+        for run in _runs(missing):
             self._start(run, is_ahead=True, is_long_read=is_long_read)
 
     def _is_near(self, digest: bytes) -> bool:
@@ -140,18 +148,20 @@ class ObjectReader:
         self._missed[location.object] = location
         if len(self._missed) > _OBJECTS_REMEMBERED:
             del self._missed[next(iter(self._missed))]
-        if before is None or not (
-            manifest := self._catalog.manifest(manifest_key(before.place, before.object))
-        ):
+        if before is None:
+            return []
+        manifest = self._catalog.manifest(manifest_key(before.place, before.object))
+        if not manifest:
             return []
         is_sequential = _follows(before, location)
         is_small = location.length < SMALL_CHUNK_BYTES
-        return [
-            digest
-            for digest, other in manifest.locations().items()
-            if (is_sequential and other.offset > location.offset)
-            or (is_small and other.length < SMALL_CHUNK_BYTES)
-        ]
+        neighbours = []
+        for digest, other in manifest.locations().items():
+            comes_later = is_sequential and other.offset > location.offset
+            is_small_too = is_small and other.length < SMALL_CHUNK_BYTES
+            if comes_later or is_small_too:
+                neighbours.append(digest)
+        return neighbours
 
     def _start(self, wanted: dict[bytes, Location], *, is_ahead: bool, is_long_read: bool) -> None:
         self.admission.note_request(next(iter(wanted.values())).object, is_long_read=is_long_read)
@@ -164,7 +174,8 @@ class ObjectReader:
         try:
             async with self._background if is_ahead else nullcontext():
                 if self.failure is not None and self.failure is not earlier:
-                    raise self.failure  # or the timeouts of queued requests would add up
+                    # A request has failed while this one was queued. Trying would add another timeout.
+                    raise self.failure
                 request.chunks = await self._catalog.read(request.wanted)
             self.failure = None
         except errors.BucketError as error:
@@ -192,9 +203,7 @@ class ObjectReader:
         return data or None
 
     async def spill(self) -> None:
-        """Moves prefetched chunks from memory to the disk if they stay unread too long, or take too much
-        memory.
-        """
+        """Moves prefetched chunks to the disk if they stay unread too long, or take too much memory."""
         while self._unread:
             digest, (data, arrived) = next(iter(self._unread.items()))
             if self._unread_bytes <= _UNREAD_BYTES_MAX and trio.current_time() < arrived + UNREAD_S:
@@ -205,18 +214,20 @@ class ObjectReader:
 
 
 def _follows(before: Location, after: Location) -> bool:
-    return (
-        before.object == after.object and 0 <= after.offset - before.offset - before.length <= _GAP_BYTES_MAX
-    )
+    gap_bytes = after.offset - (before.offset + before.length)
+    return before.object == after.object and 0 <= gap_bytes <= _GAP_BYTES_MAX
 
 
 def _runs(chunks: Iterable[tuple[bytes, Location]]) -> Iterator[dict[bytes, Location]]:
     """Groups consecutive chunks that one request can read."""
     run: list[tuple[bytes, Location]] = []
     for digest, at in chunks:
-        if run and (not _follows(run[-1][1], at) or at.offset - run[0][1].offset >= OBJECT_RANGE_BYTES):
-            yield dict(run)
-            run = []
+        if run:
+            _, first = run[0]
+            _, last = run[-1]
+            if not _follows(last, at) or at.offset - first.offset >= OBJECT_RANGE_BYTES:
+                yield dict(run)
+                run = []
         run.append((digest, at))
     if run:
         yield dict(run)

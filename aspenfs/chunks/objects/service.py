@@ -52,9 +52,7 @@ class MoveProgress(NamedTuple):
 
 
 class ObjectService:
-    """Starts the object tier once the cluster has an object store, and reports on it. Runs in the loop's
-    thread.
-    """
+    """Starts the object tier once the cluster has an object store, and reports on it. Runs in the loop."""
 
     def __init__(
         self,
@@ -88,13 +86,11 @@ class ObjectService:
         self._sync = sync
         self._disk_size = disk_size
         self._directory = directory
-        self._holds: set[int] = set()  # their leases
+        self._holds: set[int] = set()  # the lease of each running block of `holding`
         self.tier: BucketTier | None = None
 
     async def run(self, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
-        """Runs the object tier, if there is one, until cancelled. Raises SyncFailed, which must stop the
-        node.
-        """
+        """Runs the object tier, if any, until cancelled. Raises SyncFailed, which must stop the node."""
         async with trio.open_nursery() as nursery:
 
             def follow_settings() -> None:
@@ -135,9 +131,7 @@ class ObjectService:
 
     @property
     def failure(self) -> errors.AspenError | None:
-        """The error with which uploads, reads or the collection of objects currently fail on this node, if
-        any.
-        """
+        """The error, if any, with which uploads, reads or the collection of objects fail on this node."""
         if (tier := self.tier) is None:
             return None
         of_maintenance = tier.collector.failure or tier.generations.failure
@@ -162,9 +156,7 @@ class ObjectService:
         ]
 
     def figures(self) -> dict[str, int]:
-        """Returns the object tier's metrics. Names that end in _total count from the start of this
-        process.
-        """
+        """Returns the object tier's metrics. Names that end in _total count from this process's start."""
         if (tier := self.tier) is None:
             return {}
         count, size = self._totals()
@@ -201,21 +193,23 @@ class ObjectService:
             return disk
         is_full = not disk.blocks_free or isinstance(self.tier.uploader.failure, errors.BucketFull)
         free = 0 if is_full else FREE_BYTES // disk.block_bytes
-        return Usage(disk.block_bytes, -(-self._totals()[1] // disk.block_bytes) + free, free, 0, 0)
+        _, used_bytes = self._totals()
+        used = (used_bytes + disk.block_bytes - 1) // disk.block_bytes
+        return Usage(disk.block_bytes, used + free, free, 0, 0)
 
     async def progress(self) -> MoveProgress:
-        """Counts the chunks that have reached the target, by reading all their rows with pauses. Raises
-        NoQuorum.
-        """
+        """Counts the chunks that have reached the target, by reading all their rows. Raises NoQuorum."""
         await self._store.barrier()
         if self.tier is None:
             return MoveProgress(0, 0, 0, "")
         target = self._buckets.settings.target
-        row = self._store.get(settings.KEY)
-        since = 0 if row is None else row.mod_revision
+        settings_row = self._store.get(settings.KEY)
+        since = 0 if settings_row is None else settings_row.mod_revision
         chunks = moved = left = 0
         async for page in self.tier.catalog.pages(CHUNK_PREFIX):
-            for row in (row for _, row in page if count_in(row) > 0):
+            for _, row in page:
+                if count_in(row) <= 0:
+                    continue
                 location = location_in(row)
                 is_moved = (location.place if location else settings.LOCAL) == target
                 chunks += 1
@@ -227,8 +221,7 @@ class ObjectService:
         return MoveProgress(chunks, moved, former, str(self.failure or ""), left)
 
     async def missing(self) -> int | None:
-        """Returns the number of referenced chunks that this disk should have but lacks; None while still
-        counting.
+        """Returns how many referenced chunks this disk should have but lacks; None while still counting.
 
         It waits briefly for chunks that are being fetched. Raises NoQuorum.
         """
@@ -258,9 +251,7 @@ class ObjectService:
 
     @asynccontextmanager
     async def holding(self) -> AsyncIterator[None]:
-        """Keeps every leader from expiring locations and deleting objects during the block. Raises
-        NoQuorum.
-        """
+        """Keeps every leader from expiring locations and deleting objects in the block. Raises NoQuorum."""
         if self.tier is None:
             yield
             return

@@ -79,13 +79,14 @@ class BucketTier:
         self.collector = ObjectCollector(catalog, replicator, clock, leads)
         self.generations = generations.Generations(catalog, leads)
         self._borrowed: set[bytes] = set()  # written on this node, and located in another cluster's objects
-        self._unstored: dict[int, dict[bytes, None]] = {}  # by inode, in the order of the writes
+        # By inode: its chunks whose upload `flush` must wait for, in the order of the writes.
+        self._unstored: dict[int, dict[bytes, None]] = {}
         self._inodes: dict[bytes, set[int]] = {}  # the inverse
         self._to_sweep: set[int] = set()  # the targets since the last sweep
-        self._recent: deque[bytes] = deque()
+        self._recent: deque[bytes] = deque()  # the last fetched chunks, see _RECENT_MAX
         self._streamed: deque[tuple[bytes, float]] = deque()  # not written to the disk; with a deadline
         self.waits = 0  # of writers, for a full cache
-        self._admits_all = False
+        self._admits_all = False  # see `admit_writers`
         nursery.start_soon(self.uploader.run)
         nursery.start_soon(recurring.OBJECTS.repeat, IDLE_S, self.cache.step)
         nursery.start_soon(recurring.OBJECTS.repeat, 3 * OBJECT_GRACE_S, self._sweep)
@@ -110,10 +111,10 @@ class BucketTier:
             if digest := references.digest_of(key):
                 self.backlog.note(digest, row)
                 self.collector.note(row, previous)
-                if digest in self._inodes and (
-                    location_in(row) != location_in(previous) or not self._is_unstored(digest)
-                ):
-                    self._untrack(digest)
+                if digest in self._inodes:
+                    has_moved = location_in(row) != location_in(previous)
+                    if has_moved or not self._is_unstored(digest):
+                        self._untrack(digest)
 
     # --- writing ---
 
@@ -145,24 +146,25 @@ class BucketTier:
             await self._bypass.wait(digests)
 
     def _is_borrowed(self, digest: bytes) -> bool:
+        """Whether a chunk lies in an object, while the target is a store that another cluster owns."""
         catalog = self.catalog
         return bool(catalog.target and not catalog.can_upload and catalog.location(digest))
 
     async def _unborrow(self) -> None:
-        """Moves rewritten chunks out of another cluster's objects to the disks, since their owner may delete
-        them.
-        """
+        """Moves rewritten chunks to the disks from another cluster's objects, which that may delete."""
         catalog = self.catalog
         waiting = iter(list(self._borrowed))
         while batch := list(islice(waiting, _UNBORROWED_A_STEP)):
             await trio.lowlevel.checkpoint()
             same_target = catalog.unchanged(settings.KEY)  # no node evicts a pinned chunk while this holds
             written = [digest for digest in batch if not self._is_in_use(digest)]
-            if chunks := await self._replicator.copies(list(filter(self._is_borrowed, written))):
+            chunks = await self._replicator.copies(list(filter(self._is_borrowed, written)))
+            if chunks:
                 await self._replicator.replicate(chunks)
                 keys = [CHUNK_PREFIX + digest for digest in chunks]
                 cuts = [merge(key, cut(LOCATION_AT)) for key in keys]
-                if not (await catalog.store.txn([same_target, *map(exists, keys)], cuts)).succeeded:
+                result = await catalog.store.txn([same_target, *map(exists, keys)], cuts)
+                if not result.succeeded:
                     return
             self._borrowed.difference_update(written)
 
@@ -201,7 +203,8 @@ class BucketTier:
             return False
         if not self.cache.is_full:
             return self.uploader.is_congested
-        can_shrink = not (self.cache.is_stuck and self.uploader.is_idle and not self.backlog)
+        # Waiting helps only if chunks can be evicted now, or after uploads that are still to come.
+        can_shrink = not self.cache.is_stuck or not self.uploader.is_idle or bool(self.backlog)
         return can_shrink and self.catalog.can_upload
 
     async def wait_for_room(self) -> None:
@@ -290,6 +293,7 @@ class BucketTier:
                     raise
 
     async def _fetch_located(self, digest: bytes, location: Location, ahead: Sequence[bytes]) -> bytes:
+        """Tries the object store briefly, then the other nodes' caches, and then waits for the store."""
         data = None
         if self.reader.failure is None:
             with trio.move_on_after(HEDGE_S), suppress(errors.BucketError):
@@ -316,8 +320,9 @@ class BucketTier:
     # --- maintenance ---
 
     async def _sweep(self) -> float | None:
-        """Deletes orphan objects on the leader, also at places that a move has emptied since the
-        last sweep.
+        """Deletes orphan objects on the leader, also at places that a move has emptied since the last sweep.
+
+        Returns the pause until the next sweep, or None on other nodes.
         """
         if not self._leads():
             return None

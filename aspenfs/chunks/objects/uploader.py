@@ -39,9 +39,7 @@ _HELD_BYTES_MAX: Final = OBJECT_UPLOADS_MAX * OBJECT_BYTES  # of queued chunks i
 
 
 class ObjectUploader:
-    """The queue of chunks to upload, and the task that uploads them. All methods belong to the
-    loop's thread.
-    """
+    """The queue of chunks to upload, and the task that uploads them. Methods belong to the loop's thread."""
 
     def __init__(
         self,
@@ -57,13 +55,13 @@ class ObjectUploader:
         self._now = now_ns
         self._queue: OrderedDict[bytes, tuple[int, float]] = OrderedDict()  # length, when it is due
         self._urgent: set[bytes] = set()  # queued, and waited for
-        self._sending: set[bytes] = set()
-        self._again: set[bytes] = set()
-        self._held: dict[bytes, bytes] = {}
+        self._sending: set[bytes] = set()  # taken from the queue, until their upload has ended
+        self._again: set[bytes] = set()  # to be uploaded although the target has them
+        self._held: dict[bytes, bytes] = {}  # the data of queued chunks, which saves reading it again
         self._held_bytes = 0
         self._secured_ns: OrderedDict[bytes, int] = OrderedDict()  # when a chunk's grace period began
         self._wake = trio.Event()
-        self._ended = trio.Event()
+        self._ended = trio.Event()  # set and replaced at the end of each upload
         self._succeeded_at = self._busy_since = -math.inf
         self.queued_bytes = self._sending_bytes = 0
         self.failures = 0
@@ -91,18 +89,14 @@ class ObjectUploader:
 
     @property
     def is_advancing(self) -> bool:
-        """Whether an upload is making progress. Over a slow link, one object takes longer than
-        OBJECT_WAIT_S.
-        """
+        """Whether an upload is making progress. On a slow link, one takes longer than OBJECT_WAIT_S."""
         catalog = self._catalog
         return (
             self.failure is None and catalog.can_upload and catalog.buckets.bucket(catalog.target).is_sending
         )
 
     def add(self, digest: bytes, data: bytes | None = None, *, again: bool = False) -> None:
-        """Queues a local chunk for upload, unless the queue is full. With `again`, even if the
-        target has it.
-        """
+        """Queues a local chunk, unless the queue is full. With `again`, even if the target has it."""
         if digest in self or self.is_congested:
             return
         if self._catalog.is_at_target(digest):
@@ -125,15 +119,16 @@ class ObjectUploader:
     # --- waiting ---
 
     async def secure(self, digests: Sequence[bytes]) -> bool:
-        """Waits until the chunks are at the target, and will stay long enough to be referenced. See
-        `wait_while`.
+        """Waits until the chunks are at the target, and will stay long enough to be referenced.
+
+        It returns and raises like `wait_while`.
         """
         return await self.wait_while(self.is_insecure, digests)
 
     async def wait_while(self, is_lacking: Callable[[bytes], bool], digests: Sequence[bytes]) -> bool:
-        """Uploads or renews chunks until `is_lacking` is false for all. Returns False if the target takes no
-        uploads.
+        """Uploads or renews chunks until `is_lacking` is false for all.
 
+        Returns False if the target takes no uploads.
         Raises BucketFull or BucketRefused after the next attempt, and any other failure after OBJECT_WAIT_S
         in which no upload has succeeded or advanced.
         """
@@ -142,13 +137,14 @@ class ObjectUploader:
         while lacking := list(filter(is_lacking, digests)):
             if not self._catalog.can_upload:
                 return False
-            if any(digest in self for digest in lacking):
+            if any(digest in self for digest in lacking):  # they wait their turn, so any progress counts
                 began = trio.current_time() if self.is_advancing else max(began, self._succeeded_at)
             if self.was_refused_since(earlier) or trio.current_time() > began + OBJECT_WAIT_S:
                 late = errors.BucketUnavailable(
                     f"{len(lacking)} chunks are not uploaded after {OBJECT_WAIT_S} s"
                 )
                 raise (self.failure or late).with_traceback(None)
+            # This hurries the uploads. The chunks that the target has already need only a renewal.
             stored = [digest for digest in lacking if not self._demand(digest)][:OBJECT_CHUNKS_MAX]
             if stored and await self._catalog.renew(stored):
                 self._note_secured(stored)
@@ -172,23 +168,21 @@ class ObjectUploader:
             self._demand(next(reversed(self._queue)))
 
     def _demand(self, digest: bytes) -> bool:
-        """Makes a chunk's upload urgent, if this disk has it. Returns False if it is already at the
-        target.
-        """
-        if digest not in self._sending and digest not in self._urgent:
-            if digest not in self._queue and self._catalog.is_at_target(digest):
+        """Makes a chunk's upload urgent, if this disk has it. Returns False if the target has it already."""
+        if digest in self._sending or digest in self._urgent:
+            return True
+        if digest not in self._queue:
+            if self._catalog.is_at_target(digest):
                 return False
-            if digest not in self._queue and self._chunks.has(digest):
+            if self._chunks.has(digest):
                 self._enqueue(digest, self._chunks.length(digest))
-            if digest in self._queue:
-                self._urgent.add(digest)
-                self._wake.set()
+        if digest in self._queue:
+            self._urgent.add(digest)
+            self._wake.set()
         return True
 
     def is_insecure(self, digest: bytes) -> bool:
-        """Whether a chunk may expire from the object store soon: this node has not uploaded or renewed it
-        lately.
-        """
+        """Whether a chunk may expire soon, because this node has not uploaded or renewed it lately."""
         return digest not in self._secured_ns or self._now() - self._secured_ns[digest] > FRESH_NS
 
     def _note_secured(self, digests: Sequence[bytes]) -> None:
@@ -209,7 +203,8 @@ class ObjectUploader:
                     self._wake = trio.Event()
                     with trio.move_on_at(self._due_at()):
                         await self._wake.wait()
-                nursery.start_soon(self._send, *self._take(), slots)
+                batch, urgent = self._take()
+                nursery.start_soon(self._send, batch, urgent, slots)
 
     def _due_at(self) -> float:
         return next(iter(self._queue.values()))[1] if self._queue else math.inf
@@ -219,9 +214,7 @@ class ObjectUploader:
         return is_full or bool(self._urgent) or trio.current_time() >= self._due_at()
 
     def _take(self) -> tuple[dict[bytes, int], set[bytes]]:
-        """Dequeues the chunks for the next object. Returns their lengths by digest, and the set of urgent
-        ones.
-        """
+        """Dequeues the chunks for the next object. Returns their lengths by digest, and the urgent ones."""
         batch: dict[bytes, int] = {}
         size = 0
         while self._queue and size < OBJECT_BYTES and len(batch) < OBJECT_CHUNKS_MAX:
@@ -236,11 +229,12 @@ class ObjectUploader:
         return batch, urgent
 
     async def _send(self, batch: dict[bytes, int], urgent: set[bytes], slots: trio.Semaphore) -> None:
+        """Uploads one object. If that fails, its chunks return to the front of the queue."""
         is_done = False
         chunks = {}
         try:
             chunks = await self._load(batch, urgent)
-            digests = list(chunks)
+            digests = list(chunks)  # `write` empties the dict
             is_done = not chunks or await self._catalog.write(chunks)
             if is_done and digests:
                 self._note_secured(digests)

@@ -39,9 +39,11 @@ class _PendingFetch:
     def __init__(self, digest: bytes) -> None:
         self.digest = digest
         self.done = trio.Event()
-        self.found = self.kept = self.started = False
+        self.started = False  # it does not wait for its turn any more
+        self.found = False  # a peer has sent it
+        self.kept = False  # it is stored on this disk
         self.data: bytes | None = None  # kept only for waiting readers
-        self.waiting = 0
+        self.waiting = 0  # the number of those
         self.answers: list[str] = []  # why each peer did not supply it
 
 
@@ -70,10 +72,10 @@ class ChunkFetcher:
         self._kept = kept
         self.has_room = has_room
         self._nursery: trio.Nursery | None = None
-        self._wants: dict[bytes, _PendingFetch] = {}
+        self._wants: dict[bytes, _PendingFetch] = {}  # by digest, until its fetch has ended
         self._background = trio.CapacityLimiter(CHUNK_FETCH_REQUESTS_MAX)
-        self._load: dict[int, int] = {}  # requests under way
-        self._failed_ns: dict[int, int] = {}
+        self._load: dict[int, int] = {}  # by peer: its requests under way
+        self._failed_ns: dict[int, int] = {}  # by peer: when a request last failed
         self.fetched_bytes = 0
         self.active_ns = 0  # when a reader waited last
 
@@ -88,12 +90,10 @@ class ChunkFetcher:
         return len(self._wants)
 
     async def fetch(self, digest: bytes, ahead: Sequence[bytes] = ()) -> bytes:
-        """Fetches and returns a chunk, and prefetches those in `ahead`. Raises Unavailable if no
-        peer has it.
-        """
+        """Fetches and returns a chunk, and prefetches `ahead`. Raises Unavailable if no peer has it."""
         self.active_ns = self._now()
         want = self._wants.get(digest) or self._want(digest)
-        if not want.started:  # also if it waits for its turn in the background
+        if not want.started:  # a new one, or one that is queued in the background, which a reader overtakes
             want.started = True
             self._start([want], None)
         new = [other for other in ahead if other not in self._wants]
@@ -118,10 +118,9 @@ class ChunkFetcher:
         wants = [self._wants[digest] for digest in digests if digest in self._wants]
         for want in wants:
             await want.done.wait()
-        return FetchFailures(
-            nowhere=[want.digest for want in wants if not want.found],
-            no_room=[want.digest for want in wants if want.found and not want.kept],
-        )
+        nowhere = [want.digest for want in wants if not want.found]
+        no_room = [want.digest for want in wants if want.found and not want.kept]
+        return FetchFailures(nowhere, no_room)
 
     def _want(self, digest: bytes) -> _PendingFetch:
         want = self._wants[digest] = _PendingFetch(digest)
@@ -147,9 +146,7 @@ class ChunkFetcher:
     # --- asking ---
 
     async def _obtain(self, wants: list[_PendingFetch], limiter: trio.CapacityLimiter | None) -> None:
-        """Requests chunks from one peer after another until all have arrived. A slow peer does not delay the
-        next.
-        """
+        """Fetches chunks from the peers, and ends every fetch. With a `limiter` it first waits its turn."""
         try:
             if limiter is None:
                 await self._ask_around(wants, HEDGE_S)
@@ -164,6 +161,7 @@ class ChunkFetcher:
                     self._end(want)
 
     async def _ask_around(self, wants: list[_PendingFetch], wait_s: float) -> None:
+        """Asks one peer after another until all chunks have arrived. None delays the next beyond `wait_s`."""
         async with trio.open_nursery() as nursery:
             for node in self._in_order():
                 answered = trio.Event()
@@ -175,12 +173,12 @@ class ChunkFetcher:
     def _in_order(self) -> list[NodeId]:
         """Returns the connected peers, best first: those without a recent failure, then the least loaded."""
         now = self._now()
-        failed = self._failed_ns
-        load = self._load
-        return sorted(
-            map(NodeId, self._peers.connected()),
-            key=lambda node: (now - failed.get(node, -AVOID_NS) < AVOID_NS, load.get(node, 0), node),
-        )
+
+        def rank(node: NodeId) -> tuple[bool, int, int]:
+            has_failed = now - self._failed_ns.get(node, -AVOID_NS) < AVOID_NS
+            return has_failed, self._load.get(node, 0), node
+
+        return sorted(map(NodeId, self._peers.connected()), key=rank)
 
     async def _ask(
         self, node: NodeId, wants: list[_PendingFetch], answered: trio.Event, others: trio.CancelScope
@@ -199,8 +197,9 @@ class ChunkFetcher:
             others.cancel()
 
     async def _request(self, node: NodeId, wants: list[_PendingFetch]) -> list[bytes | None]:
-        """Requests chunks from one peer. Returns the data, or None, for a prefix of `wants`; [] if the
-        request fails.
+        """Requests chunks from one peer.
+
+        Returns the data, or None, for each of the first few `wants`. Returns [] if the request fails.
         """
         body = [want.digest for want in wants[:CHUNK_ASK_MAX]]
         try:
@@ -226,7 +225,8 @@ class ChunkFetcher:
         self.fetched_bytes += len(data)
         if want.waiting:
             want.data = data
-        want.found, want.kept = True, self.keep(want.digest, data)
+        want.kept = self.keep(want.digest, data)
+        want.found = True
         self._end(want)
 
     def keep(self, digest: bytes, data: bytes) -> bool:

@@ -42,9 +42,7 @@ _POLL_S: Final = 0.05
 
 
 class ChunkRepair:
-    """A background task that fetches the referenced chunks this node lacks. Methods run in the
-    loop's thread.
-    """
+    """A background task that fetches the referenced chunks this node lacks. It runs in the loop's thread."""
 
     def __init__(
         self,
@@ -60,13 +58,13 @@ class ChunkRepair:
         self._fetcher = fetcher
         self._connected = connected
         self._is_busy = is_busy
-        self._missing: dict[bytes, float] = {}  # when to fetch it, trio's time; the first to come first
+        self._missing: dict[bytes, float] = {}  # the queue: digest -> when to fetch it, in trio's time
         self._unavailable: dict[bytes, None] = {}  # no reachable peer had these
         self._retry_at = 0.0
         self._no_room = False  # the last batch was more than the disk takes
-        self._seen: Set[int] = frozenset()
-        self._position: bytes | None = None  # of the walk: behind this digest; None: not walking
-        self._overlooked = False
+        self._seen: Set[int] = frozenset()  # the peers that were connected at the last `_try_again`
+        self._position: bytes | None = None  # the walk continues after this digest; None: not walking
+        self._overlooked = False  # the queue has overflowed, so another walk follows when it is empty
         self._wake = trio.Event()  # replaced when set
         self.missing_max = CHUNK_MISSING_MAX
         self.walks = self.repaired = 0
@@ -212,9 +210,7 @@ class ChunkRepair:
             self._wake = trio.Event()
 
     def _due(self) -> list[bytes]:
-        """Returns the next batch of chunks to fetch. Drops those that have arrived, or are no longer
-        referenced.
-        """
+        """Returns the next batch of chunks to fetch. Drops those that have arrived, or are unreferenced."""
         now = trio.current_time()
         batch: list[bytes] = []
         gone = []
@@ -234,7 +230,8 @@ class ChunkRepair:
         if not self._fetcher.has_room():
             return
         connected = frozenset(self._connected())
-        if self._unavailable and (connected - self._seen or trio.current_time() >= self._retry_at):
+        has_new_peer = bool(connected - self._seen)
+        if self._unavailable and (has_new_peer or trio.current_time() >= self._retry_at):
             self._missing.update(dict.fromkeys(self._unavailable, trio.current_time()))
             self._unavailable.clear()
         self._seen = connected

@@ -152,8 +152,7 @@ def member_rows(
             if not row["release"] and network is not None and network.known_level(node) == levels.FIRST:
                 row["release"] = levels.FIRST_RELEASE  # which reports nothing
         elif network is not None and (error := network.peer_error(node)) is not None:
-            row["since_ns"], row["cause"] = error.since_ns, error.cause
-            row["code"], row["refused"] = error.code, error.refused
+            row.update(since_ns=error.since_ns, cause=error.cause, code=error.code, refused=error.refused)
         if row["state"] in ("here", "connected"):
             row["cause"] = reported_problems.get(node, "")
         rows.append(row)
@@ -161,8 +160,9 @@ def member_rows(
 
 
 def _was_removed(own: Member | None, role: str, network: PeerNetwork | None, others: Iterable[int]) -> bool:
-    """Whether this node was removed, by its own state or by a peer's refusal: it may have missed
-    the entry.
+    """Whether this node was removed, according to its own state or to a peer's refusal.
+
+    The peers count since a removed node may never get the entry of its removal.
     """
     if own is None:
         return False
@@ -241,10 +241,11 @@ def problems(
     The members in `apart` run although this node cannot reach them, so it does not advise starting them.
     """
     names = {row["id"]: str(row["name"]) for row in rows}
-    return [
-        problem.kind(*(_substitute_names(text, names) for text in problem), members=problem.members)
-        for problem in _problems(rows, configuration, leader, own, now_ns, apart)
-    ]
+    named: list[ClusterProblem] = []
+    for problem in _problems(rows, configuration, leader, own, now_ns, apart):
+        cause, advice = (_substitute_names(text, names) for text in problem)
+        named.append(problem.kind(cause, advice, members=problem.members))
+    return named
 
 
 def _substitute_names(text: str, names: Mapping[int, str]) -> str:
@@ -287,12 +288,9 @@ def _problems(
         findings.append(conditions.NO_LEADER("no leader", _NO_LEADER))
     if names:
         removals = "; ".join(f"aspen member remove {name}" for name in names)
-        usual = f"{_LOST}: {removals}, then join another one"
-        findings.append(
-            conditions.VOTER_UNREACHABLE(
-                f"{lost}; writes continue" if leader else lost, advice or usual, members=names
-            )
-        )
+        usual_advice = f"{_LOST}: {removals}, then join another one"
+        cause = f"{lost}; writes continue" if leader else lost
+        findings.append(conditions.VOTER_UNREACHABLE(cause, advice or usual_advice, members=names))
     return findings + _lost_learners(rows, configuration, now_ns, apart)
 
 
@@ -310,22 +308,21 @@ def _lost_learners(
 ) -> list[conditions.Finding]:
     """Returns a finding for each learner that has been unreachable for longer than _LEARNER_NS."""
     learners = {*configuration.learners, *configuration.learners_next}.difference(apart)
-    return [
-        _lost_learner(row, _label(row["id"], rows))
-        for row in rows
-        if row["id"] in learners
-        and row["state"] == "unreachable"
-        and row["since_ns"] is not None
-        and now_ns - row["since_ns"] > _LEARNER_NS
-    ]
+    findings = []
+    for row in rows:
+        if row["id"] not in learners or row["state"] != "unreachable":
+            continue
+        since_ns = row["since_ns"]
+        if since_ns is not None and now_ns - since_ns > _LEARNER_NS:
+            findings.append(_lost_learner(row, _label(row["id"], rows)))
+    return findings
 
 
 def _label(node: int, rows: Sequence[Row]) -> str:
     """Returns how to name a member in a command: its name, or its id if that name is not unique."""
-    alike = [row for row in rows if row["id"] == node]
-    name = str(alike[0]["name"]) if alike else f"node {node}"
-    twins = [row for row in rows if row["name"] == name and row["state"] != "removed"]
-    return name if len(twins) < 2 else str(node)
+    name = next((str(row["name"]) for row in rows if row["id"] == node), f"node {node}")
+    namesakes = [row for row in rows if row["name"] == name and row["state"] != "removed"]
+    return name if len(namesakes) < 2 else str(node)
 
 
 def duplicate_process_problems(
@@ -354,8 +351,7 @@ def iroh_problems(rows: Sequence[Row]) -> list[ClusterProblem]:
     return [conditions.IROH_MISSING(f"cannot dial {', '.join(names)}: {tunnel.MISSING}", tunnel.advice())]
 
 
-def _lost_learner(row: Row, label: str) -> conditions.Finding:
-    name = label
+def _lost_learner(row: Row, name: str) -> conditions.Finding:
     where = " ".join(row["addresses"])
     return conditions.LEARNER_UNREACHABLE(
         f"the learner {name} is unreachable at {where}: it gets nothing, and is not promoted",
@@ -388,7 +384,7 @@ def state_problems(
     if verdict is None:
         return []
     if verdict.digest:
-        # This node is not in quarantine any more, so it has recovered.
+        # This node is left out: it is not in quarantine, so it has recovered if the verdict names it.
         bad = [name(node) for node in (*verdict.differing, *verdict.quarantined) if node != own]
         difference = (
             f"the state of {', '.join(bad)} was found to differ from the majority's (entry {verdict.index})"

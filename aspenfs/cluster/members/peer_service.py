@@ -56,7 +56,7 @@ class DeferredPeers:
     def __init__(self) -> None:
         self._network: PeerNetwork | None = None
         self._handlers: dict[str, Handler] = {_FORWARD: self._forward}
-        # Returns a member that reaches the given one, if this node is apart from it.
+        # Returns a third member that reaches the given one, if this node cannot.
         self.detour: Callable[[int], int | None] = lambda to: None
         self._handlers_at_once: dict[str, AtOnce] = {}
 
@@ -78,7 +78,7 @@ class DeferredPeers:
         if self._network is None:
             raise errors.PeerUnreachable("this node has no network")
         if kind.startswith(_FORWARDED) and to not in self.connected() and (third := self.detour(to)):
-            to, kind, body = third, _FORWARD, (to, kind, body)
+            return await self._network.request(third, _FORWARD, (to, kind, body), timeout_s=timeout_s)
         return await self._network.request(to, kind, body, timeout_s=timeout_s)
 
     async def _forward(self, sender: NodeId, request: Any) -> Any:
@@ -133,9 +133,7 @@ class PeerService:
         settings: PeerSettings | None,
         listeners: Listeners | None = None,
     ) -> None:
-        """With `settings` None the node has no network until `begin`. Raises Corrupt for a bad
-        `contacts.json`.
-        """
+        """Without `settings` there is no network until `begin`. Raises Corrupt for a bad `contacts.json`."""
         self._directory = directory
         self._store = store
         self._members = members
@@ -200,6 +198,7 @@ class PeerService:
             gathers=True,
         )
         certificates = CertificateManager(network, self._store, self._members, self._clock)
+        # It registers its handlers with the network, which keeps it alive.
         JoinServer(network, certificates, self._store, self._members, self._clock, self._entropy)
         network.clients = self._clients
         network.set_members(self._table())
@@ -210,6 +209,7 @@ class PeerService:
         except errors.AspenError:
             if self._wanted is None or self._listeners.is_new("listen"):
                 raise
+            # A node that has had this address before runs without a listener, and tries again below.
             unopened = settings.listeners
             await self._nursery.start(network.run, ())
         self._peers.attach(network)
@@ -244,11 +244,10 @@ class PeerService:
     def _check_iroh(self) -> None:
         """Raises UpgradeNeeded if this member is changing to Iroh while another one has an older release."""
         own_row = self._members.table().get(self._store.node_id)
-        if (
-            own_row is None
-            or any(map(addresses.is_iroh, own_row.addresses))
-            or self._store.level >= levels.IROH
-        ):
+        if own_row is None:
+            return
+        had_iroh = any(map(addresses.is_iroh, own_row.addresses))
+        if had_iroh or self._store.level >= levels.IROH:
             return
         outdated = [name for check in self._store.level_checks for name in check(levels.IROH)]
         if outdated and not self._store.alone:
@@ -257,40 +256,40 @@ class PeerService:
                 f"aspenfs runs on {', '.join(outdated)}"
             )
 
-    async def _introduce(self, made: NodeCredentials) -> None:
+    async def _introduce(self, node_credentials: NodeCredentials) -> None:
         settings = self.settings
         assert settings is not None
         if settings.uses_iroh:
             await self._store.require_level(levels.IROH)
         await self._members.introduce(
-            settings.name, settings.advertise, made.name.log_id, self._incarnation.number
+            settings.name, settings.advertise, node_credentials.name.log_id, self._incarnation.number
         )
 
-    async def _introduce_with_retries(self, made: NodeCredentials) -> None:
+    async def _introduce_with_retries(self, node_credentials: NodeCredentials) -> None:
         """Writes this node's current addresses into its row, and retries until there is a quorum."""
         node = self._store.node_id
         while True:
             try:
                 await self._store.barrier()
                 if node in self._members.table():  # else it has not caught up with its own admission
-                    await self._introduce(made)
+                    await self._introduce(node_credentials)
                     return
             except errors.AspenError as error:
                 logger.debug("not introduced yet: %s", error)
             await trio.sleep(_INTRODUCE_AGAIN_S)
 
-    async def _follow_addresses(self, network: PeerNetwork, made: NodeCredentials) -> None:
+    async def _follow_addresses(self, network: PeerNetwork, node_credentials: NodeCredentials) -> None:
         """Polls this host's addresses, and advertises them again whenever they change."""
         while True:
             await trio.sleep(_LOOK_AT_ADDRESSES_S)
             assert self.settings is not None
             assert self._nursery is not None
-            now = await trio.to_thread.run_sync(peer_settings.current, self.settings)
-            if now != self.settings:
-                logger.info("found at=%s now", ",".join(now.advertise))
-                self.settings = now
-                network.set_advertise(now.advertise)
-                self._nursery.start_soon(self._introduce_with_retries, made)
+            current = await trio.to_thread.run_sync(peer_settings.current, self.settings)
+            if current != self.settings:
+                logger.info("found at=%s now", ",".join(current.advertise))
+                self.settings = current
+                network.set_advertise(current.advertise)
+                self._nursery.start_soon(self._introduce_with_retries, node_credentials)
 
     # --- `features.resources.ClientPort` ---
 
@@ -310,7 +309,9 @@ class PeerService:
         members = self._members.configuration.members
         own_id = self._store.node_id
         by_node = {int(node): tuple(row.addresses) for node, row in self._table().items() if node in members}
-        return by_node | ({own_id: tuple(self.settings.advertise)} if self.settings is not None else {})
+        if self.settings is not None:
+            by_node[own_id] = tuple(self.settings.advertise)
+        return by_node
 
     def authorities(self) -> tuple[bytes, ...]:
         """Returns the certificates of the cluster's CAs, in DER."""

@@ -61,17 +61,21 @@ def is_iroh(text: str) -> bool:
 
 
 def parse(text: str, *, listen: bool = False, own: bool = False) -> PeerAddress:
-    """Parses an address of either kind. With `listen`, port 0 and the host `*` are allowed. With `listen` or
-    `own`, Iroh's key may be missing. Raises InvalidArgument.
+    """Parses an address of TCP or of Iroh. Raises InvalidArgument.
+
+    With `listen`, port 0 and the host `*` are allowed. With `listen` or `own`, Iroh's key may be missing.
     """
     if not is_iroh(text):
         return parse_tcp(text, listen=listen)
-    if not (match := _IROH.fullmatch(text)) or not (match[1] or listen or own):
+    match = _IROH.fullmatch(text)
+    needs_key = not (listen or own)
+    if match is None or (needs_key and not match[1]):
         raise InvalidArgument(
             f"address {text!r}: one of Iroh is iroh:KEY@HOST:PORT, with the 64 hex digits that `aspen member "
             "list` shows; a relay is named with +https://HOST at its end"
         )
-    address = parse_tcp(match[2], listen=listen)._replace(key=match[1] or "", relay=match[3] or "")
+    key, host_and_port, relay = match.groups(default="")
+    address = parse_tcp(host_and_port, listen=listen)._replace(key=key, relay=relay)
     if len(str(address._replace(key="0" * 64))) > PEER_ADDRESS_BYTES_MAX:
         raise InvalidArgument(f"address {text!r}: longer than {PEER_ADDRESS_BYTES_MAX} bytes with its key")
     if listen and 0 < address.port < 1024:

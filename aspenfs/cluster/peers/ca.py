@@ -217,21 +217,22 @@ def key_fingerprint(public_key: object) -> bytes:
 
 
 def is_due(certificate: x509.Certificate, now_ns: int) -> bool:
-    """Whether a node's certificate should be renewed: a third of its lifetime is left, or it is not valid
-    yet.
+    """Whether a node's certificate should be renewed, since only a third of its lifetime is left.
 
-    The latter happens if release 0.1.0 signed it with a clock that was ahead; nodes of that release refuse
-    it.
+    One that is not valid yet is due too. Release 0.1.0 signs such a one if its clock is ahead, and nodes of
+    that release refuse it.
     """
     begins_ns = int(certificate.not_valid_before_utc.timestamp()) * _NS_PER_S
-    return not begins_ns <= now_ns < expires_ns(certificate) - CERTIFICATE_S * _NS_PER_S // 3
+    due_ns = expires_ns(certificate) - CERTIFICATE_S * _NS_PER_S // 3
+    return now_ns < begins_ns or now_ns >= due_ns
 
 
 def check_time(certificate: x509.Certificate, now_ns: int, where: str) -> None:
     """Raises PeerRefused if a peer's certificate has expired. `where` names the local host in the message."""
     if now_ns >= expires_ns(certificate):
         name = name_of(certificate)
-        whose, node = (f"node {name.node_id}", name.node_id) if name is not None else ("the other end", 0)
+        node = name.node_id if name is not None else 0
+        whose = f"node {node}" if name is not None else "the other end"
         end = certificate.not_valid_after_utc
         now = _utc(now_ns)
         raise PeerRefused(

@@ -68,14 +68,10 @@ class IncarnationTracker:
 
     def received(self, peer: int, messages: Iterable[Message]) -> None:
         """Confirms a peer's provisional incarnation once it votes or replicates, or is old enough. Cheap."""
-        if (
-            self._recent
-            and peer in self._recent
-            and (
-                trio.current_time() - self._recent[peer].at > _COUNTS_S
-                or any(message.type in _PROMISES and not message.reject for message in messages)
-            )
-        ):
+        if peer not in self._recent:
+            return
+        is_old = trio.current_time() - self._recent[peer].at > _COUNTS_S
+        if is_old or any(message.type in _PROMISES and not message.reject for message in messages):
             del self._recent[peer]
 
     def ended(self, peer: int) -> None:

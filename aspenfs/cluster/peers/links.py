@@ -74,8 +74,9 @@ class LinkOwner(Protocol):
         """Returns the peer's certificate, if any. Raises PeerRefused if it has expired."""
 
     def check_server(self, peer: int, name: NodeName | None, address: PeerAddress) -> None:
-        """Raises PeerRefused unless the certificate's `name` is that of the member `peer`. If it is that of
-        another member, that one is sought at `address` from now on.
+        """Raises PeerRefused unless the certificate's `name` is that of the member `peer`.
+
+        If it is that of another member, that one is sought at `address` from now on.
         """
 
     def check_level(self, peer: int, level: int) -> None:
@@ -113,9 +114,9 @@ class OutgoingChannel(PeerChannel):
         self.round_trip_ns = 0  # of the last ping; 0: none yet
         self.dial_back: Callable[[], None] | None = None  # answers DIAL_BACK; None if the peer made it
         self._clock = clock
-        self._asked: dict[int, _PendingRequest] = {}
+        self._asked: dict[int, _PendingRequest] = {}  # by number, until answered or given up
         self._asked_bytes = 0
-        self._waiting = trio.lowlevel.ParkingLot()
+        self._waiting = trio.lowlevel.ParkingLot()  # the requests that wait for room
         self._waiting_count = 0  # includes requests that are woken and have not run yet
         self._retired = False
         self._renew_at = trio.current_time() + PEER_LINK_S_MAX * _chance.uniform(0.9, 1.0)
@@ -157,10 +158,9 @@ class OutgoingChannel(PeerChannel):
         return outcomes[0]
 
     def start(self, number: int, frame: Parts, done: Callable[[Any], object], timeout_s: float) -> bool:
-        """Sends a request whose answer goes to `done`. Returns False, without sending, if it would have to
-        wait.
+        """Sends a request whose answer goes to `done`.
 
-        The timeout is checked at each ping.
+        Returns False, without sending, if it would have to wait. The timeout is checked at each ping.
         """
         size = sum(map(len, frame))
         if self._waiting_count or not self._has_room(size) or self.over.is_set():
@@ -219,6 +219,7 @@ class OutgoingChannel(PeerChannel):
         self._end_if_retired()
 
     def _on_ping_interval(self) -> None:
+        """Pings, asks for a renewal if the connection is old or much used, and ends overdue requests."""
         self.push(frames.encode(PeerFrameType.PING, (self._clock(),)))
         now = trio.current_time()
         used = self.stream.bytes_sent + self.stream.bytes_received
@@ -308,7 +309,8 @@ class PeerLink:
             except AspenError as error:
                 if self.channel is None:
                     self._owner.link_down(self.peer, self.kind, error)
-                elif self.is_reversed and self.channel is before:  # so the peer ran during the whole attempt
+                elif self.is_reversed and self.channel is before:
+                    # The peer's connection lasted the whole attempt, so the peer runs but cannot be dialled.
                     if not self.is_hidden and self.kind == LinkKind.MESSAGES:
                         log.info("peers: node=%d dials back, since dialling it fails: %s", self.peer, error)
                     self.is_hidden = True
@@ -322,7 +324,7 @@ class PeerLink:
             self._use(channel)
             await channel.due.wait()
             if trio.current_time() - began > PEER_BACKOFF_MS_MAX / 1000:
-                pause_ms = PEER_BACKOFF_MS_MIN
+                pause_ms = PEER_BACKOFF_MS_MIN  # only a connection that has lasted resets the backoff
             if channel.over.is_set():
                 await self._pause(pause_ms)
                 pause_ms = min(2 * pause_ms, PEER_BACKOFF_MS_MAX)
@@ -346,9 +348,7 @@ class PeerLink:
                 self.hurry()
 
     async def _pause(self, pause_ms: float) -> None:
-        """Sleeps for a random 50-100 % of `pause_ms`, so that peers do not retry in step, or until
-        `hurry`.
-        """
+        """Sleeps until `hurry`, or for a random 50-100 % of `pause_ms` so that peers do not retry in step."""
         self._hurry = trio.Event()
         with trio.move_on_after(pause_ms * _chance.uniform(0.5, 1.0) / 1000):
             await self._hurry.wait()
@@ -356,8 +356,9 @@ class PeerLink:
     # --- one attempt ---
 
     async def _connect(self) -> OutgoingChannel:
-        """Connects to the peer's addresses in turn. Raises PeerUnreachable, PeerRefused or the
-        peer's error.
+        """Tries the peer's addresses in turn, beginning with the one that worked last.
+
+        Raises PeerUnreachable, PeerRefused or the peer's error.
         """
         known = self._owner.addresses(self.peer)
         failures: list[AspenError] = []
@@ -370,8 +371,10 @@ class PeerLink:
             self.good = address
             return channel
         # An error that a node sent is more useful than a failure to connect.
-        answered = [error for error in failures if not isinstance(error, PeerUnreachable)]
-        raise (answered or failures or [PeerUnreachable(f"node {self.peer} has no known address")])[0]
+        for failure in failures:
+            if not isinstance(failure, PeerUnreachable):
+                raise failure
+        raise failures[0] if failures else PeerUnreachable(f"node {self.peer} has no known address")
 
     async def _connect_to(self, address: PeerAddress) -> OutgoingChannel:
         stream, _, welcome = await self._open(address, Direction.OFFERS_REVERSAL)
@@ -405,8 +408,10 @@ class PeerLink:
         certificate = self._owner.certificate_of(stream)
         self._owner.check_server(self.peer, ca.name_of(certificate) if certificate else None, address)
         assert certificate is not None
-        await stream.send([frames.encode_hello(self._owner.hello(self.kind)._replace(direction=direction))])
-        kind, payload = frames.split((await stream.receive(PEER_GREETING_BYTES_MAX))[0])
+        hello = self._owner.hello(self.kind)._replace(direction=direction)
+        await stream.send([frames.encode_hello(hello)])
+        received = await stream.receive(PEER_GREETING_BYTES_MAX)
+        kind, payload = frames.split(received[0])
         if kind == PeerFrameType.REFUSED:
             refusal = frames.decode_refusal(payload)
             raise refusal if isinstance(refusal, errors.ClusterError) else PeerRefused(str(refusal))

@@ -99,9 +99,7 @@ class ServerOwner(Protocol):
         """The callback for a peer's Raft messages. An exception from it stops the network."""
 
     async def answer_unauthenticated(self, kind: int, payload: bytes, host: str) -> bytes:
-        """Returns the frame that answers a client without a certificate. Raises an AspenError to
-        refuse it.
-        """
+        """Returns the frame that answers a client without a certificate, or raises an AspenError."""
 
 
 class IncomingChannel(PeerChannel):
@@ -117,7 +115,7 @@ class IncomingChannel(PeerChannel):
         self.incarnation = hello.incarnation
         self.issuer = issuer  # the CA of its certificate
         self._owner = owner
-        self._running: dict[int, trio.CancelScope] = {}
+        self._running: dict[int, trio.CancelScope] = {}  # by number, until a request is answered or cancelled
 
     async def _read(self) -> None:
         guard = FrameGuard(self.peer)
@@ -154,7 +152,7 @@ class IncomingChannel(PeerChannel):
         return ()
 
     def _on_ping_interval(self) -> None:
-        # Unasked: the other end's own ping may wait behind a long frame on a slow line.
+        # This answers no ping: on a slow line, the other end's ping may be stuck behind a long frame.
         self.push(SIGN_OF_LIFE)
         self.ask_to_dial_back()
 
@@ -198,6 +196,7 @@ class IncomingChannel(PeerChannel):
             self.push_now(*self._frame(request, outcome))
 
     def _frame(self, request: PeerRequest, outcome: Any) -> Parts:
+        """Encodes an answer or a failure. An exception that is no AspenError is logged as a bug."""
         number, kind, _ = request
         if not isinstance(outcome, Exception):
             try:
@@ -229,8 +228,8 @@ class PeerServer:
     def __init__(self, owner: ServerOwner) -> None:
         self._owner = owner
         self._strangers: dict[_UnauthenticatedClient, None] = {}  # oldest first
-        self._written_at: deque[float] = deque(maxlen=_LINES_MAX)  # when the log last told about strangers
-        self._untold = 0
+        self._written_at: deque[float] = deque(maxlen=_LINES_MAX)  # the times of the last logged refusals
+        self._untold = 0  # refusals that were not logged since then
 
     @property
     def strangers(self) -> int:
@@ -240,6 +239,7 @@ class PeerServer:
         await trio.serve_listeners(self._accepted, list(listeners))
 
     async def _accepted(self, accepted: addresses.Accepted) -> None:
+        """Authenticates a new connection, and then serves it until it ends."""
         host, address = _remote(accepted)
         sock = addresses.detach_socket(accepted.socket)
         stream = TlsStream(sock, self._owner.server_context(), server=True)
@@ -261,7 +261,7 @@ class PeerServer:
                 await self.serve_member(channel, address)
             elif not self._owner.adopt(stream, channel.hello):
                 stream.close()
-        elif channel is not None:
+        elif channel is not None:  # a client mount
             await channel.run()
         elif cause:
             self._tell(address, "it was crowded out" if stranger.crowded_out else cause)
@@ -310,11 +310,12 @@ class PeerServer:
             raise ProtocolError("more was sent before the greeting was answered")
         certificate = self._owner.certificate_of(stream)
         if certificate is None:
-            # What it asks may need the leader and a commit.
+            # A join or a login may need the leader and a commit.
             stranger.scope.deadline += 2 * PROPOSAL_TIMEOUT_MS / 1000
             if kind in _CLIENT_GREETINGS and self._owner.clients is not None:
                 return await self._owner.clients(stream, kind, bytes(payload), stranger.host)
-            await stream.send([await self._owner.answer_unauthenticated(kind, bytes(payload), stranger.host)])
+            answer = await self._owner.answer_unauthenticated(kind, bytes(payload), stranger.host)
+            await stream.send([answer])
             return None
         name = ca.name_of(certificate)
         if name is None or kind != PeerFrameType.HELLO:
@@ -328,9 +329,11 @@ class PeerServer:
         return IncomingChannel(stream, hello, self._owner, name, certificate.issuer)
 
     def _make_room(self) -> None:
+        """At the bound on strangers, ends the oldest one of the host that has the most."""
         staying = [stranger for stranger in self._strangers if not stranger.crowded_out]
         if len(staying) >= PEER_UNAUTHENTICATED_MAX:
-            busiest = Counter(stranger.host for stranger in staying).most_common(1)[0][0]
+            counts = Counter(stranger.host for stranger in staying)
+            [(busiest, _)] = counts.most_common(1)
             oldest = next(stranger for stranger in staying if stranger.host == busiest)
             oldest.crowded_out = True
             oldest.scope.cancel()

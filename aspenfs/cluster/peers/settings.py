@@ -38,9 +38,9 @@ logger = logging.getLogger(__name__)
 
 FILE_NAME: Final = "peer.json"
 FORMAT: Final = 1
-LISTEN: Final = f"*:{PEER_PORT}"  # every interface: who has no certificate gets no further than the greeting
+LISTEN: Final = f"*:{PEER_PORT}"  # every interface: without a certificate, nobody gets past the greeting
 
-# Addresses that no one has (RFC 5737, RFC 3849): which of ours would the kernel use to send to them?
+# Addresses that no host has (RFC 5737, RFC 3849). The kernel's route to them shows this host's main address.
 _ELSEWHERE: Final = ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1"))
 _SIOCGIFADDR: Final = 0x8915  # netdevice(7)
 _INTERFACES_V6: Final = Path("/proc/net/if_inet6")
@@ -49,9 +49,7 @@ _NOWHERE: Final = "127.0.0.1"
 
 
 class PeerSettings(NamedTuple):
-    """The contents of `peer.json`. Addresses are HOST:PORT; `advertise` is not empty and has the
-    best first.
-    """
+    """The contents of `peer.json`. Addresses are HOST:PORT; `advertise` has one or more, the best first."""
 
     name: str
     listen: str
@@ -93,7 +91,7 @@ def decide(name: str = "", listen: str = "", advertise: Sequence[str] = ()) -> P
     else:
         # Without any network there may still be other nodes on this host.
         shown = _reachable(where) or (str(where._replace(host=_NOWHERE)),)
-    return PeerSettings(check_name(name or host_name()), str(where), shown, not advertise)
+    return PeerSettings(check_name(name or host_name()), str(where), shown, found=not advertise)
 
 
 def current(settings: PeerSettings) -> PeerSettings:
@@ -102,7 +100,7 @@ def current(settings: PeerSettings) -> PeerSettings:
     detected = () if settings.found is False or not where.port else _reachable(where)
     if not detected:
         return settings
-    if settings.found is None:
+    if settings.found is None:  # a file of release 0.1.0, whose addresses may have been configured
         first = settings.advertise[0]
         detected = tuple(dict.fromkeys((first, *detected, *settings.advertise)))[:PEER_ADDRESSES_MAX]
     return settings._replace(advertise=detected)
@@ -112,11 +110,12 @@ def with_key(settings: PeerSettings, directory: Path) -> PeerSettings:
     """Adds this node's key to its addresses of Iroh. Raises like `addresses.with_key`."""
     if not settings.uses_iroh:
         return settings
-    where = addresses.parse(settings.listen, listen=True), *addresses.parse_all(settings.advertise, own=True)
-    listen, *advertise = (
-        str(addresses.with_key(address, directory / iroh_key.MEMBER_FILE)) for address in where
-    )
-    return settings._replace(listen=listen, advertise=tuple(advertise))
+    key_file = directory / iroh_key.MEMBER_FILE
+    where = addresses.parse(settings.listen, listen=True)
+    advertised = addresses.parse_all(settings.advertise, own=True)
+    listen = str(addresses.with_key(where, key_file))
+    advertise = tuple(str(addresses.with_key(address, key_file)) for address in advertised)
+    return settings._replace(listen=listen, advertise=advertise)
 
 
 def _reachable(where: PeerAddress) -> tuple[str, ...]:
@@ -171,7 +170,9 @@ def host_name() -> str:
 
 def check_name(name: str) -> str:
     """Returns `name`, or raises InvalidArgument if it is no valid node name. Digits alone look like an id."""
-    if not 1 <= len(name.encode()) <= NODE_NAME_BYTES_MAX or not name.isprintable() or {*"/ ,"} & {*name}:
+    has_valid_length = 1 <= len(name.encode()) <= NODE_NAME_BYTES_MAX
+    has_separator = any(separator in name for separator in "/ ,")
+    if not has_valid_length or not name.isprintable() or has_separator:
         raise InvalidArgument(f"node name {name!r}: 1 to {NODE_NAME_BYTES_MAX} bytes without / , or space")
     if name.isdigit():
         raise InvalidArgument(f"node name {name!r}: a name of digits alone looks like an id")
@@ -188,7 +189,7 @@ def read(directory: Path) -> PeerSettings | None:
         fields: Any = strict_json.loads(path.read_bytes())
         if fields["format"] != FORMAT:
             raise Corrupt(str(path), 0, f"format {fields['format']!r}", "use the version that wrote it")
-        # A text would do for a list: of its characters.
+        # Without this check, a text in place of `advertise` would be taken for a list of its characters.
         kinds: dict[str, type] = {"name": str, "listen": str, "advertise": list}
         if wrong := [name for name, kind in kinds.items() if type(fields.get(name)) is not kind]:
             raise ValueError(f'"{wrong[0]}" is missing, or not what it must be')

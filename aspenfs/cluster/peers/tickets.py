@@ -67,7 +67,8 @@ class JoinTicket(NamedTuple):
     sets_up: bool = False  # only informs the joining host: `features/setup/` has the right to the secrets
 
     def encode(self) -> str:
-        return pasted_text.encode(TEXT_PREFIX, msgpack.packb(tuple(self) if self.sets_up else self[:-1]))
+        fields = tuple(self) if self.sets_up else self[:-1]  # earlier releases refuse the last field
+        return pasted_text.encode(TEXT_PREFIX, msgpack.packb(fields))
 
     @property
     def hash(self) -> bytes:
@@ -121,25 +122,31 @@ def _unpack_ticket(packed: bytes) -> JoinTicket:
 
 def _validate_fields(value: Any) -> JoinTicket:
     cluster_id, cluster_name, addresses, fingerprint, secret, expires_s, *more = value
-    if not (
-        (not more or (len(more) == 1 and more[0] is True))
-        and type(cluster_id) is bytes
-        and len(cluster_id) == identity.CLUSTER_ID_BYTES
-        and type(fingerprint) is bytes
-        and len(fingerprint) == FINGERPRINT_BYTES
-        and type(secret) is bytes
-        and len(secret) == SECRET_BYTES
-        and type(cluster_name) is str
-        and type(expires_s) is int
-        and 0 < expires_s < 1 << 40
-        and type(addresses) is tuple
-        and all(type(address) is str for address in addresses)
-        and len(addresses) <= PEER_ADDRESSES_MAX
-    ):
+    sets_up = len(more) == 1 and more[0] is True
+    checks = (
+        _is_bytes(cluster_id, identity.CLUSTER_ID_BYTES),
+        type(cluster_name) is str,
+        _is_address_list(addresses),
+        _is_bytes(fingerprint, FINGERPRINT_BYTES),
+        _is_bytes(secret, SECRET_BYTES),
+        type(expires_s) is int and 0 < expires_s < 1 << 40,
+        sets_up or not more,
+    )
+    if not all(checks):
         raise ValueError("a field of it is no such thing")
     identity.check_name(cluster_name)
     peer_addresses.parse_all(addresses)
-    return JoinTicket(cluster_id, cluster_name, addresses, fingerprint, secret, expires_s, bool(more))
+    return JoinTicket(cluster_id, cluster_name, addresses, fingerprint, secret, expires_s, sets_up)
+
+
+def _is_bytes(value: object, size: int) -> bool:
+    return type(value) is bytes and len(value) == size
+
+
+def _is_address_list(value: object) -> bool:
+    if type(value) is not tuple or len(value) > PEER_ADDRESSES_MAX:
+        return False
+    return all(type(address) is str for address in value)
 
 
 # --- what the cluster knows ---

@@ -52,9 +52,7 @@ class PendingRead(NamedTuple):
 
 
 class ReadTracker:
-    """This node's linearizable reads. Each gets an index, by a round or a lease, and waits until it is
-    applied.
-    """
+    """This node's linearizable reads. Each gets an index by a round or a lease, and waits for that entry."""
 
     def __init__(
         self,
@@ -77,16 +75,19 @@ class ReadTracker:
         self._lease_requests: dict[int, Message] = {}  # by sender; they wait for the leader's own lease
         self._read_ticks: deque[int] = deque(maxlen=_FREQUENT_READS)
         self._incarnation = incarnation << INCARNATION_SHIFT
-        self.queued: list[PendingRead] = []
+        # Each read is in one of these four lists.
+        self.queued: list[PendingRead] = []  # for the next round
         self._in_round: list[PendingRead] = []
-        self._indexed: list[tuple[int, PendingRead]] = []
-        # Their index is from the local log; until the next tick.
+        self._indexed: list[tuple[int, PendingRead]] = []  # with the index that a round has given
+        # With an index from the local log, under a lease. The next tick moves them to `queued`.
         self._leased: list[tuple[int, PendingRead]] = []
         self._context: bytes | None = None  # of the round in flight
-        self._round_count = self._round_sent_ns = self._round_tick = self._round_term = 0
-        self._lease_until_ns = self._lease_term = 0
+        self._round_count = 0
+        self._round_sent_ns = self._round_tick = self._round_term = 0  # when the last round began
+        self._lease_until_ns = self._lease_term = 0  # of the leader lease
         self._leases_allowed: Callable[[], bool] = lambda: True
-        self._ticks = self._renew_until_tick = 0
+        self._ticks = 0
+        self._renew_until_tick = 0  # see `keep_lease`
 
     @property
     def is_waiting(self) -> bool:
@@ -102,14 +103,11 @@ class ReadTracker:
     def has_lease(self) -> bool:
         """Whether this node holds the leader lease: it leads, and no other node can have been elected."""
         leadership = self._raft.leadership
-        return (
-            leadership is not None
-            and self._lease_term == leadership.term
-            and not leadership.transferred_in_term
-            and leadership.committed_in_term
-            and self._now() < self._lease_until_ns
-            and self._leases_allowed()
-        )
+        if leadership is None or self._lease_term != leadership.term:
+            return False
+        if leadership.transferred_in_term or not leadership.committed_in_term:
+            return False
+        return self._now() < self._lease_until_ns and self._leases_allowed()
 
     def has_read_lease(self) -> bool:
         """Whether this node, a follower, holds a running read lease."""
@@ -122,28 +120,28 @@ class ReadTracker:
         return max(0, until_ns - self._now())
 
     def index_under_lease(self, scope: Scope) -> int | None:
-        """Returns the index that must be applied before `scope` is read; None without a leader or
-        read lease.
-        """
+        """Returns the index that must be applied before `scope` is read, or None without a lease."""
         log = self._raft.log
         revision = self._owner.revision
         if self.has_lease():
             last = log.committed
         elif self.has_read_lease():
             last = log.last_index  # any of these entries may be committed by now
-            if revision < self._read_lease.index:
+            if revision < self._read_lease.index:  # the commit index at the grant is not applied yet
                 return max(last, self._read_lease.index)
         else:
             return None
         return revision if last <= revision else self._last_affecting(scope, revision, last)
 
     def _last_affecting(self, scope: Scope, revision: int, last: int) -> int:
+        """Returns the last index in (revision, last] whose entry may change `scope`, else `revision`."""
         entries = self._raft.log.slice(revision + 1, last, READ_PENDING_BYTES_MAX)
         if entries[-1].index < last:
-            return last
-        return next(
-            (entry.index for entry in reversed(entries) if self._owner.affects(entry, scope)), revision
-        )
+            return last  # too many bytes to examine
+        for entry in reversed(entries):
+            if self._owner.affects(entry, scope):
+                return entry.index
+        return revision
 
     def keep_lease(self, scope: Scope = None) -> None:
         """Records a read, so that the next ticks renew the lease before it lapses.
@@ -237,7 +235,10 @@ class ReadTracker:
             return
         self._in_round, self.queued = self.queued, []
         self._round_count += 1
-        self._round_sent_ns, self._round_tick, self._round_term = self._now(), self._ticks, raft.term
+        self._round_sent_ns = self._now()
+        self._round_tick = self._ticks
+        self._round_term = raft.term
+        # A round without reads is there to renew the lease, so it asks a quorum even under a lease.
         if self.has_lease() and self._in_round:
             self._end_round(raft.commit)
         else:
@@ -293,7 +294,7 @@ class ReadTracker:
         self._ticks += 1
         if self._ticks - self._round_tick >= RESEND_TICKS or self._round_term != raft.term:
             self.abandon_round()
-        # Their entries may be committed late or never; the leader's commit index does not depend on that.
+        # A read under a lease may wait for an entry that is committed late or never, so it gets a round now.
         self.queued += [read for _, read in self._leased]
         self._leased = []
         if raft.leadership is None:

@@ -39,12 +39,15 @@ class BusyKeys:
 
     def observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
         for key, record, previous in events:
-            if record and previous and previous[0] and previous[0] != record[0] and key[:2] == keys.KEYS:
-                if CONTINUES in record.attributes and is_step(previous, record):
-                    continue
-                revisions = self._replaced.setdefault(key, [])
-                revisions.append(revision)
-                del revisions[: -spared.ROWS_MAX]
+            if record is None or previous is None or key[:2] != keys.KEYS:
+                continue
+            if not previous.value or previous.value == record.value:
+                continue  # no value was replaced
+            if CONTINUES in record.attributes and is_step(previous, record):
+                continue
+            revisions = self._replaced.setdefault(key, [])
+            revisions.append(revision)
+            del revisions[: -spared.ROWS_MAX]
         if len(self._replaced) > HISTORY_REVISIONS:
             self._replaced.clear()
 

@@ -119,9 +119,7 @@ class CommandWriter:
         return True
 
     async def execute(self, command: Command) -> object:
-        """Runs a command other than a transaction, and returns its result. `DiskSpace` does not
-        refuse these.
-        """
+        """Runs a command other than a transaction, and returns its result. `DiskSpace` refuses none."""
         outcome = await self._take_turn(command)
         if self._replica.alone:
             self._health.check_sound()
@@ -161,16 +159,16 @@ class CommandWriter:
         await self._prepare(Command(commands.TXN, 0, None, ((), operations, ())))
 
     def submit(self, command: Command, encoded: bytes, done: Callable[[object], None]) -> None:
-        """Proposes a command, even on a single node: `SpeculativeWrites` treats an applied group as
-        committed.
-        """
+        """Proposes a command even on a single node, since `SpeculativeWrites` takes applied for committed."""
         self._consensus.submit(command, encoded, None, done)
 
     # --- on a node alone ---
 
     async def _take_turn(self, command: Command) -> Outcome | None:
-        """Waits for the large commands that came earlier. Returns the outcome of `command` if that is large
-        too, which holds until the caller suspends. Does not suspend otherwise.
+        """Waits for earlier large commands, and evaluates `command` in a thread if it is large too.
+
+        Returns that outcome, which holds until the caller suspends, or else None. It suspends only for these
+        two reasons.
         """
         engine = self._engine
         while self._large is not None:
@@ -178,7 +176,8 @@ class CommandWriter:
             self._health.check_sound()
         if not (self._replica.alone and commands.may_take_long(command) and engine.is_large(command)):
             return None
-        self._large, revision = trio.Event(), engine.revision
+        self._large = trio.Event()
+        revision = engine.revision
         try:
             outcome = await evaluate_in_thread(engine, self._pipeline.applier.state, command)
         finally:
@@ -188,11 +187,15 @@ class CommandWriter:
         return outcome if engine.revision == revision else None
 
     def _accept(self, command: Command, encoded: bytes, origin: object, outcome: Outcome | None) -> object:
-        """Evaluates a command unless its `outcome` is given, logs and stages it, and returns its result. A
-        failed append to the log changes nothing.
+        """Evaluates a command unless its `outcome` is given, logs and stages it, and returns its result.
+
+        A failed append to the log changes nothing.
         """
-        index, outcome = (self._engine.revision + 1, outcome) if outcome else self._engine.prepare(command)
-        result = outcome[0]
+        if outcome is None:
+            index, outcome = self._engine.prepare(command)
+        else:
+            index = self._engine.revision + 1
+        result = outcome.result
         if isinstance(result, AspenError):
             raise result
         term = self._consensus.term
@@ -208,7 +211,7 @@ class CommandWriter:
         except BaseException as error:
             self._health.fail(error)  # the log has the entry, the overlay has not
             raise
-        self._pipeline.applier.add(index, outcome[1])
+        self._pipeline.applier.add(index, outcome.effects)
         self._unsynced_bytes += len(encoded)
         if self._unsynced_bytes > FLUSH_BYTES:
             self._unsynced_bytes = 0
@@ -234,11 +237,10 @@ class CommandWriter:
                 await trio.sleep(_POLL_S)
 
     def _passes_stall(self, stall: NoSpace, operations: Sequence[Operation], deadline: float) -> bool:
-        """Whether a transaction may add to a full overlay while the state has no disk space. False means:
-        wait.
+        """Whether a transaction may add to a full overlay while the state has no disk space.
 
-        Raises `stall` unless waiting can help: deleted values fill the overlay until their history is
-        compacted.
+        False means that the caller should wait: deleted values fill the overlay only until their history is
+        compacted. Raises `stall` if waiting cannot help.
         """
         if self._space.is_exempt(operations):
             if self._overlay.bytes <= 2 * OVERLAY_BYTES_MAX:
@@ -254,13 +256,12 @@ class CommandWriter:
         return self._replica.proposed_bytes > PROPOSALS_BYTES_MAX or self._overlay.bytes > OVERLAY_BYTES_MAX
 
     def _is_urgent(self, command: Command) -> bool:
-        """Whether a small command passes a congestion. A compaction makes room, and a lease would expire
-        while its renewal waits. On a full disk renewals would fill the overlay without a bound.
-        """
-        is_renewal = command.kind == commands.LEASE_KEEPALIVE
-        return command.kind in (commands.COMPACT, commands.SPARE) or (
-            is_renewal and self._space.stall is None
-        )
+        """Whether a small command is proposed even during a congestion."""
+        if command.kind in (commands.COMPACT, commands.SPARE):
+            return True  # it makes room
+        # A lease would expire while its renewal waits. But on a full disk, renewals would fill the overlay
+        # without a bound.
+        return command.kind == commands.LEASE_KEEPALIVE and self._space.stall is None
 
     async def _propose(
         self, command: Command, encoded: bytes, operations: Sequence[Operation], origin: object
@@ -275,7 +276,8 @@ class CommandWriter:
                 result: object = error
             else:
                 result = await self._consensus.propose(command, encoded, origin)
-            if not (isinstance(result, NoQuorum) and is_patient()):  # else it is certain to have no effect
+            # A patient caller gets NoQuorum only if the proposal can have no effect, so it proposes again.
+            if not (isinstance(result, NoQuorum) and is_patient()):
                 break
         if isinstance(result, AspenError):
             raise result.with_traceback(None)

@@ -103,8 +103,10 @@ class WalSegment:
         self.seek_points: list[tuple[int, int, int]] = []  # index, offset and previous crc of some entries
 
     def span_from(self, index: int, end: int) -> SegmentSpan:
-        """Returns the part that a replay from `index` must read. When an entry was appended, all with its
-        index or a higher one had been discarded, so nothing before it matters.
+        """Returns the part that a replay from `index` must read.
+
+        It starts at the last seek point up to `index`. When that entry was appended, all with its index or a
+        higher one had been discarded, so no earlier frame matters.
         """
         assert self.begin is not None
         points = (point for point in reversed(self.seek_points) if point[0] <= index)
@@ -164,9 +166,7 @@ class RecoveredLog:
         self._note(segment, frame)
 
     def begin(self, segment: WalSegment, frame: RawFrame, begin: SegmentBegin) -> None:
-        """Records the BEGIN frame of the next segment of the chain. Raises Corrupt if its index
-        does not fit.
-        """
+        """Records the BEGIN frame of the chain's next segment. Raises Corrupt if its index does not fit."""
         if not self.segments:
             self.first_index = begin.index + 1
             self.last_index = begin.index
@@ -195,8 +195,7 @@ class RecoveredLog:
 
 
 def recover(disk: Disk, directory: str, cluster_id: bytes | None) -> RecoveredLog:
-    """Reads the log in `directory` (steps 1-6 above). `cluster_id` None accepts any
-    cluster.
+    """Reads the log in `directory` (steps 1-6 above). `cluster_id` None accepts any cluster.
 
     Raises Corrupt for damage, StorageError for a log of another cluster or a newer format.
     """
@@ -268,8 +267,9 @@ def _spare_number(disk: Disk, path: str) -> int | None:
 
 
 def _follow_chain(candidates: list[WalSegment], found: RecoveredLog) -> None:
-    begins: dict[int, tuple[RawFrame, SegmentBegin]] = {}
-    successors: dict[int, WalSegment] = {}
+    """Reads the chain into `found`, up to the first position without a valid frame (steps 2-6 above)."""
+    begins: dict[int, tuple[RawFrame, SegmentBegin]] = {}  # by the number of each segment that has begun
+    successors: dict[int, WalSegment] = {}  # by the number of the segment before
     for segment in candidates:
         frame = read_frame(segment.file, segment.tag, FIRST_FRAME)
         begin = decode_begin(frame) if frame is not None else None
@@ -285,21 +285,21 @@ def _follow_chain(candidates: list[WalSegment], found: RecoveredLog) -> None:
             _check_torn_tail(found, candidates, (here.number, FIRST_FRAME))
             return
         found.begin(here, *begins[here.number])
-        follower = successors.get(here.number)
-        ends = begins[follower.number][1] if follower is not None else None
-        limit = ends.previous_end if ends is not None else here.size
-        last = FIRST_FRAME
+        successor = successors.get(here.number)
+        next_begin = successor.begin if successor is not None else None
+        limit = next_begin.previous_end if next_begin is not None else here.size
+        last_offset = FIRST_FRAME
         for frame in walk_frames(here.file, here.tag, here.end, here.crc, limit):
             found.take(here, frame)
-            last = frame.offset
-        if ends is None or here.end != limit:
+            last_offset = frame.offset
+        if next_begin is None or here.end != limit:
             _check_torn_tail(found, candidates, (here.number, here.end))
             return
-        if here.crc != ends.previous_crc:
-            # The frames chain, but they are not those that were there when the log went on.
-            _check_torn_tail(found, candidates, (here.number, last))
+        if here.crc != next_begin.previous_crc:
+            # The frames chain, but they are not those that were there when the successor was begun.
+            _check_torn_tail(found, candidates, (here.number, last_offset))
             return
-        here = follower
+        here = successor
 
 
 def _check_torn_tail(found: RecoveredLog, candidates: list[WalSegment], bad: tuple[int, int]) -> None:
@@ -322,17 +322,18 @@ def _locate_damage(
     candidates: list[WalSegment], bad: tuple[int, int], witness: WalSegment, frame: RawFrame
 ) -> Corrupt:
     """Returns the error that locates the damage: at `bad`, or in a segment between `bad` and `witness`."""
-    says = f"but {witness.name} at offset {frame.offset} shows that it had been written and synced"
-    known = {segment.number: segment for segment in candidates}
+    proof = f"but {witness.name} at offset {frame.offset} shows that it had been written and synced"
+    by_number = {segment.number: segment for segment in candidates}
+    bad_number, bad_offset = bad
     here: WalSegment | None = witness
-    while here is not None and here.number != bad[0]:
+    while here is not None and here.number != bad_number:
         if here.begin is None:
-            return Corrupt(here.name, FIRST_FRAME, f"no valid first frame, {says}", ADVICE)
+            return Corrupt(here.name, FIRST_FRAME, f"no valid first frame, {proof}", ADVICE)
         number = here.begin.previous_segment
-        here = known.get(number)
+        here = by_number.get(number)
         if here is None:
-            return Corrupt(segment_name(number), 0, f"the file is missing, {says}", ADVICE)
-    return Corrupt(segment_name(bad[0]), bad[1], f"no valid frame here, {says}", ADVICE)
+            return Corrupt(segment_name(number), 0, f"the file is missing, {proof}", ADVICE)
+    return Corrupt(segment_name(bad_number), bad_offset, f"no valid frame here, {proof}", ADVICE)
 
 
 def _synced_hints(segment: WalSegment, frame: RawFrame) -> Iterator[tuple[int, int]]:
