@@ -84,7 +84,7 @@ class LockRunner:
             if claim.failure is not None:
                 raise claim.failure
             holder = claim.holder
-            wait_s = FIRST_ANSWER_S
+            wait_s = FIRST_ANSWER_S  # even a timeout of 0 waits this long to learn who holds the lock
             cause = "the cluster does not answer"
             if holder is not None and holder.key != claim.key:
                 cause = f"it is held by {escape_bytes(holder.value or b'', limit=200)}"
@@ -117,19 +117,22 @@ class LockRunner:
         """
         inherited = descendants.find()  # a shell may have left children to this process
         descendants.adopt()
-        line, held = os.pipe()  # which stays open until this process exits
-        if not (supervisor := os.fork()):
+        # `held` stays open until this process exits, and by its end the supervisor notices that.
+        line, held = os.pipe()
+        supervisor = os.fork()
+        if not supervisor:
             os.close(held)
             self._run_supervisor(line, command, environment)
         os.close(line)
         while (loss := self._loss()) is None:
             if (code := descendants.reap().get(supervisor)) is not None:
-                if code < 0:
+                if code < 0:  # the supervisor was killed, and has left the command running
                     descendants.end(spared=inherited)
                 return as_in_a_shell(code)
             received = self._wait(self._safe_s())
             if received is not None and not is_from_keyboard(received):
                 os.kill(supervisor, received.si_signo)
+        # The lock is lost. The command gets the rest of the lease to end, and is then killed.
         claim = self._claim
         grace_s = (_KILL_AT - max(claim.spent, LOST_AT)) * claim.ttl_s
         descendants.end(
@@ -145,7 +148,7 @@ class LockRunner:
         code = EXIT_LOST
         try:
             with Supervisor(line) as supervisor:
-                if os.getppid() == self._holder:
+                if os.getppid() == self._holder:  # or the holder has died since the fork
                     pid = self._spawn(supervisor, command, environment)
                     os.setpgid(0, 0)  # so it survives a SIGKILL to the whole job
                     code = self._supervise(supervisor, pid)

@@ -104,11 +104,12 @@ class _Target:
             return newest
         request = {"data": fields, "options": {"cas": newest.number}}
         written = ask(self._settings, "update", self._api_path, request)["data"]
-        if theirs := FieldChanges.between(shown.fields, newest.fields).names:
-            self.note(f"somebody else has changed {listed(theirs)} meanwhile; both changes are kept")
-        was_plain, is_plain = (
-            SecretValue.of_fields(content).kind == RAW for content in (newest.fields, fields)
-        )
+        if changed_by_others := FieldChanges.between(shown.fields, newest.fields).names:
+            self.note(
+                f"somebody else has changed {listed(changed_by_others)} meanwhile; both changes are kept"
+            )
+        was_plain = SecretValue.of_fields(newest.fields).kind == RAW
+        is_plain = SecretValue.of_fields(fields).kind == RAW
         if newest.exists and was_plain != is_plain:
             self.note(
                 f"its file now holds {'the bare value, not JSON' if is_plain else 'JSON, not the bare value'}"

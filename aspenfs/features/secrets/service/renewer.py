@@ -68,8 +68,8 @@ class CertificateRenewer:
         self._core = core
         self._nodes = nodes
         self._outlooks: dict[str, Outlook] = {}  # by mount and row: pki/files/UID/ROLE/NAME
-        self._outdated: set[str] = set()
-        self._logged: set[tuple[str, str, str, float]] = set()
+        self._outdated: set[str] = set()  # the paths whose outlooks must be computed again
+        self._logged: set[tuple[str, str, str, float]] = set()  # id, path, cause and day of each warning
         self._has_new_rules = False
         self._changed = trio.Event()
         core.store.observe(self._observe, (ENTRIES[:2],))
@@ -146,9 +146,10 @@ class CertificateRenewer:
         attempt_s = owned.expiration - lifetime_s / 2
         overdue_s = owned.expiration - lifetime_s / 3
         is_first = owned.host == self._core.host() or store.is_only_member
-        if not is_first:
+        if not is_first:  # the other nodes stand in one after the other, in the order of their ids
             nodes = sorted({*self._nodes(), store.node_id})
-            attempt_s += min(lifetime_s / 10, STAND_IN_S_MAX) * (nodes.index(store.node_id) + 1) / len(nodes)
+            window_s = min(lifetime_s / 10, STAND_IN_S_MAX)
+            attempt_s += window_s * (nodes.index(store.node_id) + 1) / len(nodes)
         warnings = [(overdue_s, _OVERDUE)]
         refusal = ""
         try:
@@ -162,7 +163,8 @@ class CertificateRenewer:
             if is_first or isinstance(error, errors.InvalidArgument):  # the right may be for other hosts only
                 warnings = [(0, _DENIED if isinstance(error, errors.AccessDenied) else _REFUSED)]
             # The first node attempts it once nevertheless, which puts the refusal into the audit trail.
-            if not is_first or (last and last.revision == renewal.revision and last.attempt_s == math.inf):
+            has_attempted = last and last.revision == renewal.revision and last.attempt_s == math.inf
+            if not is_first or has_attempted:
                 attempt_s = math.inf
         if renewal.is_newly_revoked:
             attempt_s = 0
@@ -206,7 +208,8 @@ class CertificateRenewer:
             if causes := [cause for from_s, cause in outlook.warnings if from_s <= now_s]:
                 unrenewed.append((outlook, causes[0]))
                 facts = outlook.id, path, outlook.refusal or causes[0]
-                self._logged.add(line := (*facts, now_s // _LOG_AGAIN_S))
+                line = (*facts, now_s // _LOG_AGAIN_S)
+                self._logged.add(line)
                 if line not in logged:
                     log.warning("the certificate %s expires unrenewed: %r: %r", *facts)
         return sorted(unrenewed, key=lambda pair: pair[0].expires_s)
@@ -216,11 +219,10 @@ class CertificateRenewer:
             f"{outlook.id} of uid {outlook.uid} (valid until {rfc3339(outlook.expires_s)}; {cause})"
             for outlook, cause in self._unrenewed()
         ]
-        return (
-            [conditions.RENEWAL_FAILING(f"certificates expire unrenewed: {first_few(descriptions)}", _ADVICE)]
-            if descriptions
-            else []
-        )
+        if not descriptions:
+            return []
+        cause = f"certificates expire unrenewed: {first_few(descriptions)}"
+        return [conditions.RENEWAL_FAILING(cause, _ADVICE)]
 
     def series(self) -> dict[str, float]:
         expiries: dict[str, float] = {

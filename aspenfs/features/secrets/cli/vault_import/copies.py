@@ -28,11 +28,16 @@ from aspenfs.features.secrets.cli.vault_import.source import Refused, SourceVaul
 _ROWS: Final = 128  # for each source; one holds some 4,000 records
 # The order of removal, in which no step changes an item of a later one.
 _KINDS: Final = ("identities", "roles", "secrets", "keys", "policies", "methods", "mounts")
+# Auth methods and mounts cannot be read one by one. They are entries of these tables.
 _TABLES: Final = {"methods": "sys/auth", "mounts": "sys/mounts"}
 
 
 class Copy(NamedTuple):
-    """`kind` and `path` are as in the report. `digest` is of the local item; "" unless purely a copy."""
+    """The record of one imported item. `kind` and `path` are as in the report.
+
+    `digest` is that of the local item after the import. It is empty if the item is more than a copy, and then
+    --prune spares it.
+    """
 
     kind: str
     path: str
@@ -51,8 +56,8 @@ class Copies:
         self._holders = cache(here.holders)
         self._folder = f"sys/imports/{_digest(name)}"
         self._copies: dict[str, Copy] = {}  # by local path
-        self._unsaved: set[int] = set()
-        self._removed: set[str] = set()
+        self._unsaved: set[int] = set()  # the rows whose records have changed
+        self._removed: set[str] = set()  # the local paths that this run has removed, or would remove
         for row in here("list", self._folder)["keys"]:
             for kind, path, digest, origin in json.loads(here.read(f"{self._folder}/{row}")["copies"]):
                 self._copies[Origin(*origin).here] = Copy(kind, path, digest, Origin(*origin))
@@ -71,15 +76,20 @@ class Copies:
         is_copy = result.is_copy
         if is_copy is None:
             is_copy = bool(former.digest) if former else outcome == IMPORTED
-        if (copy := Copy(kind, path, self._state(origin.here) if is_copy else "", origin)) != former:
+        digest = self._state(origin.here) if is_copy else ""
+        copy = Copy(kind, path, digest, origin)
+        if copy != former:
             self._copies[origin.here] = copy
             self._unsaved.add(_row(origin.here))
 
     def close(self) -> None:
         """Stores the changed records."""
-        rows: dict[int, list[Copy]] = {row: [] for row in self._unsaved if not self._importer.dry_run}
+        if self._importer.dry_run:
+            return
+        rows: dict[int, list[Copy]] = {row: [] for row in self._unsaved}
         for here, copy in self._copies.items():
-            rows.get(_row(here), []).append(copy)
+            if (row := _row(here)) in rows:
+                rows[row].append(copy)
         for row, copies in rows.items():
             self._destination("update", f"{self._folder}/{row}", {"copies": json.dumps(copies)})
 
@@ -88,16 +98,20 @@ class Copies:
         groups_first = sorted(self._copies.values(), key=lambda copy: ("/group/" not in copy.path, copy.path))
         for copy in sorted(groups_first, key=lambda copy: _KINDS.index(copy.kind)):
             origin = copy.origin
-            folder, _, name = copy.origin.there.rpartition("/")
-            if not (mounts[origin.mount] == origin.type if origin.mount in mounts else is_whole):
-                continue  # also after an upgrade of KV, which changes all paths
-            with suppress(Refused):
-                if table := _TABLES.get(copy.kind):
-                    if f"{origin.there.removeprefix(table)[1:]}/" in self._source.object(table):
-                        continue
-                elif name in self._listed(f"{folder}/"):
-                    continue
-            yield copy
+            # A mount of another type does not count, as after an upgrade of KV, which changes all paths.
+            is_in_this_run = mounts[origin.mount] == origin.type if origin.mount in mounts else is_whole
+            if is_in_this_run and not self._is_listed(copy):
+                yield copy
+
+    def _is_listed(self, copy: Copy) -> bool:
+        """Whether the source lists the original of a copy. A listing that is refused counts as empty."""
+        there = copy.origin.there
+        with suppress(Refused):
+            if table := _TABLES.get(copy.kind):
+                return _name_in(table, there) in self._source.object(table)
+            folder, _, name = there.rpartition("/")
+            return name in self._listed(f"{folder}/")
+        return False
 
     def settle(self, copy: Copy) -> ImportResult:
         """Reports or removes an unlisted copy. It is UNCHANGED if both sides have it, or neither does."""
@@ -105,7 +119,7 @@ class Copies:
         if state := self._state(here):
             try:
                 if table := _TABLES.get(copy.kind):
-                    self._source.object(table)
+                    self._source.object(table)  # it raises if the lack of a right has hidden the entry
                 elif self._source.read(copy.origin.there) is not None:
                     return ImportResult(UNCHANGED)
             except Refused as refused:
@@ -143,6 +157,7 @@ class Copies:
         return ""
 
     def _has_local_ties(self, path: str) -> bool:
+        """Whether an entity or a group has SSH keys, or belongs with a group that no import has made."""
         identity = self._destination.read(path)
         known = self._copies.keys() | self._removed
         ids = (
@@ -152,9 +167,8 @@ class Copies:
 
     def _has_settings(self, path: str) -> bool:
         mount = path.removeprefix("sys/").removeprefix("mounts/")
-        return any(
-            value and value != "0s" for value in (self._destination.find(f"{mount}/config") or {}).values()
-        )
+        config = self._destination.find(f"{mount}/config") or {}
+        return any(value and value != "0s" for value in config.values())
 
     def _has_items(self, folder: str) -> bool:
         paths = (folder + name for name in self._destination.names(folder))
@@ -165,7 +179,7 @@ class Copies:
     def _state(self, path: str) -> str:
         """Returns a digest of a local item, without what logins change; "" if it does not exist."""
         if table := next((base for base in _TABLES.values() if path.startswith(f"{base}/")), None):
-            state = self._destination.read(table).get(f"{path.removeprefix(table)[1:]}/")
+            state = self._destination.read(table).get(_name_in(table, path))
         elif (state := self._destination.find(path)) and path.startswith("identity/"):
             aliases = filter(None, state.get("aliases") or [state.get("alias")])
             state = {
@@ -174,6 +188,11 @@ class Copies:
                 **{name: state.get(name) for name in ("name", "policies", "metadata", "disabled")},
             }
         return "" if state is None else _digest(json.dumps(state, sort_keys=True))
+
+
+def _name_in(table: str, path: str) -> str:
+    """Returns the name of an entry in one of `_TABLES`: app/ for sys/mounts/app."""
+    return f"{path.removeprefix(table)[1:]}/"
 
 
 def _digest(text: str) -> str:

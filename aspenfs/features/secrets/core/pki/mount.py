@@ -93,14 +93,17 @@ class PkiMount:
     def new_id(self) -> str:
         """Returns a random UUID (RFC 9562 §5.4)."""
         number = int.from_bytes(self.entropy.random_bytes(16), "big")
-        text = f"{number & ~(0xF << 76) & ~(0x3 << 62) | 0x4 << 76 | 0x2 << 62:032x}"
+        number = number & ~(0xF << 76) | 0x4 << 76  # the version, 4
+        number = number & ~(0x3 << 62) | 0x2 << 62  # the variant
+        text = f"{number:032x}"
         return "-".join((text[:8], text[8:12], text[12:16], text[16:20], text[20:]))
 
     def new_serial(self) -> int:
         """Returns a serial number of 159 random bits: RFC 5280 §4.1.2.2 allows 20 bytes, including the sign
         bit.
         """
-        return int.from_bytes(self.entropy.random_bytes(20), "big") >> 1 or self.new_serial()
+        serial = int.from_bytes(self.entropy.random_bytes(20), "big") >> 1
+        return serial or self.new_serial()  # it must not be 0
 
     async def make_key(self, wanted: KeyKind) -> PrivateKey:
         if wanted.type == "rsa":
@@ -133,12 +136,18 @@ class PkiMount:
         path = f"role/{name}"
         stat = self.storage.stat(path)
         cached = self._roles.get(name)
-        if stat is None or (cached is not None and cached[0] == stat.revision):
-            return cached[1] if stat is not None and cached is not None else None
+        if stat is None:
+            return None
+        if cached is not None:
+            revision, role = cached
+            if revision == stat.revision:
+                return role
         entry = await self.storage.get(path)
         if entry is None:
             return None
-        return self._roles.keep(name, (entry.revision, roles.unpacked(entry.value)))[1]
+        role = roles.unpacked(entry.value)
+        self._roles.keep(name, (entry.revision, role))
+        return role
 
     # --- writing ---
 

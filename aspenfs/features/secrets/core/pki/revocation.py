@@ -120,10 +120,11 @@ async def is_revoked(mount: PkiMount, certificate: x509.Certificate) -> bool:
         return True
     serial = certificate.serial_number
     revocation = await status(mount, serial_path(serial)) if serial >= 0 else None
-    # Authorities that count from 1 share their serial numbers; a long one is random.
-    return revocation is not None and (
-        serial >= 1 << 64 or revocation.signer == signer_of(authority, certificate)
-    )
+    if revocation is None:
+        return False
+    # Authorities that count from 1 share their serial numbers, so a short one also needs the same signer.
+    is_random = serial >= 1 << 64
+    return is_random or revocation.signer == signer_of(authority, certificate)
 
 
 async def record(mount: PkiMount, serial: str, signer: str, rows: Rows) -> RevocationRecord:
@@ -256,8 +257,8 @@ async def revoke_issuer(mount: PkiMount, request: SecretsRequest, reference: str
         issuer = authority.issuer(reference)
         if issuer.revoked_s:
             return authority.state, issuer
-        left = [usage for usage in issuer.usage if usage != "issuing-certificates"]
-        revoked = replace(issuer, revoked_s=mount.now_s(), usage=left)
+        other_usages = [usage for usage in issuer.usage if usage != "issuing-certificates"]
+        revoked = replace(issuer, revoked_s=mount.now_s(), usage=other_usages)
         return state.with_issuer(authority.state, revoked), revoked
 
     try:
