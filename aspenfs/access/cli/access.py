@@ -44,8 +44,9 @@ def _ask(settings: GlobalOptions, method: str, as_json: bool, **params: str) -> 
     answer = report(settings, f"access.{method}", **params).result
     if as_json:
         print_json(answer)
-    for note in () if as_json else answer["notes"]:
-        click.echo(f"aspen: {escape_bytes(note.encode())}", err=True)
+    else:
+        for note in answer["notes"]:
+            click.echo(f"aspen: {escape_bytes(note.encode())}", err=True)
     return answer
 
 
@@ -70,8 +71,11 @@ def _called(answer: Mapping[str, Any], name: str) -> str:
 
 
 def _print_rights(rights: Iterable[Mapping[str, Any]], first: str, empty: str) -> None:
-    """Prints one line for all actions that a credential has by one rule; in a folder, with their place."""
-    lines: dict[tuple[str, ...], dict[str, None]] = {}
+    """Prints one line for all actions that a credential has by one rule; in a folder, with their place.
+
+    `first` is the field of a right that becomes the first column: "name" or "path".
+    """
+    lines: dict[tuple[str, ...], dict[str, None]] = {}  # the actions, in order, by the other cells
     columns = "WITH RULE"
     for right in rights:
         cells = [right["credential"], right["rule"]]
@@ -110,7 +114,8 @@ def show(settings: GlobalOptions, name: str, as_json: bool) -> None:
         return
     state = ", disabled" if answer["disabled"] else ""
     called = escape_bytes(_called(answer, answer["name"]).encode())
-    click.echo(f"{called} ({'entity ' + answer['id'] if answer['id'] else 'no entity'}{state})")
+    entity = f"entity {answer['id']}" if answer["id"] else "no entity"
+    click.echo(f"{called} ({entity}{state})")
     groups = [*answer["groups"], *(f"{group} (local)" for group in answer["local_groups"])]
     click.echo(f"groups: {', '.join(groups) or 'none'}\n")
     held = answer["credentials"]

@@ -60,7 +60,7 @@ def admin(settings: GlobalOptions, name: str | None, remove: bool, as_json: bool
 
 
 def _checked_group(settings: GlobalOptions) -> Mapping[str, Any]:
-    """Returns the administrators' group, if there is one. Raises Failure if it has only their name."""
+    """Returns the administrators' group, or {}. Raises Failure if a group of that name lacks their policy."""
     group = _lookup(settings, "group", name=ADMINISTRATORS)
     if group and ADMINISTRATORS not in group["policies"]:
         raise Failure(
@@ -99,12 +99,13 @@ def _unmake(settings: GlobalOptions, name: str) -> None:
     person = find_entity(settings, name)
     # All is read first, since a person who gives up their own role can read nothing afterwards.
     group = _lookup(settings, "group", name=ADMINISTRATORS)
-    others = [_lookup(settings, "group", id=id_) for id_ in person["group_ids"] if id_ != group.get("id")]
+    other_ids = [id_ for id_ in person["group_ids"] if id_ != group.get("id")]
+    other_groups = [_lookup(settings, "group", id=id_) for id_ in other_ids]
     roles = _roles_of(person) & _giving_roles(settings)
     if group:
         ask(settings, "update", "identity/group/edit", {"name": ADMINISTRATORS, "remove_ids": [person["id"]]})
     subgroups = group.get("member_group_ids") or ()
-    for holder in (person, *others):
+    for holder in (person, *other_groups):
         if ADMINISTRATORS in holder["policies"] or holder["id"] in subgroups:
             raise Failure(
                 f"{name} is still an administrator, since {holder['name']} has the policy {ADMINISTRATORS}",
@@ -147,7 +148,7 @@ def _print_members(settings: GlobalOptions, as_json: bool) -> None:
             people[id_] = _lookup(settings, "entity", id=id_)
     other_groups = [group for group in giving.values() if group["name"] != own_group.get("name")]
     names = sorted([*map(shown_name, people.values()), *(f"@{group['name']}" for group in other_groups)])
-    # A user is one person, whereas others can log in by the same role.
+    # A userpass user is one person, who is listed already. A role is listed too, since others can use it.
     named_users = {path for person in people.values() for path in _roles_of(person) if "/users/" in path}
     names += sorted(roles - named_users)
     if as_json:

@@ -52,9 +52,10 @@ def integer(data: Mapping[str, Any], name: str, default: int = 0) -> int:
     value = data.get(name)
     if value is None or value == "":
         return default
-    is_number = isinstance(value, str | int) and not isinstance(value, bool)
+    is_text_or_int = isinstance(value, str | int) and not isinstance(value, bool)
+    is_whole_float = isinstance(value, float) and value.is_integer()
     try:
-        number = int(value) if is_number or (isinstance(value, float) and value.is_integer()) else None
+        number = int(value) if is_text_or_int or is_whole_float else None
     except ValueError:
         number = None
     if number is None or abs(number) >= 1 << 63:  # as in Vault, and in what is stored
@@ -103,7 +104,8 @@ def duration_s(data: Mapping[str, Any], name: str, default: int = 0) -> int:
 
 def _seconds(value: object) -> int | None:
     if isinstance(value, int | float) and not isinstance(value, bool):
-        return int(value) if value == value and abs(value) < DURATION_S_MAX else None
+        is_nan = value != value
+        return int(value) if not is_nan and abs(value) < DURATION_S_MAX else None
     if not isinstance(value, str):
         return None
     word = value.strip().lower()
@@ -139,12 +141,15 @@ def time_ns(data: Mapping[str, Any], name: str) -> int:
     parts = _TIME.fullmatch(value.strip()) if isinstance(value, str) and len(value) < 64 else None
     if parts is None:
         raise invalid_field(name, value, "a time, such as 2026-01-31T12:00:00Z")
+    whole_seconds, decimals, zone = parts.groups()
+    offset = "+00:00" if zone in "zZ" else zone
     try:
-        moment = datetime.fromisoformat(parts[1] + (parts[3] if parts[3] not in "zZ" else "+00:00"))
+        moment = datetime.fromisoformat(whole_seconds + offset)
     except ValueError:
         raise invalid_field(name, value, "a time, such as 2026-01-31T12:00:00Z") from None
     seconds = (moment - _EPOCH) // timedelta(seconds=1)
-    return max(seconds * 1_000_000_000 + int((parts[2] or "").ljust(9, "0")), 0)  # Go's zero is the year 1
+    nanoseconds = int((decimals or "").ljust(9, "0"))
+    return max(seconds * 1_000_000_000 + nanoseconds, 0)  # Go's zero time is in the year 1, and becomes 0
 
 
 def from_base64(text: str) -> bytes:

@@ -17,7 +17,9 @@ from typing import Any, Final, Protocol
 
 JSON = Mapping[str, Any]
 NO_DATA: Final[JSON] = {}
-_MAKERS_MAX: Final = 32  # later ones keep no accessors, since a server may replace its own secret ID for ever
+# A lineage keeps tokens' accessors only among this many marks of makers. It would grow without end otherwise,
+# since a server may replace its own secret ID for ever.
+_MAKERS_MAX: Final = 32
 
 
 class SecretsOperation(StrEnum):
@@ -37,8 +39,8 @@ class Person:
 
     `policies` are those of the entity and its groups. `values` pairs templates, such as
     "identity.entity.metadata.team", with their values. `is_linked`: an alias ties the caller to the entity.
-    `is_named`: that entity's name was chosen, not generated. A namesake has in `limit` the linked person,
-    whose `deny` binds it.
+    `is_named`: that entity's name was chosen, not generated. `limit` is set for a caller who only has the
+    name of a linked person: it is that person, whose `deny` rules bind this caller too.
     """
 
     id: str = ""
@@ -99,11 +101,19 @@ class CallerIdentity:
 
     @property
     def marks(self) -> list[str]:
-        """Whose it is, as entity:ID, uid:UID or name:NAME, and token:ACCESSOR (`service/holders.py`)."""
+        """The texts by which a revocation finds this caller (`service/holders.py`).
+
+        The first is entity:ID, uid:UID or name:NAME. A caller with a token also has token:ACCESSOR.
+        """
         is_inherited = self.entity == "root" and "root" not in self.policies  # root made it for somebody
-        name = (("" if is_inherited else self.entity) or self.display_name).lower()
-        holder = f"name:{name}" if self.uid is None else f"uid:{self.uid}"
-        holder = f"entity:{self.person.id}" if self.person.id else holder
+        own_entity = "" if is_inherited else self.entity
+        name = (own_entity or self.display_name).lower()
+        if self.person.id:
+            holder = f"entity:{self.person.id}"
+        elif self.uid is not None:
+            holder = f"uid:{self.uid}"
+        else:
+            holder = f"name:{name}"
         return [holder, f"token:{self.token}"] if self.token else [holder]
 
     @property

@@ -23,7 +23,7 @@ ROUTE_PREFIXES: Final = {
     "identity": "identity",
     **{kind: method.prefix for kind, method in METHODS.items()},
 }
-_EITHER: Final = (True, False)
+_EITHER: Final = (True, False)  # for a flag that is accepted with both values, and has no effect
 
 # No node is ever a standby, a secondary or removed in Vault's sense, so the codes for those are never used.
 _HEALTH: Final = Fields(

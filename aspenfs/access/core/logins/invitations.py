@@ -165,6 +165,7 @@ class Invitations:
         return stored
 
     async def _has_lost_its_issuer(self, invitation: Invitation) -> bool:
+        """Whether the issuer is deleted or disabled, or they or one of their makers was revoked since."""
         marks = invitation.makers.splitlines()
         if invitation.created_ns <= await self._tokens.voided_ns(*marks, OWN + invitation.issuer):
             return True
@@ -172,6 +173,6 @@ class Invitations:
         if kind != "entity":
             return False
         index = self._rows.index
-        id_ = index.one("merged", id_) or id_
+        id_ = index.one("merged", id_) or id_  # the entity may have been merged into another
         is_deleted = not index.name_of(id_)
         return is_deleted or index.is_disabled(id_)

@@ -98,7 +98,7 @@ class Lockouts:
             return False
         if is_right:
             self._failures.pop(row, None)
-        elif is_right is not None:
+        elif is_right is not None:  # a wrong attempt
             self._failures[row] = _Failures(alias, number + 1, self._clock.time_ns(), self._revision(row))
         return True
 
@@ -146,12 +146,14 @@ class Lockouts:
         """Returns the alias of a row that holds a lock in force, else None."""
         while True:
             entry = await self._storage.get(row)
-            if self._revision(row) == (entry.revision if entry is not None else 0):  # else `save` was faster
+            revision_read = entry.revision if entry is not None else 0
+            if self._revision(row) == revision_read:  # or else `save` has written it meanwhile
                 break
         stored = json.loads(entry.value) if entry is not None else None
-        return (
-            stored["alias"] if stored and stored["is_locked"] and self._is_recent(stored["time_ns"]) else None
-        )
+        if stored and stored["is_locked"] and self._is_recent(stored["time_ns"]):
+            alias: str = stored["alias"]
+            return alias
+        return None
 
     def _counted(self, row: str) -> int:
         """Returns the number of failures on this node that still count."""

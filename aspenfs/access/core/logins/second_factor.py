@@ -40,16 +40,21 @@ _REQUIRED: Final = "factor-required"
 
 
 class _Factor(NamedTuple):
+    """The row `factor/NAME`: a key in base32, the last code's time step, and the recovery codes' digests."""
+
     key: str
     step: int = 0
     recovery: Sequence[str] = ()
 
     def after(self, code: str, now_s: int) -> "_Factor | None":
-        """Returns the factor without this code, or None if that is not valid. Clocks may differ by a step."""
+        """Returns the factor as it is once `code` is used up, or None if the code is not valid.
+
+        The code is one of the app, whose clock may differ by a step, or a recovery code.
+        """
         digest = _digest(code)
         codes = HOTP(b32decode(self.key), 6, SHA1())
-        now = now_s // STEP_S
-        for step in (now + 1, now, now - 1):
+        step_now = now_s // STEP_S
+        for step in (step_now + 1, step_now, step_now - 1):
             if step > self.step and hmac.compare_digest(_digest(codes.generate(step).decode()), digest):
                 return self._replace(step=step)
         unused = [stored for stored in self.recovery if not hmac.compare_digest(stored, digest)]
@@ -130,8 +135,9 @@ class SecondFactors:
                 raise LoginRefusal("wrong or used code", login, WRONG_CODE)
             with suppress(errors.Conflict):  # another member may have taken the same code
                 await self._write(login, used, revision)
-                left = f"a recovery code was used, and {len(used.recovery)} are left"
-                return replace(login, warnings=[left] * (used.step == factor.step))
+                is_recovery_code = used.step == factor.step  # a code of the app advances the step
+                warning = f"a recovery code was used, and {len(used.recovery)} are left"
+                return replace(login, warnings=[warning] if is_recovery_code else [])
 
     async def enroll(self, login: Login, challenge: Challenge, code: str) -> list[str]:
         """Stores a key whose code the user has shown, and returns the recovery codes. Raises LoginRefusal."""
@@ -187,6 +193,10 @@ class SecondFactors:
             await self._context.require_level(SECOND_FACTOR)
 
     async def _sign(self, challenge: Challenge, login: Login) -> str:
+        """Signs all fields of a challenge but the last, which is the signature itself.
+
+        The revisions of the user and of their factor are signed too, so a change of either voids it.
+        """
         signed = json.dumps([*challenge[:-1], login.revision, self._revision(_row(login.alias))])
         return hmac.digest(await self._signing_key.get(), signed.encode(), "sha256")[:16].hex()
 
@@ -208,6 +218,6 @@ def _row(name: str) -> str:
 
 
 def _digest(code: str) -> str:
-    """Ignores how a code is grouped, and the prefix that Vault's clients may send."""
+    """Hashes a code. It ignores how the code is grouped, and the prefix that Vault's clients may send."""
     plain = re.sub(r"[^0-9a-z]", "", code[:100].lower().removeprefix("passcode="))
     return hashlib.sha256(plain.encode()).hexdigest()

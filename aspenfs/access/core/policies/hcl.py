@@ -82,6 +82,7 @@ def _tokens(text: str) -> Iterator[_Token]:
 
 
 def _cause(rest: str) -> str:
+    """Explains why no token begins at the start of `rest`."""
     first = rest[0]
     if first in "“”„«»\u2018’'`":
         return f'{first} is no quote here; text stands between two "'
@@ -93,6 +94,8 @@ def _cause(rest: str) -> str:
 
 
 class _Reader:
+    """A parser by recursive descent, which looks one token ahead."""
+
     def __init__(self, tokens: Iterator[_Token]) -> None:
         self._tokens = tokens
         self._next = next(tokens)
@@ -112,7 +115,7 @@ class _Reader:
             refuse(token.line, f"{mark} is missing before {_shown(token)}")
 
     def document(self) -> HclBody:
-        if self._peek() == "{":
+        if self._peek() == "{":  # JSON
             self._assign = ":"
             self._take()
             body = self._body("}", 1)

@@ -74,11 +74,13 @@ class ShareSets:
         row = self._store.get(SEAL)
         if row is None:
             return None
+        # `_config` caches the parsed row, with its revision.
         if self._config is None or self._config[0] != row.mod_revision:
             self._config = row.mod_revision, SealConfig(**msgpack.unpackb(row.value))
         return self._config[1]
 
     def needed(self) -> SealConfig:
+        """Returns `config`. Raises InvalidArgument if the secrets are not initialized."""
         config = self.config
         if config is None:
             raise errors.InvalidArgument(NO_SECRETS)
@@ -122,8 +124,11 @@ class ShareSets:
         the old set may do so too, until `catch_up` succeeds or the new shares are used.
         """
         root = self.needed().root
-        if root != new.root and (root != proven or not await self._commit(_put_spare("next", root, new))):
-            raise errors.Conflict(_CHANGED)
+        if root != new.root:  # or else `new` is current already
+            if root != proven:
+                raise errors.Conflict(_CHANGED)
+            if not await self._commit(_put_spare("next", root, new)):
+                raise errors.Conflict(_CHANGED)
         try:
             await self.settle(new.root, is_shown=is_shown)
         except errors.AspenError:
@@ -144,12 +149,15 @@ class ShareSets:
             await self._store.barrier()
 
     def _settling(self, root: bytes, is_shown: bool) -> Sequence[Operation]:
+        """Returns the writes that `settle` still has to make; none if all is done."""
         config = self.needed()
         spare = self.next
         if spare is not None and spare.root == root:
             former = delete(SPARE) if is_shown else _put_spare("former", root, config.current)
             return put_config(config.opened_by(spare)), former
-        return (delete(SPARE),) if is_shown and config.root == root and self.former is not None else ()
+        if is_shown and config.root == root and self.former is not None:
+            return (delete(SPARE),)
+        return ()
 
     def note_shown(self, root: bytes) -> None:
         """Notes that the shares of `root` were used. `catch_up` commits that later, since unsealing must work
@@ -159,9 +167,11 @@ class ShareSets:
             self._inherited[_UNSETTLED] = root, True
 
     async def catch_up(self) -> None:
+        """Runs the `settle` that `replace` or `note_shown` has left for later, if there is one."""
         if (unsettled := self._inherited.get(_UNSETTLED)) is not None:
-            await self.settle(unsettled[0], is_shown=unsettled[1])
-            if self._inherited.get(_UNSETTLED) == unsettled:
+            root, is_shown = unsettled
+            await self.settle(root, is_shown=is_shown)
+            if self._inherited.get(_UNSETTLED) == unsettled:  # no newer one was noted meanwhile
                 del self._inherited[_UNSETTLED]
 
     async def undo(self, former: ShareSet) -> None:

@@ -76,7 +76,7 @@ class Wrapping:
         )
         try:
             await self._storage.commit({f"answer/{token.accessor}": answer})
-        except errors.AspenError:
+        except errors.AspenError:  # the token has nothing to unwrap, so it is used up
             await self._tokens.wrapper(wrapper_auth["client_token"], take=True)
             raise
         info = {
@@ -91,10 +91,9 @@ class Wrapping:
         return SecretsResponse(status=200, wrap_info=info, warnings=warnings)
 
     async def forget(self, accessors: Sequence[str]) -> None:
-        gone = [
-            path for accessor in accessors if self._storage.stat(path := f"answer/{accessor}") is not None
-        ]
-        for path in gone:
+        paths = [f"answer/{accessor}" for accessor in accessors]
+        stored = [path for path in paths if self._storage.stat(path) is not None]
+        for path in stored:
             await self._storage.commit({path: None})
 
     # --- Engine ---
@@ -107,10 +106,8 @@ class Wrapping:
             return SecretsResponse(data=request.data)  # `AccessCore` wraps it
         if request.path not in _OPEN:
             raise errors.NotFound(f"no handler for this path: sys/wrapping/{request.path}")
-        if (
-            request.operation not in (SecretsOperation.CREATE, SecretsOperation.UPDATE)
-            and request.path != "lookup"
-        ):
+        is_write = request.operation in (SecretsOperation.CREATE, SecretsOperation.UPDATE)
+        if not is_write and request.path != "lookup":
             raise errors.NotSupported("unsupported operation")
         shown = _shown(request.data, request.caller)
         token = await self._tokens.wrapper(shown, take=request.path != "lookup")
@@ -146,6 +143,7 @@ class Wrapping:
 
 
 def _shown(data: JSON, caller: CallerIdentity) -> str:
+    """Returns the wrapping token of a request: its field `token`, or else the token that it was sent with."""
     shown = fields.text(data, "token", "") or caller.shown
     if not shown:
         raise errors.InvalidArgument("missing token")
@@ -158,9 +156,8 @@ def _packed(response: SecretsResponse) -> bytes:
     del values["version"], values["mount_type"], values["accessor"]  # release 0.2.0 could not unwrap them
     body = values.pop("body")
     try:
-        return exact_json.dumps(
-            {**values, "body": b64encode(body).decode() if body is not None else None}
-        ).encode()
+        values["body"] = b64encode(body).decode() if body is not None else None
+        return exact_json.dumps(values).encode()
     except (TypeError, ValueError):
         raise errors.NotSupported("this answer can not be wrapped") from None
 

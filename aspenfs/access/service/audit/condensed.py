@@ -75,7 +75,7 @@ def origin_of(path: Path) -> Origin | None:
     with suppress(*DAMAGE):
         fields = json.loads(first_line(path))
         origin = Origin._make(fields[name] for name in Origin._fields)
-        bytes.fromhex(origin.source_chain)
+        bytes.fromhex(origin.source_chain)  # raises if it is damaged
         if tuple(map(type, origin)) == (str, str, int, str, int, list):
             return origin
     return None
@@ -100,14 +100,16 @@ def condense_waiting(
         for source in numbered(directory, WAITING):
             target = directory / FOLDER / f"{source.stem}{CONDENSED}"
             if not target.exists():
-                content, link = _condense(source, link, origin_of(files[-1]) if files else None)
+                previous_origin = origin_of(files[-1]) if files else None
+                content, link = _condense(source, link, previous_origin)
                 write_whole(target, content)
                 files.append(target)
             os.fsync(folder)
             source.unlink(missing_ok=True)
         disk = os.fstatvfs(folder)
         is_scarce = disk.f_bavail * disk.f_frsize < free_bytes_min
-        return link, _trim(files, min(former_bytes, bytes_max) if is_scarce else bytes_max)
+        bytes_allowed = min(former_bytes, bytes_max) if is_scarce else bytes_max
+        return link, _trim(files, bytes_allowed)
     finally:
         os.close(folder)
 
@@ -118,12 +120,14 @@ def _condense(source: Path, link: ChainLink, before: Origin | None) -> tuple[byt
         lines = list(file)
     joined = JoinedReads()
     for line in reversed(lines):
-        with suppress(*DAMAGE):  # which `_origin` records. A file's first line has no operation
+        # Damaged lines are left out, and `_origin` records them. So is a file's first line, which has no
+        # operation.
+        with suppress(*DAMAGE):
             record = json.loads(line)
             if isinstance(record["time"], str) and record["record"] and not joined.join(record):
                 joined.append(record)
     origin = _origin(int(source.stem), lines, joined.records, before)._asdict()
-    began = json.dumps(origin.pop("time"))[1:-1]
+    began = json.dumps(origin.pop("time"))[1:-1]  # escaped, without the quotes
     line, link = link.begin_file(began, "," + _fields(origin))
     written = [line]
     for record in reversed(joined.records):
@@ -135,6 +139,7 @@ def _condense(source: Path, link: ChainLink, before: Origin | None) -> tuple[byt
 
 
 def _origin(first: int, lines: list[bytes], records: list[Record], before: Origin | None) -> Origin:
+    """Verifies and describes a source whose first record is number `first`. It follows that of `before`."""
     verifier = ChainVerifier(
         after=before and ChainLink(before.source_record, bytes.fromhex(before.source_chain))
     )
@@ -162,6 +167,7 @@ def _fields(record: Record) -> str:
 
 
 def write_whole(target: Path, content: bytes) -> None:
+    """Writes and syncs a file under another name and then renames it, so that it is never seen in part."""
     unfinished = target.with_name("unfinished")
     try:
         with open(os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:

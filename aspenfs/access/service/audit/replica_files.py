@@ -91,6 +91,7 @@ def diverged_files(directory: Path) -> list[Path]:
 def read_piece(directory: Path, cursor: Cursor) -> Piece:
     """Returns what follows `cursor` in one of this member's own trails. It passes over condensed files."""
     files = {int(path.stem): path for kind in (".jsonl", WAITING) for path in numbered(directory, kind)}
+    # A file is named by its first record. If the cursor's file is gone, all others must begin after it.
     reuses_numbers = cursor.file not in files and any(number <= cursor.record for number in files)
     if reuses_numbers:
         return Piece(is_last=False, has_diverged=True)
@@ -125,7 +126,8 @@ def resume(directory: Path) -> Cursor:
         if line := last_line(path):
             link = read_link(line)
             return Cursor(int(path.stem), size, line[-_TAIL_BYTES:], link.record if link else 0)
-        path.unlink()
+        path.unlink()  # it has no whole line
+    # No plain file is left, so the copy goes on with any file after the newest of the older ones.
     older = [*numbered(directory, WAITING), *condensed_files(directory)]
     return Cursor(max((int(file.stem) + 1 for file in older), default=0))
 
@@ -143,7 +145,8 @@ def store_piece(replica: Path, trail: str, cursor: Cursor, piece: Piece) -> None
         return
     (replica / _FINAL).unlink(missing_ok=True)  # the removal was refused
     known = accounts_of(replica)
-    if not piece.accounts.items() <= known.items():
+    has_new_accounts = not piece.accounts.items() <= known.items()
+    if has_new_accounts:
         write_whole(replica / _ACCOUNTS, json.dumps({**known, **piece.accounts}).encode())
     directory.mkdir(mode=0o700, exist_ok=True)
     is_new = piece.file != cursor.file or not cursor.offset
@@ -201,7 +204,7 @@ def extents_of(replica: Path) -> dict[str, CopyExtent]:
     for trail in TRAILS:
         directory = directory_of(replica, trail)
         if files := searched_files(directory):
-            newest = FileExtent.of(files[0])
+            newest = FileExtent.of(files[0])  # they are sorted newest first
             extents[trail] = CopyExtent(
                 first=int(files[-1].stem),
                 last=newest.record or int(files[0].stem),

@@ -103,9 +103,8 @@ class TrailReplication:
         if trail not in TRAILS:
             raise errors.InvalidArgument(f"the trails are {', '.join(TRAILS)}")
         try:
-            return [
-                *await run_sync(replica_files.read_piece, directory_of(self._top, trail), Cursor(*cursor))
-            ]
+            piece = await run_sync(replica_files.read_piece, directory_of(self._top, trail), Cursor(*cursor))
+            return list(piece)
         except OSError as error:
             raise errors.Unavailable(f"its audit trail cannot be read: {error.strerror}") from None
 
@@ -130,13 +129,18 @@ class TrailReplication:
                 await self._copy_member(node, answer["heads"])
         else:
             self._copied.clear()
+        self._note_uncopied(others, answers)
+
+    def _note_uncopied(self, others: set[int], answers: Mapping[int, Any]) -> None:
+        """Counts a round for each member that nobody has copied. `answers` are those to `audit.progress`."""
         copied = set(self._copied).union(*(answer["copied"] for answer in answers.values()))
-        uncopied = {self._node, *others} - copied if others else ()
+        uncopied = ({self._node, *others} - copied) if others else ()  # a lone member has nobody to copy it
         self._uncopied_rounds = {node: self._uncopied_rounds.get(node, 0) + 1 for node in uncopied}
         late = {node for node, rounds in self._uncopied_rounds.items() if rounds > _ROUNDS_UNNOTED}
         self._uncopied_names = sorted(name for node, name in self._members().items() if node in late)
 
     async def _copy_member(self, node: int, heads: Mapping[str, bytes]) -> None:
+        """Pulls each trail of a member whose newest hash, in `heads`, has changed since the last pull."""
         replica = replica_of(self._top, node)
         is_current = True
         try:
@@ -158,7 +162,10 @@ class TrailReplication:
             self._copied.pop(node, None)
 
     async def _pull(self, node: int, trail: str) -> bool:
-        """Returns whether it has reached the trail's end. Raises OSError, NoSpace or the source's error."""
+        """Copies new pieces of a member's trail, and returns whether it has reached the trail's end.
+
+        Raises OSError, NoSpace or the source's error.
+        """
         replica = replica_of(self._top, node)
         for _ in range(_PULLS_MAX):
             async with self._pulling[node]:
@@ -166,7 +173,7 @@ class TrailReplication:
                     raise errors.NoSpace("this disk, or the size in the option audit_copies, has no room")
                 cursor = await run_sync(replica_files.resume, directory_of(replica, trail))
                 answer = await self._requests.ask(node, _PULL, [trail, [*cursor]], _PULL_S)
-                piece = Piece(*answer[: len(Piece._fields)])
+                piece = Piece(*answer[: len(Piece._fields)])  # a later release may send more fields
                 self._room_bytes -= len(piece.lines)
                 await run_sync(replica_files.store_piece, replica, trail, cursor, piece)
             if piece.is_last:

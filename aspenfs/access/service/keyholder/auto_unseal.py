@@ -55,16 +55,18 @@ class AutoUnseal:
             self._seal.file_failure = _NO_MAJORITY  # the others may have secrets, so none are made here
             self._settled.set()
             await self._wait_for_majority()
-        tried: object = None
+        tried: object = None  # the inputs of the last attempt, unless its failure was transient
         while not (seal.is_open or seal.is_sealed_by_request):
             inputs = await self._inputs()
             if self._seal.is_open:  # meanwhile
                 break
             # Shares that somebody is entering must not be mixed with the key of a file.
-            if inputs != tried and not seal.keys.progress and (tried is None or self._has_secrets()):
-                tried = inputs if await self._try() else None
-                if tried is not None:
+            may_try = inputs != tried and not seal.keys.progress
+            if may_try and (tried is None or self._has_secrets()):
+                if await self._try():
+                    tried = inputs
                     continue
+                tried = None
             self._settled.set()
             await trio.sleep(LOOK_S)
         self._seal.file_failure = ""
@@ -78,7 +80,10 @@ class AutoUnseal:
 
         file, is_regular = await trio.to_thread.run_sync(look, abandon_on_cancel=True)
         is_pipe = file is not None and not is_regular  # it would block the key process
-        if not is_pipe and (inputs := (self._seal.config, file)) != self._checked:
+        if is_pipe:
+            return
+        inputs = (self._seal.config, file)
+        if inputs != self._checked:
             try:
                 await self._seal.check_file(self._path)
                 self._seal.file_warning = ""
@@ -136,7 +141,7 @@ class AutoUnseal:
             async with self._seal.keys.opening:
                 if self._seal.is_sealed_by_request:  # while this attempt waited
                     return True
-                if not self._seal.is_open:  # by an init that came first
+                if not self._seal.is_open:  # an init may have come first
                     await open_by_file(self._core, self._path)
         except errors.AspenError as error:
             if self._seal.is_open:
@@ -144,7 +149,8 @@ class AutoUnseal:
             elif self._seal.file_failure != str(error):
                 log.warning("the secrets stay sealed: %s; next step: `aspen secrets unseal`", error)
             self._seal.file_failure = str(error)
-            return not isinstance(error, errors.ClusterError | errors.NoSpace | errors.Sealed)
+            is_transient = isinstance(error, errors.ClusterError | errors.NoSpace | errors.Sealed)
+            return not is_transient
         log.info("the secrets are open")
         return True
 

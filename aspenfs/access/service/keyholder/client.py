@@ -83,20 +83,22 @@ class KeyProcess:
         if start + len(wanted) > BATCH_KEYS_MAX:
             return ()
         batch.wanted += wanted
-        if batch is self._batch:
+        if batch is self._batch:  # an earlier caller makes the exchange
             await batch.ended.wait()
-        else:
+        else:  # this is the batch's first caller
             self._batch = batch
             try:
                 async with self._turn:
-                    self._batch = None
+                    self._batch = None  # later callers begin a new one
                     with suppress(errors.Corrupt):
                         batch.keys = await self._call("derive", batch.wanted)
             finally:
                 if self._batch is batch:  # cancelled before its turn
                     self._batch = None
                 batch.ended.set()
-        return batch.keys[start : start + len(wanted)] if self.term else ()
+        if not self.term:  # sealed meanwhile
+            return ()
+        return batch.keys[start : start + len(wanted)]
 
     async def _call(self, method: str, *arguments: Any) -> Any:
         """Makes one call. The caller must hold `_turn`."""
@@ -132,7 +134,9 @@ class KeyProcess:
                 await self._start()
             if passed is not None:
                 rights = socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", passed.number)
-                frame = frame[await self._open_stream().socket.sendmsg([frame[:1]], [rights]) :]
+                # The descriptor travels with the frame's first byte.
+                sent_bytes = await self._open_stream().socket.sendmsg([frame[:1]], [rights])
+                frame = frame[sent_bytes:]
             await self._open_stream().send_all(frame)
             return await self._answer()
         except trio.ClosedResourceError:  # a seal has ended the process during this request

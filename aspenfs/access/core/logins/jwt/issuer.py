@@ -67,7 +67,7 @@ class _Cached(Generic[Value]):
         async with self._lock:
             if self._clock.monotonic_ns() < self._next_ns:
                 return
-            self._next_ns = self._clock.monotonic_ns() + PAUSE_NS  # counts if this task is cancelled
+            self._next_ns = self._clock.monotonic_ns() + PAUSE_NS  # so it pauses also if this is cancelled
             try:
                 self._value = await self._load()
                 self._loaded_ns = self._clock.monotonic_ns()
@@ -101,7 +101,9 @@ class Issuer:
 
     async def verify(self, token: str) -> JSON:
         """Returns the claims of a token that the issuer has signed. Raises LoginRefusal."""
-        for anew in (False, True) if self._key_sets else (False,):
+        # If no key fits, the issuer may have a new one, so keys that can be fetched are fetched anew.
+        attempts = (False, True) if self._key_sets else (False,)
+        for anew in attempts:
             keys = list(self._static)
             for cached in self._key_sets:
                 keys += await cached.get(anew=anew) or ()
@@ -136,19 +138,19 @@ class Issuer:
             # Kubernetes has no endpoints for people, and some clusters fill in a URN.
             address = document.get(name)
             is_local = url.startswith("http:")
-            return (
-                address if isinstance(address, str) and is_safe_url(address, allows_loopback=is_local) else ""
-            )
+            if isinstance(address, str) and is_safe_url(address, allows_loopback=is_local):
+                return address
+            return ""
 
         if not endpoint("jwks_uri"):
             raise errors.Unavailable(f"{place} has no jwks_uri with https://")
         methods = document.get("token_endpoint_auth_methods_supported")
         return Provider(
-            endpoint("jwks_uri"),
-            endpoint("authorization_endpoint"),
-            endpoint("token_endpoint"),
-            endpoint("userinfo_endpoint"),
-            isinstance(methods, list) and "client_secret_basic" not in methods,
+            jwks_uri=endpoint("jwks_uri"),
+            authorization_endpoint=endpoint("authorization_endpoint"),
+            token_endpoint=endpoint("token_endpoint"),
+            userinfo_endpoint=endpoint("userinfo_endpoint"),
+            wants_secret_in_form=isinstance(methods, list) and "client_secret_basic" not in methods,
         )
 
     async def _discovered_keys(self) -> Keys:
@@ -167,10 +169,10 @@ class Issuer:
 def json_of(url: str, answer: Fetched, secrets: Iterable[str] = ()) -> JSON:
     """Returns the object in a successful answer. Raises Unavailable, without `secrets`, for any other."""
     if answer.status != 200:
-        said = (
-            "redirects are not followed" if 300 <= answer.status < 400 else error_text(answer.body, secrets)
-        )
-        raise errors.Unavailable(f"{url} answers HTTP {answer.status}{said and '; '}{said}")
+        is_redirect = 300 <= answer.status < 400
+        cause = "redirects are not followed" if is_redirect else error_text(answer.body, secrets)
+        detail = f"; {cause}" if cause else ""
+        raise errors.Unavailable(f"{url} answers HTTP {answer.status}{detail}")
     try:
         document = strict_json.loads(answer.body)
     except ValueError:
