@@ -69,10 +69,10 @@ def sentence(record: Record, name_of: NameOf) -> str:
         text = _of_share(details, name_of)
     elif (identity := _IDENTITY.fullmatch(path)) and not is_deletion:
         name = _named(identity[2] or details.pop("name", ""), name_of)
-        is_group = identity[1] == "group"
-        text = (
-            _of_group(words(f"@{name}"), details, name_of) if is_group else _of_entity(words(name), details)
-        )
+        if identity[1] == "group":
+            text = _of_group(words(f"@{name}"), details, name_of)
+        else:
+            text = _of_entity(words(name), details)
     else:
         text = _of_request(f"{'delete' if is_deletion else 'write'} {path}", details)
     rest = shortened(_other_details(details, name_of))
@@ -156,7 +156,10 @@ def _of_share(details: _Details, name_of: NameOf) -> str:
 
 
 def _as_typed(paths: list[str]) -> list[str]:
-    """Returns a grant's paths as `aspen secrets allow` takes them. A secret has two of them in a policy."""
+    """Returns a grant's paths as `aspen secrets allow` takes them.
+
+    For example, secret/data/app/* and secret/metadata/app/* together become secret/app/.
+    """
     typed = {path: path for path in paths}
     for path in paths:
         mount, _, name = path.partition("/data/")

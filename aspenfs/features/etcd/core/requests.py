@@ -31,12 +31,13 @@ _TARGETS: Final = (
     ("value", VALUE, "value"),
     ("lease", LEASE, ""),
 )
+# By CompareResult: the relation, and its sign on the control socket.
 _RESULTS: Final = ((operator.eq, "="), (operator.gt, ">"), (operator.lt, "<"), (operator.ne, "!="))
 
 
 def span(key: bytes, range_end: bytes) -> dict[str, Any]:
     """Converts etcd's range, whose end is empty for one key and a zero byte for all following keys."""
-    end = b"" if range_end == b"\0" else range_end or key + b"\0"
+    end = b"" if range_end == b"\0" else (range_end or key + b"\0")
     # No key is longer than these bounds, so the range keeps its keys.
     return {"start": key[: KEY_BYTES_MAX + 1], "end": end[: KEY_BYTES_MAX + 1]}
 
@@ -69,6 +70,7 @@ def check_range(request: Any) -> None:
 def check_txn(request: Any) -> None:
     """Raises EtcdError unless a transaction is valid, in the branches that do not run too."""
     _check_parts(request, TXN_OPS_MAX)
+    # These raise if a branch writes a key twice.
     _writes(request.success)
     _writes(request.failure)
 
@@ -86,7 +88,8 @@ def _check_parts(request: Any, count_max: int) -> None:
             case "request_range":
                 check_range(operation.request_range)
             case "request_put":
-                check_key(put := operation.request_put)
+                put = operation.request_put
+                check_key(put)
                 if put.ignore_value and put.value:
                     raise invalid("value is provided")
                 if put.ignore_lease and put.lease:
@@ -117,10 +120,10 @@ def _writes(operations: Sequence[Any]) -> tuple[set[bytes], list[dict[str, Any]]
                 # As in etcd, a deletion up to the end of all keys overlaps nothing.
                 new_deletes = [] if request.range_end == b"\0" else [span(request.key, request.range_end)]
             case "request_txn":
-                on_success = _writes(operation.request_txn.success)
-                on_failure = _writes(operation.request_txn.failure)
-                new_puts = on_success[0] | on_failure[0]
-                new_deletes = on_success[1] + on_failure[1]
+                success_puts, success_deletes = _writes(operation.request_txn.success)
+                failure_puts, failure_deletes = _writes(operation.request_txn.failure)
+                new_puts = success_puts | failure_puts
+                new_deletes = success_deletes + failure_deletes
         if puts & new_puts or _overlap(new_puts, deletes):
             raise invalid("duplicate key given in txn request")
         puts |= new_puts
@@ -144,7 +147,8 @@ def store_compare(compare: Any, *, has_ranges: bool = False) -> dict[str, Any] |
     if target != "value" and operand < 0:
         return None
     keys = span(compare.key, compare.range_end) if compare.range_end else {"key": compare.key}
-    return {"target": target, **keys, "operator": _RESULTS[compare.result][1], "operand": operand}
+    _, sign = _RESULTS[compare.result]
+    return {"target": target, **keys, "operator": sign, "operand": operand}
 
 
 def holds(compare: Any, row: Row | None) -> bool:
@@ -152,7 +156,8 @@ def holds(compare: Any, row: Row | None) -> bool:
     field, place, _ = _TARGETS[compare.target]
     if row is None and place == VALUE:
         return False
-    return bool(_RESULTS[compare.result][0]((row or _ABSENT)[place], getattr(compare, field)))
+    relation, _ = _RESULTS[compare.result]
+    return bool(relation((row or _ABSENT)[place], getattr(compare, field)))
 
 
 def unchanged(row: Row) -> dict[str, Any]:
@@ -168,8 +173,11 @@ def rows_needed(request: Any) -> int | None:
     if request.count_only:
         return 0
     is_sorted = request.sort_order == pb.SortOrder.DESCEND or (request.sort_order and request.sort_target)
-    # As in etcd, a sort target without an order sorts only these keys.
-    return None if request.limit <= 0 or is_sorted or _has_filters(request) else min(request.limit, 2**62) + 1
+    if request.limit <= 0 or is_sorted or _has_filters(request):
+        return None
+    # One key beyond the limit shows whether there are more. As in etcd, a sort target without an order sorts
+    # only these keys.
+    return min(request.limit, 2**62) + 1
 
 
 def _has_filters(request: Any) -> bool:
@@ -194,5 +202,7 @@ def range_response(request: Any, rows: Sequence[Row], count: int) -> Any:
         by = operator.itemgetter(_SORT_PLACES[request.sort_target])
         rows = sorted(rows, key=by, reverse=request.sort_order == pb.SortOrder.DESCEND)
     more = 0 < request.limit < len(rows)
-    kvs = [key_value(row, keys_only=request.keys_only) for row in (rows[: request.limit] if more else rows)]
+    if more:
+        rows = rows[: request.limit]
+    kvs = [key_value(row, keys_only=request.keys_only) for row in rows]
     return pb.RangeResponse(kvs=kvs, more=more, count=count)

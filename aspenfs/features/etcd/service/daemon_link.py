@@ -63,21 +63,27 @@ class _Connection(asyncio.Protocol):
         buffer = self._received
         header = protocol.HEADER_BYTES
         buffer += data
-        while len(buffer) >= header and len(buffer) >= (
-            end := header + protocol.payload_size(buffer[:header])
-        ):
+        while len(buffer) >= header:
+            end = header + protocol.payload_size(buffer[:header])
+            if len(buffer) < end:
+                break
             message = protocol.decode(buffer[header:end], CONTROL_FRAME_BYTES_MAX)
             del buffer[:end]
             if (number := message.get("id")) is not None:
-                (self.receivers[number] if "item" in message else self.receivers.pop(number))(message)
+                # More follows an item, whereas a result or an error ends the request.
+                receive = self.receivers[number] if "item" in message else self.receivers.pop(number)
+                receive(message)
 
     def connection_lost(self, error: Exception | None) -> None:
         self.is_lost = True
         while self.receivers:
-            self.receivers.popitem()[1]({"error": protocol.encode_error(errors.Closed("no daemon"))})
+            _, receive = self.receivers.popitem()
+            receive({"error": protocol.encode_error(errors.Closed("no daemon"))})
 
 
 class _Pool:
+    """Up to `count_max` connections. A new one is opened only when all others are full."""
+
     def __init__(self, path: str, count_max: int) -> None:
         self._path = path
         self._count_max = count_max
@@ -132,13 +138,15 @@ class DaemonLink:
         self, method: str, began_ns: int, *, has_failed: bool, remote: str = "", code: str = ""
     ) -> None:
         """Counts a call of the API that has just ended, for the daemon. `code` is that of its failure."""
-        if not self._timings:
+        if not self._timings:  # the first call since the last report
             asyncio.get_running_loop().call_later(_REPORT_S, self._report)
-        self._timings[method].note(duration_ns := time.monotonic_ns() - began_ns, has_failed)
+        duration_ns = time.monotonic_ns() - began_ns
+        self._timings[method].note(duration_ns, has_failed)
         if len(self._answered) < _REPORT_CALLS_MAX:
             self._answered.append((method, remote, code, duration_ns))
 
     def _report(self) -> None:
+        """Sends the collected timings, and then the single calls if the daemon answers that it wants them."""
         answered = self._answered
 
         def send_if_wanted(message: protocol.Message) -> None:

@@ -69,10 +69,12 @@ class DeliveryRecorder:
         self._fence = compare_mod_revision(rows.key(OWNER, name), EQUAL, token)
 
     def delivery(self, event: StreamEvent, letter: int = 0) -> HookDelivery:
-        now = self._progress()
-        series = f"{self._registry.row(PROGRESS, self._name).create_revision}.{now.replays}.{letter}"
-        attempt = now.failures + 1 if now.failing == event.id else 1
-        return HookDelivery(self._name, event, attempt, now.attempts + 1, series, letter)
+        """Returns the next attempt for an event, or for the dead letter with the number `letter`."""
+        progress = self._progress()
+        created_revision = self._registry.row(PROGRESS, self._name).create_revision
+        series = f"{created_revision}.{progress.replays}.{letter}"
+        attempt = progress.failures + 1 if progress.failing == event.id else 1
+        return HookDelivery(self._name, event, attempt, progress.attempts + 1, series, letter)
 
     def redriven(self) -> HookDelivery | None:
         if letter := self._registry.due_letter(self._name):
@@ -80,7 +82,7 @@ class DeliveryRecorder:
         return None
 
     def cursor(self) -> StreamPosition:
-        self._progress()
+        self._progress()  # raises if this node has lost the hook
         cursor = self._registry.stream.cursor(rows.follower(self._name))
         assert cursor is not None, "it is removed with the owner's row"
         return cursor
@@ -96,11 +98,12 @@ class DeliveryRecorder:
         After an error of the store it may be called again; the attempt is recorded only once.
         """
         key = rows.key(PROGRESS, self._name)
+        # It repeats until the stored progress has this attempt, since a transaction's compares may fail.
         while (before := self._progress()).attempts < delivery.number:
             same = [self._fence, rows.unchanged(key, self._store.get(key))]
             after, writes = self._effects(before, delivery, outcome, time_ns, took_ms)
             writes.append(put(key, after.encode()))
-            if after.failing or delivery.letter:
+            if after.failing or delivery.letter:  # the cursor stays
                 await self._store.txn(same, writes)
             else:
                 cursor = delivery.event.following
@@ -121,14 +124,21 @@ class DeliveryRecorder:
         time_ns: int,
         took_ms: int,
     ) -> tuple[HookProgress, list[Operation]]:
+        """Returns the progress after an attempt, and the writes to the history and the dead letters."""
         name = self._name
         event = delivery.event
         number = delivery.number
         error = one_line(outcome.error)
         letter = rows.numbered(DEAD, name, delivery.letter)
-        others = before.dead - (self._store.get(letter) is not None)
-        gives_up = (outcome.is_final or delivery.attempt >= self._retry.attempts) and others < rows.DEAD_MAX
-        result = "delivered" if not error else "dead" if gives_up and not outcome.pauses else "failed"
+        other_letters = before.dead - (self._store.get(letter) is not None)
+        is_last_attempt = outcome.is_final or delivery.attempt >= self._retry.attempts
+        gives_up = is_last_attempt and other_letters < rows.DEAD_MAX
+        if not error:
+            result = "delivered"
+        elif gives_up and not outcome.pauses:
+            result = "dead"
+        else:
+            result = "failed"
         entry: dict[str, Any] = {
             "number": number,
             "time_ns": time_ns,
@@ -160,12 +170,11 @@ class DeliveryRecorder:
         if delivery.letter:
             writes.append(delete(letter))
         if error:
-            writes.append(
-                put(rows.numbered(DEAD, name, number), msgpack.packb(entry | {"event": delivery.body}))
-            )
+            dead_letter = entry | {"event": delivery.body}
+            writes.append(put(rows.numbered(DEAD, name, number), msgpack.packb(dead_letter)))
         if event.type == GAP and not delivery.letter:
             after = replace(after, gaps=before.gaps + 1, last_gap_ns=time_ns)
-        return replace(after, failing="", failures=0, dead=others + bool(error)), writes
+        return replace(after, failing="", failures=0, dead=other_letters + bool(error)), writes
 
 
 def one_line(text: str) -> str:

@@ -57,7 +57,7 @@ class HookHandlers:
         """Reads the host's allowlist in a thread. Raises NotPermitted if the file is unreadable, unsafe or
         invalid.
         """
-        return await self._beside(self._threads, self._path, partial(host_file.load, self._path))
+        return await self._in_thread(self._threads, self._path, partial(host_file.load, self._path))
 
     async def prepare(self, hook: HookDeclaration, link: ForwardLink) -> Deliver:
         """Returns the function that delivers an event of `hook`, without running or sending anything.
@@ -70,7 +70,7 @@ class HookHandlers:
                     raise errors.NotPermitted(
                         f"{self._path} does not allow {shlex.join(command)[:_SHOWN_CHARS_MAX]}"
                     )
-                account = await self._beside(
+                account = await self._in_thread(
                     self._threads, command[0], partial(program.account_for, command[0], user)
                 )
                 if self._is_disabled(account):
@@ -94,6 +94,8 @@ class HookHandlers:
     async def _while_enabled(
         self, account: program.Account, run: Deliver, delivery: HookDelivery
     ) -> DeliveryOutcome:
+        """Runs a program's delivery, and kills it if the identity of its user is disabled meanwhile."""
+
         async def check() -> None:
             if self._is_disabled(account):
                 nursery.cancel_scope.cancel()
@@ -124,7 +126,7 @@ class HookHandlers:
         proxy = await self._route(hook.proxy, allowance) if hook.proxy else None
         if proxy and not is_proxy(proxy.url):
             raise errors.NotPermitted(f"{hook.proxy}: a proxy is http://USER:PASSWORD@HOST:PORT")
-        context = await self._beside(
+        context = await self._in_thread(
             self._threads, "ca_file", partial(webhook.tls_context, allowance.ca_file, identity)
         )
         sends_secrets = bool(hook.secret_headers or route.is_secret or (proxy and proxy.is_secret))
@@ -144,7 +146,8 @@ class HookHandlers:
             raise errors.NotPermitted(f"the URL in {given} {error}") from None
         is_secret = isinstance(given, str)
         resolve = partial(webhook.resolve, url, allowance, self._path, is_secret=is_secret, by_proxy=by_proxy)
-        return await self._beside(self._lookups, given if isinstance(given, str) else url.host, resolve)
+        shown_name = given if isinstance(given, str) else url.host  # an error must not show a secret's host
+        return await self._in_thread(self._lookups, shown_name, resolve)
 
     def check_topic(self, topic: str) -> None:
         """Raises NotPermitted if the topic does not exist."""
@@ -164,10 +167,10 @@ class HookHandlers:
         origin = [kind, name, event.source, series, *([era] if era else [])]
         producer = hashlib.sha256(json.dumps(origin).encode()).digest()
         # A gap comes after all events of its revision.
-        sequence = revision * _ORDINALS + (_ORDINALS - 1 if event.type == GAP else event.ordinal)
-        await self._topics.publish(
-            topic, [TopicMessage(json.dumps(event.envelope()).encode(), key, headers)], producer, sequence
-        )
+        ordinal = _ORDINALS - 1 if event.type == GAP else event.ordinal
+        sequence = revision * _ORDINALS + ordinal
+        message = TopicMessage(json.dumps(event.envelope()).encode(), key, headers)
+        await self._topics.publish(topic, [message], producer, sequence)
 
     async def _to_topic(self, topic: str, delivery: HookDelivery) -> DeliveryOutcome:
         await self.publish(topic, delivery.event, delivery.series, "hook", delivery.hook)
@@ -186,19 +189,22 @@ class HookHandlers:
             is_flat = is_unversioned(mount)
             route = path if is_flat else f"{mount.path.strip('/')}/data/{below}"
             data = (await self._secrets.request(daemon, SecretsOperation.READ, route, {})).data or {}
-            value = (data if is_flat else data.get("data") or {}).get("value")
+            fields = data if is_flat else (data.get("data") or {})
+            value = fields.get("value")
         except errors.Sealed:
             webhook.forget_identities()
             raise errors.NotPermitted("the secrets are not open: see `aspen secrets status`") from None
         except (errors.NotFound, errors.InvalidArgument, errors.NotSupported, errors.AccessDenied):
             value = None
-        if not isinstance(value, str) or not (value := value.removeprefix("\ufeff").strip()):
+        # A file that an editor has saved may begin with a byte order mark.
+        text = value.removeprefix("\ufeff").strip() if isinstance(value, str) else ""
+        if not text:
             raise errors.NotPermitted(
                 f"the secret has no value: `aspen secrets put {shlex.quote(path)} value=-`"
             )
-        return value
+        return text
 
-    async def _beside(self, threads: trio.CapacityLimiter, what: str, work: Callable[[], T]) -> T:
+    async def _in_thread(self, threads: trio.CapacityLimiter, what: str, work: Callable[[], T]) -> T:
         """Runs blocking `work` in a thread. Raises NotPermitted, which names `what`, if it takes too long."""
         with trio.move_on_after(_BLOCKED_S):
             return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=threads)

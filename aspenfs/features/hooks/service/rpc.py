@@ -120,6 +120,7 @@ class HookControl:
             await call.item(entry)
 
     async def _dry_run(self, call: Call) -> dict[str, Any]:
+        """Sends the events that a declaration would get, and returns why this node could not run it."""
         running = await self._service.running()
         stream = self._registry.stream
         from aspenfs.features.hooks.service.forward import ForwardLink
@@ -151,7 +152,8 @@ class HookControl:
         return {"refusal": None}
 
     async def _create_ticket(self, call: Call) -> dict[str, Any]:
-        if not 0 < (ttl_s := duration_s(call.params, "ttl")) <= _TICKET_YEARS_MAX * 366 * 86_400:
+        ttl_s = duration_s(call.params, "ttl")
+        if not 0 < ttl_s <= _TICKET_YEARS_MAX * 366 * 86_400:
             raise errors.InvalidArgument(f"ttl: a ticket is valid for 1 s to {_TICKET_YEARS_MAX} years")
         forward_receiver = (await self._service.running()).forward_receiver
         places = _param(call, "addresses", list, [])
@@ -170,4 +172,5 @@ class HookControl:
         ]
 
     async def _revoke_ticket(self, call: Call) -> None:
-        await (await self._service.running()).forward_receiver.revoke(_name(call))
+        forward_receiver = (await self._service.running()).forward_receiver
+        await forward_receiver.revoke(_name(call))

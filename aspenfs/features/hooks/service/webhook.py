@@ -77,9 +77,8 @@ def signing_key(secret: str) -> bytes:
 
 
 def signature(key: bytes, identity: str, time_s: int, body: bytes) -> str:
-    return (
-        "v1," + base64.b64encode(hmac.digest(key, f"{identity}.{time_s}.".encode() + body, "sha256")).decode()
-    )
+    signed = f"{identity}.{time_s}.".encode() + body
+    return "v1," + base64.b64encode(hmac.digest(key, signed, "sha256")).decode()
 
 
 def tls_context(ca_file: str, identity: str = "") -> ssl.SSLContext:
@@ -127,7 +126,7 @@ def resolve(
     is_named = allowance.names(url.host, url.port)
     if not url.has_tls and not is_named:
         raise errors.NotPermitted(f"{shown} is reached without TLS, and is not in webhook.allow of {path}")
-    if by_proxy and is_named:
+    if by_proxy and is_named:  # the proxy resolves it
         return WebhookRoute(url, [url.host], is_secret)
     try:
         address_infos = socket.getaddrinfo(url.host.encode(), url.port, type=socket.SOCK_STREAM)
@@ -141,6 +140,7 @@ def resolve(
 
 
 async def post(endpoint: WebhookEndpoint, delivery: HookDelivery) -> DeliveryOutcome:
+    """Sends one event to a webhook, and returns the outcome of that attempt."""
     route = endpoint.route
     proxy = endpoint.proxy
     answer = None
@@ -154,7 +154,8 @@ async def post(endpoint: WebhookEndpoint, delivery: HookDelivery) -> DeliveryOut
                     await answer.read(OUTPUT_BYTES_MAX)
     except errors.PeerUnreachable as error:
         if answer is None:  # else only the text of a refusal is cut off
-            return DeliveryOutcome((proxy or route).hide(route.hide(str(error))))
+            cause = route.hide(str(error))
+            return DeliveryOutcome((proxy or route).hide(cause))
     outcome = _outcome(endpoint, answer)
     return replace(outcome, output=b"") if endpoint.sends_secrets else outcome
 
@@ -184,7 +185,7 @@ def _outcome(endpoint: WebhookEndpoint, answer: Response) -> DeliveryOutcome:
     if status < 300:
         return DeliveryOutcome()
     refusal = DeliveryOutcome(
-        f"HTTP {status}", b"", status in endpoint.dead_on, pauses=status in endpoint.pause_on
+        f"HTTP {status}", is_final=status in endpoint.dead_on, pauses=status in endpoint.pause_on
     )
     if status < 400:
         error = f"{refusal.error}: redirects are not followed, change the url"
