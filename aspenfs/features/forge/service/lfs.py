@@ -11,6 +11,7 @@ from typing import Final
 import trio
 
 from aspenfs import errors
+from aspenfs.features.forge.core import rows
 from aspenfs.features.forge.core.lfs import pointers
 from aspenfs.features.forge.core.lfs.objects import UPLOAD_ID_BYTES, LfsReader, LfsUpload
 from aspenfs.features.forge.core.lfs.pointers import Pointer
@@ -20,6 +21,7 @@ from aspenfs.features.forge.service.git_process import capture_git
 from aspenfs.limits import CHUNK_BYTES_MAX, GIB, KIB
 from aspenfs.seams import Clock
 from aspenfs.state_machine import levels
+from aspenfs.state_machine.types import prefix_end
 
 _INLINE_BYTES: Final = 64 * KIB  # hashing that much takes less time than a thread's turn
 _QUEUED_CHUNKS: Final = 4  # wait for the hash, so that its thread works while a part is committed
@@ -178,13 +180,30 @@ async def _missing_at_checkout(repository: Repository, path: Path) -> list[Point
 
 async def _is_fetched_here(repository: Repository, path: Path, *commits: str) -> bool:
     """Returns whether one of the commits uses Git LFS, and none names another server in `.lfsconfig`."""
-    own_url = re.compile(rb"/forge/%b(\.git)?(/info/lfs)?/?$" % re.escape(repository.settings.name.encode()))
+    own_url = _own_url_pattern(repository)
     for commit in commits:
         read = ("config", "--no-includes", f"--blob={commit}:.lfsconfig", "--get-regexp", _URL_KEYS)
         if not all(map(own_url.search, (await capture_git(path, *read)).stdout.splitlines())):
             return False
     search = ("grep", "--quiet", "--fixed-strings", "filter=lfs", *commits, "--", ":(glob)**/.gitattributes")
     return not (await capture_git(path, *search)).code
+
+
+def _own_url_pattern(repository: Repository) -> re.Pattern[bytes]:
+    """Returns a pattern for the end of the repository's URLs, with its present name or a former one.
+
+    Only the path can tell, since proxies and DNS give a cluster host names that it does not know.
+    """
+    names = [repository.settings.name.encode()]
+    for key, redirect in repository.store.range(rows.REDIRECT, prefix_end(rows.REDIRECT)):
+        if redirect.value == repository.id:
+            names.append(key.removeprefix(rows.REDIRECT))
+    any_name = b"|".join(map(re.escape, names))
+    endings = [rb"/forge/(%b)(\.git)?(/info/lfs)?/?$" % any_name]
+    # A Gitea or GitHub has the same paths as our short URLs. Without any object here, it is probably meant.
+    if repository.lfs.oids(limit=1):
+        endings.append(rb"://[^/]+/(%b)(\.git)?/info/lfs/?$" % any_name)
+    return re.compile(b"|".join(endings))
 
 
 async def collect(repository: Repository, named: Collection[Pointer], now_ns: int, keep_ns: int) -> int:

@@ -127,6 +127,8 @@ TRACKED = {b".gitattributes": b"*.bin filter=lfs\n"}
         (TRACKED, True, True),
         (TRACKED | {b"held.bin": pointer_of(CONTENT).text}, True, True),
         (TRACKED | {b".lfsconfig": b"[lfs]\nurl = https://h/forge/r.git/info/lfs\n"}, True, True),
+        (TRACKED | {b".lfsconfig": b"[lfs]\nurl = https://h/r.git/info/lfs\n"}, True, True),
+        (TRACKED | {b".lfsconfig": b"[lfs]\nurl = https://h/other/r.git/info/lfs\n"}, False, False),
         (TRACKED | {b".lfsconfig": b"[lfs]\nurl = https://elsewhere/r\n"}, False, False),
         (TRACKED | {b"elsewhere.bin": pointer_of(b"other").text}, False, True),
         ({}, False, False),
@@ -140,3 +142,26 @@ async def test_an_object_is_missed_unless_it_belongs_elsewhere(team, tmp_path, f
     async with RepositoryCache(tmp_path).of(repository) as path:
         assert await lfs.missing_in_patch(repository, path, tip, head) == [lost] * waits
         assert bool((await lfs.check(repository, path))[0]) == is_error
+
+
+@pytest.mark.parametrize(
+    ("url", "holds_an_object", "waits"),
+    [
+        ("https://h/forge/r.git/info/lfs", False, True),
+        ("https://h/r/info/lfs", True, True),
+        ("https://h/team/new.git/info/lfs", True, True),
+        ("https://h/team/new.git/info/lfs", False, False),
+        ("https://h/forge/other.git/info/lfs", True, False),
+    ],
+)
+@in_team
+async def test_an_lfsconfig_may_have_a_short_or_former_name(team, tmp_path, url, holds_an_object, waits):
+    repository, lost = team.repository, pointer_of(b"lost")
+    files = TRACKED | {b".lfsconfig": f"[lfs]\nurl = {url}\n".encode()}
+    tip = await team.commit(files=files)
+    await team.push(MAIN, head := await team.commit(tip, files=files | {b"new.bin": lost.text}))
+    if holds_an_object:
+        await lfs.receive_file(repository, pointer_of(CONTENT), Bytes(CONTENT), team.forge.clock)
+    await team.forge.rename("r", "team/new", ROOT_USER)
+    async with RepositoryCache(tmp_path).of(repository) as path:
+        assert await lfs.missing_in_patch(repository, path, tip, head) == [lost] * waits
