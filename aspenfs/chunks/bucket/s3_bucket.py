@@ -44,9 +44,7 @@ _BYTES_PER_S_MIN: Final = KIB  # ends a transfer that only trickles; the connect
 
 
 class _Transfer:
-    """The deadline of a request. It is extended when an attempt begins to send or receive its
-    `size` bytes.
-    """
+    """The deadline of a request, which is extended when an attempt begins to transfer its `size` bytes."""
 
     def __init__(self, size: int, retry_window_s: float) -> None:
         self.scope = trio.move_on_after(retry_window_s)
@@ -81,9 +79,7 @@ class S3Bucket:
         retry_window_s: float = BUCKET_RETRY_WINDOW_S,
         awaits_role: bool = False,
     ) -> None:
-        """`login` is called in a thread whenever a client is created. `S3Requests` describes
-        `awaits_role`.
-        """
+        """`login` is called in a thread for each new client. `S3Requests` describes `awaits_role`."""
         self.url = address.url
         self._address = address
         self._login = login
@@ -106,7 +102,8 @@ class S3Bucket:
         self, name: str, data: bytes | bytearray, *, exclusive: bool = False, rename: Rename | None = None
     ) -> None:
         upload = _Transfer(len(data), self._retry_window_s)
-        held = [data]  # the frames of a failed attempt keep the closure, even when they are cleared
+        # The error of a failed attempt may keep `send` alive, so the data lies in a list that can be emptied.
+        held = [data]
         del data
         is_retry = False
 
@@ -210,9 +207,11 @@ class S3Bucket:
                     )
                 except errors.BucketUnavailable as error:
                     failure = error
-                if transfer.has_begun and not transfer.failures:  # it may have taken longer than the patience
+                if transfer.has_begun and not transfer.failures:
+                    # The first attempt may have transferred for longer than the window, so that begins anew.
                     end = time.monotonic() + self._retry_window_s
-                transfer.has_begun, transfer.failures = False, transfer.failures + 1
+                transfer.has_begun = False
+                transfer.failures += 1
                 transfer.scope.deadline = trio.current_time() + end - time.monotonic()
                 asked_s = min(failure.retry_after_s, BUCKET_RETRY_AFTER_S_MAX)
                 self._quiet_until = max(self._quiet_until, time.monotonic() + asked_s)
@@ -261,9 +260,7 @@ class S3Bucket:
 
 
 def _clear_frames(error: BaseException | None) -> None:
-    """Clears the frames of an error and its causes. Their reference cycles would keep failed uploads in
-    memory.
-    """
+    """Clears the frames of an error and its causes, whose reference cycles would keep failed uploads."""
     while error is not None:
         traceback.clear_frames(error.__traceback__)
         error = error.__context__

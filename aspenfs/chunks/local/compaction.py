@@ -38,9 +38,9 @@ class CollectStep(NamedTuple):
 def collect(
     segments: SegmentSet, index: ChunkIndex, damaged: dict[int, int], step_bytes: int, live_share_max: float
 ) -> Iterator[CollectStep]:
-    """Compacts, in bounded steps, the segments whose live share is at most `live_share_max`, and many small
-    ones.
+    """Compacts, in bounded steps, the segments whose live share is at most `live_share_max`.
 
+    It also merges small segments once there are many.
     The emptiest come first, because removing a segment without live chunks needs no space on a full disk.
     """
     for segment in _candidates(segments, live_share_max):
@@ -63,12 +63,12 @@ def _give_back(segments: SegmentSet, number: int) -> Iterator[CollectStep]:
 
 
 def _candidates(segments: SegmentSet, live_share_max: float) -> list[ChunkSegment]:
-    sealed = [s for s in segments.segments.values() if s.sealed and not s.kept]
-    small = [s for s in sealed if _is_small(segments, s)]
+    sealed = [segment for segment in segments.segments.values() if segment.sealed and not segment.kept]
+    small = [segment for segment in sealed if _is_small(segments, segment)]
     if len(small) < _SMALL_SEGMENTS:
         small = []
-    sparse = [s for s in sealed if s.live <= live_share_max * s.end]
-    return sorted({*sparse, *small}, key=lambda s: (s.live / s.end, s.id))
+    sparse = [segment for segment in sealed if segment.live <= live_share_max * segment.end]
+    return sorted({*sparse, *small}, key=lambda segment: (segment.live / segment.end, segment.id))
 
 
 def _is_small(segments: SegmentSet, segment: ChunkSegment) -> bool:
@@ -147,11 +147,12 @@ class _SegmentMove:
         header = segments.files.header(location)
         chunk = segments.files.chunk(location, header)
         for other in self._index.find(prefix):
-            if other >> 32 != location >> 32 and other >> 32 in segments.segments:
+            other_segment = other >> 32
+            if other_segment != location >> 32 and other_segment in segments.segments:
                 try:
-                    there = segments.files.header(other)
-                    if there.digest == header.digest:
-                        segments.files.chunk(other, there)
+                    other_header = segments.files.header(other)
+                    if other_header.digest == header.digest:
+                        segments.files.chunk(other, other_header)  # verifies that copy
                         return 0
                 except Corrupt:
                     self._damaged[other] = prefix
@@ -174,6 +175,7 @@ class _SegmentMove:
                 cost = copied = 0
 
     def _leave(self, copied: int) -> Iterator[CollectStep]:
+        """Syncs the copies, unlinks the segment, and removes its locations from the index (steps 3 to 5)."""
         segment = self._segment
         segments = self._segments
         position = segments.position()

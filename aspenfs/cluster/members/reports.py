@@ -87,7 +87,7 @@ class MemberReports:
         self._requests = requests
         self._clock = clock
         self._own = own
-        self._last: dict[int, tuple[float, MemberReport]] = {}  # and when it came
+        self._last: dict[int, tuple[float, MemberReport]] = {}  # by node: its last report, with the time
         self._failing: Callable[[], Sequence[str] | None] = lambda: None
         requests.handle(KIND, self._answer)
 
@@ -127,10 +127,11 @@ class MemberReports:
 
     async def _answer(self, sender: NodeId, body: Any) -> dict[str, Any]:
         problems = [[*map(_bounded, problem)] for problem in self._own()[:REPORT_PROBLEMS_MAX]]
-        conditions = [
-            [*finding._replace(cause=_bounded(finding.cause), advice=_bounded(finding.advice))][:_SENT_FIELDS]
-            for finding in sorted(self._conditions(), key=lambda finding: not finding.node)[:_CONDITIONS_MAX]
-        ]
+        conditions = []
+        # If there are too many, those that name a node are sent first.
+        for condition in sorted(self._conditions(), key=lambda other: not other.node)[:_CONDITIONS_MAX]:
+            shortened = condition._replace(cause=_bounded(condition.cause), advice=_bounded(condition.advice))
+            conditions.append(list(shortened[:_SENT_FIELDS]))
         reached = list(self._requests.reached_at().items())
         connected, hidden, missed_s = self._requests.link_states()
         links = {**dict.fromkeys(connected, "connected"), **dict.fromkeys(hidden, "hidden"), **missed_s}
@@ -165,6 +166,7 @@ class MemberReports:
         except errors.AspenError as error:
             logger.debug("node=%d does not report: %s", node, error)
             return
+        # The member has read its clock at about the middle of the round trip.
         ahead_ns = time_ns - (sent_ns + self._clock.time_ns()) // 2
         self._requests.add_relayed_addresses(reached)
         self._last[node] = (
@@ -181,31 +183,31 @@ class MemberReports:
         )
 
 
-def _parse_report(told: Any) -> tuple[int, tuple[ClusterProblem, ...], dict[int, str], str]:
+def _parse_report(report: Any) -> tuple[int, tuple[ClusterProblem, ...], dict[int, str], str]:
     """Returns (wall clock, problems, addresses, release) from an untrusted report. Raises ProtocolError."""
-    match told:
+    match report:
         case {"time_ns": int(time_ns), "problems": tuple(problems), "reached": tuple(reached)}:
             if len(problems) <= REPORT_PROBLEMS_MAX and len(reached) <= MEMBERS_MAX:
                 parsed = [ClusterProblem(*pair) for pair in problems if _is_pair(pair, str)]
-                release = str(told.get("release", ""))[:RELEASE_CHARS_MAX]
+                release = str(report.get("release", ""))[:RELEASE_CHARS_MAX]
                 return time_ns, tuple(parsed), dict(pair for pair in reached if _is_pair(pair, int)), release
-    raise errors.ProtocolError(f"not the report of a member: {str(told)[:80]}")
+    raise errors.ProtocolError(f"not the report of a member: {str(report)[:80]}")
 
 
 def _bounded(text: str) -> str:
     return text.encode(errors="replace")[:REPORT_PROBLEM_BYTES_MAX].decode(errors="ignore")
 
 
-def _parse_conditions(told: Mapping[str, Any]) -> list[Condition] | None:
+def _parse_conditions(report: Mapping[str, Any]) -> list[Condition] | None:
     """Returns the well-formed conditions of a report. A later release may append fields to each."""
-    if type(rows := told.get("conditions")) is not tuple:
+    if type(rows := report.get("conditions")) is not tuple:
         return None
     known = (row[: len(_CONDITION_TYPES)] for row in rows[:_CONDITIONS_MAX] if type(row) is tuple)
     return [Condition(*row) for row in known if [*map(type, row)] == _CONDITION_TYPES]
 
 
-def _parse_links(told: Mapping[str, Any]) -> LinkStates | None:
-    links = told.get("links")
+def _parse_links(report: Mapping[str, Any]) -> LinkStates | None:
+    links = report.get("links")
     if type(links) is not tuple:
         return None
     states = dict(pair for pair in links if _is_pair(pair, int))
@@ -213,12 +215,13 @@ def _parse_links(told: Mapping[str, Any]) -> LinkStates | None:
     return LinkStates(states.keys(), hidden, dict(pair for pair in links if _is_pair(pair, int, int)))
 
 
-def _parse_failing(told: Mapping[str, Any]) -> list[str] | None:
-    return [*map(str, names)] if type(names := told.get("failing")) is tuple else None
+def _parse_failing(report: Mapping[str, Any]) -> list[str] | None:
+    names = report.get("failing")
+    return [*map(str, names)] if type(names) is tuple else None
 
 
-def _parse_free_bytes(told: Mapping[str, Any]) -> int | None:
-    free_bytes = told.get("free_bytes")
+def _parse_free_bytes(report: Mapping[str, Any]) -> int | None:
+    free_bytes = report.get("free_bytes")
     return free_bytes if type(free_bytes) is int else None
 
 

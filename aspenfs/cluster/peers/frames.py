@@ -113,16 +113,12 @@ def encode(kind: PeerFrameType, value: Any) -> bytes:
 def encode_messages(messages: Sequence[bytes]) -> bytes:
     """Returns one MESSAGES frame of Raft messages that are already packed."""
     payload = b"".join(messages)
-    head = (
-        (len(payload) + 6).to_bytes(4, "big"),
-        PeerFrameType.MESSAGES,
-        _ARRAY32,
-        len(messages).to_bytes(4, "big"),
-    )
-    return b"%b%c%b%b%b" % (*head, payload)
+    length = (len(payload) + 6).to_bytes(4, "big")  # with the type byte, and the array's header of five
+    count = len(messages).to_bytes(4, "big")
+    return b"%b%c%b%b%b" % (length, PeerFrameType.MESSAGES, _ARRAY32, count, payload)
 
 
-Parts = tuple[bytes, ...]  # of one frame, in order: what is large is not copied to put a head before it
+Parts = tuple[bytes, ...]  # the pieces of one frame: head and payload stay apart, which saves a copy
 
 
 def encode_request(number: int, kind: str, body: Any) -> Parts:
@@ -241,6 +237,7 @@ def decode_hello(payload: memoryview) -> PeerHello:
         raise errors.ProtocolError("not a cluster id")
     _check_numbers((node_id, process))
     _check_incarnation(incarnation)
+    # The rest is optional, since older releases send less: addresses, former, level, direction.
     addresses = more[0] if more else ()
     if type(addresses) is not tuple or len(addresses) > PEER_ADDRESSES_MAX:
         raise errors.ProtocolError(f"addresses must be a list of at most {PEER_ADDRESSES_MAX}")

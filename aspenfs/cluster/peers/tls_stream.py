@@ -66,11 +66,11 @@ class TlsStream:
         self._large: memoryview | None = None  # a frame beyond the buffer, with its header, while it arrives
         self._large_end = 0
         self._closed = False
-        self._broken: Broken | None = None  # how what comes in ended
+        self._broken: Broken | None = None  # why the input has ended; raised after the data before that
         self.flushing = False  # a record may have been sent in part; for ever, if a sender was cancelled
-        self._left = b""  # of what `send_now` began to send
+        self._left = b""  # encrypted bytes that the socket did not take in `send_now`
         self.bytes_sent = self.bytes_received = 0  # encrypted
-        self._taken_bytes = 0  # by the socket
+        self._taken_bytes = 0  # that the socket has accepted for sending
         self._now = trio.lowlevel.current_clock().current_time
         self.received_at = self._now()  # when bytes last came in
 
@@ -114,8 +114,9 @@ class TlsStream:
         return ssl.cert_time_to_seconds(str((self._tls.getpeercert() or {})["notAfter"]))
 
     def binding(self) -> bytes:
-        """Returns bytes that both ends of this connection have, and no other connection: a Finished message,
-        which is a MAC of the whole handshake (RFC 8446 §4.4.4).
+        """Returns bytes that both ends of this connection have, and no other connection.
+
+        They are a Finished message, which is a MAC of the whole handshake (RFC 8446 §4.4.4).
         """
         if not (finished := self._tls.get_channel_binding()):
             raise Broken("the connection has no channel binding")
@@ -200,8 +201,7 @@ class TlsStream:
     # --- receiving ---
 
     async def receive(self, frame_bytes_max: int) -> list[memoryview]:
-        """Waits for a whole frame, and returns all that have arrived (up to a buffer full) without their
-        lengths.
+        """Waits for a whole frame, and returns the frames that have arrived, without their length fields.
 
         They are valid until the next call, except that a frame larger than the buffer belongs to the caller.
         Raises ProtocolError for a length of 0 or above the bound, Broken at the end of the connection.
@@ -247,9 +247,7 @@ class TlsStream:
                 return []
 
     def _cut(self, frame_bytes_max: int) -> tuple[list[memoryview], int]:
-        """Removes the whole frames from the buffer. Returns them, and the full size of the next, incomplete
-        one.
-        """
+        """Removes the whole frames from the buffer. Returns them, and the size of the incomplete next one."""
         frames: list[memoryview] = []
         plain = self._plain
         start = self._start
@@ -258,7 +256,7 @@ class TlsStream:
         while end - start >= _HEADER:
             size = int.from_bytes(plain[start : start + _HEADER], "big")
             if not 0 < size <= frame_bytes_max:
-                if frames:  # what came before it is good
+                if frames:  # hand out the good frames first; the next call raises
                     break
                 raise ProtocolError(f"a frame of {size} bytes; 1 to {frame_bytes_max} are allowed")
             wanted = _HEADER + size
@@ -284,7 +282,7 @@ class TlsStream:
         except Broken as error:
             if self._end == before:
                 raise
-            self._broken = error  # after what came before it has been handed out
+            self._broken = error  # `_read_some` raises it once the data before it has been handed out
         return self._end - before
 
     def _fill_large(self, frame: memoryview) -> list[memoryview]:
@@ -298,9 +296,7 @@ class TlsStream:
         return [frame[_HEADER:]]
 
     def _read_some(self, target: memoryview) -> int:
-        """Decrypts at most one record into `target`. Returns the byte count; 0 if more data must arrive
-        first.
-        """
+        """Decrypts at most one record into `target`. Returns its size, or 0 if more data must arrive."""
         if self._broken is not None:
             raise self._broken
         if not self._incoming.pending and not self._tls.pending():

@@ -80,10 +80,10 @@ def rate_between(first: ClockReading, second: ClockReading) -> RateBounds | None
     longest = second.received_ns - first.sent_ns
     if shortest <= 0:
         return None
-    gone = max(0, second.peer_ns - first.peer_ns)  # a clock that went back stands still, to say the least
+    peer_elapsed = max(0, second.peer_ns - first.peer_ns)  # a clock that went back counts as stopped
     # Both bounds are rounded outward.
-    low = gone * _MILLION // longest
-    high = -(-gone * _MILLION // shortest)
+    low = peer_elapsed * _MILLION // longest
+    high = -(-peer_elapsed * _MILLION // shortest)
     return RateBounds(low - _MILLION, high - _MILLION, shortest)
 
 
@@ -107,6 +107,7 @@ class _PeerClock:
         self.rate = None
 
     def take(self, reading: ClockReading) -> None:
+        """Compares a reading with all earlier ones, and doubts or trusts the clock accordingly."""
         rates = [
             rate for earlier in (*self.minutes, *self.recent) if (rate := rate_between(earlier, reading))
         ]
@@ -118,7 +119,7 @@ class _PeerClock:
             self.doubt = bad
             rate = bad
         elif any(measured.is_good for measured in rates) or len(self.minutes) == CLOCK_MINUTES_MAX:
-            # also if round trips are too long for certainty, after so long without a bad rate
+            # Long round trips may never prove a rate good, so many minutes without a bad one count too.
             self.doubt = None
         if len(self.recent) == CLOCK_SAMPLES_MAX:
             self.minutes.append(min(self.recent, key=_round_trip))
@@ -151,10 +152,8 @@ class ClockRates:
         return not self._doubted and self._boot_ns() - self._awake_ns() - self._asleep_ns <= _LEAP_NS
 
     def check_own_clocks(self) -> None:
-        """Detects a leap of the local clock, as after a suspend. Call it periodically and before
-        each sample.
-        """
-        # Read in this order the difference is at most what the machine has slept, however late the second is.
+        """Detects a leap of the local clock, as by a suspend. Call it periodically and before each sample."""
+        # The boot time is read first, so a delay between the two readings cannot look like a suspend.
         leap_ns = self._boot_ns() - self._awake_ns() - self._asleep_ns
         now = self._boot_ns()
         if leap_ns > _LEAP_NS:

@@ -36,9 +36,7 @@ _CONFIGURATION: Final = int(EntryKind.CONFIGURATION)
 
 
 class RaftLog:
-    """The Raft log in memory, from `compacted` on, with the indices of what is durable, committed and
-    applied.
-    """
+    """The Raft log in memory, from `compacted` on, and how far it is durable, committed and applied."""
 
     __slots__ = (
         "_ends",
@@ -63,9 +61,9 @@ class RaftLog:
             assert entry.index == position, f"entry {entry.index} where {position} should be"
         assert compacted <= applied <= last, f"applied {applied} of a log from {compacted} to {last}"
         self._entries = list(entries)
-        # Bytes of all entries up to each one, and up to `compacted`, since the log was made.
-        self._start = 0
-        self._ends: list[int] = []
+        # Running totals of the entries' sizes, so that the size of any range is a difference.
+        self._start = 0  # up to `compacted`
+        self._ends: list[int] = []  # up to each of `_entries`
         self._count(entries)
         self.compacted = compacted
         self.compacted_term = compacted_term
@@ -153,17 +151,17 @@ class RaftLog:
         """Appends one entry that the owner has already written to its log, like all earlier ones."""
         last = self.last_index
         assert self.written == last, "entries have not been handed to the owner"
-        assert entry[1] == last + 1
+        assert entry.index == last + 1
         self._entries.append(entry)
         ends = self._ends
-        ends.append((ends[-1] if ends else self._start) + len(entry[3]) + ENTRY_OVERHEAD_BYTES)
+        ends.append((ends[-1] if ends else self._start) + len(entry.data) + ENTRY_OVERHEAD_BYTES)
         self.last_index = self.written = last + 1
 
     def _count(self, entries: Sequence[Entry]) -> None:
         ends = self._ends
         end = ends[-1] if ends else self._start
         for entry in entries:
-            end += len(entry[3]) + ENTRY_OVERHEAD_BYTES
+            end += len(entry.data) + ENTRY_OVERHEAD_BYTES
             ends.append(end)
 
     def maybe_append(self, index: int, log_term: int, entries: Sequence[Entry], term: int) -> int | None:
@@ -201,13 +199,14 @@ class RaftLog:
         In that log, `entries` follow (index, log_term). For compacted entries, the only test is that terms
         never fall along a log.
         """
-        ended = self.committed
+        committed = self.committed
         compacted = self.compacted
         for position, term in ((index, log_term), *((entry.index, entry.term) for entry in entries)):
-            if position > ended:
+            if position > committed:
                 break
             own_term = self.term_at(position) if position >= compacted else None
-            if (own_term is None and term > self.compacted_term) or own_term not in (None, term):
+            contradicts = term > self.compacted_term if own_term is None else term != own_term
+            if contradicts:
                 return position, term
         return None
 
@@ -228,10 +227,9 @@ class RaftLog:
         self._truncated_in = term
 
     def find_conflict_by_term(self, index: int, term: int) -> tuple[int, int]:
-        """Returns (index, term) of the last entry up to `index` whose term is not above `term`: the last
-        place where two logs may agree.
+        """Returns (index, term) of the last entry up to `index` whose term is not above `term`.
 
-        Term 0 means unknown: the entry is compacted.
+        That is the last place where two logs may agree. Term 0 means unknown: the entry is compacted.
         """
         entries = self._entries
         compacted = self.compacted

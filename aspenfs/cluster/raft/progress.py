@@ -96,7 +96,7 @@ class Progress:
         self.inflights = inflights
         self.paused = False  # until a heartbeat is answered: PROBE has sent its append, REPLICATE is full
         self.wanted = False  # an append is due, even an empty one
-        self.pending_transfer = 0
+        self.pending_transfer = 0  # the index of the state that it was offered, or 0
         self.silent = 0  # heartbeat responses in a row that reported no fetch
         self.sent_commit = 0  # the highest commit index that was sent and that the member could use
         self.read_round = 0  # the last round of reads that it answered
@@ -172,8 +172,9 @@ class Progress:
         return True
 
     def track_fetch(self, index: int, last_index: int) -> None:
-        """Records the index of the state that the member is fetching (0: none); probes again if that has
-        died.
+        """Records the index of the state that the member is fetching, or 0 for none.
+
+        A member that should be fetching but repeatedly reports none is probed again.
         """
         if index:
             if self.match < index <= last_index:

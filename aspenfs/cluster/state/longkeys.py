@@ -121,9 +121,7 @@ def _has_entries(txn: Transaction, nodes: Database, prefix: bytes) -> bool:
 
 
 def forward(txn: Transaction, databases: Databases, start: bytes, end: bytes | None) -> Iterator[Item]:
-    """Yields (key, value) in [start, end), ascending; `end` None means no end. Raises Corrupt at a damaged
-    row.
-    """
+    """Yields (key, value) in [start, end), ascending; `end` None means no end. Raises Corrupt for damage."""
     opened = databases.seals.opened
     with txn.cursor(databases.root) as cursor:
         if not (cursor.set_range(start[:KEY_PART_BYTES]) if start else cursor.first()):
@@ -143,9 +141,7 @@ def forward(txn: Transaction, databases: Databases, start: bytes, end: bytes | N
 def _node_forward(
     txn: Transaction, databases: Databases, node: bytes, above: bytes, start: bytes, end: bytes | None
 ) -> Iterator[Item]:
-    """Like `forward`, within one node. `above` is the key prefix that leads to it; the bounds exclude that
-    prefix.
-    """
+    """Like `forward`, within the node to which the key prefix `above` leads. The bounds lack that prefix."""
     opened = databases.seals.opened
     with txn.cursor(databases.nodes) as cursor:
         if not cursor.set_range(node + start[:KEY_PART_BYTES]):
@@ -163,9 +159,7 @@ def _node_forward(
 
 
 def backward(txn: Transaction, databases: Databases, start: bytes, end: bytes | None) -> Iterator[Item]:
-    """Yields (key, value) in [start, end), descending; `end` None means no end. Raises Corrupt at a damaged
-    row.
-    """
+    """Yields (key, value) in [start, end), descending; `end` None means no end. Raises Corrupt for damage."""
     opened = databases.seals.opened
     with txn.cursor(databases.root) as cursor:
         if not seek_before(cursor, b"", end):
@@ -207,16 +201,12 @@ def _node_backward(
 
 
 def _end_below(chunk: bytes, end: bytes | None) -> bytes | None:
-    """Returns the upper bound within the node linked at `chunk`: the rest of `end`, or None if it lies
-    beyond.
-    """
+    """Returns the upper bound within the node linked at `chunk`: the rest of `end`, or None for no bound."""
     return end[KEY_PART_BYTES:] if end is not None and end.startswith(chunk) else None
 
 
 def seek_before(cursor: "lmdb.Cursor[bytes]", node: bytes, end: bytes | None) -> bool:
-    """Moves the cursor to the last entry of `node` with keys below `end`. Returns False if there is
-    no entry.
-    """
+    """Moves the cursor to the last entry of `node` with keys below `end`. Returns False if there is none."""
     if end is None:
         after = (int.from_bytes(node, "big") + 1).to_bytes(NODE_ID_BYTES, "big") if node else b""
         is_positioned = cursor.set_range(after) if after else False

@@ -61,20 +61,18 @@ class Checkpoints:
         percent: float = DIGEST_PERCENT,
         poll_s: float = 1.0,
     ) -> None:
-        """A digest uses `percent` of one core. Its limits on time and disk space are checked every
-        `poll_s`.
-        """
+        """A digest uses `percent` of one core. Its limits on time and space are checked every `poll_s`."""
         self._state = state
         self._applier = applier
         self._free_bytes = free_bytes
         self._percent = percent
         self._poll_s = poll_s
         self.digested: list[Callable[[CheckpointDigest], object]] = []  # called with each new one
-        self._digests: dict[int, CheckpointDigest] = {}
+        self._digests: dict[int, CheckpointDigest] = {}  # by index: the last _KEPT
         self._missed: dict[int, str] = {}  # checkpoints without a digest, and why
-        self._next: _Pin | None = None  # to be walked over
-        self._walked: _Pin | None = None  # by the thread
-        self._came = trio.Event()
+        self._next: _Pin | None = None  # waits to be digested
+        self._walked: _Pin | None = None  # is being digested by the thread
+        self._came = trio.Event()  # set with `_next`
         self._token: trio.lowlevel.TrioToken | None = None
         self._running = False
         self._generation = 0  # incremented when the state is replaced
@@ -97,9 +95,7 @@ class Checkpoints:
             self._drop_next("this node stops")
 
     def find(self, index: int) -> CheckpointDigest | str | None:
-        """Returns the digest at checkpoint `index`, a string with the reason why there is none, or None if
-        pending.
-        """
+        """Returns the digest at checkpoint `index`, or the reason why there is none, or None if pending."""
         outcome = self._digests.get(index) or self._missed.get(index)
         pinned = any(pin is not None and pin.index == index for pin in (self._walked, self._next))
         if outcome is None and not pinned and self._applier.reported_index >= index:
@@ -123,9 +119,7 @@ class Checkpoints:
     # --- pinning ---
 
     def _reached(self, index: int) -> None:
-        """Pins the state at a checkpoint. Runs in the applier's thread, right after the batch that ends
-        there.
-        """
+        """Pins the state at a checkpoint. Runs in the applier's thread, right after that batch."""
         assert self._token is not None
         try:
             pin = _Pin(self._state, index, self._percent)
@@ -211,9 +205,7 @@ class _GivenUp(Exception):
 
 
 class _Pin:
-    """A read view of the state at one checkpoint. It is opened in the applier's thread and digested in
-    another.
-    """
+    """A read view of the state at one checkpoint, opened in the applier's thread and digested in another."""
 
     def __init__(self, state: StateDb, index: int, percent: float) -> None:
         self.index = index

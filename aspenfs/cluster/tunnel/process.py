@@ -90,10 +90,14 @@ class Tunnel:
             self._loop.remove_reader(sock)
 
     async def _serve(self, request: dict[str, Any], sock: socket.socket) -> None:
+        """Serves a request to listen or to dial. Its answer is a zero byte, or an errno and a text."""
         with sock, suppress(OSError):
             sock.setblocking(False)
             try:
-                await (self._listen if "secret" in request else self._dial)(sock, **request)
+                if "secret" in request:
+                    await self._listen(sock, **request)
+                else:
+                    await self._dial(sock, **request)
             except TimeoutError:
                 sock.send(b"%cno answer in %d s by UDP" % (errno.ETIMEDOUT, PEER_CONNECT_S))
             except OSError as error:
@@ -128,7 +132,7 @@ class Tunnel:
         endpoint = await _bind(await _free(places), relay, bytes.fromhex(secret))
         channel.send(b"\0")
         accepting = self._spawn(self._accept_all(endpoint, channel))
-        await self._readable(channel)  # it is closed
+        await self._readable(channel)  # which happens when the daemon closes it
         accepting.cancel()
         await asyncio.sleep(_LINGER_S)
         await endpoint.close()
@@ -242,8 +246,9 @@ async def _bind(places: Places, relay: str, secret: bytes | None) -> iroh.Endpoi
 
 
 async def _free(places: Places) -> Places:
-    """Returns one of the addresses for each family, once they can be bound. Raises OSError, with the errno
-    that Iroh would not give.
+    """Returns one of the addresses for each family, once they can be bound.
+
+    Raises OSError with an errno, which Iroh's own error would lack.
     """
     by_family: dict[socket.AddressFamily, tuple[str, int]] = {}
     end_s = time.monotonic() + _RELEASE_S
@@ -270,8 +275,9 @@ async def _ignore_callers(endpoint: iroh.Endpoint) -> None:
 
 
 async def _close_after(accept: Callable[[], Awaitable[object]], connection: iroh.Connection) -> None:
-    """Closes a connection at a further stream. Iroh would buffer 200, and its bindings cannot set fewer
-    before the handshake.
+    """Closes a connection as soon as the peer opens a further stream.
+
+    Iroh would buffer 200 streams, and its bindings cannot set fewer before the handshake.
     """
     with suppress(iroh.IrohError):
         await accept()
@@ -279,7 +285,10 @@ async def _close_after(accept: Callable[[], Awaitable[object]], connection: iroh
 
 
 async def _close_when_silent(connection: iroh.Connection) -> None:
-    """Closes a connection whose peer is gone. Unlike TCP's, a new listener cannot reset the old one's."""
+    """Closes a connection on which nothing has arrived for _SILENCE_S.
+
+    Unlike with TCP, a restarted listener cannot reset the connections of its predecessor.
+    """
     counts: deque[int] = deque(maxlen=_SILENCE_S + 1)
     while connection.close_reason() is None:
         counts.append(connection.stats().udp_rx_datagrams)
