@@ -40,8 +40,9 @@ class Reset(NamedTuple):
 class RewindPlan:
     """The resets that take a key or folder back to the start of a timeline.
 
-    The *first writer* is that of the first step that it undoes. With `through`, it takes back only what the
-    writer of the timeline's first step has changed up to that revision.
+    The *first writer* is that of the first step that it undoes, or that has been undone already. With
+    `through`, it takes back only what the writer of the timeline's first step has changed up to that
+    revision.
     """
 
     def __init__(
@@ -58,6 +59,7 @@ class RewindPlan:
         self.resets: dict[bytes, Reset] = {}
         self.staying: dict[bytes, str] = {}  # why a row that has changed stays as it is
         self.objections: dict[bytes, str] = {}  # why the plan needs --force
+        self._reverted_rows: set[bytes] = set()  # those that the plan would reset, but that are as before
 
     async def make(self) -> None:
         """Fills `resets`, `staying` and `objections`. Raises NotFound if the history is too short."""
@@ -88,9 +90,12 @@ class RewindPlan:
         present = self._store.get(row)
         undone = self._undone(steps)
         change = timeline.difference(undone or steps)
+        is_kept = any(is_in(name, row) for name in self._kept)
         if is_same(present, change.before):
+            if not is_kept and not self._was_temporary(steps[0]):
+                self._reverted_rows.add(row)
             return  # also after an interrupted rollback, which can therefore be repeated
-        if any(is_in(name, row) for name in self._kept):
+        if is_kept:
             self.staying[row] = "--keep names it"
             return
         if is_transient(row, present, change.before):
@@ -103,12 +108,27 @@ class RewindPlan:
         if not is_same(present, change.after):
             self.objections[row] = _changed_by(steps[-1])
 
+    def _was_temporary(self, step: Step) -> bool:
+        """Whether a step has written a leased key, a swap file, or a new name that was later renamed."""
+        change = self.timeline.difference([step])
+        if is_transient(step.row, change.before, change.after):
+            return True
+        if change.before is not None or is_folder(step.row):
+            return False
+        departure = self._store.departure(step.row, step.revision)
+        if departure is None:
+            return False
+        _, ending = departure
+        return bool(ending.moved_to)
+
     def _first_writer(self) -> Writer | None:
         steps = self.timeline.steps
         if self._through is not None:
             return steps[0].writer
         # After a chosen time, the very first step is often that of a lease, or of a heartbeat that is kept.
-        return next(step.writer for step in steps if step.row in self.resets)
+        # A reverted row counts, or a repeated rollback would take the next writer's work for the mistake.
+        rows = self.resets.keys() | self._reverted_rows
+        return next(step.writer for step in steps if step.row in rows)
 
     def _object_to_other_writers(self, reset: Reset, first_writer: Writer | None) -> None:
         steps = self.timeline.steps_of(reset.row)

@@ -296,3 +296,33 @@ async def test_a_kept_heartbeat_is_not_the_first_writer(keys):
     await keys.write(put(b"k/app/a", b"bad"))
     assert not await keys.rewind(first, keep=[b"app/beat"])
     assert keys.values() == {b"k/app/beat": b"1"}
+
+
+@pytest.mark.parametrize("mistake", [put(b"k/app/a", b"bad"), put(b"k/app/new", b"bad"), delete(b"k/app/a")])
+@in_trio_without_leaks
+async def test_a_repeated_rollback_needs_force_for_what_another_writer_has_done_since(keys, mistake):
+    await keys.write(put(b"k/app/a", b"good"), put(b"k/app/b", b"good"))
+    first = await keys.write(mistake)
+    assert not await keys.rewind(first)
+    await keys.write(put(b"k/app/b", b"his"), by="bob")
+    assert "bob" in (await keys.rewind(first)).get(b"app/b", "")
+    assert keys.values() == {b"k/app/a": b"good", b"k/app/b": b"his"}
+
+
+@in_trio_without_leaks
+async def test_a_leased_key_that_has_ended_is_not_the_first_writer(keys):
+    lease = await keys.store.lease_grant(60_000)
+    first = await keys.write(put(b"k/app/lock", b"1", lease), by="service")
+    await keys.write(delete(b"k/app/lock"), by="service")
+    await keys.write(put(b"k/app/a", b"bad"))
+    assert not await keys.rewind(first)
+    assert keys.values() == {}
+
+
+@in_trio_without_leaks
+async def test_the_temporary_name_of_a_kept_heartbeat_is_not_the_first_writer(keys):
+    first = await keys.write(put(b"k/app/beat.tmp", b"1"), by="service")
+    await keys.write(delete(b"k/app/beat.tmp"), put(b"k/app/beat", b"1"), by="service")
+    await keys.write(put(b"k/app/a", b"bad"))
+    assert not await keys.rewind(first, keep=[b"app/beat"])
+    assert keys.values() == {b"k/app/beat": b"1"}
