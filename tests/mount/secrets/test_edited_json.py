@@ -73,6 +73,14 @@ def test_a_rename_of_broken_json_over_fields_is_refused_and_keeps_its_source(nod
     assert password(file) == "hush"
 
 
+def test_json_lines_that_are_saved_by_a_rename_can_grow_beyond_one_line(file):
+    lines = '{"user": "app"}\n{"user": "backup"}\n'
+    draft = file.with_name("draft")
+    draft.write_text(lines)
+    draft.rename(file)
+    assert file.read_text() == lines
+
+
 def test_a_user_who_may_not_change_the_target_does_not_learn_of_its_fields(node, aspen, file):
     folder = file.parent.relative_to(node.mountpoint / "secrets")
     aspen(f"secrets allow 4711 '{folder}/draft' --write")

@@ -44,7 +44,8 @@ class LostFields:
 
         The errno is not EINVAL, for which mv(1) says that a directory cannot be moved into itself.
         """
-        if await self.version_replaced_by(target, value):
+        # A list with one object on each line is no typo. It has had fields only while it had a single line.
+        if await self.version_replaced_by(target, value) and not value.is_json_lines():
             cause = "the new text is no valid JSON object, and would remove the fields"
             advice = "correct the text, or remove the secret first"
             log.warning("refused a rename over %s uid=%s: %s; %s", self._shown(target), uid, cause, advice)
