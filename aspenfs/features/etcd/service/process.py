@@ -269,10 +269,7 @@ class _Front:
                 loop.call_later(_FIRST_CALL_S, self._recent.discard, client)
                 self._tasks[accepted] = asyncio.create_task(self._serve(accepted, client, grpc_path))
             await asyncio.sleep(0)  # other tasks must run while connections wait
-        await self._exit_when_idle()
-
-    async def _exit_when_idle(self) -> None:
-        """Ends the process once it is idle at two looks in a row, so that its last responses get out."""
+        # The process ends once it is idle at two looks in a row, so that its last responses get out.
         was_idle = False
         while True:
             is_idle = not (self._api.call_count or any(client.is_new for client in self._recent))
