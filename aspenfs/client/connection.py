@@ -21,9 +21,9 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from aspenfs import errors
-from aspenfs.client.key_record import KeyRecord as KeyRecord
-from aspenfs.client.key_record import record_from_wire
 from aspenfs.control import protocol
+from aspenfs.control.key_record import KeyRecord as KeyRecord
+from aspenfs.control.key_record import record_from_wire
 from aspenfs.errors import Reason
 from aspenfs.host.paths import StateDirectory
 from aspenfs.limits import DEDUP_S

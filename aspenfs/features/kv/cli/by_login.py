@@ -14,9 +14,9 @@ from aspenfs.access.cli import saved_logins
 from aspenfs.access.cli.requests import post
 from aspenfs.access.cli.saved_logins import SavedLogin
 from aspenfs.client.connection import ControlResponse
-from aspenfs.client.key_record import KeyRecord, record_from_login
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure, flush
+from aspenfs.control.key_record import KeyRecord, record_from_login
 
 _SEARCH_S: Final = 600.0  # for a rollback's search of a folder, during which the member is silent
 

@@ -6,7 +6,6 @@ from typing import Any, Final
 import click
 
 from aspenfs.client.connection import ControlClient
-from aspenfs.client.key_record import WIRE_KEY, record_from_wire, record_json
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import (
     Failure,
@@ -19,6 +18,7 @@ from aspenfs.console.output import (
     utc,
 )
 from aspenfs.console.properties import Property, declare
+from aspenfs.control.key_record import WIRE_KEY, record_from_wire, record_json
 from aspenfs.features.kv.cli.completion import KeyParam
 from aspenfs.features.kv.cli.kv import (
     base64_option,

@@ -18,7 +18,6 @@ import click
 
 from aspenfs import errors
 from aspenfs.client.connection import ControlClient
-from aspenfs.client.key_record import KeyRecord, record_from_wire, record_json
 from aspenfs.console.options import GlobalOptions, LazyGroup, json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,
@@ -35,6 +34,7 @@ from aspenfs.console.output import (
 from aspenfs.console.path_types import Use
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.console.properties import Property, declare
+from aspenfs.control.key_record import KeyRecord, record_from_wire, record_json
 from aspenfs.control.protocol import NUMBER_MAX
 from aspenfs.features.kv.cli.completion import KeyParam
 from aspenfs.host import user_files

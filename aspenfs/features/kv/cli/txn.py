@@ -9,7 +9,6 @@ from collections.abc import Sequence
 import click
 
 from aspenfs import errors
-from aspenfs.client.key_record import record_json
 from aspenfs.client.keys import TxnResult, txn_result
 from aspenfs.console.command_context import with_advice
 from aspenfs.console.options import GlobalOptions, json_option
@@ -23,6 +22,7 @@ from aspenfs.console.output import (
     print_json,
 )
 from aspenfs.console.path_types import Use
+from aspenfs.control.key_record import record_json
 from aspenfs.features.kv.cli.completion import KeyParam
 from aspenfs.features.kv.cli.txn_parser import Body, parse
 from aspenfs.host import user_files

@@ -6,11 +6,11 @@ from typing import Any
 import click
 
 from aspenfs.client.connection import KeyEvent
-from aspenfs.client.key_record import record_json
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, escape_bytes, failures, flush, print_bytes, print_json
 from aspenfs.console.path_types import Use
 from aspenfs.console.watch_client import require_leader_option, watching_client
+from aspenfs.control.key_record import record_json
 from aspenfs.errors import Compacted
 from aspenfs.features.kv.cli.completion import KeyParam
 from aspenfs.features.kv.cli.kv import NATURAL, base64_option, key_bytes

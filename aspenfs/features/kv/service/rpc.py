@@ -2,7 +2,7 @@
 results.
 
 It defines the wire form of compares and operations (`docs/dev/design/control-socket.md`); that of records is
-in `client/key_record.py`. Clients see user keys only; in the store these have the prefix `k/`. Every write
+in `control/key_record.py`. Clients see user keys only; in the store these have the prefix `k/`. Every write
 waits until it is committed, and every read for a barrier. Long results are sent in pages that fit a frame,
 and other tasks run between two pages.
 """
@@ -15,7 +15,6 @@ from typing import Any, TypeVar
 import trio
 
 from aspenfs import errors
-from aspenfs.client.key_record import WIRE_SIZE, WireRecord, wire_record
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.control.command import (
     Call,
@@ -23,6 +22,7 @@ from aspenfs.control.command import (
     Cursor,
     ItemSubscription,
 )
+from aspenfs.control.key_record import WIRE_SIZE, WireRecord, wire_record
 from aspenfs.control.protocol import NUMBER_MAX
 from aspenfs.features.kv.tree.attributes import stamp
 from aspenfs.limits import (

@@ -17,8 +17,8 @@ import trio
 from aspenfs import errors
 from aspenfs.access.core.decision import UNRESTRICTED, decide
 from aspenfs.access.core.request import SecretsOperation
-from aspenfs.client.key_record import WIRE_ATTRIBUTES, WIRE_KEY, WIRE_MOD_REVISION
 from aspenfs.control.command import Call, Command, Cursor, Handler, ItemSubscription
+from aspenfs.control.key_record import WIRE_ATTRIBUTES, WIRE_KEY, WIRE_MOD_REVISION
 from aspenfs.control.protocol import CLIENT_ID_BYTES
 from aspenfs.events.core.envelope import StreamEvent
 from aspenfs.events.core.kv_events import key_prefix

@@ -6,7 +6,7 @@ import the engines for that.
 
 from typing import NamedTuple
 
-from aspenfs.client.key_record import KeyRecord
+from aspenfs.control.key_record import KeyRecord
 
 
 class EntryFacts(NamedTuple):

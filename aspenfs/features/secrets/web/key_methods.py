@@ -18,7 +18,7 @@ from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer
 from aspenfs.access.core.writers import token_writer
 from aspenfs.access.web.token_api import ApiExchange, check_fields, encode
-from aspenfs.client.key_record import describe_key, login_record
+from aspenfs.control.key_record import describe_key, login_record
 from aspenfs.errors import Reason
 from aspenfs.features.kv.api import UNREADABLE, Gate, KeyRollback, KVTree, Report, no_gate, value_at
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue

@@ -12,7 +12,7 @@ from starlette.responses import Response
 
 from aspenfs import errors
 from aspenfs.access.core.request import SecretsOperation
-from aspenfs.client.key_record import describe_key
+from aspenfs.control.key_record import describe_key
 from aspenfs.features.kv.api import KeyRollback, KVTree, all_values, no_gate
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue
 from aspenfs.features.secrets.tree.key_names import as_bytes

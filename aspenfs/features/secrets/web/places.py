@@ -12,7 +12,7 @@ from aspenfs.access.core.decision import decide
 from aspenfs.access.core.request import JSON, ExactPath, SecretsEngine, SecretsOperation
 from aspenfs.access.core.router import Authorizer
 from aspenfs.access.core.writers import token_writer
-from aspenfs.client.key_record import describe_key
+from aspenfs.control.key_record import describe_key
 from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.kv.rows import METADATA, RAW, SecretValue, check_path
 from aspenfs.features.secrets.core.kv.unversioned import UnversionedEngine

@@ -6,7 +6,7 @@
     web pages        the record itself       `describe_key`
 
 Add a field at the end of `KeyRecord`, with a default, because older daemons do not send it. Then add it to
-each form in this file; `tests/client/test_key_record.py` fails for a form that lacks it.
+each form in this file; `tests/control/test_key_record.py` fails for a form that lacks it.
 """
 
 from binascii import a2b_base64, b2a_base64

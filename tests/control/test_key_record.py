@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from aspenfs.client.key_record import (
+from aspenfs.control.key_record import (
     KeyRecord,
     describe_key,
     login_record,
