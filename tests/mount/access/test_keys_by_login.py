@@ -216,3 +216,14 @@ def test_a_reader_sees_the_reflog_of_branches_without_accessors(site):
     assert json.loads(site.ann("forge reflog app --json")) == shown
     assert "topic" not in site.ann("forge reflog app main")
     site.ann("forge reflog closed", 1)
+
+
+def test_a_login_learns_how_to_undo_a_push_to_a_protected_branch(site):
+    site.server.call("forge.create", name="guarded", writers=["ann"])
+    work = make(site.node.base / "guarded", 2)
+    old, new = git(work, "rev-parse", "main~", "main").split()
+    for commit in (old, new):
+        git(work, "push", f"{site.node.mountpoint}/forge/guarded.git", f"{commit}:refs/heads/main")
+    site.root("forge set guarded --protect main")
+    refusal = site.ann(f"forge rollback guarded main --undo {old}..{new}", 1)
+    assert "propose it as a patch" in refusal
