@@ -1,5 +1,6 @@
 """What diff and restore share for all trees: their arguments, their report, and reading rows in pairs."""
 
+import shlex
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -7,6 +8,7 @@ from typing import Any, Final, Protocol
 
 import trio
 
+from aspenfs import errors
 from aspenfs.control.command import Call
 from aspenfs.state_machine.as_of import PAGE_ROWS, AsOf, Rows, Snapshot, Span
 from aspenfs.state_machine.store import Store
@@ -132,6 +134,16 @@ class Restore:
     deletes: bool
     is_dry_run: bool
     report: Report
+
+    def not_found(self, tree: bytes, advice: str = "") -> errors.NotFound:
+        """Returns the error for a path that the snapshot lacks. Without `advice`, it says how to find a
+        snapshot that has the path.
+        """
+        path = shown(tree, self.names)
+        if not advice:
+            search = f"ls -d .snapshots/*/{shlex.quote(path)}"
+            advice = f": at the top of the mount, `{search}` lists those that have it"
+        return errors.NotFound(f"the snapshot {self.snapshot.name} has no {path}{advice}")
 
 
 def shown(tree: bytes, names: Sequence[bytes]) -> str:

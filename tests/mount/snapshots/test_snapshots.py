@@ -217,6 +217,19 @@ def test_a_restore_overwrites_and_deletes_only_when_told(node: Node) -> None:
     )
 
 
+def test_a_snapshot_that_lacks_a_path_says_how_to_find_one_that_has_it(node: Node) -> None:
+    node.sh("echo old | tee 'files/a b' kv/conf")
+    aspen(node, "forge", "create", "lib")
+    take(node, "friday")
+    node.sh("rm 'files/a b' kv/conf")
+    aspen(node, "forge", "delete", "lib", "--yes")
+    take(node, "monday")
+    for path in ("files/a b", "kv/conf", "forge/lib"):
+        refusal = refused(node, "snapshot", "restore", "monday", path)
+        assert "`ls " in refusal
+        assert node.sh(refusal.split("`")[1]) == f".snapshots/friday/{path}\n"
+
+
 def test_a_path_that_may_mean_a_tree_or_a_folder_is_refused(node: Node, tmp_path: Path) -> None:
     node.sh(f"mkdir -p files/web/files files/other {tmp_path}/files; touch files/web/files/conf files/conf")
     take(node, "one")

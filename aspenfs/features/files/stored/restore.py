@@ -223,7 +223,7 @@ class FilesRestore(_Pass):
             if link := self._old.target(self._old.walk(names[:count])):
                 above = shown(KIND, names[:count])
                 cause = f": {above} was a symbolic link to {path_text(link)}; give the real path"
-        return errors.NotFound(f"the snapshot {self._job.snapshot.name} has no {shown(KIND, names)}{cause}")
+        return self._job.not_found(KIND, cause)
 
     async def _parent(self) -> int:
         """Returns the target's directory, or 0 in a dry run that would make it.

@@ -78,17 +78,13 @@ class RepositoriesRestore:
         live_ids = await ids_by_name(PresentRows(self._forge.store), self._report)
         subjects = {name: part for name in old_ids if (part := subject_of(name, job.names)) is not None}
         if job.names and not subjects:
-            raise self._not_found()
+            raise self._job.not_found(KIND)
         if any(subjects.values()):  # the path lies within one repository
             [(name, subject)] = subjects.items()
             await self._restore_part(self._old.by_id(old_ids[name]), subject, live_ids)
         else:
             await self._restore_all({name: old_ids[name] for name in subjects}, live_ids)
         await self._forge.store.committed()
-
-    def _not_found(self, advice: str = "") -> errors.NotFound:
-        job = self._job
-        return errors.NotFound(f"the snapshot {job.snapshot.name} has no {shown(KIND, job.names)}{advice}")
 
     async def _change(
         self, action: str, path: bytes, change: Callable[[], Awaitable[object]], advice: str = ""
@@ -205,7 +201,7 @@ class RepositoriesRestore:
                 f"with --to {top}-old"
             )
         if is_ref and subject.count(b"/") > 1 and not _refs_within(old, subject):
-            raise self._not_found(" as a ref: restore a whole branch, or copy its files with cp")
+            raise self._job.not_found(KIND, " as a ref: restore a whole branch, or copy its files with cp")
         targets = [(name, part) for name in live_ids if (part := subject_of(name, job.to)) is not None]
         if not targets:
             raise errors.NotFound(
@@ -240,7 +236,7 @@ class RepositoriesRestore:
         else:
             titles = {os.fsdecode(basename(to)): os.fsdecode(basename(subject))}
             if source.find_channel(*titles.values()) is None:
-                raise self._not_found()
+                raise self._job.not_found(KIND)
 
         async def store(title: str, channel: Channel | None, is_new: bool) -> None:
             if channel:

@@ -128,7 +128,7 @@ class KeysRestore:
         key, prefix = _target(job.names)
         new_key, new_prefix = _target(job.to)
         if not await self._exists(key, prefix):
-            raise errors.NotFound(f"the snapshot {job.snapshot.name} has no {shown(KIND, job.names)}")
+            raise job.not_found(KIND)
         await self._restore_markers_above()
         surplus: list[tuple[bytes, Record]] = []  # these markers guard their keys until those are deleted
         if prefix is not None:
