@@ -106,8 +106,11 @@ def verified_claims(token: str, keys: Sequence[VerificationKey]) -> JSON | None:
             raise LoginRefusal("the token's algorithm or critical header is not supported")
         for key, algorithms, name in keys:
             if header["alg"] in algorithms and (name is None or header.get("kid", name) == name):
+                # PyJWT 2.16 deprecates a bare key, and 2.15 has no `jwt.Key`. Both take a JWK.
+                jwk = jwt.get_algorithm_by_name(header["alg"]).to_jwk(key, as_dict=True)
+                bound_key = jwt.PyJWK(jwk, header["alg"])
                 with suppress(jwt.InvalidSignatureError):
-                    claims = strict_json.loads(jwt.PyJWS().decode(token, key, algorithms))
+                    claims = strict_json.loads(jwt.PyJWS().decode(token, bound_key, algorithms))
                     if not isinstance(claims, dict):
                         raise LoginRefusal("the token's claims are no object")
                     return claims
