@@ -136,6 +136,28 @@ def test_a_purge_changes_only_what_follows_a_leak(node):
     assert node.sh("ls -A forge/signed/branches/main").split() == ["f", "proposed", "side"]
 
 
+def test_a_revision_whose_base_was_purged_says_how_to_compare_it(node):
+    bare = node.sh("aspen forge create revised").strip()
+    work = make(node.base / "revised")
+    commit(work, "f", "released")
+    git(work, "branch", "proposed")
+    commit(work, ".env", "leaked")
+    git(work, "push", bare, "main")
+    git(work, "checkout", "-q", "proposed")
+    first = commit(work, "proposed", "one")
+    git(work, "push", bare, "proposed:refs/for/main")
+    node.sh("aspen forge set revised --protect main")
+    purge = Purge(node, "revised")
+    purge(purge.rewrite + purge.push + purge.drop)
+
+    commit(work, "proposed", "two")
+    git(work, "push", bare, "proposed:refs/for/main")
+    assert "+two" in node.sh("aspen patch diff revised 1")
+    refusal = node.sh("! aspen patch diff revised 1 --since 1 2>&1")
+    assert f"fetch {first} and compare it with git" in refusal
+    git(make(node.base / "reviewer"), "fetch", bare, first)
+
+
 def test_a_file_that_is_older_than_the_leak_stays_in_the_earlier_commits(node):
     bare = node.sh("aspen forge create older").strip()
     work = make(node.base / "older")
