@@ -19,7 +19,8 @@ Rows = list[tuple[bytes, Record]]
 Span = tuple[bytes, bytes]
 
 PAGE_ROWS: Final = 256
-_KEPT_ROWS: Final = 8  # of one page; more would be wasted on a key that each snapshot has another row of
+# Kept rows in one page. A key can have one for each snapshot, and a larger page would read them all in vain.
+_KEPT_ROWS: Final = 8
 _FIRST_ROWS: Final = 4  # of a scan's first page: most scans end early
 _EMPTY_PAGES_MAX: Final = 32  # in a row: some 20 ms
 _GAPS_MAX: Final = 1024
@@ -76,7 +77,8 @@ class AsOf:
 
     def _kept(self, key: bytes) -> Record | None:
         """Returns the first kept row of `key` that died after the snapshot, if it was born by then."""
-        rows = self.live.range(kept_key(key, self.revision + 1), kept_bound(key) + b"\0\1", limit=1)
+        after_its_rows = kept_bound(key) + b"\0\1"  # each of them goes on with two zero bytes and its death
+        rows = self.live.range(kept_key(key, self.revision + 1), after_its_rows, limit=1)
         if not rows:
             return None
         _, row = rows[0]
@@ -93,20 +95,22 @@ class AsOf:
         """
         live_revision = self.check()
         revision = self.revision
-        start, end = span
-        if start >= end:
+        span_start, span_end = span
+        if span_start >= span_end:
             return [], None
-        rows: dict[bytes, Record] = {}
+        start, end = span  # of this page
+        former_rows: dict[bytes, Record] = {}  # the snapshot's rows of keys that have changed since
         kept_rows = self.live.range(kept_bound(start), kept_bound(end), limit=_KEPT_ROWS, reverse=reverse)
         for stored, row in kept_rows:
             key, death = split_kept_key(stored)
             if row.mod_revision <= revision < death:
-                rows[key] = row
+                former_rows[key] = row
         if len(kept_rows) == _KEPT_ROWS:
+            last_key = key
             # The limit may have cut off that row of the last key which this snapshot needs.
-            if key not in rows and (other := self._kept(key)) is not None:
-                rows[key] = other
-            start, end = _up_to((start, end), key, reverse)
+            if last_key not in former_rows and (cut_off := self._kept(last_key)) is not None:
+                former_rows[last_key] = cut_off
+            start, end = _up_to((start, end), last_key, reverse)
         if reverse or not start.startswith(KEYS):
             live = self.live.range(start, end, limit=limit, revision=live_revision, reverse=reverse)
             is_full = len(live) == limit
@@ -118,11 +122,11 @@ class AsOf:
             last_key, _ = live[-1]
             start, end = _up_to((start, end), last_key, reverse)
         page_rows = [(key, record) for key, record in live if record.mod_revision <= revision]
-        if rows:
-            page_rows += [(key, record) for key, record in rows.items() if start <= key < end]
+        if former_rows:
+            page_rows += [(key, record) for key, record in former_rows.items() if start <= key < end]
             page_rows.sort(key=_key_of, reverse=reverse)
-        rest = (span[0], start) if reverse else (end, span[1])
-        return page_rows, rest if rest[0] < rest[1] else None
+        rest_start, rest_end = (span_start, start) if reverse else (end, span_end)
+        return page_rows, (rest_start, rest_end) if rest_start < rest_end else None
 
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False, first_rows: int = _FIRST_ROWS
@@ -133,13 +137,13 @@ class AsOf:
         gaps = self._gaps
         while span is not None:
             rows = Rows()
-            gap = span
+            first_span = span  # where the search for the next row begins
             pages = 0
             if gaps is not None:
-                span = gaps.get(gap) or gap
+                span = gaps.get(first_span) or first_span  # a repeated scan skips what it has found empty
             while span is not None and not rows:
                 if gaps is not None and pages == _EMPTY_PAGES_MAX:
-                    gaps.keep(gap, span)
+                    gaps.keep(first_span, span)
                     raise Unfinished
                 rows, span = self.page(span, limit, reverse=reverse)
                 limit = min(PAGE_ROWS, 4 * limit)
@@ -156,6 +160,7 @@ class AsOf:
     def range(
         self, start: bytes, end: bytes, *, limit: int = 0, keys_only: bool = False, reverse: bool = False
     ) -> Rows:
+        """Returns the rows in [start, end). Unlike in the live store, an empty `end` gives none."""
         rows = self.scan(start, end, reverse=reverse, first_rows=min(limit or PAGE_ROWS, PAGE_ROWS))
         return list(islice(rows, limit or None))
 

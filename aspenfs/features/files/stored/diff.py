@@ -78,17 +78,20 @@ async def is_same(old: FilesReader, before: int, new: FilesReader, after: int, r
     offset = 0
     while offset < old_inode.size:
         end = offset + CHUNK_BYTES_MAX
-        extents = old.content.overlapping(before, offset, end), new.content.overlapping(after, offset, end)
-        if extents[0] != extents[1]:
-            arguments = offset, CHUNK_BYTES_MAX, old_inode.size
-            if bytes(await old.read(before, *arguments)) != bytes(await new.read(after, *arguments)):
+        old_extents = old.content.overlapping(before, offset, end)
+        new_extents = new.content.overlapping(after, offset, end)
+        if old_extents != new_extents:  # the same bytes can be stored in other pieces
+            old_bytes = bytes(await old.read(before, offset, CHUNK_BYTES_MAX, old_inode.size))
+            new_bytes = bytes(await new.read(after, offset, CHUNK_BYTES_MAX, old_inode.size))
+            if old_bytes != new_bytes:
                 return False
-        elif not extents[0]:  # a hole in both
-            following = (
-                old.content.overlapping(before, end, old_inode.size, 1),
-                new.content.overlapping(after, end, old_inode.size, 1),
+        elif not old_extents:  # a hole in both, so go on at the next extent of either
+            next_extents = (
+                *old.content.overlapping(before, end, old_inode.size, 1),
+                *new.content.overlapping(after, end, old_inode.size, 1),
             )
-            end = max(end, min((side[0].offset for side in following if side), default=old_inode.size))
+            hole_end = min((extent.offset for extent in next_extents), default=old_inode.size)
+            end = max(end, hole_end)
         offset = end
         await report.pause()
     return True
@@ -111,8 +114,9 @@ class FilesDiff:
         self._old = old
         self._new = new
         self._directories: list[tuple[Entry, Entry]] = []  # still to compare
-        # By inode: the names that it has lost, and those that it has gained.
-        self._moved: tuple[dict[int, list[Entry]], dict[int, list[Entry]]] = {}, {}
+        # By inode: the names that it has lost or gained, until the other name of the rename turns up.
+        self._lost_names: dict[int, list[Entry]] = {}
+        self._gained_names: dict[int, list[Entry]] = {}
 
     async def run(self) -> None:
         names = self._job.names
@@ -121,13 +125,15 @@ class FilesDiff:
         if not before.ino and not after.ino:
             raise errors.NotFound(f"neither side has {shown(KIND, names)}")
         await self._compare(before, after)
-        while self._directories or any(self._moved):
+        while self._directories or self._lost_names or self._gained_names:
             if self._directories:
                 await self._list(*self._directories.pop())
                 continue
-            side = 0 if self._moved[0] else 1  # its other name is outside the path, or is a hard link
-            for entry in self._moved[side].popitem()[1]:
-                await self._alone(side, entry)
+            # These were no renames: the inode's other name is outside the path, or is a hard link.
+            is_gained = not self._lost_names
+            _, entries = (self._gained_names if is_gained else self._lost_names).popitem()
+            for entry in entries:
+                await self._added_or_removed(entry, is_added=is_gained)
 
     def _has_changed(self, ino: int) -> bool:
         return layout.inode_key(ino) in self._job.changed
@@ -145,6 +151,7 @@ class FilesDiff:
                 job.old, before, job.new, after, self._report
             ):
                 await self._compare(old_entry, new_entry)
+        # They are taken from the end, and should be reported in the order of their names.
         self._directories[mark:] = reversed(self._directories[mark:])
 
     async def _compare(self, before: Entry, after: Entry) -> None:
@@ -152,15 +159,30 @@ class FilesDiff:
         if before.ino and after.ino and before.is_directory == after.is_directory:
             await self._pair(before, after)
             return
-        for side, entry in enumerate((before, after)):
-            if not _has_name(self._old if side else self._new, entry.ino):
-                await self._alone(side, entry)
-            elif others := self._moved[1 - side].get(entry.ino):
-                source, target = (others.pop(), entry) if side else (entry, others.pop())
-                await self._report.note(RENAMED, _path(target), old_path=_path(source))
-                await self._pair(source, target)
-            else:
-                self._moved[side].setdefault(entry.ino, []).append(entry)
+        await self._compare_lost(before)
+        await self._compare_gained(after)
+
+    async def _compare_lost(self, entry: Entry) -> None:
+        """Handles a name that no longer leads to its inode, which was removed or has another name now."""
+        if not _has_name(self._new, entry.ino):
+            await self._added_or_removed(entry, is_added=False)
+        elif gained := self._gained_names.get(entry.ino):
+            await self._renamed(entry, gained.pop())
+        else:
+            self._lost_names.setdefault(entry.ino, []).append(entry)
+
+    async def _compare_gained(self, entry: Entry) -> None:
+        """Handles a name that leads to another inode now, which is new or had another name before."""
+        if not _has_name(self._old, entry.ino):
+            await self._added_or_removed(entry, is_added=True)
+        elif lost := self._lost_names.get(entry.ino):
+            await self._renamed(lost.pop(), entry)
+        else:
+            self._gained_names.setdefault(entry.ino, []).append(entry)
+
+    async def _renamed(self, source: Entry, target: Entry) -> None:
+        await self._report.note(RENAMED, _path(target), old_path=_path(source))
+        await self._pair(source, target)
 
     async def _pair(self, before: Entry, after: Entry) -> None:
         if before.is_directory:
@@ -174,12 +196,12 @@ class FilesDiff:
             except errors.NotFound:  # during the comparison with the present
                 await self._report.note(REMOVED, _path(before))
 
-    async def _alone(self, side: int, entry: Entry) -> None:
+    async def _added_or_removed(self, entry: Entry, *, is_added: bool) -> None:
         if entry.ino:
-            await self._report.note(ADDED if side else REMOVED, _path(entry))
+            await self._report.note(ADDED if is_added else REMOVED, _path(entry))
         if entry.is_directory:
             absent = entry._replace(ino=0)
-            self._directories.append((absent, entry) if side else (entry, absent))
+            self._directories.append((absent, entry) if is_added else (entry, absent))
 
 
 def _is_relinked(old: FilesReader, before: int, new: FilesReader, after: int) -> bool:

@@ -1,4 +1,7 @@
-"""Names the hooks that renamed repositories have left behind: to the rename, and in the status."""
+"""Finds the hooks that still wait for the former name of a renamed repository.
+
+The command that renames it prints them, and the status warns of them until they are changed.
+"""
 
 from contextlib import suppress
 from itertools import chain
@@ -16,7 +19,9 @@ class RenamedRepositories:
     def __init__(self, registry: HookRegistry, forge: Forge) -> None:
         self._registry = registry
         self._forge = forge
-        self._found: tuple[object, list[str]] = None, []
+        # A cache for the status: the result of `_left_behind`, and the names and hooks that it was made from.
+        self._cached_hooks: list[str] = []
+        self._cached_version: object = None
 
     def _hooks(self) -> dict[str, declaration.HookDeclaration]:
         hooks = {}
@@ -30,20 +35,29 @@ class RenamedRepositories:
         return [name for name, hook in self._hooks().items() if stays_behind(hook, former, [new])]
 
     def warnings(self) -> list[conditions.Finding]:
-        """Leaves out a hook that still has other repositories, as that of a folder has."""
-        forge = self._forge
+        """Returns one finding that lists all hooks which wait for a former name, or none."""
         registry = self._registry
-        version = forge.names_version, {name: registry.text(name) for name in registry.names()}
-        if version != self._found[0]:
-            formers = forge.renamed()
-            names = forge.names() if formers else []
-            left = [
-                f"{name} ({former} is now {new})"
-                for name, hook in self._hooks().items()
-                for former, new in formers.items()
-                if stays_behind(hook, former, chain([new], names))
-            ]
-            self._found = version, left
-        cause = f"hooks wait for the former name of a repository: {first_few(self._found[1])}"
+        hook_texts = {name: registry.text(name) for name in registry.names()}
+        version = self._forge.names_version, hook_texts
+        if version != self._cached_version:
+            self._cached_hooks = self._left_behind()
+            self._cached_version = version
+        if not self._cached_hooks:
+            return []
+        cause = f"hooks wait for the former name of a repository: {first_few(self._cached_hooks)}"
         advice = "write the new name into cluster/hooks/NAME.toml, and into the hook's script"
-        return [conditions.HOOK_LEFT_BEHIND(cause, advice, subject=conditions.HOST)] if self._found[1] else []
+        return [conditions.HOOK_LEFT_BEHIND(cause, advice, subject=conditions.HOST)]
+
+    def _left_behind(self) -> list[str]:
+        """Describes each hook that selects a former name, and no present repository in the same way.
+
+        So a hook for all of team/ is left out after team/app has moved away, as long as team/lib exists.
+        """
+        new_names = self._forge.renamed()  # by former name
+        present_names = self._forge.names() if new_names else []
+        return [
+            f"{name} ({former} is now {new})"
+            for name, hook in self._hooks().items()
+            for former, new in new_names.items()
+            if stays_behind(hook, former, chain([new], present_names))  # the likeliest match comes first
+        ]
