@@ -51,6 +51,7 @@ class KeptFiles:
         async with self._turn:
             inos = wanted()
             before = self.held
+            # 0 is no inode. It stays in the set after a failure, so that `is_current` is false.
             self.held = before | inos | {0}  # after a failure, any of them may have a row
             with slots.using(slots.Slot(self.head, b"", 0, "")):
                 await self._orphans.hold_for(self._holder, inos, before - inos, self.head.lease)
@@ -83,5 +84,6 @@ class KeptFiles:
         return count
 
     async def _run(self, *operations: Operation) -> None:
+        """Commits the operations. Raises OutcomeUnknown if a later connection has taken the table over."""
         if not (await self.head.store.txn(self.head.fence(), operations)).succeeded:
             self.head.fence()

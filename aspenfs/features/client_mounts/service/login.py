@@ -45,7 +45,11 @@ _LOGOUT_S: Final = 3.0
 
 
 class ClientToken:
-    """`facts` is a table that the daemon's successor inherits. So the token is never on a disk."""
+    """A client's current token, and the pause after a failed login.
+
+    `facts` is a table that the daemon's successor inherits, so the token is never on a disk. Its entry
+    "token" has the token, its first TTL in seconds, and the time at which it ends.
+    """
 
     def __init__(self, facts: dict[str, Any]) -> None:
         self._facts = facts
@@ -67,6 +71,7 @@ class ClientToken:
         return bool(ttl_s) and time.time() > max(ends_at_s - _DUE_BELOW * ttl_s, self.retries_at_s)
 
     def renewed(self, left_s: int) -> None:
+        """Records that the member has renewed the token, which now ends in `left_s` seconds."""
         if self.token:
             self._facts["token"] = *self._facts["token"][:2], time.time() + left_s
 

@@ -13,6 +13,7 @@ _BY_NAME: Final = frozenset({"lookup", "mknod", "mkdir", "symlink", "unlink", "r
 
 
 def begin(session: Session, address: str, wire: WireCall) -> EntranceRequest:
+    """Starts timing a call. Its tree is that of the ticket or the handle in its first argument, if any."""
     tree = "/"
     match wire.arguments:
         case ((int(), bytes(ticket)), *_) if paths := session.paths.get(ticket[:PATH_ID_BYTES]):
@@ -24,7 +25,7 @@ def begin(session: Session, address: str, wire: WireCall) -> EntranceRequest:
 
 
 def end(session: Session, request: EntranceRequest, wire: WireCall, call: ClientCall, outcome: Any) -> None:
-    """`outcome` is the call's result or error."""
+    """Ends the timing of a call, whose result or error is `outcome`. An observer gets places and size."""
     entrances = session.member.entrances
     arguments = wire.arguments
     if entrances.observer is not None:

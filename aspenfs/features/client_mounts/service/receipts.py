@@ -37,6 +37,7 @@ class Receipts:
         if not self._count % _BETWEEN_PRUNINGS:
             rows = self._store.range(PREFIX, prefix_end(PREFIX), keys_only=True)
             rows.sort(key=lambda row: row[1].mod_revision)
+            # The oldest rows beyond `RECEIPTS_MAX` go, as many as fit beside the put.
             operations += [delete(key) for key, _ in rows[:-RECEIPTS_MAX][: TXN_OPS_MAX - 1]]
         self._count += 1
         await self._store.txn([], operations)

@@ -48,6 +48,7 @@ async def take_over(store: Store, name: bytes, client: str, tag: int = 0) -> Hea
 
 
 async def _make_room(store: Store) -> None:
+    """Ends the table whose lease has the least time left, if the cluster has `TABLES_MAX` tables."""
     heads = store.range(HEAD_PREFIX, prefix_end(HEAD_PREFIX), keys_only=True)
     if len(heads) >= TABLES_MAX:
         left_ms = {lease: left_ms for lease, _, left_ms in store.leases()}
@@ -73,7 +74,9 @@ def prefix_of(head: Head, kind: bytes) -> bytes:
 
 
 class SlotTable:
-    """`doubts` are the numbers of the calls whose outcome the client lacks. `answered` has the results of
+    """Hands out the slots of one connection, and has the results that earlier connections have left.
+
+    `doubts` are the numbers of the calls whose outcome the client lacks. `answered` has the results of
     calls that have only changed this member's memory, if the session was resumed. The open `handles` keep
     their slots, since the client may still have their writes, and would repeat those that no slot shows.
     """
@@ -98,6 +101,7 @@ class SlotTable:
         busy_keys = set[bytes]()
         for key, row in head.store.scan(self._prefix, prefix_end(self._prefix)):
             number, name, result = msgpack.unpackb(row.value, use_list=False)
+            # Only the slot of a handle has a pair as its result.
             if type(result) is tuple:
                 handle, failed = result
                 if (number, failed) > self._written.get(handle, (0, 0)):
@@ -124,7 +128,7 @@ class SlotTable:
         return SlotReport(row.create_revision, tuple(self.done), written)
 
     def for_call(self, call: WireCall) -> Slot:
-        """Returns a slot of its own. Pass it to `free` when the call is answered."""
+        """Returns a slot for this call alone. Pass it to `free` when the call is answered."""
         return Slot(self.head, self._free.popleft(), call.number, call.name)
 
     def free(self, slot: Slot) -> None:
@@ -132,6 +136,7 @@ class SlotTable:
             self._free.append(slot.key)
 
     def for_write(self, call: WireCall, handle: int, failed: int) -> Slot:
+        """Returns the slot that all writes through `handle` share. `failed` numbers the last failed one."""
         if (key := self._of_handles.get(handle)) is None:
             spare = self._free_of_handles
             key = self._of_handles[handle] = spare.pop() if spare else next(self._unused)

@@ -20,7 +20,7 @@ _FILES_MAX: Final = 2 * HANDLES_MAX
 
 
 class WriteMarks:
-    """There is one for all connections of a member."""
+    """Sends the notices BEFORE and WRITING. One instance serves all connections of a member."""
 
     def __init__(self, files: FilesScope) -> None:
         self._tree = files.tree
@@ -32,7 +32,11 @@ class WriteMarks:
         files.tree.writer.before_txn.append(self._before_txn)
 
     def begin(self, session: Session, notify: Notify, call: WireCall) -> int:
-        """Call it for each call in their order. Returns the inode for `end`, or 0."""
+        """Notes that a call begins to change a file's bytes. Returns that inode for `end`, or 0 for other
+        calls.
+
+        Call it for each call, in their order.
+        """
         opened = session.handles.get(changed_handle(call.name, call.arguments))
         if opened is None or opened.path.tree != FILES or not session.tag or session.slots:
             return 0

@@ -56,6 +56,7 @@ class Content(NamedTuple):
     at_s: float
 
     def is_of(self, attr: Attr | None) -> bool:
+        """Whether this content was read with these attributes, apart from the access time."""
         return bool(attr and self.attr and attr._replace(atime_ns=self.attr.atime_ns) == self.attr)
 
 
@@ -96,7 +97,10 @@ class ClientOutage(Protocol):
 
 
 class ReadCache:
-    """`now_s` is a clock that counts sleep, and `confirmed_s` the last confirmed time on it."""
+    """Caches the member's answers by inode and question, and decides when one may replace a call.
+
+    `now_s` is a clock that counts sleep, and `confirmed_s` the last confirmed time on it.
+    """
 
     def __init__(self, export: Export, now_s: Callable[[], float], *, is_strict: bool) -> None:
         self.now_s = now_s
@@ -147,7 +151,10 @@ class ReadCache:
                 self._void(answer, None)
 
     def name_changed(self, directory: RemoteInode, name: bytes) -> None:
-        """Drops what this client's own change has made wrong, which not even an outage may show."""
+        """Voids a directory's listing and its answers about `name`, which this client has changed.
+
+        Unlike superseded answers, void ones are not shown even in an outage.
+        """
         for question, answer in self._by_inode.get(directory, {}).items():
             if question.call == "listing" or question.name == name:
                 self._void(answer, None)
@@ -155,7 +162,7 @@ class ReadCache:
             self._secret_changed(self._path_of(directory, name))
 
     def content_changed(self, inode: RemoteInode) -> None:
-        """As `name_changed`, for a write that a program may now expect to read."""
+        """Voids the cached content of a file after a write that a program may now expect to read."""
         for question, answer in self._by_inode.get(inode, {}).items():
             if question.call == "open":
                 self._void(answer, None)
@@ -360,6 +367,7 @@ class ReadCache:
         self._weigh(answer)
 
     def _weigh(self, answer: Answer) -> None:
+        """Updates the size of an answer, and that of the cache, after its value has changed."""
         value = answer.value.data if isinstance(answer.value, Content) else answer.value
         size = _ANSWER_BYTES + (len(value) if isinstance(value, bytes) else 0)
         if isinstance(value, Listing):

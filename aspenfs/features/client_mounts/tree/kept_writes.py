@@ -24,7 +24,7 @@ class _State(NamedTuple):
 
 
 class KeptWrites:
-    """`count` is called with each change of the memory that it takes."""
+    """The uncommitted writes to one file. `count` is called with each change of the memory that they take."""
 
     def __init__(self, count: Callable[[int], None]) -> None:
         # Maps a write's order to its call and the bytes appended before it, until it is committed or given
@@ -50,7 +50,7 @@ class KeptWrites:
         self._count(len(data) + _CALL_BYTES)
 
     def drop(self, order: int, *, has_landed: bool) -> None:
-        """Records that a change of the file is not kept, or no longer."""
+        """Frees the copy of the change `order`, if there is one, and records that it cannot be repeated."""
         self._last_dropped = max(self._last_dropped, order)
         self._only_appends &= has_landed
         if order in self.calls:

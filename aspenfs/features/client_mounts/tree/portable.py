@@ -25,7 +25,7 @@ _WIRE_FLAGS: Final = {
     "O_SYNC": 0o4010000,
     "O_TMPFILE": 0o20200000,
 }
-# What has this architecture's flags, or None if they need no translation.
+# The module `os` if this architecture's flags differ from those on the wire, and else None.
 HOST: Final = os if any(getattr(os, name) != bits for name, bits in _WIRE_FLAGS.items()) else None
 _WITH_FLAGS: Final = frozenset({"open", "reopen", "create", "restore_draft"})
 _WITH_TIMES: Final = frozenset({"setattr", "check_attributes", "store"})

@@ -29,6 +29,7 @@ Missing = dict[RemoteInode, list[RemoteCall] | None]
 
 
 def read_receipt(files: RemoteFiles, receipt: Receipt, doubts: Sequence[RemoteCall]) -> None:
+    """Decides the calls in doubt by a receipt. A call that it does not list is cleared to be sent again."""
     outcomes: dict[int, list[Any]] = {order: outcome for order, *outcome in receipt.outcomes}
     for call in doubts:
         if call.order not in outcomes:
@@ -36,6 +37,7 @@ def read_receipt(files: RemoteFiles, receipt: Receipt, doubts: Sequence[RemoteCa
             continue
         failure, value = outcomes[call.order]
         if failure:
+            # The receipt has only the name of the error's class.
             kind = getattr(errors, failure, errors.Lost)
             if not issubclass(kind, errors.ClusterError):
                 files.link.conclude(call, kind.__new__(kind, f"the member reports {failure}"))
@@ -50,6 +52,9 @@ def read_receipt(files: RemoteFiles, receipt: Receipt, doubts: Sequence[RemoteCa
 
 
 async def settle_writes(files: RemoteFiles, inodes: Collection[RemoteInode], ask: Ask) -> Missing:
+    """Asks the member for the state of each file that is open for writing, and returns the writes that it
+    lacks.
+    """
     calls = {
         inode: RemoteCall("settle", (file.number,))
         for inode in inodes

@@ -43,6 +43,7 @@ class _StreamFile(OpenFile):
         return StreamRecord(self._position, bytes(self._lines))
 
     async def prepare_read(self) -> bool:
+        """Fetches the next events if no line is buffered. Returns whether there is something to read."""
         while not self._lines:
             position = self._position
             page = await self._stream.read(position, _ALL, gaps=True)

@@ -67,7 +67,8 @@ def translate(error: EtcdError | errors.AspenError) -> EtcdError:
     if isinstance(error, EtcdError):
         return error
     if translated := _TRANSLATED.get(type(error)):
-        return EtcdError(translated[0], f"etcdserver: {translated[1]}")
+        code, text = translated
+        return EtcdError(code, f"etcdserver: {text}")
     if isinstance(error, errors.UpgradeNeeded):
         return EtcdError(StatusCode.UNIMPLEMENTED, f"aspenfs: {error}")
     is_invalid = isinstance(error, errors.InvalidArgument | errors.NameTooLong)

@@ -128,7 +128,10 @@ class EtcdApi:
         return EtcdCaller(self._link, self._logins, client, token, needs_leader=needs_leader)
 
     async def admit(self, method: str, caller: EtcdCaller) -> None:
-        """Raises EtcdError if a call is refused whatever its request. Call it before reading that."""
+        """Raises EtcdError if the caller lacks a valid login, or needs a leader while there is none.
+
+        Call it before reading the request.
+        """
         began_ns = time.monotonic_ns()
         try:
             if caller.needs_leader and self.is_leaderless:
@@ -141,10 +144,11 @@ class EtcdApi:
             raise failure from None
 
     def _note(self, method: str, caller: EtcdCaller, began_ns: int, code: str) -> None:
+        """Records a call for the metrics. `code` names its error's status, and is empty for a success."""
         self._link.note_call(method, began_ns, has_failed=bool(code), remote=caller.remote, code=code)
 
     async def call(self, method: str, request: Any, caller: EtcdCaller) -> Any:
-        """Returns the response of a method that has one. Raises EtcdError."""
+        """Runs a method that has one response and no stream, and returns that. Raises EtcdError."""
         if method not in _WAITING:
             self.call_count += 1
         began_ns = time.monotonic_ns()

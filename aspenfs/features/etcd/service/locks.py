@@ -109,6 +109,7 @@ class LockService:
             raise
 
     async def _wait_for_turn(self, own: Any, confirm: Confirm | None) -> Any:
+        """Waits until no contender is older than `own`, and returns the header of the last read."""
         while True:
             previous = await self._first(own.name, pb.SortOrder.DESCEND, max_create_revision=own.rev - 1)
             if not previous.kvs:
@@ -126,6 +127,7 @@ class LockService:
         return await self._while_contending(own, request_delete_range={"key": own.key})
 
     async def _while_contending(self, own: Any, **operation: Any) -> Any:
+        """Runs `operation` in a transaction, on condition that the contender's key `own` still exists."""
         return await self._keys.txn(
             pb.TxnRequest(compare=[_created_at(own.key, own.rev)], success=[operation])
         )

@@ -54,6 +54,7 @@ def _row(key: bytes, record: Record | None) -> list[Any]:
     """Encodes a record as `kv.range` does, without size and attributes."""
     if record is None:
         return [key[len(KEYS) :]]
+    # The slice has create_revision, mod_revision, version and lease.
     return [key[len(KEYS) :], record.value, None, *record[1:5]]
 
 
@@ -107,6 +108,7 @@ class _Methods:
         wanted = params["rows"]
         count = 0
         if end == start + b"\0":
+            # No other key lies between a key and that key with a NUL appended.
             return _one_key(start, store.get(start, revision=revision), newest)
 
         async def pause() -> int:

@@ -62,19 +62,19 @@ class EtcdSupervisor:
         if self._tls:
             self._certificate = await ReloadingCertificate.load(*self._tls)
         host, port = addresses.parse_tcp(self._where, listen=True)[:2]
-        both = not host and socket.has_dualstack_ipv6()
-        family = socket.AF_INET6 if both or ":" in host else socket.AF_INET
+        is_dualstack = not host and socket.has_dualstack_ipv6()
+        family = socket.AF_INET6 if is_dualstack or ":" in host else socket.AF_INET
         deadline = trio.current_time() + _RELEASE_S
         while True:
             try:
                 # The previous daemon's socket is found by its address, and a name may have a new one.
                 infos = await trio.socket.getaddrinfo(host, port, family, socket.SOCK_STREAM) if host else ()
                 address = infos[0][4] if infos else (host, port)
-                listeners = self._ports.bind([(family, address)], dualstack=both, service="etcd")
+                listeners = self._ports.bind([(family, address)], dualstack=is_dualstack, service="etcd")
                 self._listener: socket.socket = listeners[0]
                 bound = self._listener.getsockname()
-                shown = addresses.parse_tcp(self._advertised) if self._advertised else bound
-                self.url = client_urls.url_of(shown[0], shown[1], has_tls=bool(self._tls))
+                url_address = addresses.parse_tcp(self._advertised) if self._advertised else bound
+                self.url = client_urls.url_of(url_address[0], url_address[1], has_tls=bool(self._tls))
                 self.listening.set()
                 return
             except OSError as error:
@@ -131,6 +131,7 @@ class EtcdSupervisor:
                     await self._order(b"c")
 
     async def _order(self, byte: bytes) -> None:
+        """Writes one byte to the process: "c" reloads the certificate, and a newline drains it."""
         async with self._ordering:
             if self._process is not None and self._process.stdin is not None:
                 with suppress(trio.BrokenResourceError, trio.ClosedResourceError):

@@ -1,6 +1,7 @@
 """Names the writer of a request to etcd's API, whose clients share the server's connections to the daemon.
 
-Each write follows a check of its token, and then carries that token again. So no request names a writer.
+The check of a token records its holder here. The write that follows carries the same token, by which the
+holder is looked up. So a request cannot claim to be another writer.
 """
 
 from collections.abc import Callable, Mapping

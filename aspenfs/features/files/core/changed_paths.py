@@ -21,6 +21,7 @@ async def paths_of(volume: Volume, events: Sequence[Event], limit: int) -> list[
     The rows need not exist any more. `#` and a number stand for an inode without a name.
     """
     entries = [event for event in events if event.key.startswith(layout.DIRENT_PREFIX)]
+    # Maps an inode to the key of a directory entry that names it, or has named it.
     names = {_child(row.value): key for key, *rows in entries for row in rows if row is not None}
     implied = names.keys() | {_inode(event.key) for event in entries}
     changed = (_inode(event.key) for event in events if event.key.startswith(layout.INODE_PREFIX))
@@ -55,6 +56,7 @@ async def _search(volume: Volume, prefix: bytes, wanted: set[int], names: dict[i
 
 
 def _inode(key: bytes) -> int:
+    """Returns the inode number in a key. In a directory entry's, it is the parent, before the name."""
     return int.from_bytes(key[3:11], "big")
 
 

@@ -65,6 +65,7 @@ TRASH_PREFIX: Final = b"f/t"
 COUNTER_PREFIXES: Final = (CHUNK_PREFIX, USAGE_KEY, QUOTA_USAGE_PREFIX)  # all nodes add to these rows
 
 FORMAT: Final = 1
+# The fields of `Inode` in their order. The 6 bytes of padding hold the delegation id.
 INODE: Final = struct.Struct("<7q4IQBB6x")
 DIRENT: Final = struct.Struct("<QB")
 EXTENT_INLINE: Final = 0

@@ -38,6 +38,7 @@ class ReadAhead:
         misses = self._misses[block] = self._misses.pop(block, 0) + 1
         if len(self._misses) > _BLOCKS_MAX:
             del self._misses[next(iter(self._misses))]
+        # After three misses the block itself is fetched, and after half a block of them the next one.
         if misses == _BLOCK_INODES // 2:
             block += 1
         elif misses != _BLOCK_MISSES:

@@ -56,8 +56,10 @@ def inodes_changed_by(command: Command) -> Set[int] | None:
 
 def _spans_inodes(start: bytes, end: bytes) -> bool:
     """Whether [start, end) has keys of files/ beyond those of the inode that `start` names."""
+    # An empty `end` means no upper bound.
     if start >= _FILES_END or b"" != end <= _FILES_START:
         return False
+    # The first 11 bytes of such a key are its prefix and its inode number.
     if start[:3] not in _BY_INODE or len(start) < 11:
         return True
     return not b"" != end <= (int.from_bytes(start[:11], "big") + 1).to_bytes(11, "big")
@@ -79,6 +81,7 @@ def changed_by(operation: Operation) -> tuple[int, ...]:
 
 
 def _is_of_times_or_counts(edit: Edit) -> bool:
+    """Whether an edit of an inode's row changes only mtime and ctime, or the count of links or entries."""
     if edit[0] == PATCH:
         return bool(layout.MTIME <= edit[1] <= layout.MODE - len(edit[2]))
     return edit[0] == ADD and edit[1] in (layout.NLINK, layout.ENTRIES)

@@ -97,9 +97,12 @@ async def run(resources: Resources, tree: FilesTree) -> None:
 
 
 async def _reap(tree: FilesTree) -> float | None:
-    most = 2 * BATCH if tree.store.alone else 8 * BATCH  # a node alone does not suspend between batches
+    """Deletes some orphans. Returns a shorter pause before the next round if more may be waiting."""
+    orphans_max = (
+        2 * BATCH if tree.store.alone else 8 * BATCH
+    )  # a node alone does not suspend between batches
     # With other nodes, orphans that are held somewhere are looked at again only now and then.
-    if await tree.reap(most) or (tree.store.alone and tree.orphans.has_deletions):
+    if await tree.reap(orphans_max) or (tree.store.alone and tree.orphans.has_deletions):
         return REAP_AGAIN_S
     return None
 
@@ -138,6 +141,7 @@ async def hand_over(resources: Resources, tree: FilesTree) -> None:
 
 
 async def _finish(tree: FilesTree, *steps: Callable[[], Awaitable[None]], step_s: float = STEP_MAX_S) -> None:
+    """Commits writes, ends the delegations and runs `steps`, each within `step_s`. Then it syncs."""
     for work in (tree.gate.sync, tree.volume.delegations.end, *steps):
         with trio.move_on_after(step_s):
             try:

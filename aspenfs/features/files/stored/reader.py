@@ -59,6 +59,7 @@ class FilesReader:
     def xattrs(self, ino: int, inode: layout.Inode) -> dict[bytes, bytes]:
         if not inode.flags & layout.HAS_XATTRS:
             return {}
+        # The name follows 3 bytes of prefix and 8 of the inode number.
         return {key[11:]: row.value for key, row in self.store.range(*span_of(layout.xattr_key(ino, b"")))}
 
     def entry(self, name: bytes = KIND, ino: int = layout.ROOT) -> Entry:
@@ -100,7 +101,10 @@ class OldFiles(FilesReader):
         return FileNode(self, key)
 
     async def check_whole(self, ino: int, inode: layout.Inode) -> None:
-        """Raises Corrupt if a repair has given up an extent of the file, which would read as zeros."""
+        """Checks that a file's extents add up to its allocated bytes, and raises Corrupt if they do not.
+
+        A repair may have given up an extent, which would otherwise read as zeros.
+        """
         span: Span | None = layout.extent_key(ino, 0), layout.extent_key(ino, inode.size)
         missing = inode.allocated
         while span is not None and missing > 0:

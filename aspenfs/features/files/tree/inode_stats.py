@@ -25,6 +25,7 @@ _unpack_inode: Callable[[bytes], layout.Inode] = layout.INODE.unpack_from  # typ
 def to_attr(ino: int, inode: layout.Inode) -> Attr:
     """Converts an inode to stat(2) attributes. A directory's size is its number of entries."""
     nlink, size, allocated, entries, atime, mtime, ctime, mode, uid, gid, rdev, _, _, _ = inode
+    # This is S_ISDIR without a call.
     if mode & 0o170000 == 0o040000:
         size = entries
         allocated = 0
@@ -49,12 +50,12 @@ class InodeStats:
         """Returns an inode's attributes as this node sees them. Raises NotFound if it is unknown."""
         record = self.store.get(layout.INODE_PREFIX + ino.to_bytes(8, "big"))
         if record is None:
-            ghost = self.deleted.get(ino)
-            if ghost is None and ino in self.in_doubt:
+            last_attr = self.deleted.get(ino)
+            if last_attr is None and ino in self.in_doubt:
                 raise errors.Lost(f"inode {ino} was not committed when the previous daemon exited")
-            if ghost is None:
+            if last_attr is None:
                 raise errors.NotFound(f"inode {ino}")
-            return ghost
+            return last_attr
         attr = to_attr(ino, _unpack_inode(record[0]))
         if ino in self.atimes:
             return attr._replace(atime_ns=max(attr.atime_ns, self.atimes[ino]))
@@ -115,9 +116,9 @@ class InodeStats:
         if not self.keep_atime:
             return
         atime = self.atimes.get(ino, inode.atime)
-        now = self.volume.now()
-        if atime <= inode.mtime or atime <= inode.ctime or now - atime > DAY_NS:
-            self.atimes[ino] = now
+        now_ns = self.volume.now()
+        if atime <= inode.mtime or atime <= inode.ctime or now_ns - atime > DAY_NS:
+            self.atimes[ino] = now_ns
 
     def on_setattr(self, ino: int, wanted: SetAttr) -> None:
         """Discards the unwritten access time if a program has set one explicitly."""

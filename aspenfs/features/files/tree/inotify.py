@@ -30,6 +30,9 @@ class FileChanges(ChangeSource):
         return _entry(ino, self._store.get(layout.inode_key(ino)))
 
     def _named(self, row: Record | None) -> Entry | None:
+        """Returns the entry for the inode to which a directory's row leads; only its type if that inode is
+        gone.
+        """
         if row is None:
             return None
         ino, kind = layout.DIRENT.unpack(row.value)
@@ -40,13 +43,14 @@ class FileChanges(ChangeSource):
         return 0 if row is None else int(layout.DIRENT.unpack(row.value)[0])
 
     def _pages(self, ino: int) -> Iterator[list[DirectoryEntry]]:
+        """Yields a directory's entries in pages, and caches the names of its subdirectories for `path_of`."""
         after = None
         while page := self._files.names.entries(ino, after, PAGE_NAMES):
             for name, child, kind in page:
                 if stat.S_ISDIR(kind << 12):
                     self._names.keep(child, name)
             yield page
-            after = page[-1][0]
+            after = page[-1].name
 
     async def names(self, ino: int) -> AsyncIterator[Sequence[bytes]]:
         for page in self._pages(ino):
@@ -65,7 +69,7 @@ class FileChanges(ChangeSource):
             name = self._names.get(ino)
             if name is None or self._child(parent, name) != ino:
                 entries = (entry for page in self._pages(parent) for entry in page)
-                name = next((entry[0] for entry in entries if entry[1] == ino), None)
+                name = next((entry.name for entry in entries if entry.ino == ino), None)
                 if name is None:
                     raise errors.NotFound(f"directory {ino} has no name")
             path.append(name)
@@ -86,10 +90,12 @@ class FileChanges(ChangeSource):
             yield Change(ino, key[11:], self._named(previous), self._named(record))
         elif kind == layout.INODE_PREFIX:
             yield Change(ino, ITSELF, _entry(ino, previous), _entry(ino, record))
-        elif kind == layout.XATTR_PREFIX and (now := self._current(ino)):
-            yield Change(ino, ITSELF, now._replace(attributes=()), now)
-        elif kind == layout.EXTENT_PREFIX and (now := self._current(ino)):  # the time may have been set back
-            yield Change(ino, ITSELF, now._replace(content=()), now)
+        elif kind == layout.XATTR_PREFIX and (entry := self._current(ino)):
+            yield Change(ino, ITSELF, entry._replace(attributes=()), entry)
+        elif kind == layout.EXTENT_PREFIX and (
+            entry := self._current(ino)
+        ):  # the time may have been set back
+            yield Change(ino, ITSELF, entry._replace(content=()), entry)
 
 
 def _entry(ino: int, row: Record | None) -> Entry | None:

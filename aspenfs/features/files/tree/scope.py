@@ -40,6 +40,7 @@ class FilesScope:
         return steps[-1][2] if steps else layout.ROOT
 
     def steps(self, path: ExportedPath) -> list[Step]:
+        """Returns (parent, name, inode) for each name of a path, up to the first that is no directory."""
         steps = list[Step]()
         parent = layout.ROOT
         for name in path.names:
@@ -52,6 +53,7 @@ class FilesScope:
         return steps
 
     def contains(self, path: ExportedPath, ino: int) -> bool:
+        """Whether an inode is within the exported path. Anything but a linked directory counts as within."""
         try:
             inode = self.tree.volume.inode(ino)
         except errors.NotFound:
@@ -70,7 +72,7 @@ class FilesScope:
         raise errors.NameTooLong(f"a client reaches {_DEPTH_MAX} levels of directories")
 
     def contains_at(self, change: Invalidation, path: ExportedPath, ino: int) -> bool:
-        """Like `contains`, for the directory of a change. It walks once for all clients that are told."""
+        """Like `contains`, for the directory of a change. It caches the answer for the other clients."""
         if self._last_walk[0] is not change:
             self._last_walk = change, {}
         answers = self._last_walk[1]
@@ -94,7 +96,9 @@ class FilesScope:
 
     @property
     def enforces_acls(self) -> bool:
-        """Whether the cluster's mounts do. Otherwise they would take an ACL's mask for the group's bits."""
+        """Whether the cluster's mounts enforce ACLs. If not, they would take an ACL's mask for the group's
+        bits.
+        """
         return self._store.get(acl.ENFORCED_KEY) is not None
 
     async def is_all_committed(self) -> bool:

@@ -33,7 +33,7 @@ def _require_new_daemon(patch: Mapping[str, Any], consequence: str = "nothing wa
 
 
 class _PushedBranch(click.types.StringParamType):
-    """Has advice for those who leave the branch out, as `gh pr create` allows."""
+    """The argument BRANCH. If it is left out, as `gh pr create` allows, the error says what to type."""
 
     def get_missing_message(self, param: click.Parameter, ctx: click.Context | None = None) -> str:
         return 'For the current one, push it and run `aspen patch create "$(git branch --show-current)"`.'

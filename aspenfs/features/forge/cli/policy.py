@@ -120,4 +120,5 @@ def reflog(asking: TrackerClient, ref: str, limit: int) -> None:
 
 
 def _value(value: str | None) -> str:
+    """Returns a ref's value for the table: the target of a symbolic ref, a short id, or a dash for none."""
     return "-" if value is None else value[5:] if value.startswith("ref: ") else value[:12]

@@ -66,6 +66,7 @@ def threads(asking: TrackerClient, number: int, state: str, revision: int | None
     wanted = None if state == "all" else state
     listed: list[dict[str, Any]] = []
     for entry in asking.ask("threads", wait_s=GIT_S, number=number, state=wanted, revision=revision).items:
+        # A comment names its thread, and follows it in the list.
         if "thread" in entry:
             listed[-1]["comments"].append(entry)
         else:

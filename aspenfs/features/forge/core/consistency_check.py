@@ -91,6 +91,7 @@ class ForgeRowCheck:
                 )
 
     def _below(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yields the key, without `prefix`, and the value of each row that begins with it."""
         return ((key[len(prefix) :], record.value) for key, record in self._scan(prefix, prefix_end(prefix)))
 
     def _expect(self, key: bytes, value: bytes, what: str) -> Iterator[Fault]:
@@ -110,22 +111,27 @@ class ForgeRowCheck:
                 yield f"{printable_ref(ref)}: {error}", None
         yield from self._lfs(identity)
         yield from self._channels(identity)
-        wanted: set[bytes] = set()
+        expected_keys: set[bytes] = set()
         listed = Counter[int]()
-        last = 0
+        last_number = 0
         for item in (read_item(value) for _, value in self._below(rows.ITEM + identity)):
             yield from self._item(identity, item)
-            wanted |= index_keys(identity, item)
+            expected_keys |= index_keys(identity, item)
             listed[listing_of(item.kind, item.state)] += 1
-            last = item.number
+            last_number = item.number
         starts = (rows.LISTED + identity, rows.MARK + identity)
-        for key in sorted(wanted ^ {start + rest for start in starts for rest, _ in self._below(start)}):
-            mend = put(key, b"") if key in wanted else delete(key)
+        for key in sorted(
+            expected_keys ^ {start + rest for start in starts for rest, _ in self._below(start)}
+        ):
+            mend = put(key, b"") if key in expected_keys else delete(key)
             yield f"an index is wrong about number {int.from_bytes(key[-4:])}", [mend]
-        yield from self._counts(rows.COUNTS + identity, listed, last)
+        yield from self._counts(rows.COUNTS + identity, listed, last_number)
 
     def _rules(self, identity: bytes, settings: RepositorySettings) -> Iterator[Fault]:
-        """Finds the rules for which `--protect` of releases up to 0.5.0 took a full pattern for a branch."""
+        """Finds rules such as refs/heads/refs/tags/v*, which protect nothing.
+
+        `--protect` of releases up to 0.5.0 made them, since it took a full pattern for the name of a branch.
+        """
         for rule in (rule for rule in settings.rules if rule.refs.startswith("refs/heads/refs/")):
             if not any(rule.matches(ref) for ref, _ in self._below(rows.REF + identity)):
                 meant = shlex.quote(rule.refs.removeprefix("refs/heads/"))

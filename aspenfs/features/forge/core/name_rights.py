@@ -50,7 +50,10 @@ class NameRights:
                     )
 
     def giving_up(self, name: str, identity: bytes) -> list[Operation]:
-        """Returns what a rename or deletion must store. A cluster without secrets has no tokens."""
+        """Returns the operations that record when the repository `identity` has given up `name`.
+
+        A rename or deletion must store them. A cluster without secrets has no tokens, and needs no record.
+        """
         if self._core.seal.config is None or not (self._store.alone or self._store.level >= GIVEN_UP_NAMES):
             return []
         start = _prefix(name)
@@ -59,7 +62,10 @@ class NameRights:
         return [put(start + _time(max(self._core.clock.time_ns(), latest_ns + 1)), identity)]
 
     def present_path(self, path: str, since_ns: int) -> str:
-        """Implements `AccessCore.present_path`."""
+        """Returns the path that a token of `since_ns` means by `path` today, or "" after a deletion.
+
+        It implements `AccessCore.present_path`.
+        """
         top, _, name = path.partition("/")
         if top not in (PATH, CHECKS_PATH) or name.endswith("*"):
             return path

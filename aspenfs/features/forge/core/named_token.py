@@ -14,7 +14,7 @@ HOLDER_RULE: Final = "small letters, digits and _ . @ -; not root, anonymous or 
 
 
 class NamedToken:
-    """`requests` has the fields of the three writes of Vault's API that make the token, by path.
+    """A token that is to be made. `requests` has the fields of its three writes to Vault's API, by path.
 
     Raises InvalidArgument for an invalid name of a holder or a repository.
     """

@@ -77,7 +77,10 @@ def parse(text: str) -> dict[str, Any]:
 
 
 def check_start(settings: RepositorySettings, text: str) -> None:
-    """Raises the error of a policy that is being appended to, if no further text could mend it."""
+    """Checks the beginning of a policy that is still being written, as by `>>`.
+
+    It raises only an error that no further text could mend.
+    """
     if (lines := settled_toml(text)) is None:
         return
     wanted = parse(lines)

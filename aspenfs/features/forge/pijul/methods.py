@@ -44,7 +44,7 @@ async def _create(requester: Requester, given: JSON) -> Mapping[str, Any]:
 async def _delete(requester: Requester, given: JSON) -> None:
     pijul = PijulRepository(requester.find(_text(given, "name")))
     store = requester.service.forge.store
-    pijul.channel(title := _text(given, "channel"))
+    pijul.channel(title := _text(given, "channel"))  # raises if there is no such channel
     await pijul.set_channel(title, None, requester.author(pijul.repository))
     await store.committed(store.revision)
 

@@ -19,6 +19,7 @@ MAIN: Final = "main"
 CHANNEL_ID_BYTES: Final = 16
 CHANNEL_NAME: Final = re.compile(r"\w[\w.+-]{0,99}", re.ASCII)
 _SPELLED: Final = re.compile("[A-Z2-7]{53}")
+# A channel's row has its format, id and next position, and then a position and a name for each entry.
 _HEAD: Final = struct.Struct("<B16sI")
 _ENTRY: Final = struct.Struct("<I32s")
 _REPLACED: Final = 2**32 - 1  # in place of a position
@@ -27,6 +28,7 @@ _GROUP_ORDER: Final = 2**252 + 27742317777372353535851937790883648493  # of Ed25
 
 def spell(raw: bytes) -> str:
     """Returns a name or a state as Pijul prints it."""
+    # Pijul appends a byte for the algorithm, which is 1 for both names and states.
     return base64.b32encode(raw + b"\1").decode().rstrip("=")
 
 

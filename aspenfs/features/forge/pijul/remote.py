@@ -139,6 +139,7 @@ class HttpRemote:
         await exchange.end(body)
 
     def _unnamed_channel(self, pijul: PijulRepository, client: Hashable, connection: HttpConnection) -> str:
+        """Returns `main` for a push that names no channel. Raises InvalidArgument if another may be meant."""
         title = self._listed.get((client, weakref.ref(connection))) or "NAME"
         if title == MAIN or pijul.channel_names() == [MAIN]:
             return MAIN
@@ -154,11 +155,11 @@ async def _answer_change(exchange: HttpExchange, pijul: PijulRepository, name: b
     """
     change = pijul.change(name)
     read = partial(pijul.read, change.digests)
-    last = max(change.size - _PIECE_BYTES, 0)
-    end = await read(last, change.size - last)
+    tail_offset = max(change.size - _PIECE_BYTES, 0)
+    tail = await read(tail_offset, change.size - tail_offset)
     await exchange.begin("application/octet-stream", 200, (b"content-length", b"%d" % change.size))
-    await send_range(read, range(last), _PIECE_BYTES, exchange.write)
-    await exchange.end(end)
+    await send_range(read, range(tail_offset), _PIECE_BYTES, exchange.write)
+    await exchange.end(tail)
 
 
 async def converse(session: SshSession, visitor: Visitor, repository: Repository) -> None:
@@ -198,9 +199,9 @@ async def _send_change(session: SshSession, pijul: PijulRepository, name: bytes)
     """
     change = pijul.change(name)
     read = partial(pijul.read, change.digests)
-    first = min(change.size, _PIECE_BYTES)
-    await session.write(change.size.to_bytes(8) + await read(0, first))
-    await send_range(read, range(first, change.size), _PIECE_BYTES, session.write)
+    first_size = min(change.size, _PIECE_BYTES)
+    await session.write(change.size.to_bytes(8) + await read(0, first_size))
+    await send_range(read, range(first_size, change.size), _PIECE_BYTES, session.write)
 
 
 class _Body:

@@ -98,6 +98,7 @@ class _Channel(_Directory):
         channel = pijul.channel(self._path.partition(b"/")[2].decode())
         if name == STATE:
             return f"{channel.state}\n".encode()
+        # The log shows the newest change first.
         return b"".join([log_line(*entry) async for entry in pijul.walk(list(channel.log)[::-1])])
 
 

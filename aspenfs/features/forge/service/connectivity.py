@@ -46,6 +46,7 @@ async def describe_broken_refs(path: Path, name: str, bare: str) -> list[str]:
     broken: list[bytes] = []
 
     async def search(refs: Sequence[tuple[bytes, bytes]]) -> None:
+        """Adds the incomplete ones of these (name, id) pairs to `broken`, by bisection."""
         if not refs or len(broken) == BROKEN_REFS_MAX:
             return
         if (await capture_git(path, *_WALK, stdin=b"".join(value + b"\n" for _, value in refs))).code:

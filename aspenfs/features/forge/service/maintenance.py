@@ -46,6 +46,7 @@ async def run(service: ForgeService) -> None:
 
 async def _take_turn(service: ForgeService) -> None:
     if service.resources.chunks.replicas.removes_rows:
+        # Only the leader, or a node alone, gets here.
         with _logged("repositories"):
             await maintain_repositories(service.forge, service.host)
     else:
@@ -93,7 +94,8 @@ async def _maintain(forge: Forge, host: GitHost, repository: Repository) -> None
         return
     now_ns = forge.clock.time_ns()
     await remove_leftovers(repository, now_ns)
-    if abs(now_ns - repository.collection.read()[0].began_ns) < RETRY_NS:
+    gc_state, _ = repository.collection.read()
+    if abs(now_ns - gc_state.began_ns) < RETRY_NS:
         return
     if is_collection_due(repository, now_ns):
         await collect(repository, host.directory, forge.clock)
@@ -128,6 +130,10 @@ async def _run_mirrors(service: ForgeService) -> None:
 
 @contextmanager
 def _logged(what: str, part: str = "", task: recurring.RecurringTask = recurring.FORGE) -> Iterator[None]:
+    """Logs an error of the block and lets the caller go on. A failure is also recorded for `part` of `task`.
+
+    A conflict, a deleted repository or trouble in the cluster only puts the work off, and is not recorded.
+    """
     try:
         yield
     except (errors.Conflict, errors.Stale, errors.NotFound, errors.ClusterError) as error:

@@ -34,7 +34,10 @@ async def _permit(requester: Requester, operation: SecretsOperation, name: str) 
 
 
 def _check_stays_admin(requester: Requester, repository: Repository, wanted: JSON) -> None:
-    """Raises InvalidArgument if a change would lock its own author out, as a misspelt name does."""
+    """Checks that the caller is an admin, and stays one after the change `wanted`.
+
+    Raises InvalidArgument if the change would lock its own author out, as a misspelt name does.
+    """
     repository.settings.check_admin(requester.who, "change it")
     if not change_settings(repository.settings, wanted).may_administer(requester.who):
         raise errors.InvalidArgument(
@@ -101,7 +104,7 @@ async def _rename(requester: Requester, given: JSON) -> Mapping[str, Any] | None
     name = _name(given)
     new_name = _name(given, "new_name")
     forge = requester.service.forge
-    requester.find(name)
+    requester.find(name)  # raises NotFound unless the caller may read it
     await _permit(requester, SecretsOperation.DELETE, name)
     await _permit(requester, SecretsOperation.CREATE, new_name)
     await forge.rename(name, new_name, requester.who)
@@ -112,7 +115,7 @@ async def _rename(requester: Requester, given: JSON) -> Mapping[str, Any] | None
 async def _delete(requester: Requester, given: JSON) -> None:
     name = _name(given)
     forge = requester.service.forge
-    requester.find(name)
+    requester.find(name)  # raises NotFound unless the caller may read it
     await _permit(requester, SecretsOperation.DELETE, name)
     await forge.delete(name, requester.who)
     await forge.store.committed(forge.store.revision)

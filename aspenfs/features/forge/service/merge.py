@@ -92,7 +92,9 @@ class GitMerger:
         return commit
 
     async def rebase(self, repository: Repository, tip: str, head: str, who: Principal) -> str:
-        """As `git rebase`, it leaves out merge commits, and commits whose changes the target has. The result
+        """Puts the patch's commits on top of `tip`, stores them, and returns the last one.
+
+        As `git rebase`, it leaves out merge commits, and commits whose changes the target has. The result
         must have the tree of the trial merge, which is what the reviewers have seen.
         """
         async with self._turns.take(), self._host.git.of(repository) as path:
@@ -210,6 +212,7 @@ async def _pick(git: GitCommand, commit: Commit, onto: Commit, committer: bytes)
     picked = await write_merge(git, (await write(onto.tree, parent)).id, commit.id)
     if picked.obstacle:
         raise errors.InvalidArgument(f"commit {commit.id[:12].decode()}: {picked.obstacle}")
+    # The target has these changes already, so the commit is left out. One that was empty before stays.
     if picked.tree == onto.tree and commit.tree != (await _read_commit(git, parent)).tree:
         return onto
     return await write(picked.tree, onto.id)

@@ -1,4 +1,4 @@
-"""Reports the mirrors that fail or have lost their member. Their rows tell every member."""
+"""Reports the mirrors that fail or have lost their member. Every member reads that from their rows."""
 
 from collections.abc import Mapping
 from contextlib import suppress

@@ -51,7 +51,10 @@ class SavedIndexes:
             return b""
 
     def set_base(self, repository: bytes, uid: int, commit: bytes) -> None:
-        """Neither syncs nor fails: a missing or outdated base only makes the forge refuse a commit."""
+        """Records the base commit of a user's index.
+
+        It neither syncs nor fails: a missing or outdated base only makes the forge refuse a commit.
+        """
         path = self._path(repository, uid, ".base")
         with suppress(OSError):
             if commit != self.base(repository, uid):

@@ -46,6 +46,7 @@ class FileSpool:
 
     def write(self, offset: int, data: bytes) -> None:
         end = offset + len(data)
+        # The free space is checked once for each MiB.
         if offset // MIB != end // MIB:
             check_room(self._directory, MIB)
         if self._file is None and end > MEMORY_BYTES_MAX:
@@ -94,9 +95,11 @@ class FileSpool:
 
 
 def leave(succession: Succession | None, spools: Sequence[FileSpool]) -> list[bytes | None] | None:
-    """Returns the contents that are in memory, and leaves the descriptors of the others. None is a failure.
+    """Hands spools over to the daemon's successor, and returns the list to pass to `take`.
 
-    The keeper can hold only a few descriptors, so it gets one socket, in whose queue they wait.
+    The list has the content of each spool that is in memory, and None for one on disk, whose descriptor is
+    left with the keeper. The keeper can hold only a few descriptors, so it gets one socket, in whose queue
+    they wait. Returns None instead of the list if that fails.
     """
     try:
         held = [spool.held() for spool in spools]

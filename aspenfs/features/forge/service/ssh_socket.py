@@ -58,6 +58,7 @@ class SshSocket:
         self.path = users_socket(state, os.geteuid()).with_suffix(".ssh")
         self.settings: SshSettings | None = None
         self.file = state / "ssh.json"
+        # The listening socket, and the inode of its file.
         self._listening: tuple[socket.socket, int] | None = None
         self._changed = trio.Event()
 

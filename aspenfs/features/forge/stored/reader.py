@@ -81,8 +81,11 @@ class OldRepositories:
         return node
 
     async def admit(self, identity: bytes, caller: Caller | None, *, waits: bool = False) -> None:
-        """Raises AccessDenied unless the caller may read the repository now. With `waits` it first waits for
-        a barrier, since another host may have changed the readers.
+        """Checks that the caller may read the repository by its present policy, and raises AccessDenied if
+        not.
+
+        Root passes, and so does everybody in a folder of repositories. With `waits` it first waits for a
+        barrier, since another host may have changed the readers.
         """
         if not identity or caller is None or not caller.uid:
             return
@@ -144,7 +147,7 @@ class RepositoryNode(Node):
         self._names = self._names or sorted(await self._inner.names())
 
     def list_names(self, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
-        start = behind or 0
+        start = behind or 0  # the cursor is the index of the next name
         return self._names[start : start + limit], start + limit if start + limit < len(self._names) else None
 
     async def open(self, caller: Caller | None) -> OpenFile:

@@ -60,11 +60,11 @@ class RepositoryCopy:
                     await self._add(kind, rest, row)
                     job.report.bytes += stored.size
         async for oid, row in rows_below(job.old, rows.LFS_OBJECT + old_id, job.report, _PAGE_ROWS):
-            large = read_object(row.value)._replace(unneeded_ns=0)
+            lfs_object = read_object(row.value)._replace(unneeded_ns=0)
             # The object comes first, because a sweep finds its parts by it.
-            await self._add(rows.LFS_OBJECT, oid, row._replace(value=large.pack()))
-            await self._copy(rows.LFS_PART, large.upload)
-            job.report.bytes += large.size
+            await self._add(rows.LFS_OBJECT, oid, row._replace(value=lfs_object.pack()))
+            await self._copy(rows.LFS_PART, lfs_object.upload)
+            job.report.bytes += lfs_object.size
         for kind in (rows.PIJUL_CHANGE, rows.CHANGES, *rows.PLAIN):
             if kind not in (rows.EVENT, rows.COMMENT):
                 await self._copy(kind)
@@ -85,7 +85,7 @@ class RepositoryCopy:
         one the events first.
         """
         job = self._job
-        former = rows.EVENT
+        previous_kind = rows.EVENT
         timeline = [
             (kind, number + rest, row)
             for kind in (rows.EVENT, rows.COMMENT)
@@ -94,10 +94,11 @@ class RepositoryCopy:
             )
         ]
         for kind, rest, row in sorted(timeline, key=lambda entry: entry[2].create_revision):
-            if (former, kind) == (rows.COMMENT, rows.EVENT):
+            # In one transaction, this event would be shown before the comment that it follows.
+            if (previous_kind, kind) == (rows.COMMENT, rows.EVENT):
                 await self._commit()
             await self._add(kind, rest, row)
-            former = kind
+            previous_kind = kind
 
     async def _add(self, kind: bytes, rest: bytes, row: Record) -> None:
         key = kind + self._id + rest
@@ -111,6 +112,9 @@ class RepositoryCopy:
         self._batch_bytes += size
 
     async def _commit(self) -> None:
+        """Commits the batch, with settings that mark the unfinished copy as deleted and date its last
+        progress.
+        """
         forge = self._forge
         key = rows.SETTINGS + self._id
         nameless = pack_settings(RepositorySettings("", created_ns=forge.clock.time_ns(), deleted=True))

@@ -33,8 +33,10 @@ def is_within(path: bytes, folder: bytes) -> bool:
 
 
 def subject_of(repository: bytes, names: Sequence[bytes]) -> bytes | None:
-    """Returns what a path has of the named repository, or None if nothing. Raises InvalidArgument for a path
-    in it that is no subject.
+    """Returns the subject that a path names in a repository, or None if the path is outside of it.
+
+    For team/app, the path team/app/branches/main gives refs/heads/main, and team gives the empty subject.
+    Raises InvalidArgument for a path in the repository that is no subject.
     """
     count = repository.count(b"/") + 1
     top = b"/".join(names[:count])

@@ -28,6 +28,7 @@ class PrincipalResolver:
         self._host = host
         self._identities = identities
         self.former_names = FormerNames(identities) if identities else None
+        # Caches principals, each as (expiry in ns, revision of the identities, principal).
         self._known = Lru[Hashable, tuple[int, int, Principal]](USERS_MAX)
 
     def who(self, uid: int, gid: int | None = None) -> Principal:
@@ -67,11 +68,14 @@ class PrincipalResolver:
         return (bool(is_holder) and name == name.lower()) or find_account(name) is not None
 
     def _cached(self, key: Hashable, make: Callable[[], Principal]) -> Principal:
-        now = self._now()
+        """Returns the cached principal, or a new one from `make` if it has expired or an identity has
+        changed.
+        """
+        now_ns = self._now()
         revision = self._identities.revision if self._identities else 0
         known = self._known.get(key)
-        if known is None or known[0] < now or known[1] != revision:
-            known = self._known.keep(key, (now + CACHE_NS, revision, make()))
+        if known is None or known[0] < now_ns or known[1] != revision:
+            known = self._known.keep(key, (now_ns + CACHE_NS, revision, make()))
         return known[2]
 
     def _of_user(self, uid: int, gid: int | None) -> Principal:
@@ -108,6 +112,7 @@ class PrincipalResolver:
         return user._replace(names=names | {name}, person=name)
 
     def _look(self, uid: int, gid: int | None) -> Principal:
+        """Returns a uid's principal from the host's user and group databases alone."""
         names = {"*", str(uid)}
         groups = [] if gid is None else [gid]
         try:

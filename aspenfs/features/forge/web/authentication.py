@@ -321,6 +321,7 @@ def _require_open(service: ForgeService) -> None:
 
 
 async def admitted(service: ForgeService, authorizer: Authorizer, accessor: str) -> Visitor:
+    """Returns the visitor for an accepted token or key: its holder, with a group for each of its policies."""
     identity = authorizer.identity
     host = service.forge.host()
     if "root" in identity.policies:

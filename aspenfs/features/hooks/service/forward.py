@@ -105,6 +105,7 @@ class ForwardLink:
             {"forward": VERSION, "series": delivery.series, "event": delivery.body}
         )
         causes = {}
+        # An open connection may have gone stale, so its address gets a second try.
         for _ in range(len(self._addresses) + (self._stream is not None)):
             address = self._addresses[0]
             is_sent = False

@@ -65,7 +65,7 @@ class ForwardReceiver:
         self._scope = trio.CancelScope()  # of the listener and its connections
         self._strangers: dict[trio.CancelScope, None] = {}  # the handshakes under way, the oldest first
         self._links: Counter[bytes] = Counter()  # the number of connections, by a ticket's certificate
-        self._tls: tuple[object, ssl.SSLContext] | None = None  # with what it was built from
+        self._tls: tuple[object, ssl.SSLContext] | None = None  # the cached context, after its inputs
 
     @property
     def _key_file(self) -> Path:
@@ -192,8 +192,8 @@ class ForwardReceiver:
         """
         trusted = b"".join(ticket["certificate"] for ticket in self.tickets().values())
         node_certificate = self._resources.directory / identity.NODE_CERTIFICATE_FILE
-        mark = trusted, node_certificate.stat().st_mtime_ns
-        if self._tls is None or self._tls[0] != mark:
+        inputs = trusted, node_certificate.stat().st_mtime_ns
+        if self._tls is None or self._tls[0] != inputs:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.minimum_version = ssl.TLSVersion.TLSv1_3
             context.verify_mode = ssl.CERT_REQUIRED
@@ -202,7 +202,7 @@ class ForwardReceiver:
             context.load_cert_chain(node_certificate, node_certificate.with_name(identity.NODE_KEY_FILE))
             if trusted:
                 context.load_verify_locations(cadata=trusted.decode())
-            self._tls = mark, context
+            self._tls = inputs, context
         return self._tls[1]
 
     async def _meet(self, stream: TlsStream) -> bytes:

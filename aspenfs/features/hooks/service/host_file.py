@@ -49,15 +49,17 @@ def read(path: str) -> str:
 
 
 def check_local(path: str) -> None:
-    """Raises NotPermitted if resolving `path` would lead through a mount of aspenfs. It never enters such a
-    mount. May raise OSError.
+    """Checks that other hosts cannot change `path`, by resolving it one name at a time.
+
+    Raises NotPermitted if that would lead through a mount of aspenfs, which it never enters. May raise
+    OSError.
     """
     mounts = {mount.mountpoint for mount in aspen_mounts()}
     reached = "/"
-    left = path.split("/")
+    unresolved = path.split("/")
     links = 0
-    while left:
-        step = os.path.normpath(os.path.join(reached, left.pop(0)))
+    while unresolved:
+        step = os.path.normpath(os.path.join(reached, unresolved.pop(0)))
         if step in mounts:
             raise errors.NotPermitted(f"{path} is on aspenfs, where other hosts can change it: copy it")
         if not os.path.islink(step):
@@ -67,4 +69,4 @@ def check_local(path: str) -> None:
             raise errors.NotPermitted(f"{path}: too many levels of symbolic links")
         target = os.readlink(step)
         reached = "/" if target.startswith("/") else reached
-        left = target.split("/") + left
+        unresolved = target.split("/") + unresolved

@@ -84,6 +84,9 @@ class HookOwnership:
         return not self.owner(name) or self.is_silent(name)
 
     def _sign(self, name: str) -> object:
+        """Returns a sign of life: a value that changes with each new owner of a hook, and with each
+        heartbeat.
+        """
         owner = self._store.get(rows.key(OWNER, name))
         beat = self._store.get(rows.node_key(self.owner(name)))
         return owner and owner.mod_revision, beat and beat.mod_revision

@@ -101,6 +101,7 @@ async def run(
 async def _attend(
     process: trio.Process, line: trio.socket.SocketType, body: bytes, timeout_s: float
 ) -> DeliveryOutcome:
+    """Feeds the event to the program, keeps the end of its output, and awaits the supervisor's verdict."""
     output = bytearray()
 
     async def keep() -> None:

@@ -29,15 +29,15 @@ def _watch(
 ) -> str:
     with suppress(OSError), open("/proc/self/oom_score_adj", "w") as score:
         score.write("0")  # the daemon's protection is not for its hooks
-    switches = os.geteuid() == 0
+    switches_user = os.geteuid() == 0
     try:
         pid = supervisor.start(
             command,
             process_group=0,
             umask=0o022,
-            user=uid if switches else None,
-            group=gid if switches else None,
-            extra_groups=groups if switches else None,
+            user=uid if switches_user else None,
+            group=gid if switches_user else None,
+            extra_groups=groups if switches_user else None,
             preexec_fn=partial(_before_exec, os.getpid()),
         )
     except OSError as error:

@@ -36,7 +36,10 @@ async def unwatch(call: ClientCall, keys: Sequence[int]) -> None:
 
 
 async def writers(call: ClientCall, places: Sequence[tuple[int, bytes, int]]) -> list[bool]:
-    """The changes of a writer that has just closed its file are sent before the answer."""
+    """Returns for each place whether its file may still be open for writing.
+
+    The changes of a writer that has just closed its file are sent before the answer.
+    """
     are_open = await call.watched.writers(places)
     if not all(are_open):
         await call.coherence.barrier()

@@ -115,14 +115,14 @@ class OwnGrants:
 
     def close_idle(self) -> None:
         """Closes the grants that were not used for long, and the least recently used beyond GRANTS_MAX."""
-        now = self._volume.monotonic_ns()
+        now_ns = self._volume.monotonic_ns()
         for use in self.open.values():
             if use.is_used:
                 use.is_used = False
-                use.last_ns = now
-                use.first_ns = now if use.first_ns is None else use.first_ns
+                use.last_ns = now_ns
+                use.first_ns = now_ns if use.first_ns is None else use.first_ns
         for last_ns, number in sorted((use.last_ns, number) for number, use in self.open.items()):
-            is_idle = now - last_ns > GRANT_IDLE_MS * NS_PER_MS
+            is_idle = now_ns - last_ns > GRANT_IDLE_MS * NS_PER_MS
             if number != self.current and (is_idle or len(self.open) > GRANTS_MAX):
                 self.close(number)
 

@@ -148,8 +148,10 @@ class QuotaAccounting:
         return accepted.plus(self._reserved[quota]) if quota in self._reserved else accepted
 
     def _drop_settled(self) -> None:
+        """Stops counting the charges of the accepted transactions whose positions are settled."""
         while self._queue and self._queue[0][0] <= self._store.ahead.settled:
-            _add(self._accepted, self._queue.popleft()[1], -1)
+            _, charges = self._queue.popleft()
+            _add(self._accepted, charges, -1)
 
 
 def _growth(change: QuotaAmount) -> QuotaAmount:

@@ -32,12 +32,12 @@ def faults(state: Scannable, parent_of: Callable[[int], int]) -> Iterator[Fault]
             sums[inode.quota] = sums.get(inode.quota, NOTHING).plus(quota_rows.weight(inode))
         elif not quotas:
             continue
-        right = ino if ino in quotas else _inherited(state, ino, inode, parent_of(ino))
-        if inode.quota != right:
-            mend = [quota_rows.set_tag(ino, inode, right)]
+        correct_tag = ino if ino in quotas else _inherited(state, ino, inode, parent_of(ino))
+        if inode.quota != correct_tag:
+            mend = [quota_rows.set_tag(ino, inode, correct_tag)]
             if inode.mode >> 12 == DIRECTORY:
                 mend.append(put(quota_rows.pending_key(ino), b""))
-            yield ino, f"counts for quota {inode.quota}, should count for {right}", mend
+            yield ino, f"counts for quota {inode.quota}, should count for {correct_tag}", mend
     for quota, total in sums.items():
         if (usage := quota_rows.usage_of(state, quota)) != total:
             text = "its quota counts {} bytes and {} inodes, should count {} and {}".format(*usage, *total)

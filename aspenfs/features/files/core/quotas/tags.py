@@ -48,29 +48,29 @@ def on_rename(volume: Volume, change: Transaction, ino: int, parent: int, new_pa
     copies.
     """
     inode = volume.inode(ino)
-    above = volume.inode(new_parent)
-    change.compares += same_tag(ino, inode), same_tag(new_parent, above)
-    if inode.quota == above.quota and inode.mode >> 12 != DIRECTORY:
+    new_directory = volume.inode(new_parent)
+    change.compares += same_tag(ino, inode), same_tag(new_parent, new_directory)
+    if inode.quota == new_directory.quota and inode.mode >> 12 != DIRECTORY:
         return
     crosses = parent != new_parent and quota_over(volume, parent) != quota_over(volume, new_parent)
     if crosses and inode.nlink > 1:
         raise errors.CrossTree("only a file with one name can be renamed across the border of a quota")
-    inherit_tag(volume, change, ino, inode, above.quota, is_limited=crosses)
+    inherit_tag(volume, change, ino, inode, new_directory.quota, is_limited=crosses)
 
 
 def on_link(volume: Volume, change: Transaction, ino: int, inode: Inode, parent: int) -> None:
     """Adds a new link's effect on quotas to `change`. Raises CrossTree if the file's other names are across a
     quota's border.
     """
-    above = volume.directory(parent)
-    change.compares.append(same_tag(parent, above))
-    if inode.quota == above.quota:
+    directory = volume.directory(parent)
+    change.compares.append(same_tag(parent, directory))
+    if inode.quota == directory.quota:
         return
     if inode.nlink:
         file_quota = inode.quota if limits_of(volume.store, inode.quota) else 0
         if file_quota != quota_over(volume, parent):
             raise errors.CrossTree("a hard link cannot cross the border of a quota")
-    inherit_tag(volume, change, ino, inode._replace(nlink=inode.nlink + 1), above.quota, is_limited=True)
+    inherit_tag(volume, change, ino, inode._replace(nlink=inode.nlink + 1), directory.quota, is_limited=True)
 
 
 def inherit_tag(

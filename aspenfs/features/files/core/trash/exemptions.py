@@ -20,6 +20,7 @@ def exempt_paths(rows: RowLookup) -> list[bytes]:
 
 
 def written(paths: Iterable[bytes]) -> Operation:
+    """Returns the operation that makes `paths` the exempt ones."""
     value = b"\0".join(sorted(paths))
     return put(layout.EXEMPT_KEY, value) if value else delete(layout.EXEMPT_KEY)
 
@@ -48,6 +49,7 @@ def way_to(rows: RowLookup, directory: int) -> list[int]:
 
 
 def _begins_with(rows: RowLookup, way: Sequence[int], names: Sequence[bytes]) -> bool:
+    """Whether the path `names` leads from the root through the first directories of `way`."""
     if len(way) <= len(names):
         return False
     for depth in reversed(range(len(names))):  # the last name is the likeliest to differ

@@ -13,7 +13,9 @@ from aspenfs.state_machine.keys import pack_u64
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Operation, Record, RowLookup, merge, patch, put
 
+# The prefix, the inode, the time of the removal and the parent.
 _KEY: Final = struct.Struct(">3sQqQ")  # then the name
+# The expiry, the flags, and then `restored_as` of a directory or the remover of a file.
 _VALUE: Final = struct.Struct("<qBQ")  # then, of a directory, its row and its remover
 _REMOVER: Final = struct.Struct("<Q")
 _REPLACED: Final = 1
@@ -65,6 +67,7 @@ class TrashItem(NamedTuple):
         return f"{self.removed_ns:x}"
 
     def written(self) -> Operation:
+        """Returns the operation that stores this item."""
         flags = self.is_replaced * _REPLACED | self.older_expired * _OLDER_EXPIRED
         # The remover lies in bytes that release 0.2.0 ignores, so its nodes read the item.
         if not self.directory_row:

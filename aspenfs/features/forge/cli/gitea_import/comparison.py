@@ -31,7 +31,10 @@ class CommentCounts(NamedTuple):
 
 
 class Comparison:
-    """`notes` names differences. `missing` names what should have arrived, and makes the import fail."""
+    """Counts what Gitea has and what has arrived in the forge.
+
+    `notes` names differences. `missing` names what should have arrived, and makes the import fail.
+    """
 
     def __init__(self) -> None:
         self._here = Counter[str]()
@@ -43,13 +46,17 @@ class Comparison:
         return ", ".join(f"{what} ({self._here[what]} of {count})" for what, count in self._there.items())
 
     def count(self, what: str, here: int, there: int) -> None:
+        """Adds to the totals of `what`: `here` in the forge, and `there` in Gitea."""
         self._here[what] += here
         self._there[what] += there
 
     def refs(self, ours: Mapping[bytes, bytes], theirs: Mapping[bytes, bytes]) -> None:
-        others = [name for name, value in theirs.items() if ours.get(name) != value]
-        self.count("refs", len(theirs) - len(others), len(theirs))
-        for words, names in (("differ from Gitea's", others), ("are only here", ours.keys() - theirs.keys())):
+        differing = [name for name, value in theirs.items() if ours.get(name) != value]
+        self.count("refs", len(theirs) - len(differing), len(theirs))
+        for words, names in (
+            ("differ from Gitea's", differing),
+            ("are only here", ours.keys() - theirs.keys()),
+        ):
             if names:
                 self.notes.append(f"these refs {words}: {some(map(printable_ref, sorted(names)))}")
 

@@ -25,6 +25,7 @@ _KNOWN: Final = {
     "review": "state commit_id submitted_at comments_count dismissed official stale",
     "comment": "path *position *commit_id diff_hunk resolver pull_request_review_id",
 }
+# Maps a field of Gitea that is not imported to its name in the report.
 _WORDS: Final = {
     "due_date": "due dates",
     "is_locked": "locks of conversations",
@@ -34,6 +35,7 @@ _WORDS: Final = {
     "team": "requests for a team's review",
     "time_estimate": "estimates of time",
 }
+# Maps what is only counted to the path of its list in Gitea's API, and to advice for the report.
 _COUNTED: Final = {
     "releases": ("/releases", "; their tags are imported, and --save-to DIR saves their notes and files"),
     "milestones": ("/milestones", ""),

@@ -36,6 +36,7 @@ _AHEAD_CHUNKS: Final = 8  # fetched in the background when a reader needs a chun
 _PAGE_ROWS: Final = 200
 _OID_BYTES: Final = 32
 _ENDED: Final = bytes(rows.TIME_BYTES)
+# The format, and then the fields of `LfsObject`.
 _OBJECT: Final = struct.Struct("<B8sQqq")
 
 
@@ -181,7 +182,9 @@ class LfsUpload:
         self._upload = upload
         self._alive = alive
         self._key = objects.upload_key(upload)
-        self._own = absent(self._key)  # that the upload's row is as it left it, and no removal has begun
+        self._own = absent(
+            self._key
+        )  # holds while nobody else has changed the upload's row, as a removal does
         self._digests: list[bytes] = []  # of the part that is being filled
         self._parts = 0  # the number of committed parts
 

@@ -90,6 +90,7 @@ class GcRun:
         return state, same
 
     async def guard(self) -> Compare:
+        """Returns a compare that holds while the gc state is unchanged, and so this run is the latest."""
         return self.read()[1]
 
     async def end(self, collected_ns: int = 0) -> None:

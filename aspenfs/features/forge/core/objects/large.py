@@ -21,6 +21,7 @@ BLOCK_BYTES: Final = MIB  # a saved state takes about 50 KiB
 INSTRUCTIONS_MAX: Final = 8_000_000  # in all deltas of one object; 8 bytes each
 _INPUT_BYTES: Final = 64 * KIB
 _STEP: Final = 1024  # instructions or parts between two pauses
+# Caches inflated blocks, by their stream and number.
 _blocks: Final = Lru[Hashable, bytes].of_bytes(16 * MIB)
 
 
@@ -114,8 +115,9 @@ async def read_delta(
     """Parses the instructions of a delta. Raises TooLarge if there are more than `instructions_max`."""
     starts = array("i", [0])
     sources = array("i")
-    offset = delta_sizes(await stream.read(0, 20))[2]
+    _, _, offset = delta_sizes(await stream.read(0, 20))
     while offset < stream.size:
+        # A copy has up to 8 bytes, so 8 more are read for one that begins at the end of the step.
         data = await stream.read(offset, 8 * _STEP + 8)
         at = 0
         while at < min(len(data), 8 * _STEP):

@@ -40,12 +40,14 @@ def of_move(repository: Repository, name: bytes, now_ns: int) -> Attributes | No
     row = store.get(rows.REF + repository.id + name)
     changes = store.get(rows.CHANGES + repository.id)
     former_s = moved_s(repository, name) if row else rows.counter(changes, _DELETED_SLOT)
+    # The write raises the version by 1, so the date becomes a second later than this maximum.
     return {_MOVED: max(now_ns // 1_000_000_000, former_s) - (row.version if row else 0)}
 
 
 def of_copy(row: Record) -> Attributes | None:
     """Returns the attributes with which a new row has the date of `row`, if that has one."""
     start_s = row.attributes.get(_MOVED)
+    # The new row has the version 1.
     return {_MOVED: start_s + row.version - 1} if isinstance(start_s, int) else None
 
 

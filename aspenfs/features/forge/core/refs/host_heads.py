@@ -4,8 +4,8 @@
   releases ignore that form.
 - Below that level, as in release 0.6.0, a commit and a number are the detached HEAD of any work tree.
 
-Each has a number, and holds until a counter of the repository exceeds it. The counter is odd while a file may
-hold.
+Each has a number, and *holds* (is valid) until a counter of the repository exceeds it. Writing a file makes
+the counter odd. Setting the default branch raises it to the next even number, which voids all hosts' files.
 """
 
 import json
@@ -59,6 +59,7 @@ async def begin(repository: Repository, commit: bytes) -> bytes:
 
 
 async def _holding_number(repository: Repository) -> int:
+    """Makes the repository's counter odd, and returns it as the number for a new file."""
     number = _counter(repository) | 1
     await repository.store.txn([repository.still_exists()], [_raise_counter(repository, number)])
     return number

@@ -42,6 +42,7 @@ def record(
     entry = msgpack.packb((now_ns, who.name, who.uid, who.host, who.token, changes))
     counted = merge(counter, add(0, 1), *dates.of_deletions(repository, changes))
     operations = [counted, merge(start + count.to_bytes(8), append(entry))]
+    # Each update adds at most one row and drops up to two, so expired rows do not pile up.
     if count >= CHANGES_KEPT:
         due_ns = now_ns - repository.settings.keep_unreachable_s * 1_000_000_000
         for key, row in repository.store.range(

@@ -61,6 +61,7 @@ async def find_closed(issues: IssueStore, change: RefChange, merged: TrackerItem
     if not issues.counts(ISSUE)[OPEN]:
         return closed_by
     with suppress(*_UNREADABLE):
+        # Maps each commit whose message is searched to the commit that the event `closed` will record.
         commits = {
             identity: identity
             for identity in await commits_between(repository, old, new, SEARCHED_COMMITS_MAX)

@@ -54,6 +54,7 @@ class EditableDirectory(BrowseNode):
         return self.view.workspace.shared(FieldFile(field, (self.key, name), time_ns, self._swap(name)))
 
     def _swap(self, name: bytes) -> Hashable:
+        """Returns the place that the draft of vim's swap file for `name` would have."""
         return self.key, b".%b.swp" % name
 
     async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:

@@ -71,12 +71,13 @@ class ItemListDirectory(EditableDirectory):
 
     async def names(self) -> Sequence[bytes]:
         tracker = self.view.tracker
-        listed = self._listed
-        if listed[0] != (revision := tracker.store.revision):
+        cached_revision, listing = self._listed
+        if cached_revision != (revision := tracker.store.revision):
             pages = [await tracker.items(self.kind, state, limit=LISTED_MAX) for state in STATES]
             names = {item.number: item_name(item) for page in pages for item in page}
-            listed = self._listed = revision, [*self.listed_fields(), *names.values()]
-        return listed[1]
+            listing = [*self.listed_fields(), *names.values()]
+            self._listed = revision, listing
+        return listing
 
 
 class IssuesDirectory(ItemListDirectory):
@@ -143,7 +144,10 @@ class ItemDirectory(ItemNode, EditableDirectory):
         return [*self.fields(), *self.others()]
 
     async def unlink(self, name: bytes, caller: Caller) -> None:
-        """Records a refusal, so that `rm -r`, which goes on after it, cannot remove the labels either."""
+        """Removes a draft, and refuses any other file.
+
+        The refusal is recorded, so that `rm -r`, which goes on after it, cannot remove the labels either.
+        """
         try:
             await super().unlink(name, caller)
         except errors.NotPermitted:

@@ -169,6 +169,7 @@ def _reviewer(author: str) -> bytes:
 
 
 def _fitting(names: Sequence[bytes]) -> list[bytes]:
+    """Returns the names that are short enough for a directory entry."""
     return [name for name in names if len(name) <= NAME_BYTES_MAX]
 
 

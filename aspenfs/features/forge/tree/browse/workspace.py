@@ -58,16 +58,19 @@ class EditorDraft:
             raise errors.Lost("a temporary file was in the memory of the previous daemon: write it again")
 
     def truncate(self, size: int) -> None:
-        self.is_lost &= size > 0
+        self.is_lost &= size > 0  # emptying a lost draft makes it usable again
         self.check_kept()
         self.buffer.resize(size)
 
 
 class EditWorkspace:
     def __init__(self) -> None:
+        # Maps a uid to its drafts by place (directory and name), the oldest first.
         self._drafts: dict[int, dict[Hashable, EditorDraft]] = {}
+        # Maps a repository and a uid to the text of the file `error`.
         self._refusals: dict[tuple[bytes, int], str] = {}
         self._nodes = WeakValueDictionary[Hashable, ForgeNode]()
+        # These two count by uid.
         self._open = Counter[int]()
         self._held_bytes = Counter[int]()
         self._records: dict[tuple[int, Hashable], Any] = {}

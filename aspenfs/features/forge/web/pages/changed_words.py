@@ -28,6 +28,7 @@ def partners(removed: Sequence[str], added: Sequence[str]) -> list[tuple[int, in
     others = [set(_words(line)) for line in added]
     for at, line in enumerate(removed):
         words = set(_words(line))
+        # This many added lines can be skipped, and each later removed line still gets a partner.
         spare = min(len(added) - first - (len(removed) - at), _SKIPPED_MAX)
         scores = [
             len(words & other) / (len(words | other) or 1) for other in others[first : first + spare + 1]
@@ -54,10 +55,12 @@ def _words(line: str) -> list[str]:
 def _common(before: Sequence[str], after: Sequence[str]) -> list[tuple[int, int]]:
     """Returns the indexes of the words that two lines share, without single spaces between two changes."""
     shorter = min(len(before), len(after))
+    # `head` and `tail` count the equal words at the start and at the end.
     head = next((at for at in range(shorter) if before[at] != after[at]), shorter)
     tail = next((at for at in range(shorter - head) if before[~at] != after[~at]), shorter - head)
     old_end = len(before) - tail
     new_end = len(after) - tail
+    # Each block of equal words is (index in `before`, index in `after`, length).
     blocks = [(0, 0, head), (old_end, new_end, tail)]
     if head < min(old_end, new_end) and max(old_end, new_end) - head <= _WORDS_MAX:
         matcher = SequenceMatcher(None, before[head:old_end], after[head:new_end], autojunk=False)

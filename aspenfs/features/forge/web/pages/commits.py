@@ -149,7 +149,8 @@ async def _annotation(place: RepositoryVisit, ref: bytes) -> dict[str, Any] | No
     """Returns the template values for the message of an annotated tag, or None for any other ref."""
     with suppress(errors.NotFound, errors.TooLarge):
         if ref.startswith(TAGS) and (tag := await place.history.tag_message(place.history.ref(ref) or b"")):
-            return {"tagger": tag[0].name[:250], "time_s": tag[0].time_s, "message": tag[1]}
+            tagger, message = tag
+            return {"tagger": tagger.name[:250], "time_s": tagger.time_s, "message": message}
     return None
 
 
@@ -159,8 +160,8 @@ async def refs(prefix: bytes, place: RepositoryVisit) -> WebPage:
     page = place.visit.page_number
     repository = place.repository
     default = place.default_ref
-    tags = newest_tags if place.visit.query.get("sort") == "date" else highest_tags
-    names = list(repository.refs.below(prefix) if prefix == HEADS else await tags(repository))
+    sorted_tags = newest_tags if place.visit.query.get("sort") == "date" else highest_tags
+    names = list(repository.refs.below(prefix) if prefix == HEADS else await sorted_tags(repository))
     if wanted:
         names = [name for name in names if wanted in name[len(prefix) :].lower()]
     if default in names:

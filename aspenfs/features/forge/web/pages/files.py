@@ -120,7 +120,7 @@ async def _last_commits(
     for count, identity in enumerate(set(filter(None, map(last_ids.get, names)))):
         with suppress(errors.TooLarge):
             commits[identity] = summary(await place.history.commit(identity))
-        if count & 7 == 7:
+        if count & 7 == 7:  # after every eighth commit
             await trio.lowlevel.checkpoint()
     return {name: commits.get(last_ids[name]) for name in names if name in last_ids}
 
@@ -148,11 +148,11 @@ async def _file(place: RepositoryVisit, entry: GitTreeEntry, *, with_lfs: bool =
     """Returns the template values for a file. `content` is None if the file is too large to show."""
     size = 0
     content = None
-    large = await place.history.lfs_object(entry) if with_lfs else None
+    lfs_reader = await place.history.lfs_object(entry) if with_lfs else None
     if not entry.is_submodule:
-        size = large.size if large else await place.history.size(entry.id)
+        size = lfs_reader.size if lfs_reader else await place.history.size(entry.id)
     if not entry.is_submodule and size <= SHOWN_BYTES_MAX:
-        content = await (large or await place.history.open(entry.id)).read(0, size)
+        content = await (lfs_reader or await place.history.open(entry.id)).read(0, size)
         if content.count(b"\n") > SHOWN_LINES_MAX:
             content = None
     return {
@@ -160,7 +160,7 @@ async def _file(place: RepositoryVisit, entry: GitTreeEntry, *, with_lfs: bool =
         "id": entry.id.decode(),
         "kind": _kind(entry),
         "size": size,
-        "is_lfs": large is not None,
+        "is_lfs": lfs_reader is not None,
         "content": content,
         "is_image": _image_type(entry) is not None,
         "is_markdown": entry.name.lower().endswith((b".md", b".markdown")) and not entry.is_link,

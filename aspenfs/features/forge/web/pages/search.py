@@ -17,7 +17,7 @@ FOUND_BYTES_MAX: Final = MIB
 TEXT_CHARS_MAX: Final = 200
 # With threads, git writes each file's lines at once, so they are not lost when the time is up.
 _GREP: Final = ("grep", "--threads=2", "--fixed-strings", "-I", "--line-number", "--null")
-_results: Final = Lru[Hashable, dict[str, Any]].of_bytes(8 * MIB)  # for the way back from a match
+_results: Final = Lru[Hashable, dict[str, Any]].of_bytes(8 * MIB)  # cached for the way back from a match
 
 
 class _Enough(Exception):
@@ -30,7 +30,7 @@ async def search(place: RepositoryVisit) -> WebPage:
         return unborn
     at = await place.position()
     text = place.visit.query.get("q", "")
-    await place.history.entry(at.commit, at.path)
+    await place.history.entry(at.commit, at.path)  # raises NotFound for a missing path
     values = await location_values(place, at)
     if len(text) > TEXT_CHARS_MAX or "\n" in text or "\0" in text:
         refusal = errors.InvalidArgument(f"search for one line of at most {TEXT_CHARS_MAX} characters")
@@ -74,7 +74,7 @@ async def find(place: RepositoryVisit) -> WebPage:
         return unborn
     at = await place.position()
     words = place.visit.query.get("q", "")[:TEXT_CHARS_MAX].casefold().split()
-    await place.history.entry(at.commit, at.path)
+    await place.history.entry(at.commit, at.path)  # raises NotFound for a missing path
     matching = list[bytes]()
     unread = b""
     is_cut = True

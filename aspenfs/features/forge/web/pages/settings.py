@@ -82,6 +82,7 @@ def _page(place: RepositoryVisit, removed: RefRule | None = None) -> WebPage:
 
 
 def _edition(settings: RepositorySettings) -> str:
+    """Returns a digest of the policy, by which a form notices that somebody has changed it meanwhile."""
     return hashlib.sha256(policy_file.render(settings).encode()).hexdigest()
 
 

@@ -19,7 +19,10 @@ _LINE: Final = re.compile(r"body:([0-9]{1,9}):(old|new):([0-9]{1,9}):((?:[0-9a-f
 
 
 def line_field(revision: int, at: LinePosition) -> str:
-    """`at` counts the lines of the revision itself, which stay when the target moves."""
+    """Returns the name of the form's field that starts a thread on a line.
+
+    `at` counts the lines of the revision itself, which stay when the target moves.
+    """
     return f"body:{revision}:{at.side}:{at.line}:{at.path.hex()}"
 
 

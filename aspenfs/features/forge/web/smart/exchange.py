@@ -26,7 +26,7 @@ class HttpExchange:
         self._has_more = True
         self._rest = memoryview(b"")  # of the last piece of the body
         self._encoding = self.request.headers.get("content-encoding", "identity").lower()
-        self._inflater = zlib.decompressobj(16 + zlib.MAX_WBITS)
+        self._inflater = zlib.decompressobj(16 + zlib.MAX_WBITS)  # 16 selects the gzip format
 
     # --- the request's body; InvalidArgument if it is broken ---
 

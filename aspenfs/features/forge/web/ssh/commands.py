@@ -151,4 +151,4 @@ class SshCommands:
         try:
             yield
         finally:
-            sessions -= Counter([person])
+            sessions -= Counter([person])  # in place; it also drops a count of 0
