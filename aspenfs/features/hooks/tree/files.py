@@ -32,7 +32,7 @@ from aspenfs.vfs.values.files import DraftFile
 DRAFTS_MAX: Final = 2 * rows.HOOKS_MAX  # then the oldest one is dropped
 _BYTES_MAX: Final = 4 * FILE_BYTES_MAX  # UTF-16, and swap files
 _SUFFIX: Final = b".toml"
-_NO_REPLACE: Final = 1
+_NO_REPLACE: Final = 1  # RENAME_NOREPLACE of renameat2(2)
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +95,7 @@ class HookFiles:
         return self._drafts.get(name) or (_Text(b"", self._time_ns()) if is_open else None)
 
     def _text(self, ino: int) -> _Text | None:
+        """Returns an inode's text, or None if it is unlinked. Raises Stale if a takeover lost its name."""
         if ino in self._names:
             return self._find(self._names[ino])
         if ino <= self._last_inherited:
@@ -147,9 +148,9 @@ class HookFiles:
             return Attr(ino, stat.S_IFDIR | 0o755, 2, *self._owner, 0, 0, 0, *(self._time_ns(),) * 3)
         text = self._text(ino) or _Text(b"", 0)
         size = len(text.content)
-        return Attr(
-            ino, stat.S_IFREG | 0o600, 1, *self._owner, 0, size, -(-size // 512), *(text.time_ns,) * 3
-        )
+        blocks = -(-size // 512)  # rounded up
+        times_ns = (text.time_ns,) * 3  # atime, mtime and ctime
+        return Attr(ino, stat.S_IFREG | 0o600, 1, *self._owner, 0, size, blocks, *times_ns)
 
     def open(self, ino: int, flags: int, caller: Caller) -> "OpenHookFile":
         self._check(caller)
@@ -160,6 +161,7 @@ class HookFiles:
         return OpenHookFile(self, ino, content, flags, by=_ids(caller))
 
     def forgotten(self, ino: int) -> None:
+        """Takes an inode's name from it, so that the next lookup of that name gives a new number."""
         if ino in self._names:
             del self._inos[self._names.pop(ino)]
             self._mount.inode_changed(ino)
@@ -277,6 +279,7 @@ class HookFiles:
 
     @contextmanager
     def _noting_errors(self, name: bytes) -> Iterator[None]:
+        """Writes an error of the block into the draft NAME.error, and raises it again."""
         try:
             yield
         except errors.AspenError as error:

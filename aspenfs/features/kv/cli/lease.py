@@ -65,7 +65,7 @@ def revoke(settings: GlobalOptions, lease_id: int, as_json: bool) -> None:
         try:
             client.call("lease.revoke", lease=lease_id)
         except LeaseNotFound:
-            if not client.repeated:
+            if not client.repeated:  # otherwise the first attempt may have revoked it
                 raise
         if as_json:
             print_json({"revoked": lease_id})

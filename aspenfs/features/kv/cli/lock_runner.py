@@ -97,7 +97,8 @@ class LockRunner:
                     exit_code=EXIT_TIMEOUT,
                     name="WouldBlock",
                 )
-            if announces and not wait_s:
+            is_held_by_other = not wait_s
+            if announces and is_held_by_other:
                 announces = False
                 click.echo(f"aspen: waiting for {self._title}: {cause}", err=True)
             left_s = math.inf if timeout_s is None else begun_s + max(timeout_s, wait_s) - now_s()
@@ -117,7 +118,7 @@ class LockRunner:
         """
         inherited = descendants.find()  # a shell may have left children to this process
         descendants.adopt()
-        # `held` stays open until this process exits, and by its end the supervisor notices that.
+        # `held` stays open until this process exits. The supervisor then reads the end of file from `line`.
         line, held = os.pipe()
         supervisor = os.fork()
         if not supervisor:

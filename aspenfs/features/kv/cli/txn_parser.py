@@ -207,6 +207,7 @@ def _parse_json(text: str) -> Transaction:
 
 
 def _json_clause(body: Mapping[str, Any], named: str, kinds: Mapping[str, Sequence[str]]) -> Body:
+    """Checks and converts a compare or an operation. Its field `named` says which of `kinds` it is."""
     kind = body.get(named)
     if not isinstance(kind, str) or kind not in kinds:
         raise ValueError(f'"{named}" is one of {" ".join(kinds)}')

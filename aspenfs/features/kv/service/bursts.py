@@ -51,6 +51,7 @@ class _GrowingBurst:
         self._open: set[bytes] = set()  # keys whose oldest step so far continues the writes of an open file
 
     def can_begin_with(self, transaction: Sequence[Step]) -> bool:
+        """Whether the writer's transaction just before the burst belongs to that burst too."""
         if not self.steps:
             return True
         if self._writes_lost_value(transaction) or any(map(self._is_overtaken, transaction)):
@@ -64,6 +65,7 @@ class _GrowingBurst:
         return own_next is not None and own_next != self._timeline.next_step(step.row, step.revision + 1)
 
     def _writes_lost_value(self, transaction: Sequence[Step]) -> bool:
+        """Whether a transaction has written a value that the burst overwrites or deletes."""
         is_rename = _is_rename(transaction)
         for step in transaction:
             lost = self._lost.get(step.row)
@@ -97,6 +99,7 @@ class _GrowingBurst:
                 self._note_replaced_value(step, is_rename=is_rename)
 
     def _note_replaced_value(self, step: Step, *, is_rename: bool) -> None:
+        """Updates `_open` and `_lost` for the key of a step that has just become its oldest one."""
         _, old, new = self._timeline.difference([step])
         self._open.discard(step.row)
         if old is None or is_transient(step.row, old):

@@ -22,7 +22,10 @@ Former = PastValue | str | None
 
 
 def at_time(values: list[PastValue], time_ns: int, ended_ns: Callable[[PastValue], int]) -> Former:
-    """Goes by the writers' clocks. A deletion without a time counts as late as possible."""
+    """Returns the value at a time, by the writers' clocks.
+
+    `values` has the newest first. A deletion without a time counts as late as possible.
+    """
     if 0 < ended_ns(values[0]) <= time_ns:
         return None
     for value, older in pairwise(values):
@@ -41,7 +44,8 @@ def at_time(values: list[PastValue], time_ns: int, ended_ns: Callable[[PastValue
 
 
 def at_revision(store: Store, key: bytes, values: list[PastValue], revision: int) -> Former:
-    """Raises FutureRevision."""
+    """Returns the value at a revision, even a compacted one. Raises FutureRevision."""
+    # The values that had not ended by then. The oldest of them is the candidate.
     lasting = [value for value in values if not value.ended or value.ended > revision]
     try:
         record = store.get(KEYS + key, revision=revision)
@@ -68,4 +72,5 @@ def _among_spared(value: PastValue, earlier: list[PastValue], revision: int) -> 
 
 
 def _had_steps(value: PastValue, older: PastValue) -> bool:
+    """Whether `value` was written in several steps since `older` has ended."""
     return int_attribute(value.record.attributes, CONTINUES, 0) >= older.ended

@@ -54,7 +54,7 @@ class RewindRights:
         self._store = rights.space.store
         self._user = user
         self._timeline = timeline
-        self._verdicts: dict[bytes, bool] = {}  # of `_was_always_open` by row, for the plan that is judged
+        self._verdicts: dict[bytes, bool] = {}  # caches `_was_always_open` by row, for one plan
 
     async def require_past_of(self, kept: Iterable[bytes]) -> None:
         """Raises AccessDenied unless the user could reach the path and the `kept` names at all times since.
@@ -186,6 +186,7 @@ class RewindRights:
         return self._verdicts[row]
 
     async def _has_always_allowed(self, wanted: int, row: bytes) -> bool:
+        """Whether each state of a row in the timeline, and its present one, gives the user these rights."""
         timeline = self._timeline
         for step in timeline.steps_of(row):  # that list also gets the steps that are made meanwhile
             await timeline.pace()
@@ -205,7 +206,7 @@ class RewindRights:
             departure = self._store.departure(row, revision)
             if departure is None:
                 return True
-            ending = departure[1]
+            _, ending = departure
             target = ending.moved_to or self._original_of(row)
             if not target:
                 return True
@@ -305,7 +306,8 @@ class RewindRights:
             while page := self._store.range(start, end, limit=_PAGE_ROWS, keys_only=True):
                 if not all(row in plan.resets and plan.resets[row].deletes_name for row, _ in page):
                     return False
-                start = page[-1][0] + b"\0"
+                last_row, _ = page[-1]
+                start = last_row + b"\0"
                 await self._timeline.pace()
         return True
 

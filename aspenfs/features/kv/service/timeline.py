@@ -136,7 +136,7 @@ class Timeline:
             await self.catch_up()
 
     def _read_some(self) -> bool:
-        """Returns whether more may be left."""
+        """Reads about `_CHANGES_A_TURN` further changes. Returns whether more may be left."""
         oldest = oldest_revision(self.store)
         if self.first < oldest:
             raise out_of_reach(self.store)
@@ -149,7 +149,7 @@ class Timeline:
         return False
 
     def _add(self, revision_row: Record) -> int:
-        """Returns how many changes the revision lists."""
+        """Adds a revision's steps that concern this name. Returns the work done, as a number of changes."""
         if self._key_prefix not in revision_row.value and FOLDERS not in revision_row.value:
             return 1  # most of a long history is about other keys, and decoding it would take seconds
         time_ns = last_change_ns(revision_row)

@@ -40,7 +40,7 @@ class UserLeases:
     def __init__(self, store: Store, view: MountView) -> None:
         self._store = store
         self._view = view
-        self._granting = Counter[int]()
+        self._granting = Counter[int]()  # by uid: the grants in progress, which count against the limits
 
     def _count(self, prefix: bytes) -> int:
         return len(self._store.range(prefix, prefix_end(prefix), limit=LEASES_MAX, keys_only=True))
@@ -75,6 +75,7 @@ class UserLeases:
         return {"lease": lease, "ttl_ms": ttl_ms}
 
     async def _own(self, uid: int, lease: int) -> None:
+        """Writes the owner row of a new lease. If that fails, it revokes the lease."""
         try:
             await self._store.txn([], [put(_rows_of(uid) + pack_u64(lease), b"", lease)])
         except errors.LeaseNotFound:

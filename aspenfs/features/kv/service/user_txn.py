@@ -34,7 +34,7 @@ class UserTransaction:
         self._store = rights.space.store
         self._user = user
         self._access = UserAccess(rights, user)
-        self.guards: dict[Compare, None] = {}
+        self.guards: dict[Compare, None] = {}  # an ordered set
         self._read_bytes = self._levels = 0
 
     def holds(self, compares: Sequence[Compare]) -> bool:
@@ -54,6 +54,7 @@ class UserTransaction:
         markers: dict[bytes, Operation] = {}
         deleted: set[bytes] = set()
         for operation in operations:
+            # An UPDATE is (code, key, value, lease, attributes). A MERGE has its edits at index 2.
             code, key = operation[:2]
             if code in (types.RANGE, types.DELETE_RANGE):
                 raise errors.NotSupported(_NO_RANGES)

@@ -116,6 +116,7 @@ class KeyDirectory(Node):
         return KeyFile(self._keys, KEYS + key)
 
     def list_names(self, behind: Any, limit: int) -> tuple[Sequence[bytes], Any]:
+        # The cursor wraps the position in a tuple, since None is both the start of a listing and its end.
         (position,) = behind or (None,)
         try:
             names, position = listing.list_names(self._keys.space, self._inode, position, limit)

@@ -29,6 +29,7 @@ class CopiedMoves:
 
     def __init__(self, store: Store) -> None:
         self._store = store
+        # The newest first: the old prefix, the new one, and the revision at the refusal.
         self._moves = deque[tuple[bytes, bytes, int]](maxlen=_MOVES_MAX)
 
     def expect(self, old_prefix: bytes, new_prefix: bytes) -> None:
@@ -40,6 +41,7 @@ class CopiedMoves:
             if (path := key + b"/").startswith(old) and record.create_revision <= refused:
                 copy = self._store.get(target := (new + path.removeprefix(old))[:-1])
                 if copy is not None and copy.create_revision > refused and copy.value == record.value:
-                    touch = merge(target, set_attributes({MTIME: times(copy)[1]}))
+                    _, mtime_ns, _ = times(copy)
+                    touch = merge(target, set_attributes({MTIME: mtime_ns}))
                     return [compare_mod_revision(target, EQUAL, copy.mod_revision)], [touch]
         return [], []

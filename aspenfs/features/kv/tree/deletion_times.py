@@ -19,7 +19,8 @@ class DeletionTimes:
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
         self._clock = clock
-        self._times_ns: Lru[int, int] = Lru(2 * HISTORY_REVISIONS)  # its first compaction raises the level
+        # By revision. More are not needed, since the node's first compaction raises the level.
+        self._times_ns: Lru[int, int] = Lru(2 * HISTORY_REVISIONS)
         if store.level < VALUE_ENDINGS:
             store.observe(self._observe, (KEYS,))
 

@@ -27,9 +27,11 @@ class KeyChanges(ChangeSource):
         if record is None:
             return None
         mode, uid, gid = attributes.file_ownership(record.attributes, self._space.uid, self._space.gid)
-        content = attributes.times(record)[1], len(record.value), zlib.crc32(record.value)
+        _, mtime_ns, _ = attributes.times(record)
+        checksum = zlib.crc32(record.value)
+        content = mtime_ns, len(record.value), checksum
         # A symbolic link with another target is another file.
-        number = creation(record) + (content[2] if attributes.is_symlink(record) else 0)
+        number = creation(record) + (checksum if attributes.is_symlink(record) else 0)
         return Entry(number, mode, content, (uid, gid))
 
     def _directory(self, marker: Record | None) -> Entry:
@@ -87,7 +89,7 @@ class KeyChanges(ChangeSource):
         return () if key is None else [self._place(key[len(KEYS) :])]
 
     def opening(self) -> Iterable[int]:
-        return (inode.ino for inode in +self._inodes.writers)
+        return (inode.ino for inode in +self._inodes.writers)  # `+` drops the counts of zero
 
     def for_another_reader(self) -> ChangeSource:
         return KeyChanges(self._space)
@@ -96,9 +98,11 @@ class KeyChanges(ChangeSource):
         return entry.content or None
 
     def _ino(self, prefix: bytes) -> int:
+        """Returns the inode number of a directory, or 0 if it is not in the inode table."""
         return inode.ino if (inode := self._inodes.directories.get(prefix)) else 0
 
     def _place(self, path: bytes) -> Place:
+        """Returns a key's directory and name. A key that is a directory too is that one's `%value`."""
         prefix, name = (path + b"/", VALUE_NAME) if self._space.is_directory(path + b"/") else place_of(path)
         return self._ino(prefix), name
 
@@ -117,10 +121,12 @@ class KeyChanges(ChangeSource):
             old = self._directory(previous)
             new = self._directory(record)
             yield Change(self._ino(prefix), ITSELF, old, record and new)
+            # The directory's entry in its parent changes too. The root has no such entry.
             for parent, name, _ in list(levels(prefix))[-1:] if record else ():
                 yield Change(self._ino(parent), name, old, new)
         else:
             return
+        # A creation or deletion may also make the directories above it appear or vanish.
         for parent, name, below in levels(prefix) if record is None or previous is None else ():
             if (ino := self._ino(parent)) in watched and revision > (self._reported.get(below) or 0):
                 is_there = self._space.is_directory(below)

@@ -28,10 +28,10 @@ from aspenfs.vfs.values.paths import (
 
 STEP_BYTES = 8 * MIB  # of the rows that one call of `list_names` passes
 _LISTED_MAX = 2048  # files in `KeySpace.listed`, whose values have 8 KiB at most
-Position = tuple[bytes, int]  # component and one of:
-_VALUE = -1
-_WHOLE = 0
-_CONTINUED = 1
+Position = tuple[bytes, int]  # a component, and one of the three stages below
+_VALUE = -1  # the entry `%value`
+_WHOLE = 0  # the component's own entry
+_CONTINUED = 1  # the continuation directory whose first piece is the component
 
 
 def entries(
@@ -72,6 +72,7 @@ def _merged(
     """Yields each component of the keys and the markers once, in order: the component, the record of its key,
     whether any key or marker is below it, and whether it has the marker of a continuation.
     """
+    # Each is a triple: the component, the record of its own row, and whether any row is below it.
     key = next(keys, None)
     marker = next(markers, None)
     while key is not None or marker is not None:
@@ -106,6 +107,7 @@ def list_names(
         behind = (b"", _VALUE)
     if len(names) < limit:
         rows = MeteredRows(space.store)
+        # `space.listed` caches the records of the listed files, for one directory until anything changes.
         state = directory.ino, space.changes, space.store.revision
         if space.listed_at != state or len(space.listed) > _LISTED_MAX:
             space.listed = {}

@@ -75,9 +75,9 @@ class KeyLocks:
         async def check() -> None:
             nonlocal before, number
             await self._mount.wait_invalidated(inode.ino)
-            now = record() if self.locks.store.level >= RENAMED_LOCKS else None
-            if before and now and lock_number(now) != lock_number(before):
-                before, number = now, lock_number(now)
+            present = record() if self.locks.store.level >= RENAMED_LOCKS else None
+            if before and present and lock_number(present) != lock_number(before):
+                before, number = present, lock_number(present)
                 raise errors.Conflict("this key has another lock now")
 
         while True:

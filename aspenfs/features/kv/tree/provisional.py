@@ -34,14 +34,15 @@ def plan(space: KeySpace, parent: int, name: bytes, mode: int, caller: Caller) -
 
 def plan_again(space: KeySpace, wanted: Plan, attributes: Attributes) -> FileInode:
     """Returns the file for a plan that another member has made for a client; it needs no key yet.
-    Raises Stale.
+
+    Raises Stale if the directory's mode refuses the plan, or another file is in its way.
     """
     wanted = wanted._replace(
         key=KEYS + (space.child(space.directory_inode(wanted.prefix), wanted.name)[0] or b"")
     )
     marker = space.marker(wanted.prefix)
     above = directory_ownership(NO_ATTRIBUTES if marker is None else marker.attributes, space.uid, space.gid)
-    if wanted.may(above, 0o3):
+    if wanted.may(above, 0o3):  # write and search
         if (record := space.store.get(wanted.key)) is None:
             if (inode := space.inodes.plan(wanted, attributes)) is not None:
                 return inode
@@ -104,7 +105,7 @@ def follow_directories(space: KeySpace, events: Sequence[Event]) -> None:
     for inode in list(space.inodes.provisional.values()) if new_prefixes else ():
         wanted = inode.plan
         if wanted is None:
-            continue  # one that has moved has replaced it
+            continue  # a file that this loop has moved has taken its name
         old_prefix = max(filter(wanted.prefix.startswith, new_prefixes), key=len, default=None)
         if old_prefix is None:
             continue

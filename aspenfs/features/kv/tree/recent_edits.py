@@ -28,7 +28,7 @@ class RecentEdits:
         self._store = store
         self._ring = ring
         self._count = 0
-        # The previous daemon's, by request.
+        # The previous daemon's edits, by request. The newest edit of each request wins.
         self.inherited = {
             edit.request: edit for edit in sorted(ring.values(), key=lambda edit: edit.revision)
         }

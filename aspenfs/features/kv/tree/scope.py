@@ -33,7 +33,10 @@ class KvScope:
         self._unparked: dict[int, tuple[bytes, Record]] = {}  # by inode: its description, and that content
 
     async def root(self, path: ExportedPath) -> int:
-        """A prefix without keys counts as an empty directory, unless a key has one of its names."""
+        """Returns the inode number of an exported directory, or raises NotFound.
+
+        A prefix without keys counts as an empty directory, unless a key has one of its names.
+        """
         space = self._space
         directory = self._space.inodes.root
         for name in path.names:
@@ -112,6 +115,11 @@ class KvScope:
         return maker if isinstance(maker, bytes) else b""
 
     def describe(self, ino: int) -> bytes:
+        """Returns the bytes by which `resolve` finds an inode on any member, or nothing.
+
+        The first byte is the kind: "d" for a directory, "f" for a file, "p" for a provisional file, and "u"
+        for an unlinked file that is parked.
+        """
         inodes = self._space.inodes
         inode = inodes.by_ino.get(ino)
         if isinstance(inode, DirectoryInode) and inodes.directories.get(inode.prefix) is inode:
@@ -161,7 +169,7 @@ class KvScope:
             return provisional.plan_again(self._space, Plan(b"", *fields), attributes).ino
         if description.startswith(b"u"):
             return self._unpark(description)
-        key = description[17:]
+        key = description[17:]  # after "f", 8 bytes of the creation, and 8 of the link target's digest
         if (record := self._space.store.get(key)) is not None:
             is_new = key not in self._space.inodes.files
             ino = self._space.inodes.file(key, record).ino
@@ -172,14 +180,15 @@ class KvScope:
         raise errors.Stale("this key was deleted or renamed")
 
     def invalidate(self, tree: Tree, invalidation: Invalidation) -> None:
-        """A new or renamed directory may take the place of an empty exported prefix."""
+        """Invalidates the exported directories at or below a new or renamed directory.
+
+        That directory may take the place of an empty exported prefix.
+        """
         if invalidation.parent is None or invalidation.child != 0:
             return
         space = self._space
-        _, new_prefix = space.try_child(space.directory(invalidation.parent), invalidation.name) or (
-            None,
-            None,
-        )
+        child = space.try_child(space.directory(invalidation.parent), invalidation.name)
+        _, new_prefix = child or (None, None)
         for prefix in list(self._prefixes.values()):
             if new_prefix and prefix.startswith(new_prefix) and prefix in space.inodes.directories:
                 self._fronts.invalidate(tree, Invalidation(space.inodes.directories[prefix].ino, True))

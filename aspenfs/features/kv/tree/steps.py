@@ -36,6 +36,7 @@ class Steps:
         A version that still has the former bytes is no step, or those would be lost.
         """
         held = origin_of(record)
+        # A signature is the writer's id XOR the value's origin, so it fits no value with another origin.
         is_signed = record.attributes.get(WRITER) == self.writer ^ held
         if is_signed or (self._origin == held and record.value != self._former):
             return {CONTINUES: record.mod_revision, WRITER: self.writer ^ origin}

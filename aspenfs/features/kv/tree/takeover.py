@@ -50,10 +50,10 @@ def _replay_deletions(space: KeySpace, files: set[FileInode]) -> None:
     inodes = space.inodes
     inodes.writers.update(files)  # which of them are written is not known yet
     try:
-        left = {file: revision for file in files if (revision := _deleted_at(store, file))}
-        while left:
-            revision = min(left.values())
-            keys = {file: file.key for file, at in left.items() if at == revision}
+        deleted_at = {file: revision for file in files if (revision := _deleted_at(store, file))}
+        while deleted_at:
+            revision = min(deleted_at.values())
+            keys = {file: file.key for file, at in deleted_at.items() if at == revision}
             batch = None
             with suppress(errors.Compacted):
                 batch = store.watch(KEYS, prefix_end(KEYS), from_revision=revision).poll()
@@ -63,9 +63,9 @@ def _replay_deletions(space: KeySpace, files: set[FileInode]) -> None:
             for file, key in keys.items():
                 if key is not None and file.key == key:
                     inodes.orphan(key, last.get(key))
-                del left[file]
-                if next_revision := _deleted_at(store, file):
-                    left[file] = next_revision
+                del deleted_at[file]
+                if next_revision := _deleted_at(store, file):  # its new key is gone too
+                    deleted_at[file] = next_revision
     finally:
         inodes.writers.clear()
 

@@ -201,6 +201,7 @@ def list_(settings: GlobalOptions, path: str, as_json: bool) -> None:
     except Failure as failure:
         if failure.reason != Reason.NOT_AN_API_PATH:
             raise
+        # The path names a folder of secrets, such as secret/app. The API lists it as secret/metadata/app.
         mount = ask(settings, "read", f"sys/internal/ui/mounts/{path.strip('/')}")["data"]["path"]
         listed = f"{mount}metadata/{path.strip('/')[len(mount) :]}"
         keys = ask(settings, "list", listed, missing=f"there are no secrets below {path}")["data"]["keys"]

@@ -55,6 +55,7 @@ def memory_directory(environment: Mapping[str, str]) -> str | None:
     if sys.platform != "linux":
         return None
     mounts = [line.split() for line in Path("/proc/self/mounts").read_text("utf-8", "replace").splitlines()]
+    # A line has the source, the mountpoint and the type, in that order.
     in_memory = {os.path.realpath(mount[1]) for mount in mounts if mount[2] in _IN_MEMORY}
     for place in (environment.get("XDG_RUNTIME_DIR"), "/dev/shm", "/run/shm"):
         if place and os.access(place, os.W_OK | os.X_OK) and os.path.realpath(place) in in_memory:

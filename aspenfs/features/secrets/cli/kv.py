@@ -278,7 +278,7 @@ def rm(settings: GlobalOptions, path: str, versions: Sequence[int], everything: 
     elif versions:
         _change(settings, "delete", path, versions)
     else:
-        _metadata(settings, path)
+        _metadata(settings, path)  # fails for a missing secret
         try:
             ask(settings, "delete", secret.api_path("data"))  # as rm(1) does, which `allow --write` permits
         except Failure as failure:

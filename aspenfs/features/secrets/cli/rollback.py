@@ -26,6 +26,7 @@ from aspenfs.features.secrets.core.kv.rollback import SecretRollback
 from aspenfs.stored.rollback import Outcome, Span
 from aspenfs.stored.undo_commands import command_line
 
+# By name, the errors that concern only one secret. `SecretRollback` gets them as these classes.
 _OF_ONE_SECRET: Final = {
     kind.__name__: kind for kind in (errors.NotFound, errors.AccessDenied, errors.InvalidArgument)
 }

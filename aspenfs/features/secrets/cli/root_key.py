@@ -151,7 +151,7 @@ def _read_shares(file: Path, shares: int | None, threshold: int | None) -> tuple
     check = re.search(r"^check: ([0-9a-f]{68})\s*$", text, re.MULTILINE)
     if check is None:
         raise Failure(f"{file} exists, and has no whole set of new shares", advice="name a new file")
-    count, needed = bytes.fromhex(check[1])[:2]
+    count, needed = bytes.fromhex(check[1])[:2]  # a check begins with the share count and the threshold
     if shares not in (None, count) or threshold not in (None, needed):
         raise Failure(f"{file} has {count} shares with a threshold of {needed}", advice="name a new file")
     return shares_in(text), check[1]

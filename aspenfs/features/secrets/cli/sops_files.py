@@ -33,6 +33,7 @@ def write_file(path: Path, data: bytes, mode: int = 0o600) -> None:
 
 
 def _take_over(path: Path, descriptor: int, mode: int) -> None:
+    """Gives the open draft the mode and owner of `path`, or `mode` if there is no such file."""
     try:
         former = path.stat()
     except FileNotFoundError:

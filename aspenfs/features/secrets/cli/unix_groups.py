@@ -94,6 +94,7 @@ def _shared_with_members(
     """Returns the identity group of a Unix group, and those of `paths` that it may read, or write."""
     try:
         name = _identity_group(settings, group)
+        # To disallow nothing changes nothing, and returns the present rules.
         had = _grants(settings, name, {"disallow": []})["rules"][0]["paths"] if name else {}
     except Failure as failure:
         if failure.name == errors.AccessDenied.__name__:  # a policy may allow the rules of auth/unix alone

@@ -95,7 +95,9 @@ class PlainKeys:
         lock_number: int = 0,
         attributes: KeyAttributes = no_changes,
     ) -> int:
-        """Returns the new revision. Raises Conflict unless `seen` is None or the key's; 0 means absent.
+        """Writes a key, and returns its new revision.
+
+        Raises Conflict unless `seen` is None or the key's present revision; 0 means absent.
 
         `source`, `fence`, `lock_number` and `attributes` are as in `StoredFields`.
         """
@@ -111,8 +113,9 @@ class PlainKeys:
             changes["lock"] = lock_number
         removal = []
         if source is not None:
-            unchanged.append(compare_mod_revision(_key(source[0]), EQUAL, source[1]))
-            removal.append(delete(_key(source[0])))
+            source_path, source_revision = source
+            unchanged.append(compare_mod_revision(_key(source_path), EQUAL, source_revision))
+            removal.append(delete(_key(source_path)))
         retry = Retry()
         while retry.attempt():
             fences = await fence()
@@ -131,7 +134,7 @@ class PlainKeys:
                     raise
 
     async def set_mode(self, path: str, mode: int, seen: int) -> int:
-        """Returns the new revision. Raises Conflict unless `seen` is the key's."""
+        """Sets a key's mode, and returns its new revision. Raises Conflict unless it is at `seen`."""
         change = merge(_key(path), set_attributes({MODE: mode}))
         return await self._change([change], [compare_mod_revision(_key(path), EQUAL, seen)])
 
@@ -139,7 +142,7 @@ class PlainKeys:
         self._departures.setdefault(uid, Departures(self._store)).expect(path)
 
     async def mark_departure(self, uid: int | None, path: str) -> None:
-        """Precedes a deletion through the mount, which may be the end of this user's mv(1)."""
+        """Marks a key as moved away, if its coming deletion seems to be the end of this user's mv(1)."""
         key = _key(path)
         departures = self._departures.get(uid)
         if not departures or (record := self.get(path)) is None:

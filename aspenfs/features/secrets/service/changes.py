@@ -118,6 +118,7 @@ class _MountHistories:
             yield Change(SECRET, name, "settings", act.time_ns, act.writer)
 
     def _write(self, name: bytes, number: int, metadata: SecretMetadata) -> Change:
+        """Returns the change that has written a version, and notes whether it may be undone."""
         version = metadata.versions[number]
         act = version.created_by
         former = metadata.versions.get(number - 1)
@@ -147,6 +148,7 @@ class _MountHistories:
     def _endings(
         self, name: bytes, number: int, version: VersionMetadata, *, is_newest: bool
     ) -> Iterator[Change]:
+        """Yields what has happened to a version after its write: deletions, renames and undeletions."""
         detail = f"version {number}"
         endings = [
             Change(

@@ -195,7 +195,7 @@ def _compose_differences(assignment: _Assignment) -> Iterator[EnvDifference]:
         yield EnvDifference.DOLLAR
     source = assignment.source.lstrip(_COMPOSE_BLANKS)
     is_quoted = source.startswith(("'", '"'))
-    # Its comments begin only after a value and a space.
+    # Compose's comments begin only after a value and a space.
     if not is_quoted and source.partition(" #")[0].rstrip() != assignment.value:
         yield EnvDifference.COMMENT
 
@@ -208,13 +208,13 @@ def _systemd_differences(assignment: _Assignment, lines: Sequence[str]) -> Itera
     has_bare_backslash = "\\" in outside_quotes.replace(r"\n", "")
     if has_bare_backslash or not in_quotes.isdisjoint(disputed):
         yield EnvDifference.SYSTEMD
-    above = lines[assignment.line - 2] if assignment.line > 1 else ""
+    above = lines[assignment.line - 2] if assignment.line > 1 else ""  # `line` counts from 1
     if above.lstrip().startswith("#") and above.endswith("\\"):
         yield EnvDifference.CONTINUED_COMMENT
 
 
 def _has_carriage_return(assignment: _Assignment, line_ends: Sequence[str]) -> bool:
-    """Whether one lies inside the quotes, or alone separates the assignment from a neighbouring line."""
+    """Whether a carriage return is inside the quotes, or is the whole line end beside the assignment."""
     first = assignment.line - 1
     last = first + assignment.quoted.count("\n")
     is_inside = "\r\n" in line_ends[first:last]

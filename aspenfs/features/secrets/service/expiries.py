@@ -39,7 +39,7 @@ class ExpiryMonitor:
         self._renewer = renewer
         self._ending: dict[str, dict[str, ValidityPeriod]] = {kind: {} for kind in _ADVICE}
         self._ignored: set[str] = set()  # IDs of tokens that need not be decrypted again
-        self._logged: set[tuple[str, float]] = set()
+        self._logged: set[tuple[str, float]] = set()  # the name and the day of each line that is logged
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -49,7 +49,7 @@ class ExpiryMonitor:
     async def look(self) -> None:
         now_s = self._core.clock.time_ns() / 1e9
         by_kind: dict[str, dict[str, ValidityPeriod]] = {kind: {} for kind in _ADVICE}
-        # The status reports the first three. NotFound: an engine was removed meanwhile.
+        # The status reports a seal or damage already. NotFound means that an engine was removed meanwhile.
         with suppress(errors.Sealed, errors.Corrupt, errors.Diverged, errors.NotFound):
             if self._core.seal.is_open:
                 by_kind = {"tokens": await self._tokens(now_s), "issuers": await self._issuers()}

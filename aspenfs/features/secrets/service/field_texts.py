@@ -90,6 +90,7 @@ def _node(first: yaml.Event, events: Iterator[yaml.Event], text: str) -> tuple[A
 def _mapping(
     events: Iterator[yaml.Event], text: str, former: Mapping[str, Any] | None
 ) -> tuple[dict[str, Any], yaml.Event]:
+    """Returns the entries of a mapping whose start was just read, and its last event."""
     fields: dict[str, Any] = {}
     while not isinstance(key := next(events), yaml.MappingEndEvent):
         name = _node(key, events, text)[0]

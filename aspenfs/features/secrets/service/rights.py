@@ -85,7 +85,10 @@ class SecretRights(ResourceRights):
         return await self._verdicts(credential, at) if at else ()
 
     async def _locate(self, path: str) -> _Location | None:
-        """Returns None for a resource of another feature. Raises NotFound."""
+        """Returns the mount and the name at a path, or None for a resource of another feature.
+
+        Raises NotFound if no engine is mounted there.
+        """
         top, _, path = path.partition("/")
         if top == "kv" and self._core.seal.is_open:
             path = f"keys/{path}"
@@ -96,12 +99,9 @@ class SecretRights(ResourceRights):
             raise errors.NotFound(f"no secrets engine is mounted at {path}")
         mount, name = located
         is_versioned = mount.type == "kv" and not is_unversioned(mount)
-        if (
-            is_versioned
-            and name.startswith(("data/", "metadata/"))
-            and not await mounts.engine(mount).exists(f"data/{name}")
-        ):
-            name = name.partition("/")[2]  # it is written as in a policy
+        may_be_policy_path = is_versioned and name.startswith(("data/", "metadata/"))
+        if may_be_policy_path and not await mounts.engine(mount).exists(f"data/{name}"):
+            name = name.partition("/")[2]  # secret/data/app, as in a policy, means the secret app
         return _Location(mount, name, is_versioned)
 
     async def _verdicts(

@@ -61,6 +61,7 @@ class EmptyDirectories:
             self.shown.setdefault(path, True)
 
     def _make_room(self) -> bool:
+        """Returns whether `shown` has room. If full, it first drops a directory that has lost its values."""
         if len(self.shown) >= self._count_max:
             self.shown.pop(next((path for path, is_left in self.shown.items() if is_left), ""), None)
         return len(self.shown) < self._count_max

@@ -17,7 +17,7 @@ from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.types import Event
 from aspenfs.vfs.inotify.source import ITSELF, PAGE_NAMES, ChangeSource, Entry
 
-_ROW_AT: Final = len(ENTRIES) + STORAGE_BYTES
+_ROW_AT: Final = len(ENTRIES) + STORAGE_BYTES  # where the row's name begins in a key of the store
 _WAY: Final = (0,)  # the content of a directory that lists only some of its names
 
 
@@ -37,7 +37,8 @@ class SecretChanges(ChangeSource):
             return None
         if view_stat.is_way:
             return Entry(0, view_stat.mode, _WAY)
-        return Entry(0, view_stat.mode, () if stat.S_ISDIR(view_stat.mode) else view_stat[1:4])
+        content = () if stat.S_ISDIR(view_stat.mode) else view_stat[1:4]  # size, time and version
+        return Entry(0, view_stat.mode, content)
 
     async def names(self, ino: int) -> AsyncIterator[Sequence[bytes]]:
         pager = await self._inodes.list_unaudited(ino)

@@ -67,6 +67,7 @@ def entries(keys: "PlainKeys", prefix: bytes, first: bytes) -> Iterator[tuple[by
         raw = component.removesuffix(b"/")
         if _is_split(prefix, raw):
             piece = paths.first_piece(raw)
+            # Long components with the same first piece share one directory, which the first one yields.
             before = takewhile(component.__gt__, keys.components(prefix, piece))
             if not any(_is_split(prefix, other.removesuffix(b"/")) for other in before):
                 yield component, paths.escape(piece) + paths.CONTINUED
@@ -86,6 +87,7 @@ def _name(prefix: bytes, raw: bytes) -> bytes:
 
 
 def _is_split(prefix: bytes, raw: bytes) -> bool:
+    """Whether a component is too long for one name, and so needs a continuation directory."""
     return len(_name(prefix, raw)) > NAME_BYTES_MAX
 
 
@@ -95,6 +97,7 @@ def _is_literal(raw: bytes) -> bool:
 
 
 def _is_escaped(name: bytes) -> bool:
+    """Whether a name has its meaning of kv/, and does not stand for itself."""
     if name == paths.VALUE_NAME or (name.endswith(paths.CONTINUED) and len(name) > paths.PIECE_BYTES):
         return True
     raw = paths.unescape(name)

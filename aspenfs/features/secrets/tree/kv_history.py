@@ -97,8 +97,8 @@ class VersionsView(_HistoryView):
         numbers = [str(number) for number in metadata.versions] if metadata is not None else []
 
         def listed(after: str, limit: int) -> tuple[Sequence[str], str | None]:
-            names, behind = self.names_in(path, after, limit)
-            return [*(() if after else numbers), *names], behind
+            names, next_after = self.names_in(path, after, limit)
+            return [*(() if after else numbers), *names], next_after  # the first page has the versions
 
         return listed
 

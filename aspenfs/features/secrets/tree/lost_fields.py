@@ -34,7 +34,7 @@ class LostFields:
             row = await self._versions.storage.get(value_row(secret, number))
             if row is None:  # destroyed, or moved to another name
                 return 0
-            former = SecretValue(row.value[0], row.value[1:])
+            former = SecretValue(kind=row.value[0], content=row.value[1:])
             if former.content:  # an empty one is the truncation with which this save began
                 return number if former.kind == FIELDS and former.fields() else 0
         return 0

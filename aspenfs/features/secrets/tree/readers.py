@@ -85,7 +85,7 @@ class InheritedReader(ValueFile):
     ) -> None:
         self._record = record
         self._load = load
-        self._kept = kept
+        self._kept = kept  # the content from a handover, in case its version is gone
         self._content: bytes | None = None
 
     def describe(self) -> ReaderRecord:
@@ -106,8 +106,9 @@ class InheritedReader(ValueFile):
         return (await self.load()).content[offset : offset + size]
 
     async def load(self) -> Value:
-        """Raises Sealed until the node is unsealed, and Lost if the user cannot read that content any
-        more.
+        """Returns the content, which the first call reads again as the opener.
+
+        Raises Sealed until the node is unsealed, and Lost if the user cannot read that content any more.
         """
         if self._content is None:
             try:

@@ -90,6 +90,7 @@ class SshView(EngineView):
     async def _file(self, who: Authorizer, path: str) -> tuple[bytes, int]:
         """Returns the content and the time of one of the caller's files. Raises NotFound."""
         parent, _, name = path.rpartition("/")
+        # A signed certificate has a row of its own. The files of an issued key share their directory's.
         entry = await self._storage.get(self._row(who, path if path.split("/")[2] == "sign" else parent))
         stored = json.loads(entry.value) if entry is not None else {"files": {}}
         if name not in stored["files"]:

@@ -20,7 +20,10 @@ _BATCH: Final = 50  # decrypted and parsed in one step of the loop
 
 
 async def expiring(core: AccessCore, visit: Visit, caller: Authorizer) -> Mapping[str, Any] | None:
-    """Leaves out a certificate that is revoked, or has a successor with the same names."""
+    """Returns the panel of certificates that expire soon, or None if the caller may list no PKI engine.
+
+    It leaves out a certificate that is revoked, or has a successor with the same names.
+    """
     mounts = core.opened().mounts
     now_s = core.clock.time_ns() // 10**9
     rows = list[dict[str, Any]]()

@@ -43,7 +43,7 @@ class EditorPage:
         self._is_paste = visit.query.get("tab") == "paste"
         self._seen = visit.form.get("seen", "")
         self._rows = sent_rows(visit.form)
-        self._end = visit.page_number * _STORED_ROWS
+        self._end = visit.page_number * _STORED_ROWS  # the index after this page's last field
         self._found: SecretVersion | None = None
 
     async def answer(self) -> WebPage | Response:
@@ -97,7 +97,7 @@ class EditorPage:
         }
 
     async def _save(self) -> str:
-        """Returns what it has done, with further fields for the query of the next page."""
+        """Stores the form. Returns the next page's `done`, such as "saved", with any further query fields."""
         require_recent(self._visit)
         if self._is_paste:
             form = self._visit.form

@@ -112,7 +112,7 @@ def finder(place: Place) -> Callable[[str], bool]:
 
 
 async def _search(place: Place, words: list[str], after: str) -> list[str]:
-    """Returns one page and one more of the matching names that the visitor could find."""
+    """Returns the matching names that the visitor could find: a page, and one more if there is one."""
     is_shown = finder(place)
     matches = []
     for count, name in enumerate(place.walk(after)):

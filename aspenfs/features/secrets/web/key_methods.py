@@ -169,7 +169,7 @@ class _KeyRequest:
         return any(value.ended for value in self._store.past_values(KEYS + key))
 
     async def _send_values(self, key: bytes) -> int:
-        """Returns how many it has left out."""
+        """Sends the values of a key that the caller may read. Returns how many it has left out."""
         await self._read(key)
         values = self._store.past_values(KEYS + key)
         shown = self._place.readable(key, values)
@@ -311,6 +311,7 @@ class _KeyRequest:
             return folder
 
     async def _read(self, key: bytes) -> None:
+        """Checks and audits a read of a key, which need not exist. The caller takes the value itself."""
         with suppress(errors.NotFound):
             await self._who.request(_READ, self._path(key))
 

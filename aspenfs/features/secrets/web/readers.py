@@ -105,7 +105,7 @@ async def _reads(site: Site, visit: Visit, place: SecretPlace) -> JSON:
     except (errors.NotFound, errors.AccessDenied) as error:
         return visit.paged([]) | {"notes": [str(error)] if isinstance(error, errors.AccessDenied) else []}
     records = list[dict[str, Any]]()
-    last = dict[tuple[str, bool], dict[str, Any]]()
+    last = dict[tuple[str, bool], dict[str, Any]]()  # by caller and success: the newest record
     for page in pages:
         records += map(json.loads, page)
         await trio.lowlevel.checkpoint()
@@ -117,8 +117,9 @@ async def _reads(site: Site, visit: Visit, place: SecretPlace) -> JSON:
             name = record.get("entity") or record.get("holder") or record.get("client") or record["token"]
             name = name or accounts.get((record["member"], record["uid"]), "")
             name = name or ("anonymous" if record["uid"] is None else f"uid {record['uid']}")
-            first = record | {"name": labels.get(name, name), "count": 0}
-            last.setdefault((name, record["result"] == OK), first)["count"] += record.get("count", 1)
+            new_row = record | {"name": labels.get(name, name), "count": 0}
+            row = last.setdefault((name, record["result"] == OK), new_row)
+            row["count"] += record.get("count", 1)
     notes = [f"the records of {member} are missing: {cause}" for member, cause in result["missing"].items()]
     if len(records) >= _RECORDS:
         notes.append(

@@ -52,7 +52,8 @@ async def _secrets(
         if len(below) == 1:
             return redirect(address_of(below[0], "secrets"))
         return WebPage("secret_mounts.html", visit.paged(below))
-    place = SecretPlace(who, located[0].path, located[1], mounts.engine(located[0]))
+    engine_mount, name = located
+    place = SecretPlace(who, engine_mount.path, name, mounts.engine(engine_mount))
     # A week-old cookie must not reveal, share or replace a secret. The editor refuses it by itself, since it
     # must show the typed text again.
     is_editor = not place.is_folder and visit.query.get("tab") in ("edit", "paste")

@@ -51,7 +51,7 @@ def _of_unix(policy: str) -> JSON:
 
 
 async def _of_identity(core: AccessCore, who: Authorizer, policy: str) -> JSON | None:
-    """Returns None if nobody holds that grant any more."""
+    """Describes the share of the person or group that holds a grant, or returns None if nobody does."""
     opened = core.opened()
     id_ = policy.removeprefix("grant-")
     id_ = opened.identities.index.one("merged", id_) or id_

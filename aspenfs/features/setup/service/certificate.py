@@ -67,7 +67,7 @@ class HostCertificate:
             await recurring.RENEWALS.repeat(LOOK_S, self.renew_if_due)
 
     async def renew_if_due(self) -> float | None:
-        """Returns the seconds until the next attempt, if that has to wait longer than usual."""
+        """Renews the certificate if it is due. After a refusal, returns the seconds until the next try."""
         try:
             await self.issue(only_if_due=True)
         except (errors.SyncFailed, errors.Closed):

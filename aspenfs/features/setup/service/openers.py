@@ -32,7 +32,10 @@ def node_of(opener: str) -> int:
 
 
 async def revoke_removed(core: AccessCore, directory: Path) -> None:
-    """Does nothing until this host is set up: after a restore, a former host's key may be its only one."""
+    """Deletes the openers of removed members.
+
+    It does nothing until this host is set up: after a restore, a former host's key may be its only one.
+    """
     for opener in [*core.seal.needed().wraps]:
         row = core.store.get(manager.key_of(node_of(opener)))
         is_removed = row is not None and manager.unpack(row.value).state == "removed"

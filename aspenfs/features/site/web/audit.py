@@ -23,7 +23,7 @@ def section(site: Site) -> SiteSection:
 
 
 async def _answer(site: Site, visit: Visit) -> WebPage:
-    """Pages go by time, since each visit adds records, which would shift numbered ones."""
+    """Shows one page of acts. Pages go by time, since each visit's records would shift numbered ones."""
     if visit.path != b"audit":
         raise no_page()
     await site.admit(visit)

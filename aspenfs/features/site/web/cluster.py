@@ -25,7 +25,7 @@ Panel = Callable[[Visit, Authorizer], Awaitable[Mapping[str, Any] | None]]
 
 
 class ClusterPage:
-    """Features add to its `panels`."""
+    """Answers /cluster. Features add to its `panels`."""
 
     def __init__(
         self,
@@ -66,7 +66,7 @@ class ClusterPage:
 
 
 async def figures(resources: Resources, visit: Visit, caller: Authorizer) -> Mapping[str, Any] | None:
-    """Is the panel of what the metrics have too: seals, disks, the last backup and the plots."""
+    """Returns the panel with seals, disks, the last backup and the plots. It needs the right to metrics."""
     if not caller.may(_READ, "sys/metrics") or resources.member_figures is None:
         return None
     await caller.check(_READ, "sys/metrics")  # for its audit record

@@ -44,7 +44,7 @@ def breakable(path: bytes) -> Markup:
 
 def ticked(message: str) -> Markup:
     """Formats a command's message: what stands between backticks becomes code."""
-    parts = enumerate(re.split("`([^`]+)`", message))  # a single one may belong to a user's text
+    parts = enumerate(re.split("`([^`]+)`", message))  # a lone backtick may be a user's text
     return Markup().join(Markup("<code>{}</code>").format(part) if at % 2 else part for at, part in parts)
 
 

@@ -79,6 +79,7 @@ class SecondFactorPages:
         return await _code_page(visit, response.data["mfa_request_id"]) if response.data else None
 
     async def _check_code(self, visit: Visit, path: str) -> tuple[str, WebPage | None]:
+        """Sends the form's code to `path`. Returns the token, or "", and any page to show next."""
         id_ = visit.form[PROOF]
         try:
             response = await self._request(visit, path, challenge.answer(id_, visit.form.get(_CODE, "")))

@@ -72,7 +72,8 @@ class SessionCookies:
 
     def is_outdated(self, cookie: str) -> bool:
         """Whether a cookie that `open` has accepted was made by a release up to 0.5.0."""
-        return not _HEAD.unpack_from(base64.urlsafe_b64decode(cookie + "=="))[1].startswith(_MARK)
+        _, salt, _ = _HEAD.unpack_from(base64.urlsafe_b64decode(cookie + "=="))
+        return not salt.startswith(_MARK)
 
     def is_recent(self, cookie: str) -> bool:
         """Whether a cookie that `open` has accepted was made in the last RECENT_S."""

@@ -73,6 +73,7 @@ class KeyImport:
                     step(keys, start, end)
                     start, done = end, done + len(keys)
                     reporter.say(f"{verb} {total:,} keys of revision {revision}", done, total, f"({done:,})")
+                # Local keys after etcd's last one count as `only_here` too.
                 step([], start, prefix_end(prefix))
         if self._lost_leases:
             self.left_behind.append(f"the leases of keys ({self._lost_leases:,}), which never expire here")
@@ -101,6 +102,7 @@ class KeyImport:
     def _copy(self, keys: list[SourceKey], start: bytes, end: bytes) -> None:
         """Copies `keys`, which are all that etcd has in [start, end)."""
         wanted = {source.key: source for source in keys}
+        # By key: its mod revision in this cluster, and whether it has etcd's value and no lease.
         here = dict[bytes, tuple[int, bool]]()
         for record in self._records(start, end):
             if source := wanted.get(record.key):

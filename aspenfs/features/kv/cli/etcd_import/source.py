@@ -74,6 +74,7 @@ class SourceEtcd:
 
         Raises SourceCompacted if etcd discards that revision before the last page.
         """
+        # For etcd, a zero byte is the first key, and as the end of a range it means "no end".
         start = prefix or b"\0"
         end = prefix_end(prefix) or b"\0"
         revision = 0
@@ -101,6 +102,7 @@ class SourceEtcd:
                 return
             start = keys[-1].key + b"\0"
             size = sum(len(pair.key) + len(pair.value) for pair in keys)
+            # The next page aims at PAGE_BYTES, but has at most four times as many keys.
             limit = max(1, min(4 * limit, PAGE_KEYS_MAX, limit * PAGE_BYTES // size))
 
     def present(self, prefix: bytes) -> tuple[int, int]:
@@ -113,6 +115,7 @@ class SourceEtcd:
             raise Failure(f"{self.address} does not answer like etcd") from None
 
     def _range(self, **request: Any) -> Any:
+        """Sends a range request. It logs in first if the token is missing or has expired."""
         if self._token or not self._login:
             try:
                 return self._post("kv/range", request)

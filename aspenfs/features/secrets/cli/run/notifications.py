@@ -25,7 +25,7 @@ _SEND_S_MAX: Final = 5.0  # for which a busy systemd can delay signals
 _MESSAGE_BYTES_MAX: Final = 4096  # as systemd
 _DESCRIPTORS_MAX: Final = 253  # SCM_MAX_FD
 _BATCH_MAX: Final = 1024  # messages between two looks at the signals; more than the socket queues
-_CREDENTIALS: Final = struct.Struct("iII")
+_CREDENTIALS: Final = struct.Struct("iII")  # struct ucred: pid, uid, gid
 _ANCILLARY_BYTES: Final = socket.CMSG_SPACE(_CREDENTIALS.size) + socket.CMSG_SPACE(4 * _DESCRIPTORS_MAX)
 
 
@@ -109,7 +109,7 @@ class Notifications:
                 os.close(descriptor)
 
     def _interpret(self, text: bytes, *, may_name_main: bool) -> bytes:
-        """Returns the lines that are for systemd."""
+        """Notes what a message says about the program's state, and returns the lines that are for systemd."""
         forwarded = []
         for line in text.split(b"\n"):
             match line.split(b"=", 1):

@@ -51,7 +51,10 @@ else:
             yield ReceivedSignal(number, 0, may_be_from_terminal)
 
     def stopped_by(child: int) -> int:
-        """Takes the child for stopped, which counts only after Ctrl-Z. macOS has waitid from Python 3.13."""
+        """Always returns SIGSTOP, since Python has waitid(2) on macOS only from 3.13 on.
+
+        The caller heeds the result only after Ctrl-Z.
+        """
         return signal.SIGSTOP
 
     def _is_in_foreground() -> bool:

@@ -79,6 +79,7 @@ def take_default_action(number: int) -> None:
         return
     former = signal.signal(number, signal.SIG_DFL)
     os.kill(os.getpid(), number)
+    # Unblocking delivers the signal, and returns the former mask, which is restored after a stop.
     signal.pthread_sigmask(signal.SIG_SETMASK, signal.pthread_sigmask(signal.SIG_UNBLOCK, [number]))
     signal.signal(number, former)
 

@@ -45,7 +45,10 @@ class Turns:
         self._suspect: InputState | None = None  # the inputs at the first sight of `_seen`, until they change
 
     def verify(self, watched: Sequence[str]) -> bytes:
-        """Returns the line, unless the file cannot serve. It only reads, so that it works in an outage."""
+        """Returns the file's line, or raises Failure if that file is unfit for --turns.
+
+        It only reads, so that it works in an outage.
+        """
         real = Path(os.path.realpath(self._path))
         nearest = str(real if real.exists() else real.parent)
         if (place := place_in_cluster(nearest)) is None:
@@ -61,19 +64,23 @@ class Turns:
         raise Failure(f"{shown(self._path)} {reason}", advice=_ADVICE)
 
     def note_start(self, line: bytes, state: InputState) -> None:
-        """Takes the line of `verify`, and the inputs that were read after it."""
+        """Remembers the line that `verify` has returned, with the inputs that were read after it."""
         if line:
             self._seen = line
             self._suspect = state
             say(f"{escape_bytes(line)} has not succeeded, but a start always gets the newest values")
 
     def observe(self, read_inputs: Callable[[], InputState]) -> None:
+        """Reads the line. If another host has written a new one, the present inputs become suspect."""
         if (line := self._line()) != self._seen:
             self._suspect = read_inputs() if line and line != self._own else None
             self._seen = line
 
     def forget_unless(self, state: InputState) -> None:
-        """Lets the next change end a failure. `state` must have been read after the last `observe`."""
+        """Ends the suspicion unless `state` still has the suspect values.
+
+        `state` must have been read after the last `observe`.
+        """
         if self._suspect and not state.has_values_of(self._suspect):
             self._suspect = None
 

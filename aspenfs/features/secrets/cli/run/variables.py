@@ -97,7 +97,7 @@ def _of_env_file(
 
 
 def _decoded(variables: Mapping[bytes, bytes]) -> dict[str, str]:
-    """Loses no byte of a password that is not UTF-8."""
+    """Decodes variables, and loses no byte of a password that is not UTF-8."""
     return {
         name.decode(errors="surrogateescape"): value.decode(errors="surrogateescape")
         for name, value in variables.items()
@@ -130,7 +130,10 @@ def _is_line_with_newline(value: bytes) -> bool:
 
 
 def _newline_warning(name: str, path: str) -> str:
-    """The newline stays, since it may be part of a key with which data is encrypted already."""
+    """Returns the warning for a value that ends with a newline.
+
+    The newline stays, since it may be part of a key with which data is encrypted already.
+    """
     return (
         f"{name} ends with a newline in {path}, and the program gets that too; if it is not meant, store the "
         'value again without it, as `printf %s "$(COMMAND)"` prints it'

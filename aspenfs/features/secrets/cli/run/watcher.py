@@ -102,9 +102,8 @@ class Watcher:
                 self._not_before_s = answer
 
     def begin_poll(self) -> None:
-        if (
-            sys.platform != "linux" and os.getppid() != self._parent_pid
-        ):  # only Linux kills it with its parent
+        # Only Linux kills this child when its parent dies.
+        if sys.platform != "linux" and os.getppid() != self._parent_pid:
             os._exit(0)
         if not (turns := self._precautions.turns):
             return
@@ -115,6 +114,7 @@ class Watcher:
         turns.observe(self._read)
 
     def admit(self, state: InputState) -> None:
+        """Returns if `state` is no change or may be applied now. Raises Failure with the reason to wait."""
         check = self._precautions.check
         turns = self._precautions.turns
         if turns:

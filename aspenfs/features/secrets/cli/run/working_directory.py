@@ -22,9 +22,9 @@ class WorkingDirectory(NamedTuple):
 
     @classmethod
     def resolve(cls, by_link: str) -> "WorkingDirectory":
-        """Raises OSError if no child could enter it."""
+        """Follows the links in a path. Raises OSError if no child could enter that directory."""
         real = os.path.realpath(by_link, strict=True)
-        os.stat(f"{real}/.")
+        os.stat(f"{real}/.")  # needs the right to search, as chdir(2) does
         return cls(by_link, real)
 
     def to_enter(self) -> str:
@@ -32,7 +32,7 @@ class WorkingDirectory(NamedTuple):
         return self.real if os.path.isdir(self.real) else self.by_link
 
     def enter(self) -> None:
-        """Raises Failure."""
+        """Makes it this process's working directory. Raises Failure."""
         try:
             os.chdir(self.to_enter())
         except OSError as error:

@@ -31,6 +31,7 @@ class SecretAct(NamedTuple):
 
     @classmethod
     def of_fields(cls, fields: Sequence[Any]) -> Self:
+        # `target` and `is_original` may be missing, and a later release's further fields are ignored.
         return cls(fields[0], fields[1], Writer.of_fields(fields[2]), *fields[3:5])
 
     def as_json(self) -> str:

@@ -43,7 +43,7 @@ class StoredDirectories:
         return entry is not None and entry.value == _holder(who)
 
     async def make(self, path: str, who: CallerIdentity) -> None:
-        """Raises AlreadyExists in all but one of the calls that race."""
+        """Stores a directory. Raises AlreadyExists if it exists, and so in all but one of racing calls."""
         row = f"{_MADE}{path}/"
         try:
             with slots.completing():
@@ -54,8 +54,10 @@ class StoredDirectories:
     async def remove(
         self, path: str, *, has_history: bool = False, only_of: CallerIdentity | None = None
     ) -> None:
-        """Raises NotFound if another call has removed the directory, and AccessDenied if `only_of` has not
-        made the one that is there now.
+        """Removes a stored directory. With `has_history`, it also hides the one that deleted secrets imply.
+
+        Raises NotFound if another call has removed the directory, and AccessDenied if `only_of` has not made
+        the one that is there now.
         """
         row = f"{_MADE}{path}/"
         while (entry := await self._storage.get(row)) is not None:
@@ -80,6 +82,7 @@ class StoredDirectories:
         changes = dict[str, None]()
         path = secret
         while path := path.rpartition("/")[0]:
+            # The row goes unless the directory has a second secret, beside the one that is being removed.
             if self.is_removed(path) and not any(islice(self._storage.walk(f"{METADATA}{path}/"), 1, 2)):
                 changes[_REMOVED + path] = None
         return changes

@@ -49,8 +49,10 @@ class Saves:
     async def predecessor(
         self, path: str, metadata: SecretMetadata | None, value: SecretValue, may_read: Callable[[], bool]
     ) -> Predecessor | None:
-        """Returns None if there is no version. A writer who may not read must not learn that a guess was
-        right, so its content never counts as the same.
+        """Returns the newest version as the save of `value` finds it, or None if there is no version.
+
+        A writer who may not read must not learn that a guess was right, so its content never counts as the
+        same.
         """
         if metadata is None or (newest := metadata.versions.get(metadata.current)) is None:
             return None
@@ -65,10 +67,13 @@ class Saves:
     async def _has(
         self, path: str, metadata: SecretMetadata, value: SecretValue, may_read: Callable[[], bool]
     ) -> bool:
+        """Whether the newest version has the content of `value`, and the writer may learn that."""
         known = self._hashes.get(path)
-        if (known and known[0] == metadata.stamp and known[1] != hash(value.content)) or not may_read():
+        is_known_to_differ = known and known[0] == metadata.stamp and known[1] != hash(value.content)
+        if is_known_to_differ or not may_read():
             return False
         row = value_row(path, metadata.current)
+        # A row has one byte for the value's kind, and then the content.
         if (stat := self._storage.stat(row)) is None or stat.size != 1 + len(value.content):
             return False
         entry = await self._storage.get(row)

@@ -23,9 +23,9 @@ def read_versions(metadata: SecretMetadata, data: Mapping[str, Any]) -> None:
         if not isinstance(entry, Mapping) or not 0 < number < NUMBER_MAX:
             raise errors.InvalidArgument(f"versions: {str(key)[:40]!r} is not a number with an object")
         metadata.versions[number] = VersionMetadata(
-            fields.time_ns(entry, "created_time"),
-            fields.time_ns(entry, "deletion_time"),
-            fields.boolean(entry, "destroyed"),
+            created_ns=fields.time_ns(entry, "created_time"),
+            deletion_ns=fields.time_ns(entry, "deletion_time"),
+            destroyed=fields.boolean(entry, "destroyed"),
         )
         if not metadata.versions[number].created_ns:
             raise errors.InvalidArgument(f"versions: {number}: missing created_time")

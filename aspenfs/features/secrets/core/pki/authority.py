@@ -223,6 +223,7 @@ def _points(urls: Sequence[str]) -> list[x509.DistributionPoint]:
 
 
 def _plain(value: x509.ExtensionType) -> x509.Extension[Any]:
+    """Returns an extension that is not critical."""
     return x509.Extension(value.oid, False, value)
 
 

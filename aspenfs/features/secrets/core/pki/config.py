@@ -136,7 +136,7 @@ def _read_crl(data: Mapping[str, Any], present: CrlConfig) -> CrlConfig:
         if known.type is bool:
             changes[known.name] = fields.boolean(data, known.name)
         else:
-            fields.duration_s(data, known.name)
+            fields.duration_s(data, known.name)  # only a check: the duration is stored as its text
             changes[known.name] = fields.text(data, known.name)
     config = replace(present, **changes)
     expiry_s = seconds(config, "expiry")

@@ -44,6 +44,7 @@ async def get(mount: PkiMount, authority: PkiAuthority, issuer: Issuer, *, delta
             entries = await _extend_entries(mount, signer, EncodedCrlEntries(head.complete.number), edition)
         else:
             known = built.entries if built is not None else _NO_ENTRIES
+            # If tidy has removed revocations since, the cached entries are encoded anew.
             known = known if known.swept == head.swept else EncodedCrlEntries(swept=head.swept)
             entries = await _extend_entries(mount, signer, known, edition)
         base = head.complete if delta else None
@@ -178,9 +179,10 @@ def _with_entries(empty: x509.CertificateRevocationList, entries: bytes, key: ke
     *before, extensions = (whole for whole, _ in der.children(der.content_of(empty.tbs_certlist_bytes)))
     listed = der.element(der.SEQUENCE, entries)
     to_sign = der.element(der.SEQUENCE, b"".join([*before, listed, extensions]))
-    _, algorithm, _ = der.children(der.content_of(empty.public_bytes(Encoding.DER)))
+    _, (algorithm, _), _ = der.children(der.content_of(empty.public_bytes(Encoding.DER)))
+    # A BIT STRING begins with the number of its unused bits.
     signature = der.element(der.BIT_STRING, b"\0" + keys.sign(key, to_sign))
-    return der.element(der.SEQUENCE, to_sign + algorithm[0] + signature)
+    return der.element(der.SEQUENCE, to_sign + algorithm + signature)
 
 
 def _encode_entries(names: Sequence[str]) -> bytes:
@@ -192,7 +194,7 @@ def _encode_entries(names: Sequence[str]) -> bytes:
 
 def _entry(serial: str, moment: str) -> bytes:
     number = bytes.fromhex(serial)
-    if number[0] & 0x80:
+    if number[0] & 0x80:  # DER would read it as negative
         number = b"\0" + number
     return der.element(der.SEQUENCE, der.element(der.INTEGER, number) + _time(moment))
 

@@ -40,8 +40,9 @@ def children(content: bytes) -> list[tuple[bytes, int]]:
     at = 0
     while at < len(content):
         start, at = at, at + 2
+        # The tag and the length's first byte. A size of -1 stands for a malformed length.
         size = content[start + 1] if at <= len(content) else -1
-        if size >= 0x80:
+        if size >= 0x80:  # the long form: the low bits count the bytes of the length, which follow
             count = size & 0x7F
             size = int.from_bytes(content[at : at + count], "big") if 0 < count <= 4 else -1
             at += count

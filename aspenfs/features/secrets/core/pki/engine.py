@@ -63,9 +63,9 @@ class _Path(ApiRoute):
             is_login=False,
             admitted_as="",
             is_open=is_open,
-            **{verb: pair[1] for verb, pair in pairs.items()},
+            **{verb: schema for verb, (_, schema) in pairs.items()},
         )
-        self.answers = {SecretsOperation(verb): pair[0] for verb, pair in pairs.items()}
+        self.answers = {SecretsOperation(verb): handler for verb, (handler, _) in pairs.items()}
 
 
 def _public(path: str, read: PkiHandler, **options: Any) -> _Path:

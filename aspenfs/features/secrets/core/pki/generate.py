@@ -49,7 +49,7 @@ async def _key(mount: PkiMount, data: Mapping[str, Any], exported: str) -> _Issu
     """Generates a key for a new issuer or, if `exported` is "existing", looks up the one named by
     `key_ref`.
     """
-    output_formats.chosen_format(data)
+    output_formats.chosen_format(data)  # an unknown format is refused before a key is generated
     keys.check_signature_bits(fields.integer(data, "signature_bits"))
     if exported == "existing":
         present = await mount.authority()

@@ -5,7 +5,7 @@ root/sign-intermediate    issuer/REF/sign-intermediate
 root/sign-self-issued     issuer/REF/sign-self-issued
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, Final
 
 from cryptography import x509
@@ -41,7 +41,7 @@ async def sign_intermediate(
     mount: PkiMount, request: SecretsRequest, reference: str = DEFAULT
 ) -> SecretsResponse:
     data = request.data
-    output_formats.chosen_format(data)
+    output_formats.chosen_format(data)  # an unknown format is refused before anything is signed
     keys.check_signature_bits(fields.integer(data, "signature_bits"))
     authority = await mount.authority()
     issuer = authority.signing(reference)
@@ -192,12 +192,13 @@ async def sign_self_issued(
         ),
         holder=_requester(request),
     )
-    texts: Sequence[str] = [
+    signed_pem, issuer_pem = [
         pem.certificate_pem(der) for der in (certificate.public_bytes(Encoding.DER), issuer.der)
     ]
-    return SecretsResponse(data={"certificate": texts[0], "issuing_ca": texts[1]})
+    return SecretsResponse(data={"certificate": signed_pem, "issuing_ca": issuer_pem})
 
 
+# The extensions of a root that its cross-signed certificate does not take over.
 _REPLACED: Final = frozenset(
     (
         x509.BasicConstraints.oid,
@@ -212,9 +213,9 @@ _REPLACED: Final = frozenset(
 
 def _check_algorithms(data: Mapping[str, Any], given: x509.Certificate, own: x509.Certificate) -> None:
     if fields.boolean(data, "require_matching_certificate_algorithms"):
-        types = [keys.kind_of(certificate.public_key()).type for certificate in (own, given)]
-        if types[0] != types[1]:
+        own_type, given_type = [keys.kind_of(certificate.public_key()).type for certificate in (own, given)]
+        if own_type != given_type:
             raise errors.InvalidArgument(
-                f"the issuer has a key of type {types[0]}, the given certificate one of type {types[1]}, and "
-                "require_matching_certificate_algorithms is set"
+                f"the issuer has a key of type {own_type}, the given certificate one of type {given_type}, "
+                "and require_matching_certificate_algorithms is set"
             )

@@ -219,6 +219,7 @@ class Reissue(NamedTuple):
 
     async def sign(self, mount: PkiMount) -> tuple[SecretsResponse, Rows]:
         """Returns a response like that of `sign/ROLE`, and the rows that the caller has to commit."""
+        # The caller commits the certificate's rows together with its own.
         unstored = self.place._replace(role=replace(self.place.role, no_store=True))
         signed = await _sign_and_store(
             mount, unstored, self.subject, self.public_key, self.lasting, self.extensions
@@ -293,11 +294,11 @@ def _validity(mount: PkiMount, data: Mapping[str, Any], place: IssuanceContext) 
     role = place.role
     tuned = mount.tuned()
     limits = LifetimeLimits(
-        role.ttl or tuned.default_s,
-        role.max_ttl or tuned.max_s,
-        role.not_after,
-        role.not_before_duration,
-        tuned.bound_s,
+        default_s=role.ttl or tuned.default_s,
+        max_s=role.max_ttl or tuned.max_s,
+        until=role.not_after,
+        back_s=role.not_before_duration,
+        bound_s=tuned.bound_s,
     )
     end_s = expiry_s(place.authority.certificate(place.issuer))
     issuer = IssuerLifetime(end_s, place.issuer.leaf_not_after_behavior)

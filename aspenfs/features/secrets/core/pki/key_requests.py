@@ -77,7 +77,7 @@ async def generate_key(mount: PkiMount, request: SecretsRequest, exported: str) 
     if wanted.type == "any":
         raise errors.InvalidArgument("unknown key type any; rsa, ec and ed25519 are possible")
     name = checked_name(data, "key")
-    chosen_format(data)
+    chosen_format(data)  # an unknown format is refused before a key is generated
     private = await mount.make_key(wanted)
     key = state.new_key(private, mount.new_id(), name)
     await mount.change(lambda authority: (state.with_key(authority.state, key), None))

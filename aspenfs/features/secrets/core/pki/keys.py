@@ -106,7 +106,7 @@ def load_and_validate(der: bytes) -> PrivateKey:
     if len(der) > _DER_BYTES_MAX:
         raise errors.InvalidArgument("the private key is too large: RSA keys of 8192 bits are the largest")
     key = load_der_private_key(der, None)
-    kind_of(key.public_key())
+    kind_of(key.public_key())  # raises for an unsupported type or curve
     assert isinstance(key, PrivateKey)
     return key
 

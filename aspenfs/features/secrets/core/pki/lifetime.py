@@ -27,7 +27,7 @@ class LifetimeLimits(NamedTuple):
     @classmethod
     def of_issuer(cls, tuning: Tuning, back_s: int) -> "LifetimeLimits":
         """Returns the limits for a CA certificate, which has no maximum unless one was set for the mount."""
-        return cls(tuning.default_s, 0, "", back_s, tuning.bound_s)
+        return cls(default_s=tuning.default_s, max_s=0, until="", back_s=back_s, bound_s=tuning.bound_s)
 
 
 class IssuerLifetime(NamedTuple):
@@ -78,9 +78,8 @@ def validity(
             "Either ttl or not_after should be provided. Both should not be provided in the same request."
         )
     end_s = moment_s(until, "not_after") if until else now_s + (ttl_s or limits.default_s)
-    max_s = min(
-        (limit_s for limit_s in (0 if limits.until else limits.max_s, limits.bound_s) if limit_s), default=0
-    )
+    role_max_s = 0 if limits.until else limits.max_s  # a fixed expiry overrides the role's maximum
+    max_s = min((limit_s for limit_s in (role_max_s, limits.bound_s) if limit_s), default=0)
     if max_s and end_s > now_s + max_s:
         if ttl_s or until:
             warnings.append(

@@ -81,6 +81,7 @@ def _read(request: SecretsRequest, encoded: str) -> ocsp.OCSPRequest | None:
         return None
     try:
         query = ocsp.load_der_ocsp_request(body)
+        # The library parses these on access, so a malformed one raises here.
         _ = query.serial_number, query.hash_algorithm, query.extensions
     except (ValueError, NotImplementedError, UnsupportedAlgorithm, x509.DuplicateExtension):
         return None
@@ -90,8 +91,8 @@ def _read(request: SecretsRequest, encoded: str) -> ocsp.OCSPRequest | None:
 def _matches_cert_id(authority: PkiAuthority, issuer: Issuer, asked: ocsp.OCSPRequest) -> bool:
     """Returns whether the request's CertID (RFC 6960 §4.1.1) has the hashes of this issuer's name and key."""
     certificate = authority.certificate(issuer)
-    _, key = der.children(der.content_of(keys.public_der(certificate.public_key())))
-    bits = der.content_of(key[0])[1:]  # without the number of unused bits
+    _, (key, _) = der.children(der.content_of(keys.public_der(certificate.public_key())))
+    bits = der.content_of(key)[1:]  # without the number of unused bits
     name = asked.hash_algorithm.name
     return (
         hashlib.new(name, certificate.subject.public_bytes()).digest() == asked.issuer_name_hash

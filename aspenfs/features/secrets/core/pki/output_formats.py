@@ -72,11 +72,10 @@ def private_key(data: Mapping[str, Any], key: PrivateKey) -> dict[str, Any]:
     """Returns the response fields for a private key: PKCS #8 on request and for Ed25519, else OpenSSL's older
     form.
     """
-    is_new = fields.text(data, "private_key_format", "") == "pkcs8" or isinstance(
-        key, ed25519.Ed25519PrivateKey
-    )
+    asks_for_pkcs8 = fields.text(data, "private_key_format", "") == "pkcs8"
+    is_pkcs8 = asks_for_pkcs8 or isinstance(key, ed25519.Ed25519PrivateKey)
     encoding = Encoding.DER if fields.text(data, "format", "") == "der" else Encoding.PEM
-    form = PrivateFormat.PKCS8 if is_new else PrivateFormat.TraditionalOpenSSL
+    form = PrivateFormat.PKCS8 if is_pkcs8 else PrivateFormat.TraditionalOpenSSL
     raw = key.private_bytes(encoding, form, NoEncryption())
     text = base64.b64encode(raw).decode() if encoding is Encoding.DER else raw.decode().strip()
     return {"private_key": text, "private_key_type": kind_of(key.public_key()).type}

@@ -123,6 +123,7 @@ class Renewal:
         return int(groups[0]) if groups else _NO_GID
 
     async def _check_key(self) -> None:
+        """Raises InvalidArgument if the key was revoked, may have been, or cannot be certified again."""
         if self.owned.is_revoked or self.is_newly_revoked:
             raise errors.InvalidArgument("it was revoked, or a former certificate of its key")
         if await tidy.may_have_removed(self._mount, self._certificates[0]):

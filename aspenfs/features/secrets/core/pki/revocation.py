@@ -83,8 +83,11 @@ class CrlHead(NamedTuple):
     @classmethod
     def unpacked(cls, row: bytes) -> "CrlHead":
         generation, complete, delta, swept, *_ = msgpack.unpackb(row)
-        first, second = (CrlEdition(*edition[:4]) if edition else None for edition in (complete, delta))
-        return cls(generation, first, second, swept)
+        # Fields that a later release has added are ignored.
+        complete_crl, delta_crl = (
+            CrlEdition(*edition[:4]) if edition else None for edition in (complete, delta)
+        )
+        return cls(generation, complete_crl, delta_crl, swept)
 
 
 def generation_path(signer: str, generation: int) -> str:

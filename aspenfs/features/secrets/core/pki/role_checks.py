@@ -52,7 +52,7 @@ def check_key(role: PkiRole, kind: KeyKind) -> None:
     if role.key_type not in ("any", kind.type):
         raise errors.InvalidArgument(f"role requires keys of type {role.key_type}")
     least = {"rsa": 2048, "ec": 224, "ed25519": 0}[kind.type]
-    least = max(least, role.key_bits)  # of a role for any type it is 0
+    least = max(least, role.key_bits)  # `key_bits` is 0 in a role for any type
     if kind.bits < least:
         raise errors.InvalidArgument(
             f"role requires a minimum of a {least}-bit key, but CSR's key is {kind.bits} bits"

@@ -106,6 +106,7 @@ def read(data: Mapping[str, Any], base: PkiRole) -> PkiRole:
 
 
 def _checked(role: PkiRole) -> PkiRole:
+    """Returns a role with its defaults filled in. Its fields are parsed only to raise InvalidArgument."""
     if 0 < role.max_ttl < role.ttl:
         raise errors.InvalidArgument('"ttl" value must be less than "max_ttl" value')
     kind = keys.kind(role.key_type, role.key_bits)

@@ -209,6 +209,7 @@ async def run_if_due(mount: PkiMount) -> None:
 async def run(mount: PkiMount, status: TidyStatus) -> None:
     """Does the next part of a run, at most `_BATCHES` commits, and stores its progress."""
     config = status.config
+    # The names below `expiry/` are TIME.SERIAL, with the time in ten hexadecimal digits.
     end = f"{max(0, mount.now_s() - config.safety_buffer):010x}"
     is_done = not (config.tidy_cert_store or config.tidy_revoked_certs)
     for _ in range(_BATCHES):

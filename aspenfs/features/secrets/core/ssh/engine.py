@@ -80,9 +80,8 @@ class SshEngine(SpecialPaths):
             raise errors.InvalidArgument(roles.NO_OTP)
         if matched is None:
             raise no_route(request.path)
-        if (
-            "role" in matched.parameters and request.data.get("key_type") == "otp"
-        ):  # before its fields' errors
+        # A role for one-time passwords gets this error, and not one about its unsupported fields.
+        if "role" in matched.parameters and request.data.get("key_type") == "otp":
             raise errors.InvalidArgument(f"key_type: {roles.NO_OTP}")
         return await matched.answer(request, partial(self._answer, matched.parameters.get("role", "")))
 
@@ -138,11 +137,12 @@ class SshEngine(SpecialPaths):
         if self._storage.stat(AUTHORITY) is not None:
             raise already_configured
         private, public = (fields.text(data, name, "") for name in ("private_key", "public_key"))
-        if fields.boolean(data, "generate_signing_key", not (private or public)) == bool(private or public):
+        is_key_given = bool(private or public)
+        if fields.boolean(data, "generate_signing_key", not is_key_given) == is_key_given:
             raise errors.InvalidArgument(
                 "give either generate_signing_key=true, or private_key and public_key"
             )
-        if private or public:
+        if is_key_given:
             public_key = keys.read_public(public)
             key = await self._work(partial(keys.read_private, private))
             if key.public_key() != public_key:

@@ -84,6 +84,7 @@ def read_subject(text: str) -> SubjectKey:
     """Parses a line of a .pub file, or its base64 part alone. Raises InvalidArgument."""
     words = text[:_TEXT_CHARS_MAX].split()
     with suppress(ValueError, IndexError, UnsupportedAlgorithm):
+        # The base64 begins with the length of the type's name, whose three zero bytes give "AAAA".
         body = words[0] if words[0].startswith("AAAA") else words[1]
         wire = base64.b64decode(body, validate=True)
         name = wire[4 : 4 + int.from_bytes(wire[:4], "big")]
@@ -166,11 +167,14 @@ def sign(authority: PrivateKey, signer: str, key: PublicKey | SubjectKey, serial
     if signer == "rsa-sha2-256" or subject.application is not None:  # the library can write neither
         certificate = base64.b64decode(body)
         key_type, *public = _split(subject.wire)
-        head = list(islice(_split(certificate), 2 + len(public) - (subject.application is not None)))
+        # The library's certificate begins with a label, a nonce and the key's fields, without an application.
+        head_count = 2 + len(public) - (subject.application is not None)
+        head = list(islice(_split(certificate), head_count))
+        nonce = head[1]
         last = _strings(wire_form(authority.public_key()))  # the field before the signature
         terms = certificate[len(_strings(*head)) : certificate.rindex(last) + len(last)]
         label = key_type.removesuffix(b"@openssh.com") + b"-cert-v01@openssh.com"
-        signed = _strings(label, head[1], *public) + terms  # `head` is the label, the nonce and the plain key
+        signed = _strings(label, nonce, *public) + terms
         body = base64.b64encode(signed + _strings(_signature(authority, signer, signed)))
     return f"{label.decode()} {body.decode()}\n"
 

@@ -50,11 +50,11 @@ class RsaMaterial(PairMaterial):
     classic = PrivateFormat.TraditionalOpenSSL
 
     def __init__(self, secret: bytes) -> None:
-        # Checking takes 100 ms; what is stored was checked when it came.
+        # Validation takes 100 ms, and a stored key was validated when it was imported.
         super().__init__(load_der_private_key(secret, None, unsafe_skip_rsa_key_validation=True))
 
     def encrypt(self, plaintext: bytes, associated: bytes, entropy: Entropy) -> bytes:
-        most = self.private_key.key_size // 8 - 2 - 2 * 32
+        most = self.private_key.key_size // 8 - 2 - 2 * 32  # OAEP's padding has two SHA-256 digests
         if len(plaintext) > most:
             raise errors.InvalidArgument(
                 f"plaintext: {len(plaintext)} bytes; this key encrypts {most}: use a data key for more"
@@ -88,6 +88,7 @@ class RsaMaterial(PairMaterial):
 
     def _check(self, how: SigningOptions) -> None:
         if how.scheme == "pss" and how.hash != "none":
+            # PSS's encoded message has one bit less than the key, and holds salt, digest and two bytes.
             most = (self.private_key.key_size + 6) // 8 - 2 - ALGORITHMS[how.hash].digest_size
             if how.salt_length > most:
                 raise errors.InvalidArgument(
@@ -96,7 +97,7 @@ class RsaMaterial(PairMaterial):
 
     def _digest(self, data: bytes, how: SigningOptions) -> bytes:
         if how.hash == "none":
-            if len(data) > self.private_key.key_size // 8 - 11:
+            if len(data) > self.private_key.key_size // 8 - 11:  # the least padding of PKCS #1 v1.5
                 raise errors.InvalidArgument(f"input: {len(data)} bytes are too many to sign without a hash")
             return data
         digest = how.digest(data)

@@ -21,7 +21,8 @@ from aspenfs.features.secrets.core.transit.keys import VERSION_MAX, BackupInfo, 
 from aspenfs.features.secrets.core.transit.keytypes import HMAC_KEY_BYTES, KEY_TYPES
 from aspenfs.seams import Entropy
 
-# By Vault's numbers. 10 is hmac in OpenBao, 11 is hmac in Vault and XChaCha20 in OpenBao.
+# The key types, indexed by Vault's numbers.
+# 10 is hmac in OpenBao, and 11 is hmac in Vault but XChaCha20 in OpenBao.
 _NUMBERS: Final = ("aes256-gcm96", "ecdsa-p256", "ed25519", "rsa-2048", "rsa-4096", "chacha20-poly1305",
                    "ecdsa-p384", "ecdsa-p521", "aes128-gcm96", "rsa-3072")  # fmt: skip
 _HMAC: Final = (10, 11)
@@ -140,11 +141,12 @@ def read_backup(
         raise errors.InvalidArgument(f"backup: version {first - 1} is missing")
     # Missing old versions count as trimmed, so they are never looked up.
     available = max(available, first if first > 1 else 0)
+    _, latest_version = versions[-1]
     key = TransitKey(
         name=name or fields.text(policy, "name"),
         id="",
         type=type_name,
-        rotated_ns=versions[-1][1].created_ns,
+        rotated_ns=latest_version.created_ns,
         latest_version=latest,
         min_available_version=available,
         min_decryption_version=decryption,
@@ -219,6 +221,7 @@ def _read_type(policy: Mapping[str, Any]) -> str:
     if key_type in _HMAC and not isinstance(key_type, bool):
         entries = policy.get("keys")
         entry = next(iter(entries.values()), None) if isinstance(entries, dict) else None
+        # 11 has two meanings. Only a key of the type hmac is its own HMAC key.
         is_hmac = isinstance(entry, dict) and entry.get("key") == entry.get("hmac_key")
         return "hmac" if is_hmac or key_type != _XCHACHA else "xchacha20-poly1305"
     if isinstance(key_type, int) and 0 <= key_type < len(_NUMBERS):

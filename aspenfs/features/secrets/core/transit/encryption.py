@@ -36,7 +36,7 @@ class EncryptionHandlers:
 
     async def encrypt(self, found: StoredKey, data: JSON) -> SecretsResponse:
         items = BatchItems.of(data)
-        items.have_context()
+        items.have_context()  # raises if only some items have one
         key = check_encrypts(found.key, "encryption")
         outcomes = await perform(
             self._keys,
@@ -50,7 +50,7 @@ class EncryptionHandlers:
 
     async def decrypt(self, name: str, data: JSON) -> SecretsResponse:
         items = BatchItems.of(data)
-        items.have_context()
+        items.have_context()  # raises if only some items have one
         stored = await self._find(name)
         key = check_encrypts(stored.key, "decryption")
 
@@ -65,7 +65,7 @@ class EncryptionHandlers:
 
     async def rewrap(self, name: str, data: JSON) -> SecretsResponse:
         items = BatchItems.of(data)
-        items.have_context()
+        items.have_context()  # raises if only some items have one
         stored = await self._find(name)
         key = check_encrypts(stored.key, "decryption")
 
@@ -135,7 +135,7 @@ def read_plaintext(key: TransitKey, item: JSON, request: JSON) -> BatchTask:
     if item.get("plaintext") is None:
         raise errors.InvalidArgument("missing plaintext to encrypt")
     if item.get("nonce"):
-        # A nonce that was used twice gives the key away, so they are made here.
+        # A nonce that is used twice gives the key away, so only the engine chooses nonces.
         raise errors.InvalidArgument("nonce provided when not allowed")
     number = version_to_use(key, {**request, **item}, "encryption")
     return BatchTask(

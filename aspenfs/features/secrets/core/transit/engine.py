@@ -104,7 +104,7 @@ class TransitEngine:
             except (errors.Conflict, errors.InvalidArgument):
                 continue  # deleted, or changed by somebody: it is looked at again in a minute
             except errors.Corrupt as error:
-                damaged = error  # which does not keep the others from their rotation
+                damaged = error  # raised at the end, so that the other keys are still rotated
         await self._keys.finish_removals(now_ns)
         if damaged is not None:
             raise damaged

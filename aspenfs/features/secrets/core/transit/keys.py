@@ -63,7 +63,7 @@ class TransitKey:
     deletion_allowed: bool = False
     auto_rotate_period_s: int = 0
     key_size: int = 0  # of type hmac, if it was asked for
-    imported: bool = False  # the latest version
+    imported: bool = False  # whether the latest version was imported
     allow_rotation: bool = False  # although it is imported
     backup: BackupInfo | None = None
     restore: BackupInfo | None = None

@@ -57,7 +57,7 @@ class KeyStore:
         self._clock = clock
         self._entropy = entropy
         self._work = work
-        self._kept: Lru[str, StoredKey] = Lru(VERSIONS_KEPT_MAX)
+        self._kept: Lru[str, StoredKey] = Lru(VERSIONS_KEPT_MAX)  # a cache of parsed keys, by name
 
     # --- reading ---
 
@@ -67,7 +67,7 @@ class KeyStore:
         try:
             stat = self.storage.stat(path)
         except errors.Sealed:
-            self._kept.clear()  # no keys in memory that nobody may use
+            self._kept.clear()  # a sealed node keeps no keys in its cache
             raise
         cached = self._kept.get(name)
         if stat is None:
@@ -137,7 +137,7 @@ class KeyStore:
 
         `secret` is the key material of an imported key; by default it is generated.
         """
-        if await self.find(key.name) is not None:  # before seconds go into another RSA key
+        if await self.find(key.name) is not None:  # checked first, since an RSA key takes seconds
             return False
         version = await self._new_version(key, secret)
         key = replace(key, id=self._entropy.random_bytes(ID_BYTES).hex(), rotated_ns=version.created_ns)

@@ -156,8 +156,8 @@ def _hash_name(data: JSON, algorithm: str) -> str:
     """Returns the hash to use: `algorithm` from the path, else the field `hash_algorithm`, else the older
     `algorithm`.
     """
-    first, second = (fields.text(data, field, "") for field in ("hash_algorithm", "algorithm"))
-    return algorithm or first or second or DEFAULT_HASH
+    newer, older = (fields.text(data, field, "") for field in ("hash_algorithm", "algorithm"))
+    return algorithm or newer or older or DEFAULT_HASH
 
 
 def unused_hashes(data: JSON, algorithm: str) -> list[str]:
