@@ -121,7 +121,7 @@ def join(
             )
         if admission.sets_up and _resume_setup(settings, admission, directory, node, not no_unit, as_json):
             return
-        wanted = NodePlan(settings, admission.cluster_name, directory, node, joining=True)
+        wanted = _plan(settings, admission, directory, node)
         with _JoinReporter(quiet=as_json) as reporter:
             joined = _become_member(wanted, admission, learner, reporter)
             role = _wait_until_caught_up(wanted, joined, learner, reporter)
@@ -166,6 +166,22 @@ def join(
                 f'  another member is called {name} too: to change that, unmount, edit "name" in '
                 f"{wanted.directory.path / peer_settings.FILE_NAME}, and mount again"
             )
+
+
+def _plan(settings: GlobalOptions, ticket: JoinTicket, mountpoint: str, node: NodeOptions) -> NodePlan:
+    """Plans the new node. Raises Failure, for example if the state directory has one already."""
+    try:
+        return NodePlan(settings, ticket.cluster_name, mountpoint, node, joining=True)
+    except Failure as failure:
+        state = node.directory(settings).path
+        existing = identity.read(state) if failure.name == "AlreadyExists" else None
+        if existing and existing.name == ticket.cluster_name and existing.cluster_id != ticket.cluster_id:
+            # The usual advice is to mount that node, which would revive the cluster from before a restore.
+            failure.advice = (
+                "the ticket is for another cluster of that name, such as a restored one: "
+                f"stop this node, move {state} away, and repeat the command"
+            )
+        raise
 
 
 def _has_joined(ticket: JoinTicket, directory: StateDirectory, mountpoint: str) -> bool:

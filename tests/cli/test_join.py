@@ -1,4 +1,4 @@
-"""`aspen join -`: the ticket on standard input, as other programs write it there."""
+"""`aspen join` before it reaches a cluster: a ticket on standard input, and an occupied state directory."""
 
 import subprocess
 import sys
@@ -6,6 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from aspenfs.cluster.peers import tickets
+from aspenfs.host import identity
+from aspenfs.host.system import SystemEntropy
 from tests.cli.inputs import TICKET
 from tests.support.waiting import DEADLINE_S
 
@@ -27,3 +30,13 @@ def test_a_ticket_is_read_from_a_pipe_that_stays_open(tmp_path: Path, text: str,
         joining.stdin.flush()
         joining.wait(DEADLINE_S)
         assert b"under the mount itself" in joining.stderr.read()  # looked at after the ticket
+
+
+def test_a_node_from_before_a_restore_is_not_taken_for_a_member(tmp_path: Path) -> None:
+    state, mountpoint = tmp_path / "state", tmp_path / "mount"
+    mountpoint.mkdir()
+    identity.create(state, tickets.decode(TICKET).cluster_name, SystemEntropy())
+    command = [sys.executable, "-m", "aspenfs", "join", TICKET, str(mountpoint), "--state-dir", str(state)]
+    refusal = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False).stderr
+    assert "the ticket is for another cluster of that name" in refusal
+    assert "mounts it" not in refusal
