@@ -146,7 +146,8 @@ def edit_group(
         changes["type"] = "external"
     id_: str = (_write(settings, "group", name=name, **changes) or known)["id"]
     if alias:
-        (accessor, claimed), former = alias.split(":", 1), known.get("alias", {}).get("id", "")
+        accessor, claimed = alias.split(":", 1)
+        former = known.get("alias", {}).get("id", "")
         _write(settings, "group-alias", canonical_id=id_, mount_accessor=accessor, name=claimed, id=former)
     return id_
 

@@ -48,7 +48,10 @@ class SavedLogins:
     logins: dict[str, SavedLogin] = field(default_factory=dict)
 
     def at(self, address: str | None = None) -> SavedLogin | None:
-        """Returns the login at `address`, else at $ASPEN_ADDRESS, else the last one. It may be blank."""
+        """Returns the login at `address`, else at $ASPEN_ADDRESS, else the last one.
+
+        An address without a saved login gets one with only that address. None means that no address is known.
+        """
         chosen = address or os.environ.get(ADDRESS_VARIABLE) or self.current
         return self.logins.get(origin(chosen), SavedLogin(origin(chosen))) if chosen else None
 
@@ -64,7 +67,9 @@ def origin(address: str) -> str:
     except ValueError:
         raise Failure("the address is not one like https://aspen.example.org:8200") from None
     is_default = port in (None, 443 if url.scheme == "https" else 80)
-    return f"{url.scheme}://{f'[{host}]' if ':' in host else host}{'' if is_default else f':{port}'}"
+    shown_host = f"[{host}]" if ":" in host else host
+    shown_port = "" if is_default else f":{port}"
+    return f"{url.scheme}://{shown_host}{shown_port}"
 
 
 def load() -> SavedLogins:

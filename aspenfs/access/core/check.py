@@ -29,8 +29,9 @@ async def check_rows(core: AccessCore, report: Callable[[str, str], Awaitable[No
         await core.seal.follow_root()
         if not (page := core.store.range(start, ENTRIES_END, limit=ROWS_PER_STEP)):
             break
-        ring = core.store.get(KEYRING)  # of the same moment as the page: a pass may drop terms meanwhile
-        start = page[-1][0] + b"\0"
+        ring = core.store.get(KEYRING)  # read with the page, since resealing may drop terms meanwhile
+        last_key, _ = page[-1]
+        start = last_key + b"\0"  # the first possible key after it
         count = count + len(page)
         causes = {}
         wanted = {}

@@ -46,8 +46,10 @@ class LocalSubjects:
         self._index = IdentityIndex(store)
         self._accounts = accounts
         self._record = record
+        # A cache by (uid, gid): the revisions of identities and denials, the entry's expiry, and the subject.
         self._known: Lru[tuple[int, int | None], tuple[object, int, Subject]] = Lru(PEOPLE_KEPT)
         self._revision = 0
+        # A cache of `denials.read` for each kind of row, as of `_revision`.
         self._rows: dict[str, dict[str, Any]] = {"policy": {}, "user": {}, "holder": {}}
 
     def subject(self, uid: int, gid: int | None = None) -> Subject:
@@ -66,6 +68,7 @@ class LocalSubjects:
         return known[2]
 
     def _resolve(self, uid: int, gid: int | None) -> tuple[CallerIdentity, Acl]:
+        """Returns a local user's identity and rules, from auth/unix and from their entity and groups."""
         if (revision := denials.revision(self._store)) != self._revision:
             self._rows = {kind: denials.read(self._store, kind) for kind in self._rows}
             self._revision = revision
@@ -86,6 +89,7 @@ class LocalSubjects:
         limit = None
         linked = person
         if entity and not is_linked:
+            # An entity that only has the user's name grants nothing, but its policies limit the user.
             linked = self._person(entity, True, [])
             limit = Acl(map(self._policy, linked.policies), linked.name, linked.values)
         person = withholding(person, person.name_for(known.entity), linked.values, FormerNames(self._index))

@@ -75,14 +75,15 @@ class SecretsMaintenance:
         """
         core = self._core
         count = 0
-        former = set((await core.seal.terms())[:-1])
+        former = set((await core.seal.terms())[:-1])  # all but the current one
         if not former:
             return 0
         opened = core.opened()
         start = ENTRIES
         damaged: dict[int, errors.Corrupt] = {}
         while page := core.store.range(start, ENTRIES_END, limit=ROWS_PER_STEP):
-            start = page[-1][0] + b"\0"
+            last_key, _ = page[-1]
+            start = last_key + b"\0"  # the first possible key after it
             for key, record in page:
                 if (term := term_of(record.value)) in former:
                     mount, path = split_row_key(key)

@@ -69,10 +69,10 @@ class EngineMount:
     @property
     def tuning(self) -> Tuning:
         return Tuning(
-            self.config.get("default_lease_ttl") or LEASE_TTL_S,
-            self.config.get("max_lease_ttl") or 0,
-            self.config.get("token_type") or TOKEN_TYPES[0],
-            self.config.get("user_lockout_config"),
+            default_s=self.config.get("default_lease_ttl") or LEASE_TTL_S,
+            bound_s=self.config.get("max_lease_ttl") or 0,
+            token_type=self.config.get("token_type") or TOKEN_TYPES[0],
+            lockout=self.config.get("user_lockout_config"),
         )
 
 

@@ -35,7 +35,8 @@ class FollowedRows:
         self._prefixes = prefixes
         self._concerns = concerns
         self.revision = store.revision
-        store.observe(self._observe, {prefix[:2] for prefix in prefixes})
+        keyspaces = {prefix[:2] for prefix in prefixes}
+        store.observe(self._observe, keyspaces)
         _ALL.add(self)
 
     def _observe(self, revision: int, events: Sequence[Event], origin: object) -> None:
@@ -52,7 +53,7 @@ class _Part:
 
 
 class RowParts:
-    """Follows many parts of a keyspace apart. The first `prefix_bytes` of a key name its part."""
+    """Keeps a revision for each part of a keyspace. The first `prefix_bytes` of a key name its part."""
 
     def __init__(self, store: Store, keyspace: bytes, prefix_bytes: int) -> None:
         self._store = store

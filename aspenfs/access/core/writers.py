@@ -59,7 +59,7 @@ class WriterNames:
         self._clock = clock
         self._host = host
         self._user_name = user_name
-        # For a writer as its entrance gives it: the time until which its complete form holds, and that form.
+        # A cache of `complete`: the time at which an entry expires, and the completed writer.
         self._known: Lru[Writer, tuple[int, Writer]] = Lru(PEOPLE_KEPT)
 
     def complete(self, writer: Writer) -> Writer:

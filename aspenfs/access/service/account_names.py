@@ -59,7 +59,7 @@ class NameMismatches:
     """Keeps in `warnings` the grants whose account this host numbers otherwise."""
 
     def __init__(self) -> None:
-        self._compared = 0, 0
+        self._compared = 0, 0  # the rules' revision, and the period of _AGAIN_NS, that `warnings` are for
         self.warnings: list[conditions.Finding] = []
 
     async def refresh(self, core: AccessCore) -> None:

@@ -42,7 +42,7 @@ _OF_TRANSIT_KEYS: Final = (
 
 
 async def cluster_settings(core: AccessCore) -> list[Setting]:
-    """Raises Sealed."""
+    """Returns the settings, or only a hint if the secrets are not initialized. Raises Sealed."""
     if core.seal.config is None:
         return [Setting("seal.shares", None, DEFAULT, "aspen secrets init --output FILE")]
     reader = _Reader(core)
@@ -125,7 +125,10 @@ class _Reader:
             self._add(path, {"metadata": group["metadata"]})
 
     def _add(self, path: str, values: JSON, *, is_whole: bool = False) -> None:
-        """`is_whole` means that a write may reset the fields that it does not give, as in Vault."""
+        """Adds a setting for each field of `path`.
+
+        `is_whole` means that a write may reset the fields that it does not give, as in Vault.
+        """
         for field in values.keys() - {"name"}:
             command = f"aspen secrets write {shlex.quote(path)} {field}=VALUE"
             if is_whole:

@@ -22,7 +22,7 @@ from aspenfs.host import conditions
 
 LOOK_S: Final = 2
 _NOTICE_NS: Final = 7 * 86_400 * 10**9
-_AGAIN_NS: Final = 60 * 10**9  # after which all tokens are read again, while an end date is near
+_AGAIN_NS: Final = 60 * 10**9  # between two readings of all tokens, while an end date is near
 _WARNINGS_MAX: Final = 20
 _NAMED_MAX: Final = 3  # credentials in one warning
 
@@ -31,7 +31,7 @@ class EndDates:
     """Keeps in `warnings` the people whose end date is near, and whose credentials machines may use."""
 
     def __init__(self) -> None:
-        self._examined: object = None
+        self._examined: object = None  # the end dates, and the period of _AGAIN_NS, that `warnings` are for
         self.warnings: list[conditions.Finding] = []
 
     async def look(self, core: AccessCore) -> None:
@@ -81,7 +81,7 @@ async def _disable(core: AccessCore, due: IdentitySubject) -> None:
 
 
 async def _cut_short(core: AccessCore, entity: IdentitySubject, scanned: ScannedTokens) -> list[str]:
-    """Names the tokens and client mounts, other than logins, that could outlast the end date but for it."""
+    """Returns the labels of the tokens and client mounts that the end date cuts short, except sessions."""
     holder = Holder(entity.name, ids=(entity.id, *entity.merged))
     labels = []
     for credential in await inventory.held_by(core, holder, tokens_only=True, scanned=scanned):

@@ -45,7 +45,8 @@ class HttpFetch:
         headers: Mapping[str, str] | None = None,
         proxy_url: str = "",
     ) -> Fetched:
-        is_document = form is None and not headers  # a stranger can cause the other requests at any rate
+        # Only a plain GET is worth a warning: a stranger can cause the other requests as often as they like.
+        is_document = form is None and not headers
         cause = f"no whole answer in {self._deadline_s:g} s"
         try:
             with trio.move_on_after(self._deadline_s):
@@ -72,7 +73,7 @@ class HttpFetch:
             address_infos = await trio.to_thread.run_sync(
                 resolve, abandon_on_cancel=True, limiter=self._resolvers
             )
-            return Route(url, [str(info[4][0]) for info in address_infos])
+            return Route(url, [str(socket_address[0]) for *_, socket_address in address_infos])
 
         headers = {**more, "accept": "application/json, application/jwk-set+json"}
         body = None

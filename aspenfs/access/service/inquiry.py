@@ -13,9 +13,10 @@ from aspenfs.control.keepalive import with_keepalive
 
 
 class Inquiry(NamedTuple):
-    """`caller` is for audit records. `rights` returns the caller with its policies, and raises Sealed.
+    """One request for a report. `item` sends one item of the answer.
 
-    `is_operator`: it is root on this host, or the daemon's user.
+    `caller` is for audit records. `rights` returns the caller with its policies, and raises Sealed.
+    `is_operator` means that the caller is root on this host, or the daemon's user.
     """
 
     params: JSON

@@ -59,7 +59,7 @@ class PasswordLogin(NamedTuple):
 
     @classmethod
     def parse(cls, given: str) -> Self:
-        """Takes USER or METHOD:USER. Raises InvalidArgument."""
+        """Parses USER or METHOD:USER. Raises InvalidArgument."""
         method, _, user = given.rpartition(":")
         if len(method) > _METHOD_CHARS_MAX or not method.isprintable():
             raise errors.InvalidArgument("name: give USER or METHOD:USER")

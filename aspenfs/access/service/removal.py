@@ -5,8 +5,8 @@ identity.remove
     result  {name}
 
 A deletion gives the name up: roles and records that have it then count as a deleted person's, and a Unix
-account of that name is no longer suspended with them. So everybody who has left a trace is offboarded
-instead, and so is everybody of whom the audit trail cannot tell.
+account of that name is no longer suspended with them. So this refuses a person who has left any trace, or for
+whom the audit trail cannot rule one out. Such a person must be offboarded instead.
 """
 
 import json
@@ -31,7 +31,7 @@ _DELETE: Final = SecretsOperation.DELETE
 _LOOKUP: Final = "identity/lookup/entity"
 _RECORDS_MAX: Final = 1_000  # of each trail; more than that can hide a login behind failed ones
 _SKEW_NS: Final = 60 * 10**9  # between the clocks of members
-_BEFORE_A_LOGIN: Final = ("invitation", "password", "second-factor")  # the kinds of such credentials
+_BEFORE_A_LOGIN: Final = ("invitation", "password", "second-factor")  # credentials that need no sign-in
 
 
 async def remove(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:

@@ -34,8 +34,9 @@ _STATUS: Final[Sequence[tuple[type[errors.AspenError], int]]] = (
     (errors.Sealed, 503),
 )
 
-# Of sys/: answers that are the data alone, and answers with the data beside the envelope's fields too.
+# The sections of sys/ whose answer is the data alone, without the envelope.
 _BARE: Final = frozenset({"init", "seal-status", "unseal", "health", "leader", "rekey", "generate-root"})
+# The sections of sys/ whose answer repeats the data at the top level, beside the envelope's fields.
 _REPEATED: Final = frozenset({
     "audit", "audit-hash", "auth", "capabilities", "capabilities-accessor", "capabilities-self", "key-status",
     "mounts", "policy", "remount", "rotate",

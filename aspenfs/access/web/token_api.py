@@ -73,7 +73,7 @@ class Permit:
         await self.check()
 
     async def check(self) -> None:
-        """Checks the token and its policies again, like `renew`, if the caller has waited for a barrier."""
+        """Like `renew`, but does not catch up with the cluster first. The caller must have done that."""
         self.authorizer = await self._check()
 
 

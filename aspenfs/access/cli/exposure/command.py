@@ -72,7 +72,7 @@ def exposed(settings: GlobalOptions, who: str, copies: bool, as_json: bool) -> N
 
 
 def _holder(settings: GlobalOptions, findings: Findings) -> JSON:
-    """Returns the answer of `access.show`, or nothing for somebody whom only the trail knows."""
+    """Returns the answer of `access.show`, or {} for a name that occurs only in the audit trail."""
     try:
         with findings.examining("sys/access"):
             return dict(report(settings, "access.show", name=findings.name).result)

@@ -19,7 +19,10 @@ _ORPHAN: Final = re.compile(r"revoke-accessor accessor=(\S+)` ends it$")  # in `
 
 
 def find_exported_keys(evidence: Evidence, findings: Findings) -> None:
-    """The trail lacks the exported version, so each that existed at the last export counts."""
+    """Lists the transit keys and the private keys of CAs that the person has exported.
+
+    The trail does not record which version was exported, so each that existed at the last export counts.
+    """
     exported = {}  # the time of the last export, by the key's path
     for mount, record in evidence.records_in("transit"):
         if export := _EXPORT.fullmatch(record["path"].removeprefix(mount)):
@@ -43,7 +46,10 @@ def _created_ns(version: int | JSON) -> int:
 
 
 def find_orphans(evidence: Evidence, holder: JSON, findings: Findings) -> None:
-    """`holder` is the answer of `access.show`. The trail adds the tokens that do not record their maker."""
+    """Lists the orphan tokens that the person has created.
+
+    `holder` is the answer of `access.show`. The trail adds the tokens that do not record their maker.
+    """
     orphans = {
         accessor for entry in holder.get("inventory", ()) for accessor in _ORPHAN.findall(entry["credential"])
     }
@@ -124,6 +130,7 @@ def _may_have_password(evidence: Evidence, method: str, user: str) -> bool:
 
 
 def _sets_password(record: Record, method: str, user: str, owner: str) -> bool:
+    """Whether a record sets `user`'s password: by its path, or by an act of their own entity, `owner`."""
     if record["path"].lower() == f"auth/{method}users/{user}/password".lower():
         return True
     by_link = record["path"] == f"auth/{method}invitation/accept"

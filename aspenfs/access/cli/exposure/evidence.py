@@ -25,7 +25,10 @@ def time_ns(text: str) -> int:
 
 
 class Evidence:
-    """`records` are the successful requests of the person in `findings`, oldest first. All raise Failure."""
+    """The audit records of the person in `findings`, and access to the API. All methods raise Failure.
+
+    `records` are the person's successful requests, oldest first, and `result` is the summary of that search.
+    """
 
     def __init__(self, settings: GlobalOptions, findings: Findings) -> None:
         self.settings = settings
@@ -59,10 +62,13 @@ class Evidence:
 
     def search(self, **wanted: Any) -> list[Record]:
         """Returns the successful requests that `audit.search` finds, oldest first."""
-        return self._search(**wanted)[0]
+        records, _ = self._search(**wanted)
+        return records
 
     def _search(self, **wanted: Any) -> tuple[list[Record], JSON]:
-        for count in (_JOINED_MAX, 0):  # a loop of reads can have left millions of records
+        # A loop of reads can have left millions of records, so the first search has a limit, within which it
+        # joins repetitions. Only if it reaches that limit does a second one follow without any.
+        for count in (_JOINED_MAX, 0):
             answer = report(self.settings, "audit.search", count=count, join=True, **wanted)
             records = [json.loads(text) for page in answer.items for text in page or ()]
             if len(records) < _JOINED_MAX:

@@ -12,7 +12,10 @@ _DELETED_NAMESAKE: Final = re.compile(r"the deleted entity .*?\(([0-9a-f-]{36})\
 
 
 def find_gaps(evidence: Evidence, holder: JSON, findings: Findings) -> None:
-    """`holder` is the answer of `access.show`, whose rules are the same for a disabled person."""
+    """Adds the trail's gaps to `findings`, and if there are any, what the person could read.
+
+    `holder` is the answer of `access.show`, whose rules are the same for a disabled person.
+    """
     result = evidence.result
     findings.gaps += result.get("gaps", ["this member has an older release, which does not list the gaps"])
     findings.gaps += (f"{member} does not answer" for member in result["missing"])

@@ -18,7 +18,7 @@ from aspenfs.access.core.audit.repeats import Record, caller_of, first_time
 from aspenfs.access.core.request import JSON
 
 KEYS: Final = "keys/"
-_MOVE: Final = timedelta(minutes=5)  # that mv(1) may take between copying a secret and deleting it
+_MOVE: Final = timedelta(minutes=5)  # the time that mv(1) may take between copying a secret and deleting it
 
 
 class _Secret(NamedTuple):
@@ -163,6 +163,7 @@ class SecretComparison:
             for target in self._targets_of(deletion) - {source}:
                 self._renamed.add(source)
                 self._renamed.discard(target)
+                # "~" sorts after every time, so a new target gets the time of the deletion.
                 since[target] = min(since.get(target, "~"), deletion["time"])
                 if doubt := self._doubts.get(source):
                     # The rename itself changes the target's fields, and is no rotation.
@@ -201,6 +202,7 @@ class SecretComparison:
     # --- the verdict ---
 
     def _judge(self, secret: _Secret, present: Parts) -> None:
+        """Reports the fields that have a known text as current, and those under a `_Doubt` as unknown."""
         known_texts = {text for text in texts_in(present) if text in self._known}
         current = sorted(name for name, texts in present.items() if texts & known_texts)
         if current:

@@ -9,6 +9,7 @@ Parts = Mapping[str, set[str]]
 
 # A PEM block counts as one line, since different keys have lines in common.
 _LINE: Final = re.compile(r"[^\n]*?-----BEGIN (?s:.{1,65536}?)-----END [^\n]*|[^\n]+")
+# The value in a line such as `export KEY="value"` or `key: value`.
 _ASSIGNED: Final = re.compile(r"""^(?:export )?"?[\w.-]+"? *(?:=|: ) *["']?([^=].*?)["']?,?$""")
 _URL_PASSWORD: Final = re.compile(r"://[^\s/:@]*:([^\s/@]+)@")
 
@@ -27,6 +28,7 @@ def texts_in(parts: Parts) -> set[str]:
 
 
 def _texts(name: str, value: object) -> Iterator[tuple[str, str]]:
+    """Yields the name and text of each part of a value: each nested field, and each line of a longer text."""
     if isinstance(value, Mapping | list):
         for key, inner in value.items() if isinstance(value, Mapping) else enumerate(value):
             yield from _texts(f"{name}.{key}", inner)

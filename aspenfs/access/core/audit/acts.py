@@ -51,20 +51,22 @@ class ActRecorder:
         self._clock = clock
         self._owner = owner
         self.trails: dict[str, ActTrail] = {}
+        # By record: the monotonic time until which `offer` drops its repetitions.
         self._recent: Lru[AuditRecord, int] = Lru(_REPEATS_KEPT)
 
     def record(self, decision: Decision, revision: int) -> None:
-        known = decision.subject.identity
+        """Records a decision. Only root and the daemon's user reach ADMIN, and get a BEGUN record."""
+        caller = decision.subject.identity
         act = decision.act or Act(ACTIVITY, "")
         result = OK if decision.is_allowed else act.error or errors.AccessDenied.__name__
-        ids = known.uid, known.gid, known.pid
+        ids = caller.uid, caller.gid, caller.pid
         path = TOKEN.sub(HIDDEN, decision.path[:_PATH_CHARS_MAX])
         access = AuditRecord(decision.action, path, result, 0, revision, *ids)
         details = details_of(act.params, bytes_max=DETAILS_BYTES_MAX if result == OK else SHORT_BYTES_MAX)
-        access = access._replace(remote=known.remote, act=act.name, details=details)
-        is_root = known.uid in (0, self._owner) or decision.subject.acl.is_root
+        access = access._replace(remote=caller.remote, act=act.name, details=details)
+        is_root = caller.uid in (0, self._owner) or decision.subject.acl.is_root
         if is_root or result != BEGUN:
-            self.offer(act.trail if is_root else ACTIVITY, access.by(known))
+            self.offer(act.trail if is_root else ACTIVITY, access.by(caller))
 
     def check_room(self) -> None:
         pass
@@ -74,6 +76,7 @@ class ActRecorder:
             self.offer(ACTIVITY, access)
 
     def offer(self, trail: str, access: AuditRecord) -> None:
+        """Passes a record to a trail. ACTIVITY drops repetitions within REPEAT_NS, except of changes."""
         is_change = access.result == OK and access.details and access.operation != SecretsOperation.READ
         if trail == ACTIVITY and not is_change:
             same = access._replace(revision=0, pid=None)
@@ -86,9 +89,9 @@ class ActRecorder:
 
 
 class Overflow:
-    """The `Audit` for `is_access_control` while the trail of secrets is full.
+    """The `Audit` of requests that administer rights (`is_access_control`) while the secrets' trail is full.
 
-    Everybody can be refused, or revoke the token that `is_own`, so those records stay out of ADMIN.
+    Anybody can cause a refusal, or revoke their own token (`is_own`), so those records stay out of ADMIN.
     """
 
     place: Final = ""

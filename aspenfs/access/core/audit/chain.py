@@ -18,6 +18,8 @@ from hashlib import sha256
 from typing import Final, NamedTuple
 
 INITIAL_HASH: Final = bytes(32)  # the chain before the first record
+# The groups: 1, the hashed part of the line; 2, the record's number; 3, `after`, if the record begins a file;
+# 4, `chain`.
 _LINE: Final = re.compile(
     rb'(\{"record":([1-9]\d{0,18}),(?:"time":"[^"]*","file":"begins","after":"([0-9a-f]{64})")?[^\n]*)'
     rb',"chain":"([0-9a-f]{64})"\}\n'

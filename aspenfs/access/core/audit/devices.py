@@ -19,13 +19,15 @@ Devices = Mapping[str, Mapping[str, str]]
 class AuditDevices:
     def __init__(self, storage: EngineStorage) -> None:
         self._storage = storage
-        self._known: tuple[Devices, int] = {}, 0
+        self._known: tuple[Devices, int] = {}, 0  # a cache: the table, and the revision of its row
 
     async def table(self) -> Devices:
         stat = self._storage.stat(ROW)
-        if stat is not None and stat.revision != self._known[1] and (entry := await self._storage.get(ROW)):
+        _, cached_revision = self._known
+        if stat is not None and stat.revision != cached_revision and (entry := await self._storage.get(ROW)):
             self._known = json.loads(entry.value), entry.revision
-        return self._known[0]
+        devices, _ = self._known
+        return devices
 
     async def change(self, name: str, device: Mapping[str, str] | None) -> None:
         """Adds a device, or with None removes it. Raises InvalidArgument if its name or file is taken."""
@@ -38,4 +40,5 @@ class AuditDevices:
                 raise errors.InvalidArgument(f"there can be {DEVICES_MAX} further audit devices at most")
             table[name] = device
         if table != known:
-            await self._storage.commit({ROW: json.dumps(table).encode()}, {ROW: self._known[1]})
+            _, revision = self._known
+            await self._storage.commit({ROW: json.dumps(table).encode()}, {ROW: revision})

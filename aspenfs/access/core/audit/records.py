@@ -38,7 +38,7 @@ _HASHES_KEPT: Final = 1024
 _CONTENT: Final = b"\xff content"  # not UTF-8, so sys/audit-hash cannot be asked for its HMAC
 _PATHS: Final = b"\xff paths"
 _PATH_BYTES_MAX: Final = 512  # of an encrypted path; the rest is cut off
-_PATH_BLOCK_BYTES: Final = 64  # its length is padded to a multiple
+_PATH_BLOCK_BYTES: Final = 64  # before its encryption, a path is padded to a multiple of this
 _TOKEN: Final = re.compile(r"(auth/token/(?:lookup|renew|revoke|revoke-orphan)/|hv[sb]\.).+", re.DOTALL)
 
 
@@ -152,7 +152,7 @@ class AuditScope:
 
 def unrecorded(operation: str, path: str) -> AuditScope:
     """Returns a scope whose record is discarded."""
-    return AuditScope(NoAudit(), int, AuditRecord(operation, path))
+    return AuditScope(NoAudit(), int, AuditRecord(operation, path))  # `int()` gives the revision 0
 
 
 # --- paths ---

@@ -68,6 +68,7 @@ def newest_of_each(records: Iterable[Record], count: int) -> list[Record]:
     record is chosen before any caller's second.
     """
     listed = list(records)
+    # The position of each caller's newest record, since a later entry of the dict replaces an earlier one.
     newest = set({caller_of(record): at for at, record in enumerate(listed)}.values())
     chosen = sorted(range(len(listed)), key=lambda at: (at in newest, at))[-count:]
     return [listed[at] for at in sorted(chosen)]

@@ -39,7 +39,10 @@ _LISTABLE: Final = re.compile(r"[^ ,]{1,99}")  # what a list of people accepts
 
 
 class OwnedName(str):
-    """The present name of the entity or group with the id `owner`. It stands for no namesake on a host."""
+    """The present name of the entity or group with the id `owner`.
+
+    Unlike a plain name, it does not match a host's user or group that is called the same.
+    """
 
     owner: str
 
@@ -63,7 +66,7 @@ class FormerNames:
 
     @property
     def latest_ns(self) -> int:
-        """The time to store with a name: when the last one was given up, or 0. It needs no clock to agree."""
+        """When a name was last given up, or 0. Names are stored with this time, so clocks need not agree."""
         return int(self.index.one("former-latest") or 0)
 
     def owner(self, name: str, since_ns: int) -> FormerOwner | None:
@@ -84,7 +87,11 @@ class FormerNames:
         return False
 
     def follow(self, name: str, since_ns: int) -> str:
-        """Returns what a name of that time has become: itself, an `OwnedName`, or one after `DELETED`."""
+        """Returns what a name that was stored at `since_ns` has become.
+
+        That is the name itself if nobody has given it up since, else its owner's present name as an
+        `OwnedName`, or "deleted:NAME" if the owner is deleted.
+        """
         if isinstance(name, OwnedName):
             owner = name.owner
         elif former := self.owner(name, since_ns):

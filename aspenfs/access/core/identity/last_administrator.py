@@ -33,14 +33,14 @@ async def check_remains(rows: IdentityRows, draft: IdentityEdit, caller: CallerI
 
 async def _has_role(get: _Get, entity_id: str) -> bool:
     """Whether an entity has the administrators' policy, itself or through groups."""
-    left = [(ENTITY, entity_id)]
+    unvisited = [(ENTITY, entity_id)]
     seen = set[str]()
-    while left:
-        holder = await get(*left.pop())
+    while unvisited:
+        holder = await get(*unvisited.pop())
         if holder is None or holder.id in seen:
             continue
         if ADMINISTRATORS in holder.policies:
             return True
         seen.add(holder.id)
-        left += [(GROUP, id_) for id_ in holder.groups]
+        unvisited += [(GROUP, id_) for id_ in holder.groups]
     return False

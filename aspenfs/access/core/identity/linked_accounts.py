@@ -27,9 +27,10 @@ class LinkedAccounts:
     judge: GrantJudge
 
     async def for_sharing(self, id_: str, name: str) -> JSON | None:
-        """Tells `aspen secrets allow` about the entity that `name` resolves to.
+        """Returns for `aspen secrets allow` whether a grant of an entity's account is limited to some hosts.
 
-        Returns None unless that is a person with an account, and the name is the person's own or a login.
+        `name` has resolved to the entity `id_`. Returns None unless that is a person with an account, and the
+        name is the person's own or a login.
         """
         entity = await self.rows.get(ENTITY, id_)
         if entity is None or not (uid := await self._uid(entity)) or not await self._is_person(entity):
@@ -71,6 +72,7 @@ class LinkedAccounts:
         return uid if is_namesake and await self._is_person(holder) else None
 
     async def _granted_account(self, uid: int, linked: str) -> UnixUser | None:
+        """Returns a rule that stands for the account `linked` (a name or a uid); None if it has no grants."""
         grants = await self._grants(uid)
         # On another member the uid can be somebody else's, whose grants are bound to their name.
         own_grants = [rule for rule in grants if linked.isdecimal() or rule.account in ("", linked)]

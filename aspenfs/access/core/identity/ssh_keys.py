@@ -62,6 +62,7 @@ def read_key(pasted: str, now_ns: int) -> PersonalKey:
         raise errors.InvalidArgument("key: this is a certificate; give the key itself")
     if label == "ssh-dss":
         raise errors.InvalidArgument("key: DSA is too weak; make another with `ssh-keygen -t ed25519`")
+    # A broken key is several words. So this joins ever more of them, until they form a key.
     for count in range(1, min(len(words), _LINES_MAX) + 1):
         line = _canonical("".join(words[:count]))
         if line and label in ("", line.split()[0]):
@@ -80,7 +81,7 @@ def _canonical(body: str) -> str:
     """Returns "TYPE BASE64" as sshd would write it, or "" if `body` is no whole key."""
     with suppress(ValueError, UnsupportedAlgorithm, NotImplementedError):
         wire = base64.b64decode(body, validate=True)
-        kind = wire[4 : 4 + int.from_bytes(wire[:4], "big")].decode()
+        kind = wire[4 : 4 + int.from_bytes(wire[:4], "big")].decode()  # the first string, after its length
         if kind in _TYPES:
             key = load_ssh_public_key(f"{kind} {body}".encode())
             if isinstance(key, rsa.RSAPublicKey) and key.key_size < _RSA_BITS_MIN:

@@ -20,13 +20,15 @@ class AccountName(NamedTuple):
 
     def is_foreign(self, found: HostAnswer) -> bool:
         """Whether the number is somebody else's on a host. A number without a name is not."""
-        return found[1] != self.number and found[0].lower() not in ("", self.name.lower())
+        host_name, host_number = found
+        return host_number != self.number and host_name.lower() not in ("", self.name.lower())
 
     def mismatch(self, found: HostAnswer) -> str:
         """Returns in words how a host differs, or ""."""
         kind = "gid" if self.is_group else "uid"
-        parts = [f"{kind} {self.number} is {found[0]}"] if self.is_foreign(found) else []
-        parts += [f"{self.name} has {kind} {found[1]}"] if found[1] not in (None, self.number) else []
+        host_name, host_number = found
+        parts = [f"{kind} {self.number} is {host_name}"] if self.is_foreign(found) else []
+        parts += [f"{self.name} has {kind} {host_number}"] if host_number not in (None, self.number) else []
         return " and ".join(parts)
 
 

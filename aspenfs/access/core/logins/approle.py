@@ -44,6 +44,7 @@ from aspenfs.state_machine.levels import FIRST
 from aspenfs.state_machine.retry import Retry
 
 _WRITES: Final = (SecretsOperation.CREATE, SecretsOperation.UPDATE)
+# Vault's older names of fields, each with the present one.
 _OLDER: Final = {
     "policies": "token_policies",
     "period": "token_period",

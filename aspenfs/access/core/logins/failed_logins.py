@@ -1,9 +1,10 @@
 """Limits the rate of failed logins for each source and mount, in this node's memory only.
 
-Many clients can share a source, so there are three limits. A client that repeats stale credentials meets the
-first, and is refused. One that guesses meets that of a name or of the source. Its logins cannot be told from
-valid ones before they are verified, so all of them wait for a turn, in the order of their arrival: a refusal
-would leave every turn to the fastest client. No credential skips the queue, since that would confirm a guess.
+Many clients can share a source, so there are three limits: for the same credentials, for a name, and for the
+whole source. A client that repeats stale credentials meets the first, and is refused. One that guesses meets
+one of the other two. Its logins cannot be told from valid ones before they are verified, so all of them wait
+for a turn, in the order of their arrival: a refusal would leave every turn to the fastest client. No
+credential skips the queue, since that would confirm a guess.
 
 Only failures count. Attempts that fail at the same time can exceed a burst; the wait is then longer.
 """
@@ -47,8 +48,9 @@ class FailedLogins:
 
         Raises Overloaded if these credentials have failed too often, or too many logins wait.
         """
+        # `source`, `name` and `same` are the keys of the three buckets; `same` is that of these credentials.
         source = mount, source_of(caller)
-        # Only the first of these counts, or varying one that the method ignores would allow more guesses.
+        # Only the first name that is given counts: else varying an ignored field would allow more guesses.
         who = path.removeprefix("auth/").partition("/login/")[2] or data.get("role_id") or data.get("role")
         name = *source, _digest(path.lower(), str(who).strip().lower() if who else caller.certificates[:1])
         same = *name, _digest(sorted(data.items()))
@@ -66,7 +68,7 @@ class FailedLogins:
             self._waiting += 1
         try:
             yield wait_ns / 1e9
-            self._count(reserved, -1)
+            self._count(reserved, -1)  # the login has succeeded, so its turn was no failure
         except _FAILURES:
             if self._empty_ns.get(same) is not None and not reserved:  # it has failed twice at the same time
                 limits.pop(name, None)

@@ -38,7 +38,9 @@ async def check_is_secret(mounts: MountTable, subject: Subject, path: str) -> No
         return name in await names(folder)
 
     path = path.lstrip("/")
-    if not path.endswith(("/", "*")) and ("/" not in path or (await names(path) and not await exists(path))):
+    looks_like_secret = not path.endswith(("/", "*"))
+    # A path without any slash is a whole engine. Any other is a folder if it lists names and is no secret.
+    if looks_like_secret and ("/" not in path or (await names(path) and not await exists(path))):
         raise errors.InvalidArgument(f"{path} is a folder, so nothing was changed: write {path}/")
     secret = path.rpartition(".d/")[0]
     if secret and not path.startswith("keys/") and await exists(secret) and not await names(f"{secret}.d"):

@@ -14,13 +14,8 @@ from aspenfs.access.core.policies import rules
 
 READS: Final = ("read", "list")
 WRITES: Final = ("create", "read", "update", "patch", "delete", "list")
-_WRITES_OF_METADATA: Final = (
-    "create",
-    "read",
-    "update",
-    "patch",
-    "list",
-)  # `delete` would erase all versions
+# Without `delete`, which would erase all versions.
+_WRITES_OF_METADATA: Final = ("create", "read", "update", "patch", "list")
 # hvac sends delete_version_after="0s" with each change of custom metadata, and that value shortens nothing.
 _KEEPS_RETENTION: Final = (
     'denied_parameters = { "max_versions" = [] }, '

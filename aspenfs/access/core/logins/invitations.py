@@ -134,8 +134,8 @@ class Invitations:
         hashed = await users.hash(password)
         await self._verify(entry, mount, data)  # again, since the hash may have waited for seconds
         if not users.factors.has(name):
-            # Who forgets a password is often locked out. With a factor the lock stays, or the right to
-            # issue links would allow guessing codes without a limit.
+            # A user who has forgotten the password is often locked out. With a second factor the lock stays,
+            # or the right to issue links would allow guessing codes without a limit.
             await users.lockouts.unlock(name)
         is_locked = await users.lockouts.is_locked(name)
         try:

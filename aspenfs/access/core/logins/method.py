@@ -74,8 +74,9 @@ class TokenParameters:
         return ()
 
     def kind(self, tuning: Tuning) -> str:
-        """Returns "service" or "batch": the mount's type if it is fixed or these name none, else theirs.
+        """Returns the type of a login's token: "service" or "batch".
 
+        `token_type` decides, unless it is "default" or the mount's type lacks the prefix "default-".
         Raises InvalidArgument for a batch token with a number of uses.
         """
         is_own = tuning.token_type.startswith("default-") and self.token_type != "default"

@@ -58,7 +58,9 @@ _PASSWORD_MARK: Final = "salt"  # in `Token.login`, if the login may be repeated
 _REPEAT_AHEAD_S: Final = 10  # before its token expires: longer than an election takes
 _PARAMETERS: Final = f"$argon2id$v=19$m={MEMORY_KIB},t={ITERATIONS},p=1$"
 _NO_PASSWORD: Final = f"${'A' * 43}"  # the end of a hash that no password has
+# The hash that is verified for an unknown user, so that such a login takes the usual time.
 _DECOY: Final = _PARAMETERS + "A" * 22 + _NO_PASSWORD
+# Vault's older names of fields, each with the present one.
 _OLDER: Final = {
     "policies": "token_policies",
     "ttl": "token_ttl",
@@ -66,7 +68,7 @@ _OLDER: Final = {
     "bound_cidrs": "token_bound_cidrs",
 }
 _A_USER: Final = "auth/userpass/users/{username}"
-_PASSWORD: Final = Fields("password", password_hash="")  # which is one of bcrypt
+_PASSWORD: Final = Fields("password", password_hash="")  # Vault's `password_hash` is a bcrypt hash
 _USER: Final = TOKEN_FIELDS | _PASSWORD | Fields(" ".join(_OLDER), alias_metadata=None)
 _ROUTES: Final = (
     ApiRoute("auth/userpass/login/{username}", update=Fields("password code"), is_login=True),
@@ -123,7 +125,8 @@ class PasswordUsers:
         self._storage = context.storage
         self.lockouts = Lockouts("userpass", context.storage, context.clock, context.entropy, context.tuned)
         self.factors = SecondFactors(context, self.lockouts)
-        self._kept: Lru[str, tuple[bytes, str]] = Lru(TOKENS_KEPT)  # by user: the `_proof` and the token
+        # A cache of logins by user: the `_proof` of the password, and the token.
+        self._kept: Lru[str, tuple[bytes, str]] = Lru(TOKENS_KEPT)
         self._kept_key = context.entropy.random_bytes(32)
 
     async def login(self, request: SecretsRequest) -> Login:

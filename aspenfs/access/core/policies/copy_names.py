@@ -13,7 +13,9 @@ NESTING_MAX: Final = 4  # copies of copies that are traced; a name can have seve
 
 
 class CopyForm(NamedTuple):
-    """A copy is called `lead`, NAME, and a match of `ending`. Whatever begins such a match can be completed
+    """How a program names a copy of NAME: `lead`, NAME, and a match of the pattern `ending`.
+
+    For Vim's .NAME.swp, the lead is "." and `example` is ".swp". Any beginning of an ending can be completed
     by a tail of `example`.
     """
 

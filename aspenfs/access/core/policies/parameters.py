@@ -17,6 +17,7 @@ _NUMBER_CHARACTERS_MAX: Final = 64  # longer text is no boolean, number or durat
 
 
 def satisfy(data: JSON, rule: AclRule) -> bool:
+    """Whether a request has all required fields of a rule, no denied value, and only allowed ones."""
     parameters = [(name.lower(), value) for name, value in data.items()]  # a name may occur twice: Mode, mode
     # Engines read null as a missing field.
     present = {name for name, value in parameters if value is not None}
@@ -75,11 +76,11 @@ def _read(reader: Callable[[JSON, str], int], value: object) -> int | None:
 
 def _items(value: object) -> Iterator[str]:
     """Yields the items of a list or of a text with commas, or else the value itself."""
-    left = [value]
-    while left:
-        item = left.pop()
+    unvisited = [value]
+    while unvisited:
+        item = unvisited.pop()
         if isinstance(item, list):
-            left += item
+            unvisited += item
         elif isinstance(item, str):
             yield from fields.texts({"": item}, "")
         else:

@@ -20,7 +20,7 @@ NAME_BYTES_MAX: Final = 128
 ACLS_KEPT: Final = 2_000  # a caller takes up to two
 POLICIES_KEPT: Final = 10_000
 _INLINE_BYTES_MAX: Final = 3 * 1024  # of policies parsed on the event loop: some 3 ms for each request
-_INLINE_RULES_MAX: Final = 300  # that are merged there, likewise
+_INLINE_RULES_MAX: Final = 300  # that are merged on the event loop
 T = TypeVar("T")
 _BUILT_IN: Final = ("root", "default")
 _FURTHER_GRANT: Final = re.compile(r"((?:user|group)-.+)\.grant-\d+")
@@ -60,8 +60,9 @@ class PolicyStore:
         self._jobs = dict[Hashable, Callable[[], Any]]()  # those that `_once` is running
         self._storage = storage
         self._takes_new_syntax = takes_new_syntax
-        self._parsed: Lru[str, tuple[int, AclPolicy]] = Lru(POLICIES_KEPT)  # by name, with the row's revision
-        # By the keys of `_combined`, with the revisions of the policies that were merged.
+        # A cache of parsed policies by name, each after the revision of its row.
+        self._parsed: Lru[str, tuple[int, AclPolicy]] = Lru(POLICIES_KEPT)
+        # A cache of `_combined`: the revisions of the policies that were merged, and the result.
         self._acls: Lru[Hashable, tuple[Sequence[int], Acl]] = Lru(ACLS_KEPT)
 
     def names(self) -> Sequence[str]:
@@ -72,7 +73,8 @@ class PolicyStore:
         return policies[0].rules if policies else ()
 
     async def all(self) -> list[AclPolicy]:
-        return (await self._policies([name for name in self.names() if name != "root"]))[0]
+        policies, _ = await self._policies([name for name in self.names() if name != "root"])
+        return policies
 
     async def text(self, name: str) -> str | None:
         name = _normalized_name(name)

@@ -30,6 +30,8 @@ def _for_path(policy: AclPolicy, *paths: str) -> AclPolicy:
     """Returns the rules that can match one of `paths`. Templates get the values with which they do."""
     matching = []
     for rule in policy.rules:
+        # Literal text is at the even positions. The odd ones have a template, a `+` or the final `*`, each of
+        # which becomes a group of the pattern: the piece at `at` is the group `at // 2 + 1`.
         pieces = re.split(r"(\{\{.*?\}\}|(?<![^/])\+(?![^/])|\*$)", rule.path, flags=re.DOTALL)
         wild = {"*": "(.*)", "+": "([^/]*)"}
         pattern = "".join(

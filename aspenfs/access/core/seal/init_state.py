@@ -57,6 +57,7 @@ def still_unused(store: Store) -> Sequence[Compare]:
             "the secrets are in use, and are not made again; without shares, run `aspen secrets opener add` "
             "on a host where they are open"
         )
+    # Nothing may change until the commit: neither these rows, nor the empty ranges between them.
     keys = [key for key, _ in rows]
     gaps = zip([ENTRIES, *(key + b"\0" for key in keys)], [*keys, ENTRIES_END], strict=True)
     return *(unchanged(store, key) for key in (SEAL, INIT, *keys)), *(range_empty(*gap) for gap in gaps)

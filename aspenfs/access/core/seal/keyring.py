@@ -24,7 +24,8 @@ _NONCE_BYTES: Final = 12
 _INFO: Final = b"aspenfs secrets row 1\0"
 _AAD: Final = b"aspenfs secrets keyring 1"
 
-_ONE_TERM_BYTES_MAX: Final = _NONCE_BYTES + 16 + 2 * KEY_BYTES  # two keys and their framing take more
+# The nonce, GCM's tag, and two keys without their framing: a keyring of two terms is longer.
+_ONE_TERM_BYTES_MAX: Final = _NONCE_BYTES + 16 + 2 * KEY_BYTES
 
 Derivation = tuple[int, bytes]  # (term, salt)
 
@@ -96,7 +97,7 @@ class Keyring:
                 "restore the keyring's row from a backup",
                 key=b"s/",
             )
-        return hmac.digest(key, _INFO + salt + b"\x01", "sha256")
+        return hmac.digest(key, _INFO + salt + b"\x01", "sha256")  # 1 is the number of HKDF's only block
 
     # `RowKeys`, for a keyring in the same process that nobody changes: tests.
     guards: Final = ()

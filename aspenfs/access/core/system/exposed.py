@@ -36,7 +36,7 @@ async def list_exposed(opened: UnsealedCore, data: JSON) -> SecretsResponse:
     """Returns a page of `items`, and in `next` the field `after` for the next page, or None at the end."""
     mounts = sorted((await opened.mounts.table()).values(), key=lambda mount: mount.storage)
     page = list(islice(_items(opened, mounts, fields.text(data, "after", "")), PAGE_ITEMS))
-    last = page[-1][0] if len(page) == PAGE_ITEMS else None
+    last = page[-1][0] if len(page) == PAGE_ITEMS else None  # the position of a full page's last item
     return SecretsResponse(data={"items": [item for _, item in page], "next": last})
 
 

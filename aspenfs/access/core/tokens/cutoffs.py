@@ -46,7 +46,8 @@ class Cutoff(NamedTuple):
 class Cutoffs:
     def __init__(self, storage: EngineStorage) -> None:
         self._storage = storage
-        self._known: Lru[str, tuple[int, int]] = Lru(PATHS_KEPT)  # by path: revision and time
+        # A cache of `time_ns` by path: the revision of the row `cutoffs`, and the result.
+        self._known: Lru[str, tuple[int, int]] = Lru(PATHS_KEPT)
 
     async def time_ns(self, path: str) -> int:
         """Returns the creation time up to which tokens of `path` are invalid; 0 if no cutoff covers it."""
@@ -60,7 +61,8 @@ class Cutoffs:
             cutoffs = await self._read([_digest(prefix) for prefix in (*above, *spellings(path))])
             known = changed.revision, max((cutoff.time_ns for cutoff in cutoffs), default=0)
             self._known.keep(path, known)
-        return known[1]
+        _, cutoff_ns = known
+        return cutoff_ns
 
     async def add(self, prefix: str, now_ns: int, *, is_swept: bool = True) -> Cutoff:
         """Stores a cutoff for `prefix`. Its time is later than the previous cutoff's, even if the clock is

@@ -136,20 +136,22 @@ class SecretLeases:
         """Deletes the secret leases that an interrupted unmount left behind. It skips the leases of existing
         mounts unread.
         """
-        left = self._storage.names("lease/")
-        while left:
-            path = left.pop()
+        unvisited = self._storage.names("lease/")
+        while unvisited:
+            path = unvisited.pop()
             if await self._environment.tuning(path.rstrip("/")) is not None:
                 continue
             if path.endswith("/"):
-                left += [path + name for name in self._storage.names(f"lease/{path}")]
+                unvisited += [path + name for name in self._storage.names(f"lease/{path}")]
             elif stored := await self._find(path):
-                await self._storage.commit(dict.fromkeys((f"lease/{path}", *_links(path, stored[0]))))
+                lease, _ = stored
+                await self._storage.commit(dict.fromkeys((f"lease/{path}", *_links(path, lease))))
 
     async def of_token(self, accessor: str) -> AsyncIterator[StoredLease]:
         for row in list(self._storage.walk(prefix := f"token/{accessor}/")):
             if stored := await self._find(row.removeprefix(prefix)):
-                yield stored[0]
+                lease, _ = stored
+                yield lease
 
     async def end_of_tokens(self, accessors: Sequence[str]) -> None:
         """Revokes the secret leases of the tokens with these accessors. `tidy` retries those that fail."""
@@ -204,10 +206,12 @@ class SecretLeases:
         return True
 
     async def _find(self, id_: str) -> tuple[StoredLease, int] | None:
+        """Returns a lease and the revision of its row, or None."""
         entry = await self._storage.get(f"lease/{id_}")
         return (StoredLease(**json.loads(entry.value)), entry.revision) if entry is not None else None
 
     async def _named(self, data: JSON, rest: str) -> tuple[str, StoredLease, int]:
+        """Returns the id, lease and revision that a request names. Raises InvalidArgument if it has ended."""
         id_ = _id(data, rest)
         stored = await self._find(id_)
         if stored is None or await self._is_over(id_, stored[0]):
@@ -316,6 +320,7 @@ def _id(data: JSON, rest: str) -> str:
 
 
 def _links(id_: str, held: StoredLease) -> Iterable[str]:
+    """Yields the names of a lease's index rows."""
     yield f"expiry/{held.expires_ns // SECOND_NS:012d}-{id_}"
     if held.accessor:
         yield f"token/{held.accessor}/{id_}"

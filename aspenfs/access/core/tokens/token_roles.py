@@ -46,13 +46,13 @@ class TokenRole:
         """Returns the policies of a token created with this role. Raises InvalidArgument if the role forbids
         one.
         """
-        plain = no_default or self.token_no_default_policy
-        adds = not plain and not names.match(
+        omits_default = no_default or self.token_no_default_policy
+        adds_default = not omits_default and not names.match(
             "default", self.disallowed_policies, self.disallowed_policies_glob
         )
-        allowed = names.policies(self.allowed_policies, default=adds)
+        allowed = names.policies(self.allowed_policies, default=adds_default)
         if wanted:
-            final = names.policies(wanted, default=adds)
+            final = names.policies(wanted, default=adds_default)
             if (self.allowed_policies or self.allowed_policies_glob) and not all(
                 names.match(policy, allowed, self.allowed_policies_glob) for policy in final
             ):
@@ -63,11 +63,11 @@ class TokenRole:
         elif self.allowed_policies or self.allowed_policies_glob:
             final = allowed
         else:
-            final = names.policies(inherited, default=adds)
+            final = names.policies(inherited, default=adds_default)
         for policy in final:
             if names.match(policy, self.disallowed_policies, self.disallowed_policies_glob):
                 raise errors.InvalidArgument(f'token policy "{policy}" is disallowed by this role')
-        return [policy for policy in final if policy != "default" or not plain]
+        return [policy for policy in final if policy != "default" or not omits_default]
 
     @property
     def restricts_policies(self) -> bool:
@@ -106,7 +106,8 @@ class TokenRoles:
             case SecretsOperation.DELETE:
                 await self._storage.commit({f"role/{name}": None})
             case _:
-                await self._storage.commit((await self.changed(name, data))[1])
+                _, row = await self.changed(name, data)
+                await self._storage.commit(row)
         return DONE
 
     async def changed(self, name: str, data: JSON) -> tuple[TokenRole, dict[str, bytes | None]]:

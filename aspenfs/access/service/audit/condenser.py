@@ -52,7 +52,8 @@ class Condenser:
 
     def drop_waiting(self, *, kept: int = 0) -> bool:
         """Deletes all waiting files but the newest `kept`. Returns whether there were any."""
-        dropped = numbered(self._directory, WAITING)[::-1][kept:]
+        newest_first = numbered(self._directory, WAITING)[::-1]
+        dropped = newest_first[kept:]
         for file in dropped:
             log.info("audit: %s is deleted without being condensed", file)
             file.unlink(missing_ok=True)

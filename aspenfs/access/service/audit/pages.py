@@ -47,7 +47,7 @@ class AuditQuery(NamedTuple):
     ids: Sequence[str] = ()
     account: str = ""
     since: str = ""
-    until: str = "~"
+    until: str = "~"  # which sorts after every time
     holders: Sequence[str] = ()
     paths: Sequence[str] = ()
     acts: Sequence[str] = ()
@@ -176,10 +176,11 @@ class _Page:
         self._user_name = name_of
         self._found = JoinedReads()
         self._found_bytes = 0
-        # The found record that counts further lines with this `_sameness`, which then need no parsing.
+        # By `_sameness`: the found record of a read. Further such lines only raise its count, unparsed.
         self._repeated: dict[Hashable, Record] = {}
 
     def read(self, directory: Path, before: int) -> dict[str, Any]:
+        """Returns the page of the records whose numbers are below `before`. A file's name is its first."""
         files = searched_files(directory)
         begins = FileExtent.of(files[-1]).first if files else ""
         gaps = [("", begins)] if files and int(files[-1].stem) > 1 else []
@@ -243,7 +244,7 @@ class _Page:
         newer = self._repeated.get(_sameness(fields))
         if newer is None:
             return False
-        time = fields[1][len(b'"time":"') : -1].decode()
+        time = fields[1][len(b'"time":"') : -1].decode()  # the second field is "time":"…"
         if self._query.since <= time < self._query.until:
             newer["count"] += 1
             newer["first_time"] = time

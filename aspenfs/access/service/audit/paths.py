@@ -29,11 +29,13 @@ class FormerPath(NamedTuple):
 
 
 class SearchedPath(NamedTuple):
-    """`paths` are in clear. `recorded` adds their hashes; it is empty if all below them counts too.
+    """The secret, folder or repository that a search asks about, in each spelling that records may have.
 
-    `former` has the paths that repositories had before their renames. `exists` means that it is a
-    secret, or a folder of secrets, now. `above` has the patterns that share a folder above it, in clear and
-    hashed.
+    `paths` are in clear. `recorded` adds their hashes; it is empty for a folder, which matches by prefix.
+
+    `former` has the paths that repositories had before their renames. `exists` means that the path is a
+    secret, or a folder of secrets, now. `above` has the patterns of the folders above it, in clear and
+    hashed: a/* and a/b/* for a/b/c. A share of one of these covers the path too.
     """
 
     paths: Sequence[str]
@@ -58,8 +60,13 @@ class SearchedPath(NamedTuple):
         )
 
     def with_former_paths(self, records: Iterable[Mapping[str, Any]]) -> "SearchedPath":
-        """Follows the records of `GIVING_UP` back in time. A former path counts only while it was theirs."""
-        former, succeeded = list[FormerPath](), (record for record in records if record["result"] == OK)
+        """Returns a copy whose `former` is filled from the records of `GIVING_UP`, newest first.
+
+        If a was renamed to the searched b, then a counts up to that rename. It counts only since the previous
+        rename or deletion of a, before which the path was another repository's.
+        """
+        former = list[FormerPath]()
+        succeeded = (record for record in records if record["result"] == OK)
         for record in sorted(succeeded, key=lambda record: record["time"], reverse=True):
             old = record["path"]
             time = record["time"]
@@ -85,7 +92,10 @@ def may_see(subject: Subject, path: str) -> bool:
 
 
 async def find_path(core: AccessCore, subject: Subject | None, given: str, mountpoint: str) -> SearchedPath:
-    """Takes a path as `aspen access` does. Raises Sealed, or AccessDenied unless `subject` may see it."""
+    """Returns what to search for, given a path as `aspen access` takes it.
+
+    Raises Sealed, or AccessDenied unless `subject` may see the path.
+    """
     top, _, below = (resource := resource_at(given, mountpoint)).partition("/")
     if top == "forge":  # which most records have in clear
         paths = [resource.removesuffix(".git")]

@@ -36,8 +36,9 @@ from aspenfs.seams import Succession
 log = logging.getLogger(__name__)
 
 DESCRIPTOR: Final = "secrets"  # its name for the keeper, in all releases
-_MAJORITY_S: Final = 1.0  # of the pause; the successor has waited for a majority already
-_FILE_S: Final = 1.0  # likewise, for the file system of the unseal file
+# Both waits lengthen the pause of the mount, so they are short.
+_MAJORITY_S: Final = 1.0  # for a majority; the successor has waited for one already
+_FILE_S: Final = 1.0  # for the file system of the unseal file
 _SEALED: Final = (
     "the secrets are sealed, since their keys were lost with the previous daemon: run `aspen secrets unseal`"
 )
@@ -82,8 +83,9 @@ async def take_over(core: AccessCore, succession: Succession, unseal_file: str |
 
 @contextmanager
 def _attempt(core: AccessCore, path: str) -> Iterator[None]:
-    """Logs an error in place of raising it, and audits the outcome. A full trail does not cost the keys: it
-    refuses every access to a secret anyway.
+    """Logs an error of the block in place of raising it, and audits the outcome under `path`.
+
+    A full audit trail does not stop the handover: it makes every access to a secret fail anyway.
     """
     result = OK
     try:

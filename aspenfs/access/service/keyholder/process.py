@@ -79,7 +79,8 @@ def protect(parent: int) -> bool:
 class ProcessKeyHolder(FileKeyHolder):
     def hand_over(self, successor: socket.socket) -> None:
         """Sends the root key. The keyring is not sent, since the store has its newest form."""
-        successor.send(_HANDOVER_FORMAT + self._open()[0] + self._identity)
+        root_key, _ = self._open()
+        successor.send(_HANDOVER_FORMAT + root_key + self._identity)
 
     def take_over(self, predecessor: socket.socket, keyring: bytes, for_members: bytes = b"") -> None:
         """Unseals with the message of `hand_over`, and leaves that in the socket: this daemon may still fail
@@ -109,8 +110,10 @@ class KeyServer:
             if len(header) < frames.LENGTH_BYTES:
                 header += self._received(frames.LENGTH_BYTES - len(header))
             method, arguments = frames.unpacked(self._received(frames.length(header)))
-            if rights:
-                with socket.socket(fileno=_DESCRIPTOR.unpack(rights[0][2])[0]) as passed:
+            if rights:  # SCM_RIGHTS: the socket that `hand_over` or `take_over` gets as its first argument
+                _, _, packed_descriptor = rights[0]
+                (descriptor,) = _DESCRIPTOR.unpack(packed_descriptor)
+                with socket.socket(fileno=descriptor) as passed:
                     answer = self.answer(method, [passed, *arguments])
             else:
                 answer = self.answer(method, arguments)
@@ -120,6 +123,7 @@ class KeyServer:
         return self._connection.recv(size, socket.MSG_WAITALL)
 
     def answer(self, method: str, arguments: Any) -> Any:
+        """Calls a method of the key holder. Returns [error's name, its message, result, term, progress]."""
         error = ""
         message = ""
         result = None
@@ -147,5 +151,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # of the terminal: the daemon says when it ends
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches this process too; only the daemon ends it
     main()

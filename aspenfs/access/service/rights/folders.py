@@ -26,7 +26,10 @@ def is_folder(path: str) -> bool:
 
 
 def rights_in(places: Mapping[str, Sequence[ActionVerdict]]) -> Iterator[FolderRight]:
-    """Takes a result of `ResourceRights.contents`, and leaves out what a wider place's right explains."""
+    """Yields the allowed actions in a result of `ResourceRights.contents`, each with its exceptions.
+
+    A place is left out if the same rule already allows the same action on a wider place that covers it.
+    """
     refused: dict[str, list[str]] = {}  # the places by action
     for path, verdicts in places.items():
         allowed = {verdict.action for verdict in verdicts if verdict.decision.is_allowed}

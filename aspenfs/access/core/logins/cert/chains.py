@@ -21,7 +21,7 @@ from aspenfs.crypto import pem
 
 Extension = TypeVar("Extension", bound=x509.ExtensionType)
 Chain = Sequence[x509.Certificate]  # the client's own first
-CERTIFICATES_MAX: Final = 8  # that a client shows
+CERTIFICATES_MAX: Final = 8  # in the chain that a client shows
 CHAIN_BYTES_MAX: Final = 32 * 1024
 _FOR_CLIENTS: Final = {ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE}
 _WEAK_HASHES: Final = ("md5", "sha1")
@@ -92,8 +92,8 @@ def _validated(shown: Chain, trusted: Chain, now: datetime) -> Chain:
 def _check_common_name(path: Chain) -> None:
     """Raises LoginRefusal if the common name is that of a host outside an authority's name constraints.
 
-    A login takes its name from there. OpenSSL made this check up to version 4.0, and like it this one leaves
-    out a certificate that has DNS names among its alternative names.
+    A login takes its name from the common name. OpenSSL made this check up to version 4.0. Like OpenSSL's,
+    this check skips a certificate that has DNS names among its alternative names.
     """
     leaf, *authorities = path
     alternatives = extension(leaf, x509.SubjectAlternativeName)

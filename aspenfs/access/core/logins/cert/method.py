@@ -55,6 +55,7 @@ from aspenfs.access.core.tokens.token_rows import Token
 from aspenfs.state_machine.retry import Retry
 
 ROLES_TRIED_MAX: Final = 200  # by a login that names none
+# Vault's older names of fields, each with the present one.
 _OLDER: Final = {
     "policies": "token_policies",
     "ttl": "token_ttl",
@@ -83,7 +84,7 @@ _ROLE: Final = TOKEN_FIELDS | Fields(
 _CONFIG: Final = Fields(
     "disable_binding enable_identity_alias_metadata",
     enable_metadata_on_failures=False,
-    ocsp_cache_size=(0, 100),  # Vault shows 0, and documents the other
+    ocsp_cache_size=(0, 100),  # Vault shows 0, and documents 100
     role_cache_size=(0, 200),
 )
 _A_ROLE: Final = "auth/cert/certs/{name}"
@@ -109,7 +110,7 @@ class CertConfig:
 class _Match(NamedTuple):
     name: str
     role: CertRole
-    path: chains.Chain
+    path: chains.Chain  # from the client's own certificate to one that the role trusts
 
 
 class CertLogins:
@@ -162,7 +163,7 @@ class CertLogins:
         return differing <= {"default"} and role.metadata(name, path[0]) == caller.metadata
 
     async def _match(self, shown: Sequence[bytes], wanted: str, work: Executor) -> _Match:
-        """Returns the role `wanted`, or the first role if that is "", that admits a chain.
+        """Returns the first role that admits the chain `shown`. Unless `wanted` is "", only that is tried.
 
         Raises LoginRefusal.
         """
@@ -230,9 +231,9 @@ class CertLogins:
 
 
 def _matches(shown: Sequence[bytes], rows: Mapping[str, bytes], now: datetime) -> Sequence[_Match]:
-    """Returns the roles that admit a chain unless it is revoked; first those that trust its own certificate.
+    """Returns the roles that admit a chain, first those that trust the client's certificate itself.
 
-    Raises LoginRefusal if there is none.
+    Revocation is not checked. Raises LoginRefusal if no role admits the chain.
     """
     chain = chains.parsed(shown)
     matches = []

@@ -132,4 +132,6 @@ def _text(der: bytes) -> str:
     """Returns the text of an ASN.1 string, and "" for any other value."""
     if len(der) < 2 or der[0] not in _TEXT_TAGS:
         return ""
-    return der[2 + (der[1] & 0x7F if der[1] & 0x80 else 0) :].decode(errors="replace")
+    # The tag is followed by a byte of length. If its top bit is set, the rest counts further bytes of length.
+    further_length_bytes = der[1] & 0x7F if der[1] & 0x80 else 0
+    return der[2 + further_length_bytes :].decode(errors="replace")

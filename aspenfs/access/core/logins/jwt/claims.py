@@ -54,6 +54,7 @@ def time_s(claims: JSON, name: str) -> float | None:
 
 
 def leeway_s(configured: int, default_s: int) -> int:
+    """Returns the leeway that a role's setting means: 0 is the default, and -1 is none."""
     return max(configured or default_s, 0)
 
 
@@ -102,6 +103,7 @@ def groups_of(role: JwtRole, claims: JSON) -> Sequence[str]:
 
 
 def _groups(role: JwtRole, claims: JSON) -> Sequence[str]:
+    """Like `groups_of`, but raises LoginRefusal if the role's groups claim is missing or malformed."""
     groups = as_list(_find(claims, role.groups_claim)) if role.groups_claim else []
     if not all(isinstance(group, str) for group in groups):
         # OpenID Connect Core §5.6.2. Entra ID refers to Microsoft Graph, for which a node has no token.

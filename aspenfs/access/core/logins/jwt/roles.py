@@ -13,6 +13,7 @@ from aspenfs.access.core.request import JSON
 from aspenfs.access.core.schema import Fields
 from aspenfs.host import strict_json
 
+# Vault's older names of fields, each with the present one.
 _OLDER: Final = {
     "bound_cidrs": "token_bound_cidrs",
     "max_ttl": "token_max_ttl",

@@ -81,7 +81,7 @@ def from_jwks(document: JSON, configured: Sequence[str]) -> Sequence[Verificatio
     if not isinstance(listed, list) or len(listed) > KEYS_MAX:
         raise errors.Unavailable(f"the answer is no key set with at most {KEYS_MAX} keys")
     for jwk in listed:
-        # Anybody can sign with a private key that has been published.
+        # A JWK with `d` is a private key. Anybody can sign with one that has been published.
         if isinstance(jwk, dict) and jwk.get("use", "sig") == "sig" and "d" not in jwk:
             with suppress(jwt.PyJWTError, LookupError, TypeError, ValueError, UnsupportedAlgorithm):
                 key = jwt.PyJWK(jwk).key
@@ -104,8 +104,8 @@ def verified_claims(token: str, keys: Sequence[VerificationKey]) -> JSON | None:
         header = jwt.get_unverified_header(token)
         if header.get("alg") not in ALGORITHMS or "crit" in header:
             raise LoginRefusal("the token's algorithm or critical header is not supported")
-        for key, algorithms, name in keys:
-            if header["alg"] in algorithms and (name is None or header.get("kid", name) == name):
+        for key, algorithms, key_id in keys:
+            if header["alg"] in algorithms and (key_id is None or header.get("kid", key_id) == key_id):
                 # PyJWT 2.16 deprecates a bare key, and 2.15 has no `jwt.Key`. Both take a JWK.
                 jwk = jwt.get_algorithm_by_name(header["alg"]).to_jwk(key, as_dict=True)
                 bound_key = jwt.PyJWK(jwk, header["alg"])
