@@ -43,6 +43,7 @@ class BackupEntries:
 
     def find(self, names: Sequence[bytes]) -> Entry:
         """Returns the entry at a path, without following symbolic links. Raises NotFound."""
+        # The root lists the trees' names without reading them. For a path, only its own tree is read.
         entry = self._state.directory(b"", lambda: [self._state.directory(name, tuple) for name in PREFIXES])
         if names:
             entry = self._state.directory(b"", lambda: [_READERS[names[0]].backup(self._state)])

@@ -25,8 +25,8 @@ from aspenfs.limits import BACKUP_FRAME_BYTES_MAX
 from aspenfs.state_machine import levels
 
 MAGIC: Final = b"ASPENBAK"
-FILE_HEAD: Final = Struct("<8sII")
-_FRAME: Final = Struct("<IB3x")
+FILE_HEAD: Final = Struct("<8sII")  # magic, format, zero
+_FRAME: Final = Struct("<IB3x")  # length of the payload, kind
 DIGEST_BYTES: Final = 32
 FRAME_HEAD_BYTES: Final = _FRAME.size + DIGEST_BYTES
 

@@ -89,7 +89,9 @@ class OfflineApplier:
         self._flush(0)
         last = self.engine.revision
         revision = self._clock.time_ns() // _NS_PER_REVISION
-        if revision < last + _BLIND_LEAP and not _BLIND_LEAP < last < revision:  # the clock is or was wrong
+        # The clock is usable if it is far ahead of the state, or ahead of a state that has leapt before.
+        # Otherwise it is or was wrong, and the leap is random.
+        if revision < last + _BLIND_LEAP and not _BLIND_LEAP < last < revision:
             revision = last + _BLIND_LEAP + int.from_bytes(self._entropy.random_bytes(8)) % _BLIND_LEAP
         self._state.apply([history.leapt(self._state, last + 1, revision)], revision)
         self._state.refresh()
@@ -107,7 +109,8 @@ class OfflineApplier:
     def change(self, operations: Sequence[Operation]) -> None:
         """Applies the operations, split into as many transactions as they need."""
         for at in range(0, len(operations), TXN_OPS_MAX):
-            self.run(self.engine.txn_command([], operations[at : at + TXN_OPS_MAX])[0])
+            command, _ = self.engine.txn_command([], operations[at : at + TXN_OPS_MAX])
+            self.run(command)
 
     def close(self, term: int, configuration: Configuration) -> int:
         """Writes all changes, with `term` and `configuration` as those of the last entry. Returns that
@@ -122,6 +125,7 @@ class OfflineApplier:
         return index
 
     def _flush(self, most: int) -> None:
+        """Writes the pending changes to the database if they take more than `most` bytes."""
         engine = self.engine
         if engine.overlay.bytes > most:
             index = engine.revision
@@ -156,6 +160,7 @@ def convert_to_new_cluster(entries: OfflineApplier, node: int) -> None:
 
 
 def _leave_out_revisions(entries: OfflineApplier) -> None:
+    """Makes the revision leap, records the gap in the journal, and raises the topics' tokens."""
     engine = entries.engine
     first = entries.engine.revision + 1
     last = entries.leap()

@@ -151,6 +151,7 @@ class _PartFetcher:
                 return content
 
     async def _from_any_version(self, digest: bytes) -> bytes | None:
+        """Returns a part's content from its current version, else from any other; None if none has it."""
         name = self._names.of(digest)
         # A thief's version may be refused, for its storage class or its own encryption by the store. But if
         # no other version helps, the cause may be the credentials, and the part must not count as lost.

@@ -27,7 +27,7 @@ _KEY: Final = itemgetter(0)  # of a row, and the first key of a list or block
 
 
 class PointState:
-    """Each read may raise Corrupt or BucketError."""
+    """Reads the rows of one point by key or by range. Each read may raise Corrupt or BucketError."""
 
     def __init__(self, reader: PointReader, cache: sqlite3.Connection, progress: Callable[[int], object]):
         """`cache` is an empty database. `progress` gets the number of rows that have been fetched so far."""
@@ -79,6 +79,7 @@ def _overlapping(
     entries: Sequence[PartEntry], start: bytes, end: bytes, reverse: bool
 ) -> Iterator[PartEntry]:
     """Yields the lists or blocks that may have keys in [start, end)."""
+    # The entry before the first one that begins after `start` is the one that may have `start`.
     first = max(0, bisect_right(entries, start, key=_KEY) - 1)
     return _between(entries, first, end, reverse)
 

@@ -45,7 +45,7 @@ _CREDENTIALS: Final = (
 
 class NodeInspection(NamedTuple):
     """The position of a node's log and state. The node with the greatest (last_term, last_index) has the
-    most.
+    most complete log.
     """
 
     node: NodeIdentity
@@ -190,7 +190,8 @@ def _make_state(
             last_term = frame.term
         new_cluster.convert_to_new_cluster(entries, node)
         # A vote that was given in a later term binds nobody in a new cluster, but terms never go back.
-        term = max(last_term, (wal.hard_state or (0, b""))[0])
+        stored_term, _ = wal.hard_state or (0, b"")
+        term = max(last_term, stored_term)
         index = entries.close(term, Configuration((node,)))
         state.sync()
         return index, term

@@ -27,6 +27,8 @@ _ROW: Final = b"c/backup-recipients"
 
 
 class Origin(IntEnum):
+    """Where recipients come from. A greater origin replaces a lesser one."""
+
     NONE = 0
     SETUP = 1  # a host's file from `aspen setup`
     SCHEDULE = 2  # such a file, which a schedule uses
@@ -76,7 +78,8 @@ class ClusterRecipients:
 
     async def name(self, recipients: list[str]) -> None:
         """Makes these the cluster's recipients, which no host's file then replaces."""
-        if self._stored()[:2] != (recipients, Origin.NAMED):
+        stored = self._stored()
+        if (stored.recipients, stored.origin) != (recipients, Origin.NAMED):
             await self._write(recipients, Origin.NAMED)
 
     async def offer(self, formerly: Sequence[str] | None = None) -> None:

@@ -53,7 +53,7 @@ class RestoreResult(NamedTuple):
     lost: tuple[tuple[bytes, str], ...]  # chunks that the backup could not have, and why
     borrowed: tuple[BucketAddress, ...]  # the old cluster's object stores, which a thin backup refers to
     is_pruning_paused: bool = False
-    hooks: tuple[str, ...] = ()  # the names of those that were not paused in the backup
+    hooks: tuple[str, ...] = ()  # the names of the hooks that were not paused in the backup
     had_continuous_backups: bool = False  # which the new cluster does not continue
 
 
@@ -218,6 +218,6 @@ def _pause_pruning(entries: new_cluster.OfflineApplier) -> None:
 def _new_node(state: StateDb, entropy: Entropy) -> int:
     """Returns a random node id that no member of the old cluster had."""
     while True:
-        node = int.from_bytes(entropy.random_bytes(8), "big") >> 1
+        node = int.from_bytes(entropy.random_bytes(8), "big") >> 1  # 63 bits
         if node and state.get(manager.key_of(node)) is None:
             return node

@@ -23,6 +23,7 @@ PERIODS_S: Final = {"hour": 3600, "day": 86_400, "week": 7 * 86_400}
 SUFFIX: Final = ".aspen.zst.age"
 INCOMPLETE_SUFFIX: Final = f".incomplete{SUFFIX}"  # of a backup that lacks chunks
 STAMP: Final = "%Y%m%dT%H%M%SZ"
+# The fields that a file of a release before 0.6 lacks, with their defaults.
 _SINCE_0_6: Final[dict[str, Any]] = {"last_file": "", "is_moved_away": False}
 
 
@@ -111,11 +112,8 @@ def read(state: Path) -> BackupSchedule | None:
     try:
         fields = _SINCE_0_6 | json.loads((state / FILE_NAME).read_bytes())
         plan = BackupSchedule(*(fields[name] for name in BackupSchedule._fields))
-        if (
-            [*map(type, plan)] != [*map(type, BackupSchedule())]
-            or plan.every not in PERIODS_S
-            or plan.keep < 1
-        ):
+        has_wrong_type = [*map(type, plan)] != [*map(type, BackupSchedule())]
+        if has_wrong_type or plan.every not in PERIODS_S or plan.keep < 1:
             raise ValueError("a value is out of range")
     except FileNotFoundError:
         return None

@@ -68,9 +68,10 @@ class BackupVerifier:
         self._header: BackupHeader | None = None
         self._end: BackupTrailer | None = None
         self._last_key = self._last_chunk = b""
-        self._state = blake3()
-        self._named = blake3()
-        self._found = blake3()
+        self._state = blake3()  # of all rows
+        # These two must be equal at the end. Both lists are sorted, so neither has to be kept.
+        self._named = blake3()  # of the chunks' digests that the rows name
+        self._found = blake3()  # of the digests of the chunks that are present or reported as lost
         self._rows = self._row_bytes = self._chunks = self._chunk_bytes = 0
         self._chunks_total = 0
         self._lost: list[tuple[bytes, str]] = []
@@ -171,12 +172,12 @@ class BackupVerifier:
     def _take_end(self, frame: BackupFrame) -> None:
         end = fmt.unpack_end(frame, self._reader.name)
         seen = BackupTrailer(
-            self._rows,
-            self._row_bytes,
-            self._state.digest(),
-            self._chunks,
-            self._chunk_bytes,
-            len(self._lost),
+            rows=self._rows,
+            row_bytes=self._row_bytes,
+            state_digest=self._state.digest(),
+            blobs=self._chunks,
+            blob_bytes=self._chunk_bytes,
+            lost=len(self._lost),
         )
         if end != seen:
             raise self._corrupt(frame.offset, f"it should have held {end}, and holds {seen}")

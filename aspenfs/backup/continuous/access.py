@@ -25,7 +25,7 @@ _CHECK_S: Final = 300.0  # providers charge for each request
 
 
 def reworded(error: Exception) -> str:
-    """Returns the message of an error, in which the S3 client has advised the command for chunks."""
+    """Returns an error's message, with the login command for backups in place of that for chunks."""
     return str(error).replace("aspen chunks login", "aspen backup continuous --login")
 
 

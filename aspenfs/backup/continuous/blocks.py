@@ -20,9 +20,9 @@ from aspenfs.limits import KIB
 from aspenfs.state_machine import rows
 from aspenfs.state_machine.types import prefix_end
 
-NO_END: Final = b""
+NO_END: Final = b""  # the `end` of the last block
 _BLOCK_BYTES_MEAN: Final = 64 * KIB  # a change uploads its whole block, and a restore pays for each request
-_BLOCK_BYTES_MAX: Final = 256 * KIB  # the row that exceeds this is the last
+_BLOCK_BYTES_MAX: Final = 256 * KIB  # the row that reaches this size ends its block
 
 
 class Block(NamedTuple):
@@ -61,9 +61,10 @@ def read_block(view: ReadView, start: bytes) -> tuple[bytes, bytes]:
         row = rows.pack(key, record)
         packed_rows.append(row)
         size += len(row)
+        # A row ends its block with a chance in proportion to its size, which gives blocks the mean size.
         is_boundary = crc32c(key) % _BLOCK_BYTES_MEAN < len(row)
         if is_boundary or size >= _BLOCK_BYTES_MAX:
-            end = key + b"\0"
+            end = key + b"\0"  # the first possible key after this one
             break
     return b"".join(packed_rows), end
 

@@ -126,6 +126,7 @@ def covered_times(part_name: str, period_s: int) -> range:
 
 
 def _offset_s(tag: str, period_s: int) -> int:
+    """Returns by how much a part's periods are shifted, so that not all parts are renewed at once."""
     return int(tag[:12], 16) % period_s
 
 
@@ -162,7 +163,7 @@ def pack_list(blocks: Sequence[PartEntry]) -> bytes:
 
 
 def unpack_list(content: bytes, name: str) -> list[PartEntry]:
-    """Raises Corrupt."""
+    """Decodes the list of blocks in the object `name`. Raises Corrupt."""
     return _entries(_unpacked(content, name), name)
 
 

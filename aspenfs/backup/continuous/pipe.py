@@ -25,12 +25,12 @@ class RunProgress(NamedTuple):
 
 
 async def send(stream: trio.abc.SendStream, *message: Any) -> None:
-    """Raises BrokenResourceError if the other process has gone."""
+    """Sends one message. Raises BrokenResourceError if the other process has gone."""
     packed = msgpack.packb(message)
     await stream.send_all(len(packed).to_bytes(_LENGTH_BYTES) + packed)
 
 
 async def receive(stream: trio.abc.ReceiveStream) -> Any:
-    """Raises EOFError or BrokenResourceError if the other process has gone."""
+    """Returns the next message. Raises EOFError or BrokenResourceError if the other process has gone."""
     length = int.from_bytes(await children.receive(stream, _LENGTH_BYTES))
     return msgpack.unpackb(await children.receive(stream, length))

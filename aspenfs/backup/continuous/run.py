@@ -23,9 +23,9 @@ from aspenfs.backup.format import BackupHeader
 from aspenfs.chunks.bucket.port import Bucket, ListedObject
 from aspenfs.crypto.age.keys import read_recipients
 
-_REREAD_S: Final = 86_400  # all rows are read again, so that a change which was overlooked does not last
+_REREAD_S: Final = 86_400  # between two readings of all rows, so that an overlooked change does not last
 _DELETIONS_A_TURN: Final = 256  # between two checks that this member is still the working one
-_STORE_CLOCKS_NS: Final = 60 * 10**9  # the servers of one store differ by less
+_STORE_CLOCKS_NS: Final = 60 * 10**9  # the clocks of one store's servers differ by less
 
 
 class BegunRun(NamedTuple):
@@ -94,7 +94,8 @@ class ContinuousRuns:
         plan = PointPlan(begun.header, begun.level, self._recipients, self._name_key, period_s)
         self.writer = writer = PointWriter(self._bucket, plan, self._stored_parts, self._known_blocks)
         point = await writer.write_parts(member)
-        await member.record({})  # a member that has taken over may have expired some of these parts
+        # Raises Stale if another member has taken over: that one may have expired some of these parts.
+        await member.record({})
         name = await writer.write_point(point, begun.generation)
         await member.record(
             {
@@ -190,7 +191,7 @@ class ContinuousRuns:
 
 
 def _greatest_generation(last: RunRecord, points: Iterable[StoredPoint]) -> int:
-    """Returns that of the points, or of the last recorded one, which they need not include."""
+    """Returns the greatest generation among `points` and the last recorded point, which they may lack."""
     names = [fmt.parse_point_name(last.point), *(point.name for point in points)]
     return max((name.generation for name in names if name), default=0)
 

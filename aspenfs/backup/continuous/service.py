@@ -55,7 +55,7 @@ class ContinuousBackups:
         self._attempted: tuple[Assignment, int] | None = None
         self._watched = 0  # the working member, if that is another one
         self._asked_s = -math.inf  # when this member last asked it for its progress
-        self._answered_s = 0.0  # when that last answered
+        self._answered_s = 0.0  # when the working member last answered
         self._succeeded_s = 0.0  # when its record was last without a failure
         peers.handle(PROGRESS, self._answer_progress)
         peers.handle(ACCESS, self._answer_access)

@@ -41,7 +41,7 @@ def marker_of(settings: BackupSettings, cluster: str) -> TargetMarker:
 
 
 async def read_marker(bucket: Bucket) -> TargetMarker | None:
-    """Raises BucketError."""
+    """Returns the prefix's marker, or None if it has none. Raises BucketError, also for an unknown one."""
     try:
         fields = json.loads(await bucket.get(MARKER))
     except errors.NotFound:
@@ -131,5 +131,6 @@ def next_generation(recorded: int, stored: int, entropy: Entropy) -> int:
     if recorded > stored:
         # The last run has stored no point. A copy must not overtake its source while its uploads fail.
         return recorded
+    # A generation is a counter, followed by _RANDOM_BYTES random bytes.
     count = (stored >> 8 * _RANDOM_BYTES) + 1
     return count << 8 * _RANDOM_BYTES | int.from_bytes(entropy.random_bytes(_RANDOM_BYTES))
