@@ -94,4 +94,5 @@ class Buckets:
     def close(self) -> None:
         """Closes all buckets. Later requests reconnect, with the logins that are saved by then."""
         while self._open:
-            self._open.popitem()[1].close()
+            _, bucket = self._open.popitem()
+            bucket.close()

@@ -62,6 +62,7 @@ def make_client(address: BucketAddress, login: Login, stall_s: float) -> BotoCli
     region = address.region or _REGION
     environ = logins.environment(login, os.environ)
     for variable in SETTINGS.keys() & login.keys():
+        # botocore's entry is (name in the file, variable, default, conversion or None).
         convert = BOTOCORE_DEFAUT_SESSION_VARIABLES[SETTINGS[variable]][3] or str
         session.set_config_variable(SETTINGS[variable], convert(login[variable]))
     ca_bundle = session.get_config_variable("ca_bundle") or environ.get("REQUESTS_CA_BUNDLE")

@@ -25,8 +25,8 @@ from aspenfs.limits import BUCKET_PUTS_MAX, BUCKET_REQUESTS_MAX, KIB
 log = logging.getLogger(__name__)
 
 SMALL_BODY_BYTES: Final = 64 * KIB
-_LOOKS_A_STALL: Final = 8
-_ANSWER_STALLS_MAX: Final = 32
+_LOOKS_A_STALL: Final = 8  # how often the socket's queue is checked within `stall_s`
+_ANSWER_STALLS_MAX: Final = 32  # the longest timeout for an answer, as a multiple of `stall_s`
 
 
 class _Timeouts:
@@ -64,7 +64,7 @@ class _Stall:
             self._end = time.monotonic() + self._stall_s
         elif time.monotonic() > self._end:
             raise TimeoutError
-        return any(queued)
+        return any(queued)  # the bytes of a C int, so this means that it is not 0
 
 
 class _Connection(HTTPConnection):
@@ -101,6 +101,7 @@ class _Connection(HTTPConnection):
         stall = _Stall(self.sock, timeouts.stall_s)
         answer = select.poll()
         answer.register(self.sock, select.POLLIN)
+        # The timeout for the answer begins only when the peer has acknowledged the whole body.
         while not answer.poll(1000 * timeouts.stall_s / _LOOKS_A_STALL) and stall.look():
             pass
         self.timeout = timeouts.answer_s

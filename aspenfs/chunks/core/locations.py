@@ -13,8 +13,8 @@ from aspenfs.chunks.core.rows import CHUNK_PREFIX, named_digests
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.types import Record
 
-LOCATION_AT: Final = 8
-LOCATION: Final = struct.Struct("<16sQII")
+LOCATION_AT: Final = 8  # the offset in the row, after the count
+LOCATION: Final = struct.Struct("<16sQII")  # the fields of `Location`
 
 GetRow = Callable[[bytes], Record | None]
 

@@ -25,7 +25,7 @@ from aspenfs.state_machine.types import (
 
 _DIGEST_AT = len(CHUNK_PREFIX)
 _END = prefix_end(CHUNK_PREFIX)
-_AT_LEAST_ONE = (0, 0)  # offset 0, greater than 0
+_AT_LEAST_ONE = (0, 0)  # the operand of a compare from `guards`: the field's offset, and the value to exceed
 
 
 class References:

@@ -17,8 +17,8 @@ from aspenfs.state_machine.types import ADD, MERGE, PUT, Edit, Operation
 CHUNK_PREFIX: Final = b"f/b"
 EXTENT_PREFIX: Final = b"f/e"
 
-CHUNK_EXTENT: Final = struct.Struct("<BII32s")
-EXTENT_CHUNK: Final = 1
+CHUNK_EXTENT: Final = struct.Struct("<BII32s")  # kind, length, offset in the chunk, digest
+EXTENT_CHUNK: Final = 1  # the kind of such an extent, in its first byte
 I64: Final = struct.Struct("<q").pack
 
 
@@ -38,17 +38,20 @@ def named_by(operations: Sequence[Operation]) -> Iterator[bytes]:
         if code == PUT and key.startswith(EXTENT_PREFIX):
             value = operation[2]
             if value[0] == EXTENT_CHUNK:
-                yield CHUNK_EXTENT.unpack(value)[3]
+                _, _, _, digest = CHUNK_EXTENT.unpack(value)
+                yield digest
         elif code == MERGE and key.startswith(CHUNK_PREFIX) and _increments(operation[2]):
             yield key[len(CHUNK_PREFIX) :]
 
 
 def _increments(edits: Sequence[Edit]) -> bool:
+    """Whether a merge raises a count. An edit that adds is (ADD, offset, amount)."""
     return any(edit[0] == ADD and edit[2] > 0 for edit in edits)
 
 
 def extent_bytes(operations: Sequence[Operation]) -> int:
     """Returns how many bytes of chunks lie in the extents that these operations put."""
+    # A put begins with (PUT, key, value), and an extent's second field is its length.
     extents = (
         operation[2]
         for operation in operations

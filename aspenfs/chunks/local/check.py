@@ -83,6 +83,7 @@ def walk(segments: SegmentSet, index: ChunkIndex, only: int | None) -> Iterator[
 
 
 def _clear(segments: SegmentSet, segment: ChunkSegment, table: SegmentTable) -> None:
+    """Saves a segment's unparsable ranges aside and forgets them, so that it can be compacted again."""
     if table.damaged:
         for offset, size in table.damaged:
             _put_aside(segments, segment, offset, size)

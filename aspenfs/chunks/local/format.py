@@ -29,13 +29,14 @@ _TABLE_MAGIC: Final = b"ASPNBTAB"
 # magic, version, segment id, reserved; then the crc of these
 _SEGMENT: Final = struct.Struct("<8sB7xQI")
 SEGMENT_HEADER_BYTES: Final = _SEGMENT.size + 4
-# kind, length, synced, check, digest; before it magic and the crc of the place and of these
+# kind, length, synced, check, digest
 _RECORD_BODY: Final = struct.Struct("<B3xIII32s")
+# magic, the crc of the record's location and body, and then that body
 _RECORD: Final = struct.Struct("<IIB3xIII32s")
 RECORD_HEADER_BYTES: Final = _RECORD.size
 _U32X2: Final = struct.Struct("<II")
 _PLACE: Final = struct.Struct("<Q")
-# location that is dead, length of the chunk there, reserved
+# the location of the deleted chunk, its length, reserved
 _TOMBSTONE: Final = struct.Struct("<QII")
 TOMBSTONE_BYTES: Final = _TOMBSTONE.size
 # magic, version, segment id, end, chunks, tombstones, damaged ranges; then the crc of all but itself
@@ -56,6 +57,7 @@ def prefix_of(digest: bytes) -> int:
 
 
 def location_of(segment: int, offset: int) -> int:
+    """Returns a record's location: its segment's id in the high 32 bits, and its offset in the low ones."""
     return segment << 32 | offset
 
 
@@ -102,7 +104,7 @@ class RecordHeader(NamedTuple):
     kind: int
     length: int
     synced: int
-    check: int
+    check: int  # the crc of a tombstone's payload; 0 for a chunk, which its digest verifies
     digest: bytes
 
 
@@ -159,6 +161,7 @@ class SegmentTable:
         self._prefixes = array("Q")
         self._offsets = array("I")
         self._lengths = array("I")
+        # The tombstones, in a column for each field of `Tombstone`: offset, target and length.
         self._dead: tuple[array[int], array[int], array[int]] = (array("I"), array("Q"), array("I"))
         self.damaged: list[tuple[int, int]] = []
         self.end = SEGMENT_HEADER_BYTES
@@ -189,7 +192,8 @@ class SegmentTable:
         chunks, tombstones = self.counts()
         ranges = array("I", [number for pair in self.damaged for number in pair])
         head = _TABLE.pack(_TABLE_MAGIC, VERSION, segment, self.end, chunks, tombstones, len(self.damaged))
-        columns = (self._prefixes, self._dead[1], self._offsets, self._lengths, self._dead[0], self._dead[2])
+        dead_offsets, dead_targets, dead_lengths = self._dead
+        columns = (self._prefixes, dead_targets, self._offsets, self._lengths, dead_offsets, dead_lengths)
         body = b"".join((head, *map(_column_bytes, (*columns, ranges))))
         return body + crc32c(body).to_bytes(4, "little")
 
@@ -208,13 +212,14 @@ class SegmentTable:
         table.end = end
         ranges = array("I")
         at = _TABLE.size
+        dead_offsets, dead_targets, dead_lengths = table._dead
         for column, count in (
             (table._prefixes, chunks),
-            (table._dead[1], tombstones),
+            (dead_targets, tombstones),
             (table._offsets, chunks),
             (table._lengths, chunks),
-            (table._dead[0], tombstones),
-            (table._dead[2], tombstones),
+            (dead_offsets, tombstones),
+            (dead_lengths, tombstones),
             (ranges, 2 * damaged),
         ):
             stop = at + count * column.itemsize

@@ -67,7 +67,7 @@ def scan(file: DiskFile, segment: int) -> ScanResult:
             dropped += stop - start
     # After a gap, an apparent tombstone may be part of a user's data, so it is ignored. Restoring a deleted
     # chunk is harmless; deleting a live one is not.
-    trusted = gaps[0][0] if gaps else size
+    trusted = gaps[0][0] if gaps else size  # the offset at which the first gap starts
     for offset, header in records:
         stop = offset + RECORD_HEADER_BYTES + header.length
         if header.kind == CHUNK:
@@ -90,6 +90,7 @@ def scan(file: DiskFile, segment: int) -> ScanResult:
 
 
 def _confirm(file: DiskFile, segment: int, offset: int, header: RecordHeader) -> bool:
+    """Returns whether a chunk matches its digest, and rewrites its record if so (see `scan`)."""
     chunk = file.pread(header.length, offset + RECORD_HEADER_BYTES)
     if digest_of(chunk) != header.digest:
         return False

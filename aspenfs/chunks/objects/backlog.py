@@ -46,7 +46,7 @@ class UploadBacklog:
         self._replicator = replicator
         self._peers = peers
         self._leads = leads
-        self._due_at: dict[bytes, float] = {}  # the earliest first
+        self._due_at: dict[bytes, float] = {}  # by digest: when to adopt the chunk, the earliest first
         self._must_search = True
         peers.handle(QUEUED, self._answer)
 
@@ -123,6 +123,7 @@ class UploadBacklog:
                 self._replicator.damaged(digest)
 
     async def _unclaimed(self, digests: list[bytes]) -> list[bytes]:
+        """Returns those of `digests` that no connected peer has queued for upload."""
         for node in sorted(self._peers.connected()) if digests else ():
             with suppress(errors.AspenError):  # a second upload does no harm
                 answer = await self._peers.request(node, QUEUED, digests, timeout_s=_ASK_TIMEOUT_S)

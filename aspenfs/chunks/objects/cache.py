@@ -23,7 +23,7 @@ _HEADROOM_BYTES_MAX: Final = 1024 * MIB  # eviction begins a quarter below the l
 _SPARE_BYTES_MAX: Final = 1024 * MIB  # an eighth of the disk stays free for log and state, or this much
 _SQUEEZED_BYTES: Final = 16 * MIB  # a disk that is short of space shrinks the cache to no less
 _SEGMENTS_MIN: Final = 16  # in a full cache
-_REST_S: Final = 0.01  # times the number of segments: until one that yielded nothing is examined again
+_REST_S: Final = 0.01  # a segment with nothing to evict is skipped for this times the number of segments
 
 DiskSize = Callable[[], tuple[int, int]]  # all bytes and free bytes of the state directory's file system
 
@@ -78,7 +78,11 @@ class DiskCache:
         return self._chunks.total_bytes > self._ceiling_bytes + (self.limit_bytes - self._low_bytes) // 2
 
     def measure(self) -> None:
-        """Derives the thresholds from the settings and the free space."""
+        """Derives the thresholds from the settings and the free space.
+
+        Eviction runs above `_low_bytes`, and the cache `is_full` above `_ceiling_bytes`. That is normally
+        `limit_bytes`. `_least_bytes` is the smallest size since the cluster has had a target.
+        """
         used = self._chunks.total_bytes
         disk, free = self._disk_size()
         if not self._catalog.target:
@@ -89,7 +93,7 @@ class DiskCache:
         self.limit_bytes = limit = min(self._catalog.buckets.settings.cache_bytes or disk // 4, possible)
         headroom = min(limit // 4, _HEADROOM_BYTES_MAX)
         self._low_bytes = limit - headroom
-        # A move begins far above the limit. Writers go on meanwhile, as long as the disk's use falls.
+        # A move to an object store begins far above the limit. Writers go on as long as the disk's use falls.
         self._least_bytes = min(self._least_bytes, used)
         self._ceiling_bytes = min(max(limit, self._least_bytes + headroom), possible)
         self._chunks.resize_segments(min(CHUNK_SEGMENT_BYTES, limit // _SEGMENTS_MIN))

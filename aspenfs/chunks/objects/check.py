@@ -117,6 +117,7 @@ class ObjectCheck:
         return set()
 
     async def _mend(self, manifest: Manifest, bad: set[bytes]) -> None:
+        """Uploads again those unreadable chunks that are referenced and that a node has, and reports it."""
         catalog = self._catalog
         await catalog.store.barrier()  # the leader may have collected the object
         named = [

@@ -53,6 +53,7 @@ class Generations:
         self.failure: errors.BucketError | None = None
 
     async def step(self) -> float | None:
+        """Advances the generation if that is due. Returns a shorter pause after a failure, or else None."""
         place = self._catalog.target
         changed = self._revision(rows.TOTALS + pack_u64(place))
         try:

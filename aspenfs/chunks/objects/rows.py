@@ -43,8 +43,8 @@ NAMES: Final = "objects/"
 ID_BYTES: Final = 16
 HEAD_BYTES: Final = 12
 TAG_BYTES: Final = 16
-ENTRY: Final = struct.Struct("<32sI")
-_TOTALS: Final = struct.Struct("<qq")
+ENTRY: Final = struct.Struct("<32sI")  # a chunk's digest and length
+_TOTALS: Final = struct.Struct("<qq")  # objects and their bytes; `add` changes them at the offsets 0 and 8
 
 
 class Manifest(NamedTuple):

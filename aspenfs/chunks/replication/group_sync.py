@@ -16,7 +16,8 @@ class GroupSync:
         """`sync` must be safe to run in any thread. `is_dirty` returns whether there is anything to sync."""
         self._sync = sync
         self._is_dirty = is_dirty
-        self._asked = self._covered = 0  # tickets
+        # Each caller draws the next ticket. `_covered` is the last one that a finished sync has served.
+        self._asked = self._covered = 0
         self._ended = trio.Event()  # replaced after each sync
         self.busy = False
         self.syncs = 0

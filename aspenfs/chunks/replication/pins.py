@@ -68,6 +68,7 @@ class ChunkPins:
         return ended
 
     def _turn(self) -> None:
+        """Starts a generation for each part of the time that has passed, and expires as many old ones."""
         parts = (self._now() - self._began) // self._part_ns
         if parts > 0:
             self._began += parts * self._part_ns

@@ -171,7 +171,7 @@ class ChunkRepair:
                 if count > 0 and self._is_missing(digest):
                     self.miss(digest)
             if len(rows) == WALK_ROWS:
-                self._position = rows[-1][0]
+                self._position, _ = rows[-1]
             else:
                 self._position = None
                 self.walks += 1

@@ -12,7 +12,7 @@ from aspenfs.errors import ProtocolError
 from aspenfs.limits import CHUNK_ASK_MAX, CHUNK_BYTES_MAX, KIB, PEER_REQUEST_BYTES_MAX
 
 PUT: Final = "blob.put"  # [[digest, bytes], ...]; the answer: a PutResult for each
-HAVE: Final = "blob.have"  # [digest, ...]; the answer: bytes, one for each: 1 on disk and spared, 0 not here
+HAVE: Final = "blob.have"  # [digest, ...]; the answer: bytes, one for each: 1 on disk and pinned, 0 not here
 GET: Final = "blob.get"  # [digest, ...]; the answer: the bytes, or nil, of at least the first, in order
 LACKS: Final = "blob.lacks"  # nil; the answer: [chunks known to be missing there, are these all?]
 ROOM: Final = "blob.room"  # nil; the answer: the free bytes of its disk, 0 if it refuses chunks
@@ -81,6 +81,7 @@ def found_of(answer: Any, count: int) -> list[bytes | None]:
 
 
 def lack_of(answer: Any) -> tuple[int, bool]:
+    """Validates the answer to LACKS. Returns the number of missing chunks, and whether that is all."""
     if type(answer) in (list, tuple) and len(answer) >= 2:
         missing, all_known = answer[:2]
         if type(missing) is int and missing >= 0 and type(all_known) is bool:
