@@ -86,9 +86,8 @@ def attach(
 ) -> None:
     """Mount an export at DIR as a client, with the credentials on standard input or by a login."""
     root = click.get_current_context().find_root()
-    if (
-        root.get_parameter_source("state_dir") is ParameterSource.COMMANDLINE
-    ):  # scripts give it to each command
+    # Only a warning, since scripts give --state-dir to each command.
+    if root.get_parameter_source("state_dir") is ParameterSource.COMMANDLINE:
         click.echo("warning: attach ignores --state-dir; a client's own is -o state_dir=", err=True)
     with failures():
         attached = _given(line, method, LoginOptions(**login))
@@ -102,12 +101,8 @@ def attach(
             f"{options.mountpoint} is mounted already",
         )
         (_renew if is_mounted else _save_and_mount)(attached, path, options)
-    fstab = " ".join(
-        map(
-            _escaped,
-            (spec, options.mountpoint, "aspen", join_options(dict.fromkeys((*options.words, *_AT_BOOT)))),
-        )
-    )
+    boot_options = join_options(dict.fromkeys((*options.words, *_AT_BOOT)))
+    fstab = " ".join(map(_escaped, (spec, options.mountpoint, "aspen", boot_options)))
     if as_json:
         facts = {"cluster": attached.cluster, "export": attached.export, "client": attached.client}
         print_json(facts | {"mountpoint": options.mountpoint, "file": str(path), "fstab": f"{fstab} 0 0"})
@@ -160,13 +155,17 @@ def _read_input() -> bytes:
 
 
 def _default_file(given: ClientCredentials, directory: str) -> Path:
-    """Each mount that logs in has its own file, since jobs on one host may share a line but not a proof."""
+    """Returns where the credentials are saved without --file.
+
+    Each mount that logs in has its own file, since jobs on one host may share a line but not a proof.
+    """
     name = given.client or f"{given.export}-{zlib.crc32(os.fsencode(os.path.abspath(directory))):08x}"
     return credentials_directory(os.environ, os.geteuid()) / f"{given.cluster}-{name}.client"
 
 
 def _is_mounted(given: ClientCredentials, path: Path, options: MountOptions) -> bool:
     """Whether this client of this export is mounted there already."""
+    # The first three fields of credentials are the cluster, the export and the client.
     return (
         path.exists()
         and credentials_file.read(path)[:3] == given[:3]
@@ -199,7 +198,7 @@ def _renew(given: ClientCredentials, path: Path, options: MountOptions) -> None:
 
 
 def _save_and_mount(given: ClientCredentials, path: Path, options: MountOptions) -> None:
-    """After a failure the file is as it was."""
+    """Saves the credentials, and mounts the export. If that fails, it restores the former file."""
     former = credentials_file.read(path) if path.exists() else None  # it refuses to replace any other file
     path.parent.mkdir(parents=True, exist_ok=True)
     credentials_file.write(path, given)

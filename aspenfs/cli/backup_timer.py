@@ -27,10 +27,12 @@ Documentation=man:aspen(1)
 
 
 def name(state: Path) -> str:
+    """Returns the units' name. For another state directory than the default, it ends in a checksum."""
     return "aspenfs-backup" + ("" if state == ROOT_STATE_DIR else f"-{zlib.crc32(bytes(state)):08x}")
 
 
 def check() -> None:
+    """Raises Failure unless a timer can be installed."""
     if os.geteuid() or not systemd.is_running():
         advice = "add --no-timer, and have cron run `aspen backup schedule --run`"
         raise Failure("the timer needs root, and a host that runs systemd", advice=advice)
@@ -38,6 +40,7 @@ def check() -> None:
 
 def unit_texts(state: Path, schedule: BackupSchedule) -> dict[str, str]:
     """Returns both units by their file names."""
+    # `at` is HH:MM, of which an hourly timer takes only the minutes.
     calendar = {"hour": f"*{schedule.at[2:]}", "day": schedule.at, "week": f"Sun {schedule.at}"}
     last = last_mount.find(StateDirectory(state))
     program = installed.program("aspen")
@@ -77,8 +80,8 @@ def install(state: Path, schedule: BackupSchedule) -> None:
 def follow_move(state: Path) -> str:
     """Gives a node whose state directory was moved its timer again. Returns a warning if that fails.
 
-    It also removes the timers of directories that have this node or none. If another node's disk was only
-    missing, that node gets its timer back in the same way.
+    It also removes stale timers: those of other directories that hold this same node, or no node. If such a
+    directory's disk was only missing, its node gets its timer back by its own call of this function.
     """
     if os.geteuid() or not systemd.is_running() or (UNITS / f"{name(state)}.timer").exists():
         return ""

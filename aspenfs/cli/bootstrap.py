@@ -241,7 +241,7 @@ def check_listen(listeners: Sequence[str], option: str = "--listen HOST:PORT") -
             )
             for family, _, _, _, address in resolved:
                 if family == socket.AF_INET6 and not where.host:
-                    continue  # every interface: IPv4 tells, and IPv6 may be off
+                    continue  # for all interfaces, the test of IPv4 suffices, and IPv6 may be off
                 if where.is_iroh:
                     with socket.socket(family, socket.SOCK_DGRAM) as probe:
                         probe.bind(address)

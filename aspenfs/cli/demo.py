@@ -289,6 +289,7 @@ class _DemoCluster:
         roles = {
             row["name"]: row["role"] for row in json.loads(self._run("aspen", "member", "list", "--json"))
         }
+        # The leader sorts first, since False is less than True.
         leader, second, third = sorted(_MEMBERS, key=lambda name: roles[_MEMBERS[name]] != "leader")
 
         def on(name: str, by_mount: str, command: str) -> str:
@@ -343,6 +344,7 @@ class _DemoCluster:
 
 
 def _free_addresses(uses: list[tuple[str, str]]) -> dict[tuple[str, str], str]:
+    """Returns a free port on loopback for each use. The probes stay open together, so the ports differ."""
     with ExitStack() as stack:
         probes = {use: stack.enter_context(socket.create_server(("127.0.0.1", 0))) for use in uses}
         return {use: f"127.0.0.1:{probe.getsockname()[1]}" for use, probe in probes.items()}

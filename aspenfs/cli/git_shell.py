@@ -84,6 +84,7 @@ def _send_input(connection: _socket.socket) -> None:
 def _write_output(connection: _socket.socket) -> int:
     """Writes the daemon's frames to stdout and stderr, and returns the exit code that ends them."""
     with open(connection.fileno(), "rb", closefd=False) as frames:
+        # A frame has one byte for its channel, and four for its length or, on _EXIT, for the exit code.
         while len(head := frames.read(5)) == 5:
             channel, number = head[0], int.from_bytes(head[1:])
             if channel == _EXIT:

@@ -145,7 +145,7 @@ def install_system(remove: bool, root: Path) -> None:
 
 def _defer_to_package(root: Path, *, remove: bool) -> None:
     """Leaves the package's links and files to dpkg, and fails if the request was to change them."""
-    # The package's own `aspen` cannot remove them, and another installation cannot replace them.
+    # Two cases fail: --remove by the package's own `aspen`, and an installation by any other `aspen`.
     if remove == installed.is_package():
         raise Failure(
             "the Debian package aspenfs provides the mount helper, manual pages, unit and completion: "

@@ -53,7 +53,8 @@ def _description(context: click.Context) -> Iterator[str]:
     yield from _paragraphs((command.help or "").partition("\f")[0])
     for parameter in command.params:
         if isinstance(parameter, click.Option) and (record := parameter.get_help_record(context)):
-            yield from (".TP", f".B {_escaped(record[0])}", _escaped(" ".join(record[1].split())))
+            usage, help_text = record
+            yield from (".TP", f".B {_escaped(usage)}", _escaped(" ".join(help_text.split())))
     yield from _paragraphs((command.epilog or "").replace(EXIT_CODES_HELP, ""))
 
 

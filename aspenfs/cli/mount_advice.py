@@ -27,7 +27,9 @@ HELPER: Final = Path("/sbin/mount.aspen")  # where mount(8) looks
 FSTAB: Final = Path("/etc/fstab")
 SOMEWHERE: Final = "MOUNTPOINT"
 _TIMEOUT: Final = "x-systemd.mount-timeout"
-_PLAIN_PATH: Final = re.compile(r"""(/[^/\t\n,"'\\]+(?=/|$))*""")  # systemd takes other ones apart
+_PLAIN_PATH: Final = re.compile(
+    r"""(/[^/\t\n,"'\\]+(?=/|$))*"""
+)  # the leading segments that systemd does not split
 
 
 def mount_line(
@@ -112,11 +114,14 @@ def fstab_entries(cluster: str, directory: StateDirectory) -> Iterator[tuple[str
     except OSError:
         return
     for fields in ([*map(_unescaped, line.split())] for line in lines):
-        if len(fields) >= 4 and (fields[0].partition(":")[0], fields[2]) == (cluster, "aspen"):
-            options = list(split_options([fields[3]]))
+        if len(fields) < 4:
+            continue
+        spec, mountpoint, fs_type, option_list = fields[:4]
+        if (spec.partition(":")[0], fs_type) == (cluster, "aspen"):
+            options = list(split_options([option_list]))
             named = [option for option in options if option.startswith("state_dir=")]
             if named == [f"state_dir={directory.path}"] or (not named and _is_default(directory)):
-                yield fields[1], options
+                yield mountpoint, options
 
 
 def _is_default(directory: StateDirectory) -> bool:

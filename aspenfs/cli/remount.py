@@ -39,7 +39,7 @@ _OPPOSITES: Final = {
     "exec": "noexec",
     "symfollow": "nosymfollow",
 }
-_SHOWN: Final = frozenset({REMOUNT, "user_id", "group_id", "max_read"})  # in /proc/self/mountinfo
+_SHOWN: Final = frozenset({REMOUNT, "user_id", "group_id", "max_read"})  # ignored; mount(8) passes them on
 
 
 def is_requested(option_lists: Sequence[str]) -> bool:
@@ -97,18 +97,19 @@ def _set_flags(mountpoint: str, flags: int) -> None:
 
 
 def _check_unchanged(mountpoint: str, words: Sequence[str]) -> None:
+    """Raises InvalidArgument, with advice, if one of the options differs from the running daemon's."""
     requested = given_options([join_options(words)])
     served = running_options(mountpoint)
     for field, value in requested.items():
         if field == "acl" and served is not None and served.acl is None:  # the cluster has decided
             served = replace(served, acl=has_acl(served))
         if field != "create" and served is not None and getattr(served, field) != value:
-            stays = served.keeper and field not in FIXED_FIELDS
-            advice = "run `aspen restart -o OPTION`" if stays else "umount it, and mount it again"
+            can_restart = served.keeper and field not in FIXED_FIELDS
+            advice = "run `aspen restart -o OPTION`" if can_restart else "umount it, and mount it again"
             if served.unit:
-                restart = shlex.join(["systemctl", "reload" if stays else "restart", served.unit])
+                restart = shlex.join(["systemctl", "reload" if can_restart else "restart", served.unit])
                 advice = f"put it into ASPEN_OPTIONS of the unit's file in /etc/aspenfs, and run `{restart}`"
-            when = "by a remount" if stays else f"while {mountpoint} is mounted"
+            when = "by a remount" if can_restart else f"while {mountpoint} is mounted"
             raise errors.InvalidArgument(f"{field.removesuffix('_s')} cannot be changed {when}: {advice}")
 
 

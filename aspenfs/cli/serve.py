@@ -115,7 +115,8 @@ def serve(
 
 
 def _protect(path: str, *, is_wanted: bool) -> None:
-    if is_wanted and first_names(path):  # the daemon warns, and the operator must be able to move them
+    """Makes the mountpoint immutable or, unless that `is_wanted`, writable. One with files is left alone."""
+    if is_wanted and first_names(path):  # the daemon warns of these files, and they must stay movable
         return
     try:
         set_immutable(path, is_wanted)
@@ -143,6 +144,7 @@ def _continue_in_child(meanwhile: Callable[[], None]) -> None:
     while (code := descendants.reap().get(child)) is None:
         if (number := signal.sigwait(awaited)) != signal.SIGCHLD:
             os.kill(child, number)
+    # A negative code is the signal that has killed the child: a requested stop gives 0, any other 128 + N.
     os._exit(code if code >= 0 else 0 if -code in _STOPPING else 128 - code)
 
 
