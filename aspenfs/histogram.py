@@ -53,7 +53,7 @@ class Histogram:
         return sum(self.buckets)
 
     def bound_ns(self, quantile: float) -> int | None:
-        """Returns the lowest bound that this share of the durations keeps, or None if there is none."""
+        """Returns the lowest bound within which this share of the durations lies, or None beyond the last."""
         left = quantile * self.count
         for bound_ns, count in zip(BOUNDS_NS, self.buckets, strict=False):
             if (left := left - count) <= 0:

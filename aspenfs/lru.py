@@ -16,6 +16,7 @@ class Lru(Generic[Key, Value]):
         self._size_max = size_max
         self._overhead = overhead
         self._size = 0
+        # Maps a key to its value and its size, the least recently used first.
         self._entries: OrderedDict[Key, tuple[Value, int]] = OrderedDict()
 
     @classmethod
@@ -46,7 +47,8 @@ class Lru(Generic[Key, Value]):
             self._entries[key] = value, size
             self._size += size
             while self._size > self._size_max:
-                self._size -= self._entries.popitem(last=False)[1][1]
+                _, (_, evicted_size) = self._entries.popitem(last=False)
+                self._size -= evicted_size
         return value
 
     def items(self) -> list[tuple[Key, Value]]:

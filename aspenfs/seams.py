@@ -138,7 +138,7 @@ class LateWrites(Protocol):
 
 
 class DeletedKeys(Protocol):
-    """The deleted keys that the mount still shows. No answer may report their deletion before that ends."""
+    """The deleted keys that the mount still shows. No answer may report such a key's deletion yet."""
 
     def are_cached(self) -> bool: ...
     async def wait_dropped(self) -> None: ...

@@ -39,7 +39,9 @@ def is_delegation(lock: Lock) -> bool:
 
 def delegation_of(host: int, is_exclusive: bool, since: int) -> Table:
     """Returns the entries that stand for a delegation: one for fcntl(2) and one for flock(2)."""
-    return tuple(Lock(host, NODE, kind, is_exclusive, 0, END_MAX, 0, 0, since) for kind in (False, True))
+    return tuple(
+        Lock(host, NODE, is_flock, is_exclusive, 0, END_MAX, 0, 0, since) for is_flock in (False, True)
+    )
 
 
 def holders_to_recall(table: Table, wanted: Lock) -> list[int]:
@@ -49,7 +51,7 @@ def holders_to_recall(table: Table, wanted: Lock) -> list[int]:
 
 
 def with_recalls(table: Table, wanted: Lock) -> Table:
-    """Returns the table with the delegations flagged as recalled that alone keep `wanted` from its grant."""
+    """Returns the table with those delegations marked RECALLED that block `wanted`, if only they do."""
     hosts = holders_to_recall(table, wanted)
     return tuple(
         lock._replace(owner=RECALLED) if lock.host in hosts and is_delegation(lock) else lock

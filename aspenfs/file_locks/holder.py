@@ -112,7 +112,7 @@ class DelegationHolder:
         without having opened it.
         """
         node_id = self.store.node_id
-        host = int.from_bytes(event.key[11:19], "big")
+        host = int.from_bytes(event.key[11:19], "big")  # it follows the prefix and the inode's number
         if self.store.level < LOCK_DELEGATIONS:
             return
         with suppress(errors.NotSupported):  # the next request for this file reports it
@@ -151,8 +151,8 @@ class DelegationHolder:
     async def end_delegations(self) -> None:
         """Gives back all delegations and takes no more, so that no other node waits for a successor."""
         self.delegations.end()
-        for over in [
-            self.queues.enter(ino, DelegationEnd()) for ino in {*self.delegations.open, *self.queues.by_file}
-        ]:
+        files = {*self.delegations.open, *self.queues.by_file}
+        endings = [self.queues.enter(ino, DelegationEnd()) for ino in files]
+        for over in endings:
             assert over is not None  # it has just been made
             await over.wait()

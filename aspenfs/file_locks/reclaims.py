@@ -4,7 +4,7 @@ Say that a member stands still for a minute. Its session ends, and its locks sta
 (`parking.py`). Back with a new session, it moves those that are still there into its own row. The others are
 lost (`vfs/locks/host_locks.py`). Its clients reclaim theirs themselves, since they may have gone elsewhere.
 
-A reclaim passes the file's queue by, whose changes wait for writes that wait for the reclaim.
+A reclaim bypasses the file's queue: the changes in that queue wait for writes, which wait for the reclaim.
 """
 
 from collections.abc import Sequence
@@ -63,6 +63,9 @@ class Reclaims:
                 await self._reclaim(ino, self._session.created)
 
     async def _reclaim(self, ino: int, session: int) -> None:
+        """Moves a file's lapsed locks into this node's row under `session`, if the rows still have all of
+        them. Otherwise they are lost.
+        """
         node_id = self._volume.store.node_id
         wanted = self._tables.recorded(ino)
         if ino in self._queues.in_doubt:  # a release may have been committed
@@ -83,6 +86,7 @@ class Reclaims:
             self._decided(ino, wanted, session)
 
     def _lose(self, ino: int) -> None:
+        """Gives up this node's locks on a file. With a journal, those on its lapsed database go too."""
         self._locks.lose(ino, self._queues.foreseen(ino, self._tables.recorded(ino)))
         self._end_tenure(ino)
         self._decided(ino, (), 0)
@@ -95,6 +99,7 @@ class Reclaims:
         self._is_whole = dict.fromkeys(self._is_whole, False)
 
     def _decided(self, ino: int, held: Table, session: int) -> None:
+        """Ends a file's lapse, after which this node has the locks `held`, and lets its queue go on."""
         self._fences.lapsed.discard(ino)
         if self._tables.kept:
             self._tables.kept.pop(ino, None)

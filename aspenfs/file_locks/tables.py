@@ -70,6 +70,7 @@ class LockTables:
         return {*lock_rows.files(self.volume, waited_for=waited_for), *(self.kept or ())}
 
     def table(self, ino: int) -> Table:
+        """Returns a file's locks if they are in `kept`, or else none. `rows` has the stored ones too."""
         return (self.kept or {}).get(ino, ())
 
     def recorded(self, ino: int) -> Table:
@@ -111,6 +112,7 @@ class LockTables:
         self.wake_granted(ino)
 
     def note_held(self, ino: int, table: Table) -> None:
+        """Records this node's held locks in a file's new table, for `recorded` and for a successor."""
         node_id = self.store.node_id
         mine = tuple(lock for lock in table if lock.host == node_id and not lock.turn)
         if mine:
@@ -171,6 +173,7 @@ class LockTables:
         )
 
     async def use_rows(self) -> None:
+        """Stops keeping locks in memory, and declares to the other members that this node's are in rows."""
         if self.kept is not None:
             # No lock may be kept in memory once the declaration is on its way.
             self.kept = None
@@ -178,6 +181,7 @@ class LockTables:
         await self.declare(None)
 
     async def declare(self, value: bytes | None) -> None:
+        """Writes the row that says where this node keeps its locks. None, for locks in rows, deletes it."""
         key = kept_locks_key(self.store.node_id)
         row = self.store.get(key)
         if value != (None if row is None else row.value):

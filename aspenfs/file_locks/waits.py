@@ -37,9 +37,9 @@ class LockWaits:
         """
         tasks = self.volume.tasks
         session = self.session
-        until = self.volume.monotonic_ns() + PROPOSAL_TIMEOUT_MS * 1_000_000
+        until_ns = self.volume.monotonic_ns() + PROPOSAL_TIMEOUT_MS * 1_000_000
         while not session.created or self.volume.fences.lapsed or self._is_rising():
-            if tasks is None or (not waits and self.volume.monotonic_ns() > until and not is_patient()):
+            if tasks is None or (not waits and self.volume.monotonic_ns() > until_ns and not is_patient()):
                 raise errors.NoLocks("this host is not in touch with the others")
             try:
                 if session.created and self._is_rising():
@@ -51,10 +51,10 @@ class LockWaits:
             except errors.NoQuorum:
                 continue
         while not self.tables.alone and (elsewhere := list(lock_rows.nodes_with_private_locks(self.volume))):
-            host, for_ever = max(elsewhere, key=itemgetter(1))
+            host, for_ever = max(elsewhere, key=itemgetter(1))  # a node that keeps them for ever comes first
             if for_ever:
                 raise errors.NoLocks(f"node {host} keeps its locks for itself until it is mounted again")
-            if tasks is None or (not waits and self.volume.monotonic_ns() > until):
+            if tasks is None or (not waits and self.volume.monotonic_ns() > until_ns):
                 raise errors.NoLocks(f"node {host} has not reported its locks yet")
             await tasks.pause()
         return session.created

@@ -54,7 +54,7 @@ _STATX_BASIC = 0x7FF
 _STATX_BTIME = 0x800
 # struct fuse_kstatfs: blocks, free and available ones, inodes, free ones; sizes of block, name and fragment.
 _STATFS_OUT: Final = struct.Struct("=5Q3I28x")
-_S: Final = 10**9
+_S: Final = 10**9  # ns in a second
 
 
 class RawCaller(NamedTuple):

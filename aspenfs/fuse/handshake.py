@@ -19,6 +19,7 @@ _BACKGROUND_AT = 16
 _FLAGS2_AT = 32
 # RELEASE is a background request, like read-ahead. By default the kernel holds the 13th back, and a program's
 # next request would then overtake the RELEASE that stores its value. The threshold of congestion stays.
+# The two numbers are max_background and congestion_threshold.
 _BACKGROUND: Final = int.from_bytes(struct.pack("=HH", 128, 9), sys.byteorder)
 _WORD: Final = 0xFFFF_FFFF
 _INIT_EXT: Final = 1 << 30  # the second word counts

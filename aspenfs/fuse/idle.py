@@ -96,6 +96,7 @@ class IdleWaiter:
             if now_s - self.visited_s > _SLICE_S:
                 return False
             ready = self._poll(0, 2)
+            # `ready` has at most two pairs of a descriptor and its events, so this tests them all.
             return bool(ready) and (ready[0][0] == self._fd or ready[-1][0] == self._fd)
         # A handler of the caller's may just have cancelled it: then nothing would end the wait.
         while not task._cancel_status.effectively_cancelled:  # noqa: SLF001 – of trio

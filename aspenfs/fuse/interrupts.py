@@ -78,6 +78,7 @@ class Interrupts:
                     hurries_until_s = trio.current_time() + _LOOK_S
 
     def _due(self) -> list[tuple[trio.lowlevel.Task, Request]]:
+        """Returns the waiting requests that must get EINTR now, each with the task of its handler."""
         now_s = trio.current_time()
         before = self._since_s
         self._since_s = {}
@@ -97,6 +98,9 @@ class Interrupts:
         return due
 
     def _abandon(self, task: trio.lowlevel.Task, request: Request, nursery: trio.Nursery) -> None:
+        """Answers a request with EINTR while its handler runs on. An extra lookup count keeps its inodes
+        known until `_settle` ends.
+        """
         header = request.header
         inodes = self._operations.fs.inodes
         log.info("a call is interrupted: opcode=%d inode=%d pid=%d", header.opcode, header.inode, header.pid)

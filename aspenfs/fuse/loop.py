@@ -127,6 +127,7 @@ def active() -> LoopHook | None:
 
 
 def _wrong_version() -> str | None:
+    """Describes an installed package that is not of its PINNED series, or returns None."""
     for package, series in PINNED.items():
         version = importlib.metadata.version(package)
         if not version.startswith(series):
@@ -135,6 +136,7 @@ def _wrong_version() -> str | None:
 
 
 def _wrong_pyfuse3() -> str | None:
+    """Returns why the hook does not fit the loaded pyfuse3, or None if it does."""
     if vars(pyfuse3).get("trio") is not trio:
         return "pyfuse3 does not use trio (asyncio mode, or another hook)"
     if not {"_session_loop", "_wait_fuse_readable"} <= vars(pyfuse3).keys():
@@ -171,6 +173,9 @@ def self_test() -> str | None:
 
 
 async def _exercise(ours: socket.socket, theirs: socket.socket, doze_s: float) -> None:
+    """Runs one session of the self-test. Each byte sent to `theirs` is a request: the handler of `w` waits
+    until that of `r` releases it, and `1` is served at once.
+    """
     hook = LoopHook(0, doze_s=doze_s)
     woken = trio.Event()
     released = trio.Event()

@@ -71,6 +71,7 @@ def mountpoints_below(directory: str | os.PathLike[str]) -> list[str]:
 
 
 def _topmost(mounts: list[MountInfo], mountpoint: str) -> MountInfo | None:
+    """Returns the mount at `mountpoint` that no other mount there covers, or None."""
     here = [mount for mount in mounts if mount.mountpoint == mountpoint]
     covered = {mount.parent_id for mount in here}
     top = [mount for mount in here if mount.mount_id not in covered]
@@ -119,7 +120,9 @@ def probe(directory: str | os.PathLike[str], *, timeout_s: float = PROBE_S) -> M
 
 
 def await_first_answers(mountpoint: str) -> None:
-    """Blocks until this process's new mount has answered statfs(2) and stat(2). Raises OSError for the first.
+    """Blocks until this process's new mount has answered statfs(2) and stat(2).
+
+    Raises OSError if statfs(2) fails.
 
     Until its first GETATTR the root has mode 0, and the kernel discards a reply that an invalidation has
     overtaken, as that of a takeover does. A child makes the calls: after SIGKILL, a thread would wait for

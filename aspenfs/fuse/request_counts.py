@@ -18,6 +18,7 @@ from aspenfs.vfs.inodes import INO_BITS, MountInodes
 _TREES = 32
 _OPCODES = 64
 _PENDING_MAX = 16_384
+# These are the names of the operations, in the order of their opcodes.
 _NAMES: Final = """other lookup forget getattr setattr readlink symlink other mknod mkdir unlink rmdir rename
     link open read write statfs release other fsync setxattr getxattr listxattr removexattr flush init opendir
     readdir releasedir fsyncdir getlk setlk setlkw access create interrupt bmap destroy ioctl poll other
@@ -65,7 +66,7 @@ class RequestCounts:
         for row, tree in enumerate(trees):
             _counts.tree_of[inodes.numbers[id(tree)] >> INO_BITS] = row
             if tree is inodes.root[0]:
-                _counts.tree_of[0] = row
+                _counts.tree_of[0] = row  # the mount's root is inode 1, whatever its tree
 
     def tree_of(self, inode: int) -> str:
         return self._trees[int(_counts.tree_of[inode >> INO_BITS])]
@@ -75,7 +76,7 @@ class RequestCounts:
         timings: Timings = {}
         for tree, rows in zip(self._trees, _counts.words, strict=False):
             for operation, words in zip(OPERATIONS, rows, strict=True):
-                if words[1]:
+                if words[1]:  # the sum of the durations, as in `Histogram`
                     key = "fuse", tree, operation
                     timings[key] = timings.get(key, Histogram()) + Histogram(words[:])
         return timings

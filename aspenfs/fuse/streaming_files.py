@@ -104,6 +104,7 @@ class StreamingFiles:
         return None
 
     async def _leave_read(self) -> None:
+        """Leaves a read unanswered until the session is cancelled, so that the successor repeats it."""
         self.reads_left += 1
         try:
             await trio.sleep_forever()
@@ -116,7 +117,8 @@ class StreamingFiles:
             return _ALWAYS_READY
         if handle is not None:
             if file not in self._handles:
-                self._polled[file.handle] = tap.arguments(_POLL_IN)[1]
+                _, wake_number = tap.arguments(_POLL_IN)
+                self._polled[file.handle] = wake_number
             self._handles[file] = handle
         if await file.prepare_read():
             return _READABLE
@@ -130,6 +132,7 @@ class StreamingFiles:
             self._armed[file].cancel()
 
     def _arm(self, file: OpenFile) -> None:
+        """Starts a task that wakes a polled file's pollers when it has data, unless one is running."""
         if file in self._handles and file not in self._armed and self._nursery is not None:
             self._armed[file] = trio.CancelScope()
             self._nursery.start_soon(self._notify, file)

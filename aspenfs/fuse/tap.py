@@ -52,7 +52,7 @@ Interceptor = Callable[[FuseInHeader, bytes], bool]
 class TapError(errors.AspenError):
     """The tap cannot be loaded, or pyfuse3 mounted without it."""
 
-    errno = 5
+    errno = 5  # EIO
 
 
 def _load() -> ctypes.CDLL:
@@ -74,10 +74,10 @@ _library.tap_share.argtypes = ctypes.c_void_p, ctypes.c_void_p
 _library.tap_send.argtypes = ctypes.c_int, ctypes.c_uint64, ctypes.c_int, ctypes.c_char_p, ctypes.c_uint32
 _library.tap_invalidate.argtypes = ctypes.c_int, ctypes.c_void_p, ctypes.c_int
 _head: Final = memoryview((ctypes.c_ubyte * HEAD_BYTES).in_dll(_library, "tap_head")).cast("B")
-_unique: Final = ctypes.c_uint64.from_buffer(_head, 8)
+_unique: Final = ctypes.c_uint64.from_buffer(_head, 8)  # in the header, it follows the length and the opcode
 _fd: Final = ctypes.c_int.in_dll(_library, "tap_fd")
 _is_mute: Final = ctypes.c_int.in_dll(_library, "tap_is_mute")
-_taker: Any = None  # the library keeps its address
+_taker: Any = None  # keeps the callback of `take` alive, since the library has only its address
 
 
 def variable(kind: type[ctypes.Structure], name: str) -> Any:
@@ -110,13 +110,13 @@ def device() -> int:
 
 def is_connected() -> bool:
     """Whether the FUSE connection is still open. The kernel ends it for `umount -f`, for example."""
-    device = select.poll()
-    device.register(_fd.value, select.POLLERR)
-    return not device.poll(0)
+    poller = select.poll()
+    poller.register(_fd.value, select.POLLERR)
+    return not poller.poll(0)
 
 
 # --- the request in hand ---
-# It is that of the handler which runs now, until the handler awaits something for the first time.
+# These functions read the request of the running handler, until that handler first awaits something.
 
 
 def header() -> FuseInHeader:
@@ -124,6 +124,7 @@ def header() -> FuseInHeader:
 
 
 def head() -> bytes:
+    """Returns a copy of the first HEAD_BYTES of the current request: its header and first arguments."""
     return _head.tobytes()
 
 

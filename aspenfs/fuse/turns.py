@@ -217,6 +217,7 @@ class WorkerTurns:
         return self._visit(waiter, worker.task)
 
     def _adopt(self, fd: int) -> None:
+        """Prepares the waiting for the session's descriptor, at the first wait for it."""
         self._fd = fd
         # A fatal signal to its caller may withdraw a request between our poll and the read. A blocking read
         # would then hold the interpreter lock, and with it every thread, until the next request comes. When a
@@ -241,7 +242,8 @@ class WorkerTurns:
         self._watching = watching
 
     async def _visit(self, waiter: IdleWaiter, task: trio.lowlevel.Task) -> None:
-        doze_s = monotonic() + self.doze_s
+        """Lets trio's other tasks run until a request can be read. After `doze_s` it dozes instead."""
+        doze_at_s = monotonic() + self.doze_s
         while True:
             self.visits += 1
             await trio.lowlevel.checkpoint()
@@ -252,7 +254,7 @@ class WorkerTurns:
                 self._settling -= 1
             if waiter.readable(task, settling=self._settling > 0):
                 return
-            if waiter.visited_s > doze_s and not self._settling:
+            if waiter.visited_s > doze_at_s and not self._settling:
                 await self._doze(waiter)
                 return
 

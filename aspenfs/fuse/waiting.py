@@ -63,6 +63,7 @@ class Request:
         self.over = trio.Event()
 
     def must_follow(self, earlier: "Request") -> bool:
+        """Whether this request must wait for the handler of the abandoned request `earlier`."""
         if self.is_internal or self.header.unique <= earlier.header.unique:
             return False
         if self.is_release:  # a killed process keeps its locks until its last change has ended

@@ -27,6 +27,7 @@ class _AccountFile(Generic[_Entry]):
     def __init__(self, name: str, parse: Callable[[list[str]], _Entry]) -> None:
         self._name = name
         self._parse: Callable[[list[str]], _Entry] = parse
+        # Caches the file: the version that was read (path, inode, ctime, size), and its entries.
         self._cached: tuple[object, dict[str | int, _Entry]] = None, {}
 
     def index(self) -> dict[str | int, _Entry]:
@@ -58,8 +59,8 @@ class _AccountFile(Generic[_Entry]):
                 if not line.startswith((b"#", b"+", b"-")):  # a comment, or a reference to NIS
                     with suppress(ValueError):  # the C library skips a malformed line too
                         entry = self._parse(os.fsdecode(line).split(":"))
-                        entries.setdefault(entry[0], entry)
-                        entries.setdefault(entry[2], entry)
+                        entries.setdefault(entry[0], entry)  # by name
+                        entries.setdefault(entry[2], entry)  # by uid or gid
         return entries
 
 

@@ -62,7 +62,10 @@ class Answerer:
         self._process: tuple[subprocess.Popen[bytes], trio.SocketStream] | None = None
 
     async def request(self, request: Any) -> Any:
-        """Raises OSError. After that, or a cancellation, the next request starts a new process."""
+        """Sends a request, and returns the process's answer. Raises OSError.
+
+        After an error or a cancellation, the next request starts a new process.
+        """
         self._process = _, stream = self._process or self._start()
         try:
             await stream.send_all(marshal.dumps(request))

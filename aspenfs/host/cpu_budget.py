@@ -35,6 +35,7 @@ class CpuBudget:
             return None
         began_s = time.process_time()
         result = None
+        # A text counts as too slow only if it had more than half of the whole budget.
         had_enough = self._left_s > self._whole_s / 2
         signal.signal(signal.SIGPROF, self._interrupt)
         with suppress(_Spent, Exception):

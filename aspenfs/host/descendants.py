@@ -54,7 +54,8 @@ def reap() -> dict[int, int]:
     codes = {}
     with suppress(ChildProcessError):
         while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-            codes[ended[0]] = os.waitstatus_to_exitcode(ended[1])
+            pid, status = ended
+            codes[pid] = os.waitstatus_to_exitcode(status)
     return codes
 
 
@@ -73,6 +74,7 @@ def find(spared: Collection[int] = ()) -> list[int]:
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         with suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb") as file:
             fields = file.read().rpartition(b")")[2].split()
+            # After the command's name, field 0 is the state, 1 the parent, and 17 the number of threads.
             is_dead = fields[0] == b"Z" and fields[17] == b"1"  # a zombie may have threads that run
             if not is_dead and pid not in spared:
                 children.setdefault(int(fields[1]), []).append(pid)
@@ -124,7 +126,7 @@ def includes(pid: int) -> bool:
     with suppress(OSError, IndexError):
         while pid > 1:
             with open(f"/proc/{pid}/stat", "rb") as file:
-                pid = int(file.read().rpartition(b")")[2].split()[1])
+                pid = int(file.read().rpartition(b")")[2].split()[1])  # its parent
             if pid == os.getpid():
                 return True
     return False

@@ -47,6 +47,7 @@ def obstacle(uid: int = 0) -> str | None:
         return f"it needs {', '.join(missing)}"
     if not _has_group(GID):
         return f"this user namespace lacks the group {_GIDS[-1]}"
+    # This call always fails, and its errno shows whether open_tree(2) is available.
     _libc.syscall(_OPEN_TREE, -1, b"", 0)
     return "it needs open_tree(2) of Linux 5.2" if ctypes.get_errno() in (errno.ENOSYS, errno.EPERM) else None
 
@@ -79,7 +80,8 @@ class _WatchSearch:
 
     def __init__(self, device: int) -> None:
         self._watch = re.compile(rb" ino:(\w+) sdev:%x " % device)
-        self._known: dict[tuple[int, int], set[int]] = {}  # by pid and CPU time: a sleeper adds no watch
+        # Caches the watched inodes by pid and CPU time, since a process that has not run has added no watch.
+        self._known: dict[tuple[int, int], set[int]] = {}
         # Some kernels count CPU time in ticks, between which a process can add one.
         self._is_clock_exact = len({time.thread_time_ns() for _ in range(_CLOCK_READS)}) == _CLOCK_READS
 
@@ -132,18 +134,21 @@ class _MountCopy:
                 if os.fstat(root).st_dev != os.makedev(0, self._device):
                     raise OSError(errno.ENODEV, "another file system is at the mountpoint")
                 stack.pop_all()
+            # struct mount_attr: the flags to set, those to clear, the propagation, a user namespace.
             wanted = (ctypes.c_uint64 * 4)(0, _MOUNT_ATTR_RDONLY, _MS_PRIVATE, 0)
             _libc.syscall(_MOUNT_SETATTR, root, b"", _AT_EMPTY_PATH, wanted, ctypes.c_size_t(32))
             self._root = root
         return self._root
 
     def _enter(self, stack: ExitStack, route: Route) -> int:
+        """Returns a descriptor of the route's directory. Raises ESTALE if its path leads to another inode."""
         at = self._open_root()
-        for name in route[0]:  # one by one, so that no symbolic link leads out of the mount
+        names, inode, _ = route
+        for name in names:  # one by one, so that no symbolic link leads out of the mount
             at = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_DIRECTORY, dir_fd=at)
             stack.callback(os.close, at)
         status = os.fstat(at)
-        if (status.st_dev, status.st_ino) != (os.makedev(0, self._device), route[1]):
+        if (status.st_dev, status.st_ino) != (os.makedev(0, self._device), inode):
             raise OSError(errno.ESTALE, "the directory has been moved")
         return at
 
@@ -156,12 +161,13 @@ class _MountCopy:
         try:
             with ExitStack() as stack:
                 at = self._enter(stack, route)
-                name = route[2]
+                _, _, name = route
                 if is_made_up:  # this makes the kernel look the name up, whatever it has cached
                     with suppress(FileExistsError):
                         os.mknod(name, dir_fd=at)
                 if target is not None:
-                    os.rename(name, target[2], src_dir_fd=at, dst_dir_fd=self._enter(stack, target))
+                    _, _, new_name = target
+                    os.rename(name, new_name, src_dir_fd=at, dst_dir_fd=self._enter(stack, target))
                 else:
                     _call(stack, call, at, name)
         except OSError as error:
@@ -176,7 +182,7 @@ def _call(stack: ExitStack, call: str, at: int, name: bytes) -> None:
         case "forget":
             with suppress(FileNotFoundError):
                 os.lstat(name, dir_fd=at)
-        case "stat":  # the second, in case an invalidation has overtaken the first
+        case "stat":  # twice, in case an invalidation has overtaken the first
             os.lstat(name, dir_fd=at)
             os.lstat(name, dir_fd=at)
         case "attrib":
@@ -201,6 +207,7 @@ def main() -> None:
     caller = ThreadPoolExecutor(1, initializer=_libc.setfsgid, initargs=(ctypes.c_uint(GID),))
     with open("/proc/self/mountinfo", "rb", buffering=0) as table, suppress(EOFError, ConnectionError):
         while True:
+            # The kernel reports a change of the mount table as an exceptional condition.
             if select.select([0], [], [table])[2]:
                 table.seek(0)
                 copy.close_if_unmounted(table.read())

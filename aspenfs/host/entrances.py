@@ -11,7 +11,8 @@ from typing import Final, NamedTuple
 
 from aspenfs.histogram import new_timings
 
-# Those of `fuse/tap.c`: absent, unsupported or to be repeated. The last is that of a cancellation.
+# These results count as no failure. As in `fuse/tap.c` they mean success, absent, unsupported or to be
+# repeated. ESHUTDOWN is that of a cancellation.
 _ROUTINE: Final = 0, errno.ENOENT, errno.ENODATA, errno.EOPNOTSUPP, errno.ESTALE, errno.ESHUTDOWN
 
 

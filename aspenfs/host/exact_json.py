@@ -25,6 +25,7 @@ def parse_fraction(text: str) -> float:
 
 
 def _digits(text: str) -> str:
+    """Returns the significant digits of a number: "12" for "-0.0120e5"."""
     return text.lower().partition("e")[0].replace(".", "").strip("-0")
 
 

@@ -99,6 +99,7 @@ def check_modules(names: Iterable[str]) -> None:
     installation. For a child that imports nothing else, it is much quicker than `check`.
     """
     if installation := pinned():
+        # For "a.b.c" these are "a.b.c", "a.b" and "a".
         for module in {name.rsplit(".", up)[0] for name in names for up in range(name.count(".") + 1)}:
             installation.find_spec(module)
 

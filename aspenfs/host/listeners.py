@@ -28,6 +28,7 @@ OpenListener = Callable[[], Awaitable[object]]
 
 
 def is_own_address(host: str) -> bool:
+    """Whether a name or address belongs to this host, which a trial bind(2) shows."""
     try:
         family, _, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
         with socket.socket(family) as probe:
@@ -42,7 +43,7 @@ class Listeners:
         """`new_options` names the options that the previous mount did not have so. None: all are new."""
         self._new = new_options
         self.ports = ports or Ports()
-        self._failed: dict[tuple[str, OpenListener], str] = {}  # the causes
+        self._failed: dict[tuple[str, OpenListener], str] = {}  # the cause, for each listener that is down
 
     def is_new(self, option: str) -> bool:
         return self._new is None or any(f"{option}{end}" in self._new for end in ("", "_cert", "_key"))

@@ -49,7 +49,10 @@ class MountFlags:
         self._changes: select.poll | None = None
 
     def is_read_only(self) -> bool:
-        """The first call opens a descriptor, which lasts as long as the process. Raises OSError."""
+        """Whether the mount is read-only now. Raises OSError.
+
+        The first call opens a descriptor, which lasts as long as the process.
+        """
         if self._changes is None:
             table = os.open(MOUNTINFO, os.O_RDONLY)
             self._changes = select.poll()
@@ -72,16 +75,16 @@ def parse_mountinfo(text: bytes) -> list[MountInfo]:
             fs_type, source, super_options = fields[dash + 1 : dash + 4]
             mounts.append(
                 MountInfo(
-                    int(fields[0]),
-                    int(fields[1]),
-                    int(major),
-                    int(minor),
-                    _unescaped(fields[3]),
-                    _unescaped(fields[4]),
-                    tuple(_unescaped(fields[5]).split(",")),
-                    _unescaped(fs_type),
-                    _unescaped(source),
-                    tuple(_unescaped(super_options).split(",")),
+                    mount_id=int(fields[0]),
+                    parent_id=int(fields[1]),
+                    major=int(major),
+                    minor=int(minor),
+                    root=_unescaped(fields[3]),
+                    mountpoint=_unescaped(fields[4]),
+                    options=tuple(_unescaped(fields[5]).split(",")),
+                    fs_type=_unescaped(fs_type),
+                    source=_unescaped(source),
+                    super_options=tuple(_unescaped(super_options).split(",")),
                 )
             )
         except ValueError:

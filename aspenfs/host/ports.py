@@ -40,7 +40,8 @@ class Ports:
         bound = {}
         with ExitStack() as unless_all:
             for family, address in dict.fromkeys(addresses):
-                name = f"{PREFIX}{address[1]} {address[0]}"
+                host, port = address[:2]
+                name = f"{PREFIX}{port} {host}"
                 try:
                     bound[name] = unless_all.enter_context(self._open(name, family, address, dualstack))
                 except OSError as error:
@@ -75,7 +76,8 @@ class Ports:
     def keep(self, leave: Callable[[str, int], None]) -> None:
         """Leaves all present and later ports to the keeper, and closes the inherited ones that are unused."""
         while self._inherited:
-            self._inherited.popitem()[1].close()
+            _, unused = self._inherited.popitem()
+            unused.close()
         self._leave = leave
         for name, descriptor in self._own.items():
             leave(name, descriptor)

@@ -73,7 +73,8 @@ class SharedTimer:
             raise waiter.error
 
     def _add(self, waiter: _Waiter, now: int) -> None:
-        # Checks drift to the multiples of their period: together they find the CPU's caches warm.
+        # A check comes one tick early until it falls on a multiple of its period. Checks that run together
+        # find the CPU's caches warm.
         self._due[now + waiter.ticks - bool(now % waiter.ticks)].append(waiter)
 
     def _ticks(self) -> Iterator[float]:

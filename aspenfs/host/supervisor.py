@@ -100,6 +100,7 @@ class Supervisor:
 
 
 def _next_exit() -> Exited | None:
+    """Returns a child that has ended, without reaping it, or None."""
     with suppress(ChildProcessError):
         if child := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
             return Exited(child.si_pid, child.si_status * (1 if child.si_code == os.CLD_EXITED else -1))

@@ -25,6 +25,7 @@ def parse_time_ns(text: str, now_ns: int, zone: tzinfo | None = None) -> int | N
     epoch. A time without a zone is in `zone`, by default this host's. A weekday is the latest one before
     today.
     """
+    # Underscores separate words, and so do the dots and hyphens of `2.hours.ago` or `last-week`.
     words = re.sub(r"[\s_]+|(?<=[a-z])[.-](?=\w)|(?<=[0-9])[.-](?=[a-z])", " ", text.lower()).strip()
     words = re.sub(r"\b(noon|midnight)\b", lambda word: "12:00" if word[1] == "noon" else "0:00", words)
     try:
@@ -46,6 +47,7 @@ def parse_start_ns(text: str, now_ns: int, zone: tzinfo | None = None) -> int | 
 
 
 def _seconds(words: str, now: datetime, now_s: int) -> float | None:
+    """Returns the seconds since the epoch that normalized `words` name, or None. Raises ValueError."""
     if re.fullmatch("[0-9]{9,11}", words):
         return int(words)
     if words in ("now", "today"):

@@ -103,14 +103,14 @@ class HttpClient:
                     raise errors.Unavailable(cause) from error
             else:
                 cause = f"status {answer.status}"
-                most = limits.attempts_max
+                attempts_max = limits.attempts_max
                 if answer.is_rate_limited:
                     cause = "its rate limit is reached"
-                    most = limits.limited_attempts_max
+                    attempts_max = limits.limited_attempts_max
                 elif answer.status not in limits.retried:
                     break
                 wait_s = retry_after_s(answer.headers.get("Retry-After", ""), int(time.time()), wait_s)
-                if attempt >= most or wait_s > WAIT_S_MAX:
+                if attempt >= attempts_max or wait_s > WAIT_S_MAX:
                     break
             if waiting:
                 waiting(wait_s, cause)
@@ -124,7 +124,7 @@ class HttpClient:
             target = self._origin + target
             headers = headers | self._proxy.basic("Proxy-Authorization")
         connection = self._connection()
-        most = self._limits.answer_bytes_max
+        bytes_max = self._limits.answer_bytes_max
         with ExitStack() as unless_whole:
             unless_whole.callback(connection.close)
             if connection.sock is None:
@@ -138,10 +138,10 @@ class HttpClient:
                     receive(response.headers, _blocks(response))
                     content = b""
                 else:
-                    content = response.read(most + 1)
-            if len(content) > most:
-                raise errors.TooLarge(f"{self._origin}: an answer has more than {most} bytes")
-            if response.length:
+                    content = response.read(bytes_max + 1)
+            if len(content) > bytes_max:
+                raise errors.TooLarge(f"{self._origin}: an answer has more than {bytes_max} bytes")
+            if response.length:  # this many bytes of the announced body are missing
                 raise http.client.IncompleteRead(content, response.length)
             unless_whole.pop_all()
         if connection.sock is not None:
@@ -150,14 +150,17 @@ class HttpClient:
 
     def _connection(self) -> http.client.HTTPConnection:
         """Returns an idle connection that the server has not closed, or else a new one."""
+        # An idle socket is readable once the server has closed it. IndexError means that none is left.
         with suppress(IndexError):
             while select.select([(connection := self._idle.pop()).sock], [], [], 0)[0]:
                 connection.close()
             return connection
-        first = (self._proxy.host, self._proxy.port) if self._proxy else self._server
+        first_hop = (self._proxy.host, self._proxy.port) if self._proxy else self._server
         if not self._tls:
-            return http.client.HTTPConnection(*first, timeout=self._limits.connect_s)
-        connection = http.client.HTTPSConnection(*first, timeout=self._limits.connect_s, context=self._tls)
+            return http.client.HTTPConnection(*first_hop, timeout=self._limits.connect_s)
+        connection = http.client.HTTPSConnection(
+            *first_hop, timeout=self._limits.connect_s, context=self._tls
+        )
         if self._proxy:
             connection.set_tunnel(*self._server, self._proxy.basic("Proxy-Authorization"))
         return connection

@@ -90,8 +90,9 @@ async def request(
 
 
 async def _connect(route: Route) -> trio.socket.SocketType:
+    """Returns a connection to the first address that accepts one. Raises PeerUnreachable if none does."""
     causes = []
-    families = [":" in address for address in route.addresses]
+    families = [":" in address for address in route.addresses]  # True for IPv6
     # The families take turns, since one of them may lead nowhere (RFC 8305 §4).
     for index in sorted(range(len(families)), key=lambda index: families[:index].count(families[index])):
         try:

@@ -85,7 +85,7 @@ def read(
         else:
             answer("a read", look(engine), engine.revision)
 
-    def again(seen: Any, revision: int) -> None:
+    def confirm_lease(seen: Any, revision: int) -> None:
         # The process may have stood still since: the lease must hold after the state was read.
         replica.keep_lease()
         if replica.can_read():
@@ -101,6 +101,6 @@ def read(
     if replica.can_read():
         seen, revision = look(engine), engine.revision
         delay = rng.choice((0, 0, rng.randrange(5 * MS)))
-        process.scheduler.after(delay, lambda: process.do(again, seen, revision), "read")
+        process.scheduler.after(delay, lambda: process.do(confirm_lease, seen, revision), "read")
     else:
         ask()

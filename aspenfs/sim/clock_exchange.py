@@ -51,6 +51,9 @@ class ClockExchange:
             self._ask(node, 0, ())
 
     def _ask(self, node: int, life: int, readings: tuple[ClockReading, ...]) -> None:
+        """Adds a reading of a voter's clock to the `readings` from its incarnation `life`. If the voter has
+        restarted since, the earlier readings are dropped.
+        """
         sent_ns = self._clock.monotonic_ns()
         process = self._process
         world = self._world

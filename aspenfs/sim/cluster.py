@@ -163,6 +163,7 @@ class SimCluster:
         self._lease_checks.first_applied(entry)
         write = None
         if events:
+            # A PROPOSAL, the kind 3, has 16 bytes before its command: the node's id and its own number.
             data = entry.data[16:] if entry.kind == 3 else entry.data
             write = self.write_of.get(data)
         changes = [(event.key, event.record.value if event.record else None) for event in events]

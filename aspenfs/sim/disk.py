@@ -105,7 +105,7 @@ class SimDisk:
         self._rng = random.Random(seed)
         self._lock = threading.RLock()
         self._root = SimDirectory()
-        self._names: list[NameChange] = []  # those that are not durable yet
+        self._names: list[NameChange] = []  # the changes of names that are not durable yet
         self._used = 0  # bytes
         self._epoch = 0  # rises at each crash and kill, which makes the open files invalid
         self._down = False
@@ -266,13 +266,13 @@ class SimDisk:
             if self._down_now():
                 self._go_down()
             self._raise_planned("sync_directory")
-            rest = []
+            still_unsynced = []
             for change in self._names:
                 if change.home is directory:
                     change.persist()
                 else:
-                    rest.append(change)
-            self._names = rest
+                    still_unsynced.append(change)
+            self._names = still_unsynced
 
     def free_bytes(self) -> int:
         with self._lock:
@@ -399,6 +399,7 @@ class SimDisk:
         return 0
 
     def _raise_planned(self, operation: Operation, *, count: bool = True) -> None:
+        """Like `_planned`, but raises the fault as an OSError. A pread is never counted."""
         fault = self._planned(operation, count=count and operation != "pread")
         if fault:
             self._fail(fault)
@@ -455,6 +456,7 @@ class SimDisk:
             self._used -= len(node.data)
 
     def _lose_unsynced(self) -> None:
+        """Makes a random part of the unsynced changes durable, and resets the page cache to the result."""
         # The chance that each change of a name survives: none, all, half, or any.
         survive = self._rng.choice((0.0, 1.0, 0.5, self._rng.random()))
         for change in self._names:
@@ -475,6 +477,7 @@ class SimDisk:
                     self._used += len(node.data)
 
     def _parent(self, path: str) -> tuple[SimDirectory, str]:
+        """Returns the directory that holds a path's last name, and that name."""
         parts = _parts(path)
         assert parts, path
         return self._directory("/".join(parts[:-1])), parts[-1]

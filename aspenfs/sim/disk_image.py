@@ -64,7 +64,10 @@ class SimInode:
         assert self.pending or len(self.durable) == len(self.data)
 
     def keep_some(self, rng: random.Random) -> None:
-        """Make a random legal subset of `pending` durable and forget the rest."""
+        """Makes a random legal subset of `pending` durable, and forgets the rest.
+
+        The first `sizes_kept` changes of the size survive, and each written sector with the chance `survive`.
+        """
         if not self.pending:
             return
         sizes = sum(isinstance(change, int) for change in self.pending)
@@ -74,7 +77,7 @@ class SimInode:
         seen = 0
         sectors: dict[int, bytes] = {}
         cut_at = size  # sectors at and beyond it that are not in `sectors` read as zeros
-        lost_from = 1 << 62  # what is written beyond a truncation is lost if the truncation is
+        lost_from = 1 << 62  # the least size that was lost; later writes beyond it are lost too
         for change in self.pending:
             if isinstance(change, int):
                 seen += 1

@@ -60,10 +60,12 @@ class LeaseChecks:
                     self._invariants.lease_outlives(holder.node, f"the transfer to node {receiver.node}")
 
     def _check_expired(self, node: int, request_count: int) -> None:
+        """Checks that a node's read lease has ended, unless a further request of it has arrived."""
         if self._requests[node] == request_count and self._running.get(node) in self._holders():
             self._invariants.lease_outlives(node, "the duration since its last request")
 
     def _check_log(self, holder: SimProcess) -> None:
+        """Checks that a node which may read under its lease has every committed entry."""
         if holder.replica.can_read():
             known = max(holder.revision, holder.last_index)
             self._invariants.may_read(holder.node, known, self._invariants.commit, "any read under its lease")

@@ -37,6 +37,7 @@ class SimState:
     def __init__(self) -> None:
         self._memory = MemoryState()
         self._meta: dict[str, bytes] = {}
+        # While the latest transaction is not durable: the rows, the applied index and the metadata before it.
         self._undo: tuple[list[Effect], int, dict[str, bytes]] | None = None
         self.applied_index = 0
         self.durable_index = 0  # power loss does not go back behind it

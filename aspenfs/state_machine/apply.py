@@ -69,6 +69,7 @@ def evaluate(state: State, index: int, command: Command) -> Outcome:
 
 
 def _run_once(state: State, index: int, command: Command, client: bytes, sequence: int) -> Outcome:
+    """Runs a client's transaction and records its result. A retry gets that result, and changes nothing."""
     earlier = dedup.first_result(state, index, client, sequence)
     if earlier is not None:
         return nothing_changed(earlier)
@@ -127,6 +128,7 @@ def _end(state: State, index: int, ended: list[Lease], effects: list[Effect], by
     """Returns the outcome of removing the leases and all keys attached to them."""
     to_delete = [key for lease in ended for key in leases.attached(state, lease.lease)]
     removed = txn.removal(state, index, to_delete, None, by)
+    # An effect is a key and its new record. With None it deletes the lease's row.
     gone: list[Effect] = [(leases.written(index, lease)[0], None) for lease in ended]
     return Outcome(None, [*removed.effects, *gone, *effects], removed.events)
 

@@ -82,6 +82,7 @@ class Writer(NamedTuple):
         return f"{owner}client {self.client}{claim}"
 
     def _accounts(self, person: str) -> str:
+        """Returns the person and the accounts in words, such as "alice as root" or "www (login bob)"."""
         if self.uid is None:
             return person or "anonymous"
         account = self.account or f"uid {self.uid}"
@@ -209,4 +210,5 @@ def with_stamp(record: Record, attribute: str, stamp: bytes) -> Record:
         del attributes[attribute]
     elif not held:
         attributes = dict(sorted(attributes.items()))  # the order of a record that is read from the disk
+    # `attributes` is the last of a record's seven fields. This is faster than `_replace`.
     return tuple.__new__(Record, (*record[:6], attributes))

@@ -27,6 +27,7 @@ from aspenfs.state_machine import history, keys, leases, levels, txn
 from aspenfs.state_machine.state import Effect, State, internal
 from aspenfs.state_machine.types import DELETE_RANGE, GET, RANGE, Operation, Record, TxnResult
 
+# These are the tags of stored responses.
 _GET = 1
 _RANGE = 2
 _EXPIRED_AT_ONCE = 4  # rows dropped by each entry that adds one, so the table shrinks back
@@ -77,6 +78,7 @@ class _Before:
 
 
 def _has_history(operation: Operation) -> bool:
+    """Whether the history has an operation's key or range, so that a retry can evaluate it again."""
     if operation[0] in (RANGE, DELETE_RANGE):
         return keys.keyspace_with_history(*operation[1:3])
     return operation[1][:2] in keys.HISTORY_KEYSPACES
@@ -109,7 +111,7 @@ def remembered(
         effects.append((_at(row.mod_revision, client), None))
     due = state.items(keys.CLIENT_AT, _at(max(index - DEDUP_REVISIONS + 1, 0), b""))
     for key, mark in islice(due, _EXPIRED_AT_ONCE):
-        expired = key[len(keys.CLIENT_AT) + 8 :]
+        expired = key[len(keys.CLIENT_AT) + 8 :]  # the client, which follows the index
         is_recent = mark.value and abs(time_ns - int.from_bytes(mark.value, "big")) < DEDUP_S * 10**9
         if expired != client and not is_recent:
             effects += ((key, None), (keys.CLIENT + expired, None))
@@ -120,10 +122,12 @@ def remembered(
 
 
 def _at(index: int, client: bytes) -> bytes:
+    """Returns the key of a client's second row, which is ordered by the index of its last result."""
     return keys.CLIENT_AT + keys.pack_u64(index) + client
 
 
 def _stored(response: Any) -> Any:
+    """Tags a record or a list of rows, since msgpack makes arrays of both. `_loaded` reverses it."""
     if isinstance(response, Record):
         return (_GET, response)
     return (_RANGE, response) if isinstance(response, list) else response

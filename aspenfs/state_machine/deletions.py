@@ -30,6 +30,7 @@ _Span = tuple[bytes, bytes, int]  # [start, end), and the revision of its newest
 
 
 def _read(state: State) -> tuple[int, Sequence[_Span]]:
+    """Returns the revision from which all dropped deletions are noted, and their spans."""
     row = state.get(keys.DELETIONS)
     return msgpack.unpackb(row.value, use_list=False) if row else (history.compacted(state), ())
 
@@ -42,10 +43,13 @@ def noted(state: State, index: int, deleted: Sequence[tuple[bytes, int]]) -> lis
     spans: list[_Span] = []
     for start, end, revision in sorted([*known, *((*_around(key), at) for key, at in deleted)]):
         if spans and start < spans[-1][1]:
-            spans[-1] = spans[-1][0], max(spans[-1][1], end), max(spans[-1][2], revision)
+            last_start, last_end, last_revision = spans[-1]
+            spans[-1] = last_start, max(last_end, end), max(last_revision, revision)
         else:
             spans.append((start, end, revision))
     if len(spans) > SPANS_MAX:
+        # Only the gaps whose two sides have the shortest common prefix stay. The run of spans between two
+        # such gaps becomes one span, with the newest of their revisions.
         gaps = sorted(range(1, len(spans)), key=lambda at: _common_bytes(spans[at - 1][0], spans[at][0]))
         runs = (
             spans[first:last] for first, last in pairwise([0, *sorted(gaps[: SPANS_MAX - 1]), len(spans)])
@@ -59,6 +63,7 @@ def _common_bytes(one: bytes, other: bytes) -> int:
 
 
 def _around(key: bytes) -> tuple[bytes, bytes]:
+    """Returns the range of one key, or for a long key that of all keys with the same first bytes."""
     start = key[:_KEY_BYTES_MAX]
     return start, key + b"\0" if start == key else prefix_end(start)
 

@@ -20,10 +20,11 @@ class Departures:
 
     def __init__(self, store: Store) -> None:
         self._store = store
+        # Each has the prefix of the store's keys that may leave, and the revision at the refusal.
         self._expected = deque[tuple[bytes, int]](maxlen=_DEPARTURES_MAX)
 
     def expect(self, path: bytes) -> None:
-        """Takes a key, or the prefix of a directory."""
+        """Records that mv(1) is about to copy and remove a key, or the keys of a directory's prefix."""
         prefix = path.removesuffix(b"/") + b"/" if path else b""
         self._expected.appendleft((KEYS + prefix, self._store.revision))
 

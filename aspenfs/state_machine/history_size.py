@@ -71,6 +71,7 @@ class HistorySize:
         if not samples and len(self._revisions) < _RECENT_REVISIONS:
             self._revisions.appendleft((revision, bytes_before))
             return
+        # The oldest sample is dropped if the one after it begins so soon after the new one.
         if len(samples) > 1 and samples[1][1] - bytes_before < _SAMPLE_BYTES:
             samples.popleft()
         samples.appendleft((revision, bytes_before))
@@ -104,7 +105,10 @@ class HistorySize:
     def total_bytes(self) -> int:
         """The size of the measured history, less at most _SAMPLE_BYTES."""
         positions = self._samples or self._revisions
-        return self._completed - positions[0][1] if positions else 0
+        if not positions:
+            return 0
+        _, bytes_before_oldest = positions[0]
+        return self._completed - bytes_before_oldest
 
     @property
     def fill(self) -> tuple[int, int]:
@@ -118,11 +122,15 @@ class HistorySize:
         return self.total_bytes - remaining_bytes
 
     def fitting(self, bytes_max: int) -> int:
-        """Returns a revision from which on the history takes at most `bytes_max`. It must not be empty."""
+        """Returns a revision from which on the history takes at most `bytes_max`.
+
+        The history must not be empty.
+        """
         position = self._first_from(self._completed - bytes_max, _BYTES_BEFORE)
         return position[0] if position else self._revisions[-1][0] + 1
 
     def _first_from(self, bound: int, field: Callable[[_Position], int]) -> _Position | None:
+        """Returns the oldest known position whose `field` is at least `bound`, or None."""
         for positions in self._samples, self._revisions:
             index = bisect_left(positions, bound, key=field)
             if index < len(positions):

@@ -135,9 +135,9 @@ def _change(rule: _Rule, key: bytes, record: Record | None, previous: Record | N
     start = len(previous.value) if previous and rule.appended else 0
     return Change(
         key[: rule.key_bytes],
-        record.value[start : start + rule.new_bytes] if record else None,
-        previous.value[: rule.old_bytes] if previous else None,
-        previous.mod_revision if previous else 0,
+        record.value[start : start + rule.new_bytes] if record else None,  # new
+        previous.value[: rule.old_bytes] if previous else None,  # old
+        previous.mod_revision if previous else 0,  # old_revision
         len(last.value),
         last.version,
         last.lease,
@@ -153,7 +153,7 @@ def _expired_leases(outcome: Outcome) -> list[Change]:
     }
     ended = [int.from_bytes(key[2:]) for key, _ in outcome.effects if key[:2] == keys.LEASE]
     return [
-        Change(keys.lease_key(lease), None, b"", 0, 0, 0, lease)
+        Change(keys.lease_key(lease), new=None, old=b"", old_revision=0, size=0, version=0, lease=lease)
         for lease in ended
         if lease not in daemon_leases
     ]

@@ -95,6 +95,7 @@ def deadline_of(row: Record) -> int:
 
 
 def written(index: int, lease: Lease) -> Effect:
+    """Returns the effect by which entry `index` stores a lease's row."""
     return keys.lease_key(lease.lease), internal(index, _ROW.pack(lease.ttl_ms, lease.deadline_ns))
 
 

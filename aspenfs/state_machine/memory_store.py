@@ -175,6 +175,7 @@ class MemoryStore:
         self.engine.close(errors.Closed("the store is closed"))
 
     def _repeat(self, command: Command) -> None:
+        """Runs a command that works in steps again and again, until its result is 0."""
         while self._run_for_integer(command):
             pass
 

@@ -37,7 +37,8 @@ class _Heads:
         self.items = state.heads
 
     def get(self, key: bytes) -> Record | None:
-        return next(self.items(key, key + b"\0"), (key, None))[1]
+        _, record = next(self.items(key, key + b"\0"), (key, None))
+        return record
 
 
 def items_at(
@@ -61,7 +62,7 @@ def page(items: Iterable[tuple[bytes, Record | None]], limit: int, *, keys_only:
     """Takes one page from `items`. See `Store.page`."""
     rows: list[tuple[bytes, Record, int]] = []
     page_bytes = 0
-    passed = 0
+    passed_bytes = 0
     absent_count = 0
     for key, record in items:
         if record is None:
@@ -72,8 +73,8 @@ def page(items: Iterable[tuple[bytes, Record | None]], limit: int, *, keys_only:
         size = size_of(record.value)
         rows.append((key, Record(b"", *record[1:]) if keys_only else record, size))
         page_bytes += len(key) if keys_only else len(key) + size
-        passed += size
-        if len(rows) == limit or page_bytes >= CONTROL_PAGE_BYTES or passed >= _PASSED_BYTES_MAX:
+        passed_bytes += size
+        if len(rows) == limit or page_bytes >= CONTROL_PAGE_BYTES or passed_bytes >= _PASSED_BYTES_MAX:
             return RangePage(rows, key + b"\0")
     return RangePage(rows, None)
 
@@ -105,6 +106,8 @@ async def count(
         total += len(step_keys)
         swap_names.update(filter(has_swap_name, step_keys))
         stops.append(position)
+    # The history after `revision` is read next. A change is undone only if it came before the step that
+    # counted its key.
     position = keys.changed_key(revision + 1)
     last = keys.changed_key(max(seen, default=0) + 1)
     while position < last:

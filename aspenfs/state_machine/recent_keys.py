@@ -30,6 +30,7 @@ def recent_keys(state: Callable[[], Listable], prefix: bytes, since_ns: int) -> 
     """
     for page in _pages(state, prefix):
         yield {key: time_ns for key, row in page if (time_ns := last_change_ns(row)) >= since_ns}
+    # Without the two bytes that end a key, this prefix also covers the versions of all longer keys.
     for page in _last_versions(state, keys.versions_prefix(prefix)[:-2]):
         tombstones = ((row_key, last_change_ns(row)) for row_key, row in page if not row.version)
         yield {

@@ -38,7 +38,7 @@ def pack(record: Record) -> bytes:
     if not lease and not attributes:
         return _pack(_PLAIN, ordinal, create, mod, version) + value
     flags = 0
-    parts = [b""]
+    parts = [b""]  # the header takes this place once the flags are known
     if lease:
         flags |= _LEASED
         parts.append(_LEASE.pack(lease))
@@ -70,6 +70,7 @@ def unpack(data: bytes | memoryview, start: int = 0, end: int | None = None) -> 
 
 def unpack_head(data: memoryview) -> Record:
     """Decodes a record of at least 40 bytes, with an `Unloaded` value. Raises Corrupt."""
+    # `data[1]` has the flags, and `end` becomes the offset of the value.
     end = _head + (_LEASE.size if data[1] & _LEASED else 0)
     if data[1] & _ATTRIBUTED:
         end += _LENGTH.size + _LENGTH.unpack_from(data, end)[0]
@@ -77,6 +78,9 @@ def unpack_head(data: memoryview) -> Record:
 
 
 def _unpack_full(data: bytes | memoryview, first: int, counts: tuple[int, int, int], ordinal: int) -> Record:
+    """Decodes a record with a lease or attributes. `first` has its format and flags, and `counts` its two
+    revisions and its version.
+    """
     flags = first >> 8
     if first & 0xFF != FORMAT or flags & ~(_LEASED | _ATTRIBUTED):
         raise _corrupt(f"record format {first & 0xFF}, flags {flags}")

@@ -57,6 +57,7 @@ def changed_by(command: Command) -> set[int]:
         code, key = operation[:2]
         if code == DELETE_RANGE and operation[2] != key + b"\0":
             for space, number in ((KEYS, _ANY_RANGE), (_MARKERS, _ANY_RANGE), (_SEALED, *SECRETS)):
+                # The range overlaps this keyspace. Its end is `operation[2]`, where b"" means no end.
                 if key < prefix_end(space) and not b"" != operation[2] <= space:
                     scope.add(number)
         elif code in (GET, RANGE):

@@ -80,6 +80,7 @@ class Outcome(NamedTuple):
 
 def internal(index: int, value: bytes, attributes: Attributes = NO_ATTRIBUTES) -> Record:
     """Returns the record for an internal key that entry `index` writes."""
+    # Both revisions are `index`, the version is 1, and the lease and the ordinal are 0.
     return tuple.__new__(Record, (value, index, index, 1, 0, 0, attributes))
 
 

@@ -25,8 +25,8 @@ from aspenfs.state_machine.state import Listable
 from aspenfs.state_machine.types import Compare, Operation, Record, TxnResult
 from aspenfs.state_machine.watch import Watcher
 
-# In place of a barrier's inodes, for a read that reports its revision or is given one. It also waits for this
-# node's speculative writes, whose revision another member may have reported already.
+# A read that reports its revision, or is given one, passes this to `barrier` in place of inodes. The barrier
+# then also waits for this node's speculative writes, whose revision another member may have reported already.
 REVISION: Final = frozenset({0})
 
 

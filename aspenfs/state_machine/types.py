@@ -144,6 +144,7 @@ def add(offset: int, delta: int) -> Edit:
 
 
 def max_(offset: int, number: int) -> Edit:
+    """Raises the number at `offset`, encoded as for `add`, to `number` if it is lower."""
     return (MAX, offset, number)
 
 

@@ -30,6 +30,7 @@ class Signal(Protocol):
 def _bytes(events: Iterable[Event]) -> int:
     """Estimates the memory of events, with 200 bytes for the objects around each."""
     size = 0
+    # The first field of a record is its value.
     for key, record, previous in events:
         size += len(key) + 200
         if record is not None:
@@ -85,7 +86,7 @@ class _IdleCursors:
 
     def __init__(self) -> None:
         self._exact: dict[bytes, dict[_Cursor, None]] = {}  # by start, in the order of their coming
-        self._sizes: dict[int, int] = {}  # how many starts have this size
+        self._sizes: dict[int, int] = {}  # maps a length in bytes to the number of starts that have it
         self._wide: dict[_Cursor, None] = {}  # those of any other range, which are tested one by one
 
     def add(self, reader: _Cursor) -> None:
@@ -147,7 +148,8 @@ class WatchHub:
         self._ring_from = committed + 1  # the ring has every batch from here on
         self._readers: dict[_Cursor, None] = {}  # all, in the order of their coming
         self._idle = _IdleCursors()
-        # The last large batch from the history, by range and revision. A subscription reads it for each page.
+        # Caches the last large batch from the history, by range and revision. A subscription reads it again
+        # for each page.
         self._replayed: dict[tuple[bytes, bytes, int], Batch] = {}
         self._closed: errors.AspenError | None = None
 
@@ -155,7 +157,7 @@ class WatchHub:
         """Adds the `batches` up to the new commit index `committed` to the ring, and wakes their watchers."""
         ring = self._ring
         for batch in batches:
-            size = _bytes(batch[1])
+            size = _bytes(batch.events)
             ring.append((batch, size))
             self._ring_bytes += size
             if self._readers:
@@ -231,7 +233,8 @@ class WatchHub:
         if not reader.idle:
             ring = self._ring
             for place in range(bisect_left(ring, reader.next_revision, key=_revision_of), len(ring)):
-                batch = ring[place][0]
+                batch, _ = ring[place]
+                # The first field of an event is its key.
                 events = [event for event in batch.events if reader.wants(event[0])]
                 if events:
                     reader.next_revision = batch.revision + 1

@@ -60,7 +60,19 @@ class BackupState(NamedTuple):
     time_ns: int
 
     def attr(self, mode: int, size: int) -> Attr:
-        return Attr(0, mode, 1, NO_OWNER, NO_OWNER, 0, size, 0, self.time_ns, self.time_ns, self.time_ns)
+        return Attr(
+            ino=0,
+            mode=mode,
+            nlink=1,
+            uid=NO_OWNER,
+            gid=NO_OWNER,
+            rdev=0,
+            size=size,
+            blocks=0,
+            atime_ns=self.time_ns,
+            mtime_ns=self.time_ns,
+            ctime_ns=self.time_ns,
+        )
 
     def directory(self, name: bytes, children: Callable[[], Iterable[Entry]], mode: int = 0o755) -> Entry:
         return Entry(name, self.attr(stat.S_IFDIR | mode, 0), children)

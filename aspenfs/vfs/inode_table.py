@@ -59,6 +59,7 @@ class InodeTable(Generic[T]):
         self._items[ino] = item
 
     def _free_key(self, ino: int) -> bool:
+        """Takes its item's key from an inode. Returns False if another inode has that key by now."""
         if has_key := self._numbers.get(key := self._key(self._items[ino])) == ino:
             del self._numbers[key]
         return has_key

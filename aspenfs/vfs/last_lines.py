@@ -50,6 +50,7 @@ class LineWriter(OpenFile, ABC):
 
 
 def _with(process: int, others: tuple[int, ...]) -> tuple[int, ...]:
+    """Returns `others` with `process` added in front, if it is new. The oldest drop out at the limit."""
     return others if process in others else (process, *others)[:_PROCESSES_MAX]
 
 
@@ -90,12 +91,17 @@ class LastLines:
         return written
 
     async def flush(self, file: LineWriter, thread: int) -> None:
+        """Handles a close(2): updates which processes keep the begun line from counting, and ends the line if
+        its opener closes the last descriptor.
+        """
         if (line := self.begun.get(file.handle)) is None:
             return
         callers = self._host.callers
         doubted = line.doubted
         closer = callers.process(thread)
         pid = closer.pid if closer else _UNKNOWN
+        # A writer that closes while it lives, or exits with 0, clears its doubt. A hidden closer, a writer
+        # that exits otherwise, and a killed opener or parent add one.
         if closer and pid in line.writers and (not closer.is_exiting or callers.exit_status(thread) == 0):
             doubted = tuple(other for other in doubted if other != pid)
         elif (
@@ -128,6 +134,7 @@ class LastLines:
         self._values.failures.publish(self._inodes.locate(line.inode)[0].name, line.label, line.uid, error)
 
     async def _end(self, file: OpenFile) -> None:
+        """Acts on a file's begun line. Reports and raises the error if it is doubted or fails."""
         if (line := self.begun.get(file.handle)) is None:
             return
         try:

@@ -60,6 +60,7 @@ class RemovingProcesses:
         return id_, is_command, is_writer
 
     def _read(self, thread: int) -> tuple[int, int, bool]:
+        """Returns a thread's process id, its remover's id, and whether that remover is a *command*."""
         process = CALLERS.process(thread) or Process(b"", thread, 0)
         command = (_repeating_ancestor(process) if process.name in _REMOVING else None) or process
         digest = hashlib.blake2b(b"%b %d" % (self._mount, command.pid), digest_size=REMOVER_ID_BYTES).digest()

@@ -83,7 +83,7 @@ def repository_url(url: str) -> RepositoryUrl | None:
         r"(https?)://(?:[^/]*@)?([^/]+)/(?:forge/)?(.+)",
         r"(aspen)://(?:([^/]*:[^/]*)/)?(.+)",
         r"(ssh)://(?:[^/]*@)?([^/]+)/(.+)",
-        r"()(?:[^/:]*@)?([^/:]+):([^/].*)",
+        r"()(?:[^/:]*@)?([^/:]+):([^/].*)",  # USER@HOST:PATH, as for scp(1); it has no scheme
     )
     for form in forms:
         if parts := re.fullmatch(form, url.rstrip("/")):

@@ -32,7 +32,7 @@ _ZERO: Final = bytes(4)  # an int, for ioctl(2)
 
 class HttpPeer(NamedTuple):
     """A client's identity: the kernel's `uid`, `gid` and `pid` on a unix socket, or the `remote` IP address
-    on TCP. `certificates` are in DER, and not verified; TLS has proved that it has the key of the first.
+    on TCP. `certificates` are in DER, and not verified; TLS has proved that the client has the first's key.
     """
 
     remote: str = ""
@@ -122,6 +122,7 @@ class HttpConnection:
         descriptor = self._plain.socket.fileno()
         if descriptor < 0 or not self._transport.is_waiting:
             return False
+        # FIONREAD counts the bytes that are not read yet, and TIOCOUTQ those still to be sent.
         return all(
             fcntl.ioctl(descriptor, queue, _ZERO) == _ZERO for queue in (termios.FIONREAD, termios.TIOCOUTQ)
         )

@@ -94,9 +94,8 @@ class ConnectionLimiter:
         self.is_draining = True
         while True:
             await trio.sleep(_DRAIN_POLL_S)  # a connection may just have been accepted
-            if self._requests.value == HTTP_REQUESTS_MAX and not any(
-                client.is_new for client in self._clients
-            ):
+            has_no_request = self._requests.value == HTTP_REQUESTS_MAX
+            if has_no_request and not any(client.is_new for client in self._clients):
                 return
 
     def _make_room(self) -> float | None:

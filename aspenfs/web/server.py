@@ -87,9 +87,9 @@ class HttpServer:
         """
 
         async def listen() -> None:
-            files = await ReloadingCertificate.load(certificate, key) if certificate and key else None
-            await nursery.start(partial(self.serve_tcp, ports=ports), where, files)
-            self.certificate = files
+            loaded = await ReloadingCertificate.load(certificate, key) if certificate and key else None
+            await nursery.start(partial(self.serve_tcp, ports=ports), where, loaded)
+            self.certificate = loaded
 
         listeners = listeners or Listeners()
         ports = listeners.ports
@@ -135,7 +135,9 @@ class HttpServer:
                 address.host or None, address.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
             )
             service = name or ("http" if certificate is None else "https")
-            bound = ports.bind(((info[0], info[4]) for info in resolved), service=service)
+            bound = ports.bind(
+                ((family, sockaddr) for family, _, _, _, sockaddr in resolved), service=service
+            )
         except OSError as error:
             raise Busy(f"cannot serve {name or 'HTTP'} on {where}: {error.strerror or error}") from error
         listeners = [trio.SocketListener(trio.socket.from_stdlib_socket(sock)) for sock in bound]
@@ -205,13 +207,13 @@ class HttpServer:
     ) -> None:
         try:
             if certificate is not None:
-                requests = self._wants_certificates is not None and await self._wants_certificates()
+                is_wanted = self._wants_certificates is not None and await self._wants_certificates()
                 await client.secure(
-                    await certificate.requesting_context() if requests else certificate.context
+                    await certificate.requesting_context() if is_wanted else certificate.context
                 )
             await (self._worker or await self._load()).serve(client, connections)
         except (trio.BrokenResourceError, trio.ClosedResourceError, OSError):
-            pass  # it went away
+            pass  # the client went away
         except Exception:
             log.exception("http: a connection failed")
         finally:
@@ -219,6 +221,7 @@ class HttpServer:
             connections.release(client)
 
     async def _load(self) -> "Worker":
+        """Returns the worker, which the first connection imports and builds."""
         async with self._loading:
             if self._worker is None:
                 # In a thread, because the import would block the event loop.

@@ -62,8 +62,9 @@ class RegisterModel:
         if name == "write":
             return True, arguments[1]
         if name == "cas":
-            holds = state == arguments[1]
-            return result is UNKNOWN or result == holds, arguments[2] if holds else state
+            _, old, new = arguments
+            holds = state == old
+            return result is UNKNOWN or result == holds, new if holds else state
         assert name == "delete", name
         return result is UNKNOWN or result == (state is not None), None
 
@@ -143,6 +144,9 @@ class DirectoryModel:
         return True, frozenset(entries.items()) if done else state
 
     def _change(self, entries: dict[Any, Any], name: str, path: Any, other: Any = None) -> bool:
+        """Applies the call `name` to `entries`, and returns whether it succeeds. `other` is the inode of a
+        create, or the new path of a rename or link.
+        """
         if name == "create":
             if path in entries:
                 return False
@@ -193,7 +197,8 @@ class FileModel:
             _, offset, data = arguments
             return True, state[:offset].ljust(offset, b"\0") + data + state[offset + len(data) :]
         if name == "truncate":
-            return True, state[: arguments[1]].ljust(arguments[1], b"\0")
+            _, size = arguments
+            return True, state[:size].ljust(size, b"\0")
         if name == "size":
             return result is UNKNOWN or result == len(state), state
         assert name == "read", name

@@ -73,6 +73,7 @@ def value_at(history: Sequence[tuple[int, Value]], revision: int) -> Value:
 
 
 def _writes_in_log(answers: Iterable[RevisionedCall], log: Iterable[LogChange]) -> list[str]:
+    """Checks that no write is in the log twice, and that each acknowledged one is at its revision."""
     wrong = []
     at: dict[object, int] = {}
     for change in log:
@@ -93,13 +94,15 @@ def _real_time(answers: Iterable[RevisionedCall]) -> list[str]:
     greater.
     """
     wrong = []
+    # Each has its time, 0 for the call or 1 for the return, the call's number, and the call. At equal times
+    # the calls sort first, so they count as overlapping.
     events: list[tuple[float, int, int, RevisionedCall]] = []
     for number, call in enumerate(answers):
         if call.returned != NEVER:
             events += [(call.called, 0, number, call), (call.returned, 1, number, call)]
     events.sort(key=lambda event: event[:3])
-    floor = 0
-    floors: dict[int, int] = {}
+    floor = 0  # the highest revision that has been returned so far
+    floors: dict[int, int] = {}  # maps a running call's number to the floor at its start
     for _, is_return, number, call in events:
         if not is_return:
             floors[number] = floor

@@ -146,6 +146,7 @@ def _of_inodes(events: Iterable[Event]) -> list[Event]:
 
 
 def _inodes(events: Iterable[Event]) -> list[int]:
+    # Each of these keys has a prefix of three bytes, and then the inode's number.
     return sorted({int.from_bytes(event.key[3:11], "big") for event in _of_inodes(events)})
 
 

@@ -75,7 +75,8 @@ class SimMemberStore(ProcessTasks):
             raise errors.UpgradeNeeded(f"this needs feature level {level}")
 
     async def txn(self, compares: Sequence[Compare], then: Sequence[Operation], origin: object = None) -> Any:
-        return await self._execute(self.process.engine.txn_command(compares, then, ())[0], origin)
+        command, _ = self.process.engine.txn_command(compares, then, ())
+        return await self._execute(command, origin)
 
     async def lease_grant(self, ttl_ms: int) -> int:
         return int(await self._execute(self.process.engine.grant_command(ttl_ms), None))
@@ -110,7 +111,7 @@ class SimMemberStore(ProcessTasks):
             await first_outcome(lambda done: replica.read(done, inodes))
         return self.revision
 
-    # --- Link ---
+    # --- ProposalPort ---
 
     @property
     def has_leader(self) -> bool:
@@ -211,6 +212,7 @@ class SimFilesMount(Mount):
         return await first_outcome(begin)
 
     def _carry(self, sender: int, to: int, arrive: Callable[[], object]) -> None:
+        """Calls `arrive` after the network's delay. A few messages are late, and a few are lost."""
         chance = self._rng.random()
         if self._cluster.network.reachable(sender, to) and chance > _FAULT_PROBABILITY:
             late_ns = self._rng.randrange(2 * SECOND) if chance < 2 * _FAULT_PROBABILITY else 0

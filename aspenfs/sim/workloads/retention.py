@@ -40,10 +40,9 @@ class RetentionWorkload:
             self._clients.spawn(self._produce(topic))
 
     async def _produce(self, topic: str) -> None:
+        limit, _ = _LIMITS[topic]
         with suppress(errors.AlreadyExists):
-            await self._call(
-                lambda topics: topics.batching_client.ask("create", topic, 1, {topic: _LIMITS[topic][0]})
-            )
+            await self._call(lambda topics: topics.batching_client.ask("create", topic, 1, {topic: limit}))
         self._clients.spawn(self._consume(topic))
         count = 0
         while not self._clients.stopped:
@@ -64,7 +63,8 @@ class RetentionWorkload:
         async def is_done(topics: Topics) -> bool:
             await topics.configure_group(topic, _GROUP, timeout_ms=15_000)  # for the slowest networks
             retained = _offsets(topic, topics.read(topic, 0, 0, 100))
-            return len(retained) <= _LIMITS[topic][1] and not topics.describe_group(topic, _GROUP)["lag"]
+            _, final_count = _LIMITS[topic]
+            return len(retained) <= final_count and not topics.describe_group(topic, _GROUP)["lag"]
 
         with suppress(errors.AlreadyExists):
             await call(Topics.create_group, timeout_ms=1_500, max_deliveries=0)
@@ -90,8 +90,9 @@ class RetentionWorkload:
             for key, value in change.events:
                 if key == rows.topic_key(topic) and value:
                     states.append(rows.unpack_topic(value).partitions[0])
+        _, final_count = _LIMITS[topic]
         for old, new in pairwise(states):
-            if not old.first <= new.first <= max(0, new.end - _LIMITS[topic][1]) or new.end < old.end:
+            if not old.first <= new.first <= max(0, new.end - final_count) or new.end < old.end:
                 raise Violation("retention-offsets", f"{topic}: {new} follows {old}")
         if states[-1].end != self.published[topic]:
             raise Violation("retention-offsets", f"{topic}: {states[-1]} of {self.published[topic]} messages")

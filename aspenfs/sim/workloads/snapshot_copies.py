@@ -77,9 +77,11 @@ class FullCopies:
 
     def check_listed(self, process: SimProcess, revisions: Sequence[int]) -> None:
         """Checks that a node has exactly the snapshots that existed at its revision."""
-        now = process.engine.revision
+        applied = process.engine.revision
         expected = [
-            revision for revision in self._copies if revision <= now < self._deleted_at.get(revision, now + 1)
+            revision
+            for revision in self._copies
+            if revision <= applied < self._deleted_at.get(revision, applied + 1)
         ]
         if revisions != expected:
             raise Violation("snapshots-copy", f"node {process.node} lists {revisions}, not {expected}")

@@ -119,7 +119,7 @@ class SimSnapshotUser:
         self._store.spawn(run)
 
     def _count(self, what: str) -> None:
-        """Counts a fault by the deletions that this node's state has."""
+        """Counts a fault of the kind `what` if it has met snapshots, a deletion, or a half-done deletion."""
         rows = self._store.range(DELETED, prefix_end(DELETED))
         self._figures[f"{what}_with_snapshots"] += bool(self._catalog.all())
         self._figures[f"{what}_in_a_deletion"] += bool(rows)
@@ -165,7 +165,8 @@ class SimSnapshotUser:
         if not self._host.volume.formatted:
             return
         with suppress(errors.NotFound, errors.AlreadyExists, errors.Stale):
-            place = tree.names.find(layout.ROOT, b"%d" % (self._host.node % HOMES))[0], b"data"
+            home = tree.names.find(layout.ROOT, b"%d" % (self._host.node % HOMES))[0]
+            place = home, b"data"
             await tree.gate.before_lookup(*place)
             if rng.random() < 0.1:
                 await tree.unlink(*place)

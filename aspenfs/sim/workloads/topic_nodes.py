@@ -43,6 +43,7 @@ class SimTopicNodes:
         node.serve(lambda: act(node.topics), done)
 
     def carry(self, sender: int, to: int, arrive: Callable[[], object]) -> None:
+        """Calls `arrive` after the network's delay. A few messages are lost, and a few arrive twice."""
         if self.cluster.network.reachable(sender, to) and self.rng.random() > _FAULT_PROBABILITY:
             self.cluster.scheduler.after(self.rng.randrange(3 * MS), arrive, "topics")
             if self.rng.random() < _FAULT_PROBABILITY:

@@ -88,9 +88,8 @@ class TopicWorkload(SimClientTasks):
             return await self._call(partial(method, topic=TOPIC, group=group, **params))
 
         async def is_done(topics: Topics) -> bool:
-            await topics.configure_group(
-                TOPIC, group, timeout_ms=10 * _TIMEOUT_MS
-            )  # for the slowest networks
+            # The longer timeout lets the consumers finish on the slowest networks too.
+            await topics.configure_group(TOPIC, group, timeout_ms=10 * _TIMEOUT_MS)
             status = topics.describe_group(TOPIC, group)
             return not status["lag"] and not status["dead"]
 
@@ -112,6 +111,7 @@ class TopicWorkload(SimClientTasks):
                 member = 0
 
     async def _handle(self, group: str, found: list[MessageDelivery]) -> None:
+        """Abandons the messages (5%), rejects them (10%), or acknowledges them, perhaps too late (10%)."""
         ids = [delivery.id for delivery in found]
         chance = 1 if self.stopped else self.rng.random()
         if chance < 0.05:
@@ -161,6 +161,7 @@ class TopicWorkload(SimClientTasks):
         self.journal.check()
 
     def _check_offsets(self) -> None:
+        """Checks that no revision of the log moves a group's committed offset backwards."""
         former: dict[bytes, list[int]] = {}
         for revision, change in sorted(self.cluster.log.items()):
             for key, value in change.events:

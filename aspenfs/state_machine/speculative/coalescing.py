@@ -63,6 +63,7 @@ def _operations(by_key: dict[bytes, _KeyOperations]) -> Iterator[Operation]:
         if pending.deletion is not None:
             yield pending.deletion
         if put is not None:
+            # The edits are applied to the put's value, `put[2]`. Its lease and attributes stay.
             yield (PUT, key, apply_edits(put[2], NO_ATTRIBUTES, edits)[0], *put[3:]) if edits else put
             continue
         if len(edits) > 2:

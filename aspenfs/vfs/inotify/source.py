@@ -85,7 +85,10 @@ class ChangeSource(ABC):
     async def read(
         self, ino: int, step: Callable[[], Awaitable[None]], names_max: float = math.inf
     ) -> dict[bytes, Entry]:
-        """Returns the entries of an inode, first its own, or none if it is gone. Raises Overloaded."""
+        """Returns the entries of an inode, first its own, or none if it is gone.
+
+        `step` is awaited after each page of names. Raises Overloaded beyond `names_max` entries.
+        """
         if (itself := await self.entry(ino, ITSELF)) is None:
             return {}
         entries = {ITSELF: itself}

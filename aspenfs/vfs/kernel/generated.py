@@ -95,6 +95,7 @@ class GeneratedFiles:
                 self._coherence.kernel.drop_attributes(inode)
 
     def _kept_size(self, inode: int, attr: Attr) -> int:
+        """Returns the size that the kernel is to keep: the first opener's, if possible."""
         if inode in self._pages:
             return self.sizes[inode]
         return self.sizes[inode] or attr.size or _UNKNOWN_BYTES

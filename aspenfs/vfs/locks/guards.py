@@ -39,7 +39,7 @@ class LockGuards:
         self._opened_as = dict(self._handed_over)
         # Maps a handle to its guard, from its first request for an exclusive lock until its release.
         self._guards: dict[int, GuardRecord] = inodes.table("guards.locks")
-        # Maps a uid and a directory to their handles in `_guards`, while there are any.
+        # Maps a uid and a directory, which are `guard[:2]`, to their handles in `_guards`, while any exist.
         self._handles: dict[tuple[int, int], set[int]] = {}
         for fh, guard in self._guards.items():
             self._handles.setdefault(guard[:2], set()).add(fh)

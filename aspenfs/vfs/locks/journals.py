@@ -62,6 +62,7 @@ class Journals:
         return ino
 
     async def _find(self, directory: int, name: bytes, caller: Caller | None) -> int:
+        """Returns the tree's number for a name, or 0 if the lookup fails or its tree has no such guards."""
         tree, parent = self._locate(directory)
         if not (tree.checks_paths or tree.has_values):
             return 0

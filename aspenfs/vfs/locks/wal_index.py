@@ -27,6 +27,7 @@ class WalIndexes:
         self.unchecked: set[tuple[int, int]] = set()  # the inodes and owners of requests under way
 
     def concerns(self, inode: int, lock: Lock) -> bool:
+        """Whether a lock is on byte 128 of a file whose name ends in `-shm`."""
         return lock.start == lock.end == _BYTE and self._names.get(inode, (0, b""))[1].endswith(b"-shm")
 
     def users(self, inode: int, own: Table) -> set[int]:
@@ -39,5 +40,6 @@ class WalIndexes:
         self._refused.append(key := (inode, owner))
         if self._refused.count(key) >= _TRIES:
             self._refused.clear()
-            name = self._names[inode][1].decode(errors="replace")
+            _, raw_name = self._names[inode]
+            name = raw_name.decode(errors="replace")
             log.warning("refused a lock of %r: %s: close it there, or use journal_mode=delete", name, REFUSAL)

@@ -61,7 +61,9 @@ class PermissionChecks:
         return not caller.pid and self._late_walks_until > self._ageing.now
 
     def _permissions_change(self, inode: int) -> int | None:
-        """Returns the number of a recent change. 0 stands for one that may have been missed."""
+        """Returns the number of a recent change of an inode's permissions, or None if there is none.
+        0 stands for a change that may have been missed.
+        """
         change = self._changed.new_permissions(inode)
         return 0 if change is None and self._all_permissions_until > self._ageing.now else change
 
@@ -216,6 +218,9 @@ class PermissionChecks:
         return denied
 
     async def _deny_by_mode(self, directory: int, bits: int, caller: Caller) -> None:
+        """Raises AccessDenied if a directory's mode denies these bits, and the caller is known to have no
+        capability that overrides it.
+        """
         any_of = CAP_DAC_OVERRIDE
         if bits == os.X_OK:
             any_of |= CAP_DAC_READ_SEARCH
@@ -258,9 +263,10 @@ class PermissionChecks:
         """Returns the inode of a name if the sticky bit protects it from the caller. It does not rely on the
         recorded changes, because the name may lead to another file than the kernel has checked.
         """
-        tree, ino = self._inodes.locate(name[0])
+        parent, last_name = name
+        tree, ino = self._inodes.locate(parent)
         if tree.may_lag(ino):  # under `nowsync`, the barrier of its path may not cover the directory
-            await self._coherence.before_lookup(tree, ino, name[1])
+            await self._coherence.before_lookup(tree, ino, last_name)
         try:
             directory = await tree.getattr(ino)
         except (errors.NotFound, errors.Stale):

@@ -30,14 +30,15 @@ class KernelRenames:
     async def rename(
         self, targets: dict[Name, Name], caller: Caller | None, run: Callable[[], Awaitable[None]]
     ) -> None:
-        """Runs a RENAME, after which the kernel moves its entries from the keys to the values.
+        """Runs a RENAME, after which the kernel moves each entry from its key in `targets` to the value.
 
         The kernel revalidates an expired entry without its parent's lock, and after ENOENT it would drop the
         moved directory with all mounts in it. So a directory's entry must not be expired while it moves, and
         the threads that have found it expired must have asked by then.
         """
         names = self._names
-        tree = self._inodes.locate(next(iter(targets))[0])[0]
+        source_parent, _ = next(iter(targets))
+        tree, _ = self._inodes.locate(source_parent)
         moved = {new: names.get(old) for old, new in targets.items()}
         if directories := [entry for entry in map(names.directory_at, targets) if entry is not None]:
             self._want_timeouts(tree, directories, caller)

@@ -208,7 +208,7 @@ class Lookups:
         return timeouts, attr
 
     async def _lookup_remote(self, name: Name, lookup: Callable[[], Awaitable[Attr]]) -> Attr:
-        """Looks a name up at a member. That checks the path only if the name is absent."""
+        """Looks a name up at a member. The member checks the cached path only if the name is absent."""
         if self.names.is_cached(name):
             with suppress(errors.NotFound):  # it has most probably just expired, so its path is not sent
                 return await lookup()

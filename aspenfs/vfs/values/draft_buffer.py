@@ -38,6 +38,8 @@ class DraftBuffer(Buffer):
         written = self._written
         start = offset
         end = offset + len(data)
+        # The ranges that overlap or touch the new one are merged with it. Each is (end, start), so the
+        # bisection finds the first that ends at or after `start`.
         first = last = bisect_left(written, (start, 0))
         while last < len(written) and written[last][1] <= end:
             start = min(start, written[last][1])

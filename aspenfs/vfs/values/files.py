@@ -108,7 +108,7 @@ class KeyFile(ValueFile):
         """Stores a whole value as one revision. With `unless_since_ns`, an earlier mtime of the key, it does
         nothing if the key has been replaced since.
         """
-        await self.store(KeyChange(0, ((0, content),), unless_since_ns=unless_since_ns))
+        await self.store(KeyChange(kept=0, spans=((0, content),), unless_since_ns=unless_since_ns))
 
     async def store(self, change: KeyChange) -> None:
         """Stores a draft as one revision."""
@@ -142,7 +142,9 @@ class DraftFile(BufferedFile, ValueFile):
         self._is_changed = False
 
     async def commit(self) -> None:
-        """After a failure the buffer refuses everything until it is emptied, so no fsync(2) succeeds."""
+        """Stores the draft, if there is one. After a failure the buffer refuses everything until it is
+        emptied, so no fsync(2) succeeds.
+        """
         if self.draft_size is None:
             return
         try:

@@ -32,7 +32,15 @@ def host_without_loop(now_ns: int) -> ValueHost:
     waits for a timer.
     """
     loop = _NoLoop(now_ns)
-    return ValueHost(loop, loop, None, lambda: True, lambda: None, sees_locks=True, maps_direct_io=True)
+    return ValueHost(
+        tasks=loop,
+        clock=loop,
+        check_store=None,
+        is_paused=lambda: True,
+        device=lambda: None,
+        sees_locks=True,
+        maps_direct_io=True,
+    )
 
 
 class _NoLoop:

@@ -87,7 +87,7 @@ def first_piece(component: bytes) -> bytes:
     """
     room = PIECE_BYTES
     for length, byte in enumerate(component, 1):
-        room -= 3 if byte == 0x25 or byte == 0 else 1
+        room -= 3 if byte == 0x25 or byte == 0 else 1  # "%" and NUL are escaped
         if room <= 0:
             return component[:length]
     return component
@@ -137,6 +137,7 @@ def child(prefix: bytes, name: bytes) -> ChildTarget | None:
 
 
 def _continuation(prefix: bytes, name: bytes) -> ChildTarget | None:
+    """Like `child`, for a name that ends in "%+". It is valid only if it holds exactly one full piece."""
     raw = unescape(name[: -len(CONTINUED)])
     if raw is None or first_piece(raw) != raw or escaped_bytes(raw) < PIECE_BYTES:
         return None

@@ -76,7 +76,7 @@ class Reader:
         return is_news
 
     def describe(self, *, is_key: bool, in_full: bool) -> ReaderRecord:
-        """Returns a value for the ledger. Only that of a key says anything of the content but its size."""
+        """Returns the reader's record for the ledger. For a secret it has only the size of the content."""
         content = self.content if is_key else None
         if content is not None and self.size > _RECORDED_BYTES_MAX and not in_full:
             self._checksum = self._checksum or zlib.crc32(content)

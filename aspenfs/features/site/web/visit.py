@@ -66,6 +66,7 @@ class ConcealedTexts:
         return f"{self._mark}{len(self._texts) - 1}."
 
     def insert_into(self, page: bytes) -> bytes:
+        """Replaces each placeholder in a rendered page (the mark, an index and a dot) by its text."""
         if not self._texts:
             return page
         first, *rest = page.split(self._mark.encode())
@@ -161,7 +162,8 @@ class Visit:
 
     def paged(self, rows: Sequence[Any]) -> dict[str, Any]:
         """Returns this page's `rows` of a list, with `page` and `has_more` for the macro `pager`."""
-        end = (page := self.page_number) * ROWS
+        page = self.page_number
+        end = page * ROWS
         return {"rows": rows[end - ROWS : end], "page": page, "has_more": len(rows) > end}
 
     def check_origin(self) -> None:
@@ -172,7 +174,8 @@ class Visit:
         """
         headers = self.request.headers
         site = headers.get("sec-fetch-site")
-        if not (site == "same-origin" if site else headers.get("origin") == self.origin):
+        is_same_origin = site == "same-origin" if site else headers.get("origin") == self.origin
+        if not is_same_origin:
             raise errors.NotPermitted(
                 "this form did not come from a page of this site, so nothing was changed: "
                 "open the page here and send it again"

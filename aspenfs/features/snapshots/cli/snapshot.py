@@ -71,7 +71,9 @@ def _request(
 
 
 def _translate(settings: GlobalOptions, given: str, *times: str | None, destroys: bool = False) -> bytes:
-    """Returns the path in the cluster that `given` means in these snapshots; None is the present."""
+    """Returns the path in the cluster that `given` means in the snapshots `times`. A time of None stands for
+    the present.
+    """
     with failures(), settings.client() as client:
         path = path_in_cluster(
             client, given, _TREES, times=list(map(_in_this_zone, times)), destroys=destroys
@@ -98,10 +100,12 @@ def _in_this_zone(name: str | None) -> str | None:
 
 
 def _text(argument: str) -> str:
+    """Replaces the bytes of a command-line argument that are not UTF-8, so that it can be sent as text."""
     return os.fsencode(argument).decode(errors="replace")
 
 
 def _for_json(entry: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns an entry whose paths, which are bytes, are in the form that JSON output has for bytes."""
     shown = dict(entry)
     for name in entry.keys() & {"path", "old_path", "to"}:
         shown.update(json_bytes(name, entry[name]))
@@ -347,5 +351,7 @@ def schedule(settings: GlobalOptions, periods: tuple[str, ...], as_json: bool) -
     print_table(("PERIOD", "KEEPS", "HAS", "NEXT"), rows, empty=empty)
     if result.get("pruning_paused"):
         click.echo("this cluster was restored, and deletes none until you run `aspen pruning resume`")
-    if left := len(result["no_longer_expiring"]):
-        click.echo(f"no longer expiring: {_count(left, 'snapshot')} of periods that the schedule has lost")
+    if unscheduled := len(result["no_longer_expiring"]):
+        click.echo(
+            f"no longer expiring: {_count(unscheduled, 'snapshot')} of periods that the schedule has lost"
+        )

@@ -78,8 +78,9 @@ class Catalog:
 
     async def create(self, name: str | None = None) -> Snapshot:
         """Takes a snapshot, named after the time by default. Raises AlreadyExists or UpgradeNeeded."""
-        now = f"{datetime.fromtimestamp(self.clock.time_ns() // 10**9, UTC):%Y-%m-%dT%H%M%SZ}"
-        for candidate in chain([now], (f"{now}-{number}" for number in count(2))) if name is None else [name]:
+        time_name = f"{datetime.fromtimestamp(self.clock.time_ns() // 10**9, UTC):%Y-%m-%dT%H%M%SZ}"
+        numbered_names = (f"{time_name}-{number}" for number in count(2))
+        for candidate in chain([time_name], numbered_names) if name is None else [name]:
             if (snapshot := await self.take(candidate)) is not None:
                 return snapshot
         raise errors.AlreadyExists(f"there is a snapshot {name} already: choose another name").because(

@@ -21,7 +21,7 @@ def problems(state: Scannable) -> Iterator[Problem]:
     names = {row.create_revision: unpack(key, row).name for key, row in state.scan(NAMED, prefix_end(NAMED))}
     revisions = sorted(names)
     lost = Counter[int]()
-    is_settled = next(state.scan(DELETED, prefix_end(DELETED)), None) is None
+    is_settled = next(state.scan(DELETED, prefix_end(DELETED)), None) is None  # no deletion is under way
     for key, row in state.scan(KEPT_AT, prefix_end(KEPT_AT)):
         death, entries = snapshots.unpack_list(key, row)
         needed = [entry for entry in entries if holders(revisions, entry.birth, death)]
@@ -34,6 +34,6 @@ def problems(state: Scannable) -> Iterator[Problem]:
         advice = "restore what you need from it, and delete it"
         yield Problem(f".snapshots/{names[revision]}", f"has lost {count} of its rows: {advice}", None)
     for key, row in state.scan(KEPT, prefix_end(KEPT)) if is_settled else ():
-        death = split_kept_key(key)[1]
+        _, death = split_kept_key(key)
         if not holders(revisions, row.mod_revision, death):
             yield Problem(f"revision {death}", "has kept a row for no snapshot", [delete(key)])

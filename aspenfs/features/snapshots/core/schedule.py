@@ -35,8 +35,8 @@ _KEPT_MAX: Final = SNAPSHOTS_MAX - 100  # by a schedule, so that some can be tak
 
 
 class Schedule(NamedTuple):
-    """`keep` is how many snapshots stay of each period, and `last_s` the start of the last period that has
-    got one.
+    """The schedule, as it was set at the time `set_s`. `keep` is how many snapshots stay of each period, and
+    `last_s` the start of the last period that has got one.
     """
 
     keep: Mapping[str, int]
@@ -47,7 +47,8 @@ class Schedule(NamedTuple):
         """Returns when the next snapshot of a period is due."""
         if period not in self.last_s:
             return self.set_s
-        return start_s(period, self.last_s[period] + int(PERIODS[period][0].total_seconds()))
+        length, _ = PERIODS[period]
+        return start_s(period, self.last_s[period] + int(length.total_seconds()))
 
     def is_due(self, period: str, now_s: int) -> bool:
         """Whether a period needs a snapshot. It also does after a clock that was far ahead is corrected."""
@@ -64,7 +65,8 @@ def start_s(period: str, time_s: int) -> int:
     moment = datetime.fromtimestamp(time_s, UTC)
     if period == "weekly":
         moment -= timedelta(days=moment.weekday())
-    form = PERIODS[period][1]
+    _, form = PERIODS[period]
+    # The form drops the parts of the time that are finer than the period.
     return int(datetime.strptime(moment.strftime(form), form).replace(tzinfo=UTC).timestamp())
 
 
@@ -90,7 +92,7 @@ def read(store: Store) -> Schedule:
 
 
 def _unpack(row: Record | None) -> Schedule:
-    return Schedule({}, 0, {}) if row is None else Schedule(*msgpack.unpackb(row.value)[:3])
+    return Schedule(keep={}, set_s=0, last_s={}) if row is None else Schedule(*msgpack.unpackb(row.value)[:3])
 
 
 async def change(catalog: Catalog, keep: Mapping[str, int]) -> None:
@@ -124,8 +126,10 @@ async def _take_if_due(catalog: Catalog, period: str) -> None:
     if row is None or period not in schedule.keep or not schedule.is_due(period, now_s):
         return
     start = start_s(period, now_s)
-    name = f"{period}-{datetime.fromtimestamp(start, UTC):{PERIODS[period][1]}}"
+    _, form = PERIODS[period]
+    name = f"{period}-{datetime.fromtimestamp(start, UTC):{form}}"
     same = compare_mod_revision(KEY, EQUAL, row.mod_revision)
     mark_done = put(KEY, msgpack.packb(schedule._replace(last_s={**schedule.last_s, period: start})))
     if await catalog.take(name, period, [same], [mark_done]) is None:
+        # If a snapshot has that name already, the period counts as done.
         await store.txn([same, exists(NAMED + name.encode())], [mark_done])

@@ -57,7 +57,7 @@ async def measure(chunks: RefcountedChunks, revisions: Sequence[int], pause: Pau
                     named[digest] = count + 1, owner if other == owner else _SHARED
     for number, (digest, (count, owner)) in enumerate(named.items(), 1):
         row = store.get(CHUNK_PREFIX + digest)
-        if count >= count_in(row):
+        if count >= count_in(row):  # all its references are those of kept rows
             location = location_in(row)
             with suppress(errors.NotFound, errors.Corrupt):  # this node has yet to fetch it
                 sizes[owner] += location.length if location else chunks.local.length(digest)

@@ -44,6 +44,7 @@ class SnapshotsMonitor:
             nursery.start_soon(recurring.SNAPSHOTS.repeat, DROP_S, self._drop)
 
     def _note_garbage(self, revision: int, events: Sequence[Event], origin: object) -> None:
+        """Reports to the chunk store the chunks that these events leave without a reference."""
         digests = (digest_of(key) for key, row, _ in events if not count_in(row))
         self._resources.chunks.unreference(filter(None, digests))
 
@@ -51,10 +52,13 @@ class SnapshotsMonitor:
         if schedule.read(self._catalog.store).keep and files.runs_maintenance(self._resources):
             try:
                 await schedule.run(self._catalog)
-            except errors.OutOfRange as error:  # there are too many
+            except errors.OutOfRange as error:  # there are too many snapshots
                 recurring.SNAPSHOTS.failed(error, has_condition=True)
 
     async def _drop(self) -> float | None:
+        """Runs one step of a deletion, if any is due here. Returns the pause after a step, and otherwise
+        None.
+        """
         return (
             DROP_AGAIN_S
             if files.runs_maintenance(self._resources) and await self._catalog.drop_some()

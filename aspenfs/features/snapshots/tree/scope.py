@@ -12,7 +12,7 @@ from aspenfs.vfs.tree import Step
 
 class SnapshotsScope:
     """An inode of .snapshots is described by its place, and by a digest of the export's window: nothing in a
-    snapshot moves, so only a change of that can put it outside the export.
+    snapshot moves, so only a change of the window can put an inode outside the export.
     """
 
     def __init__(self, tree: SnapshotsTree, export: Exported) -> None:

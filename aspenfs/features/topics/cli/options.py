@@ -34,7 +34,7 @@ NUMBER: Final = NumberType(NUMBER_MAX)
 
 
 class TopicName(PathType):
-    """A topic's name. None has a slash, so its path is translated."""
+    """A topic's name, or its path in a mount. No name has a slash, so a value with one is a path."""
 
     name = "topic"
     tree = "topics"
@@ -53,12 +53,16 @@ class TopicName(PathType):
 
 
 def _users(ctx: click.Context, param: click.Parameter, given: tuple[str, ...]) -> list[str] | None:
+    """Converts users, @groups and '*' to the stored uid:N, gid:N and all. Returns None if the option is
+    absent.
+    """
+
     def user(who: str) -> str:
         name = who.removeprefix("@")
         if who == "*":
             return "all"
         try:
-            if who == name:
+            if who == name:  # without @, it is a user
                 return f"uid:{int(name) if name.isdecimal() else getpwnam(name).pw_uid}"
             return f"gid:{int(name) if name.isdecimal() else getgrnam(name).gr_gid}"
         except KeyError:

@@ -65,9 +65,10 @@ class CommandSupervisor:
             words = answer.read().split()
         if not words:
             self._exit_with_supervisor()
-        if int(words[1]):
+        exit_code, is_stopped = map(int, words)
+        if is_stopped:
             self._stop()
-        return int(words[0])
+        return exit_code
 
     def _exit_with_supervisor(self) -> NoReturn:
         """Ends the consumer and its commands when the child process that supervises them has died.
@@ -104,6 +105,7 @@ def _serve(supervisor: Supervisor, line: socket.socket, group: int) -> bool:
         elif isinstance(event, Exited):
             answer(pipes.pop(event.pid), event.code)
         elif files := socket.recv_fds(line, 1, 3)[1]:
+            # The descriptors are those that `run` sends: the order, the payload, and the answer's pipe.
             try:
                 with open(files[0], "rb") as order, open(files[1], "rb") as stdin:
                     command, environment = marshal.loads(order.read())

@@ -46,7 +46,7 @@ def work(job: ConsumeJob, workers: int, name: str | None, connect: Callable[...,
 
     def finish(number: int, _: object) -> None:
         stop.set()
-        signal.signal(number, signal.SIG_DFL)
+        signal.signal(number, signal.SIG_DFL)  # a second signal ends the process at once
 
     with connect() as client, ExitStack() as stack:
         group = TopicClient(client, job.topic, lambda: job.follow, note=note).open_group(job.group)
@@ -87,7 +87,8 @@ class _Worker:
             try:
                 self._consume(link)
             except PASSING:
-                if self.consumer.held or not self._stop.is_set():  # else it was to end, and owes no verdict
+                # A worker that was told to stop, and holds no message, ends without the error.
+                if self.consumer.held or not self._stop.is_set():
                     self._stop.set()
                     raise
             except BaseException:
@@ -109,6 +110,7 @@ class _Worker:
             elif not job.follow and not link.call("groups", group=job.group).items[0]["lag"]:
                 self.consumer.note_gap(link)
                 return
+            # Without --follow, it waits only while the group has a lag, but no message for this worker.
             wait_ms = link.wait_ms if job.follow else 0 if messages else link.wait_ms // 4
 
     def _handle(self, link: TopicClient, messages: list[Received]) -> None:

@@ -27,6 +27,7 @@ def faults(state: RowReader) -> Iterator[tuple[str, str]]:
         upload = key.removeprefix(rows.UPLOAD)
         count = int.from_bytes(row.value[:8], "little")
         references = named.pop(upload, 0)
+        # An upload must have a row in UNUSED exactly if no message names it.
         if count != references or (state.get(rows.UNUSED + upload) is None) != bool(references):
             yield (
                 f"topics: payload {upload.hex()}",

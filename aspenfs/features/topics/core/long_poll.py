@@ -34,8 +34,10 @@ class LongPolls:
         self._store = catalog.store
         self._host = catalog.host
         self._calls = 0
-        self._listed: dict[WaitingConsumer, int] = {}  # until which time
-        self._abandoned: dict[WaitingConsumer, int] = {}  # until which time a delivery may still appear
+        # Maps each consumer that is announced to the leader to the time until which it waits.
+        self._listed: dict[WaitingConsumer, int] = {}
+        # Maps a consumer whose call has ended unserved to the time until which a delivery may still appear.
+        self._abandoned: dict[WaitingConsumer, int] = {}
         self._changed = self._host.event()
         self._is_running = self._has_withdrawal = False
 
@@ -104,6 +106,7 @@ class LongPolls:
             await self._host.announce(leader, announced)
 
     async def _give_back(self) -> None:
+        """Requeues the messages that were delivered to abandoned consumers, and prunes `_abandoned`."""
         now_ns = self._clock.monotonic_ns()
         ids = {waiter.id for waiter in self._abandoned}
         for topic, group in sorted({(waiter.topic, waiter.group) for waiter in self._abandoned}):

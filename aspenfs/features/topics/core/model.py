@@ -47,6 +47,7 @@ END = "end"
 assert BATCH_BYTES_MAX + 128 * KIB < TXN_BYTES_MAX
 assert PARTITIONS_MAX + BATCH_BYTES_MAX // SEGMENT_BYTES + 12 <= TXN_OPS_MAX
 
+# Maps each kind of name to its pattern, and to that rule in words.
 _NAMES: Final = {
     "topic": (r"\w[\w.-]{0,127}", "1 to 128 letters, digits, '_', '-' and '.'"),
     "group": (r"\w[\w-]{0,63}", "1 to 64 letters, digits, '_' and '-'"),
@@ -177,13 +178,13 @@ def batches(messages: Iterable[TopicMessage]) -> Iterator[list[TopicMessage]]:
     batch: list[TopicMessage] = []
     size = 0
     for message in messages:
-        more = weight(message)
-        if batch and (len(batch) == BATCH_MESSAGES_MAX or size + more > BATCH_BYTES_MAX):
+        message_bytes = weight(message)
+        if batch and (len(batch) == BATCH_MESSAGES_MAX or size + message_bytes > BATCH_BYTES_MAX):
             yield batch
             batch = []
             size = 0
         batch.append(message)
-        size += more
+        size += message_bytes
     if batch:
         yield batch
 

@@ -65,6 +65,7 @@ class Recoder:
                 is_valid = False
         if not data:
             return data, is_valid
+        # If a CRLF is split between two pieces, its CR has become an LF already, so its LF is skipped.
         skipped = self._after_return and data.startswith(b"\n")
         self._after_return = data.endswith(b"\r")
         return data[skipped:].replace(b"\r\n", b"\n").replace(b"\r", b"\n"), is_valid

@@ -92,9 +92,8 @@ class TopicsMonitor:
         """Returns the age of the oldest message at or after one of these offsets, or 0 if there is none."""
         now_ns = self._clock.time_ns()
         times = [rows.published_ns(self._catalog.store, span, at) for span, at in places if at < span.end]
-        return round(
-            (now_ns - min([now_ns, *(time_ns for time_ns in times if time_ns is not None)])) / 1e9, 3
-        )
+        oldest_ns = min([now_ns, *(time_ns for time_ns in times if time_ns is not None)])
+        return round((now_ns - oldest_ns) / 1e9, 3)
 
     def _names(self) -> list[str]:
         with suppress(*_UNREADABLE):

@@ -45,6 +45,7 @@ class TopicRights(ResourceRights):
             ]
         else:
             return ()
+        # The first decision is that on publishing, and all others are on consuming.
         return [
             ActionVerdict("write" if decision is decisions[0] else "read", decision.path, decision)
             for decision in decisions

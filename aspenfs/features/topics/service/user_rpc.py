@@ -1,4 +1,4 @@
-"""The methods `topic.*` of the users' socket. Each needs the right to open the like file in topics/."""
+"""The methods `topic.*` of the users' socket. Each needs the right to open the matching file in topics/."""
 
 from collections.abc import Mapping
 from typing import Any, Final

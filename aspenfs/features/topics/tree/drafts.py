@@ -62,7 +62,7 @@ class MessageDraft:
         self.written_ns = self._clock.time_ns()
 
     def truncate(self, size: int) -> None:
-        self.is_lost &= size > 0
+        self.is_lost &= size > 0  # a lost draft that is emptied can be written again
         self.before_change()
         self.buffer.resize(size)
 

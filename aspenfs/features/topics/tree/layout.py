@@ -75,6 +75,7 @@ def _by_name(*kinds: TopicPathKind) -> dict[bytes, TopicPathKind]:
     return {kind.name.lower().replace("_", "-").encode(): kind for kind in kinds}
 
 
+# Maps a kind of directory to the names that it always has, each with its kind.
 FIXED: Final = {
     TopicPathKind.TOPIC: _by_name(
         TopicPathKind.INFO,

@@ -35,6 +35,8 @@ class FilePublisher:
         """Publishes messages. If they begin with those of a call that has just failed, these count once."""
         failed = self.failed
         producer, first = failed[:2] if failed else topics.borrow_producer()
+        # Other messages than those of the failed call must not pass for its repetition, so they get later
+        # numbers.
         if failed and short_hash(messages[: failed.message_count]) != failed.content:
             first += failed.message_count
         sequence = first

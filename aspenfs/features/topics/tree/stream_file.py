@@ -47,10 +47,10 @@ class TopicStreamFile(OpenFile):
         self._place = place
         self._closed = closed
         offsets, text, start, furthest = state or self._first_state()
-        self._offsets = list[int](offsets)
-        self._text = bytearray(text)
-        self._start = int(start)
-        self._furthest = int(furthest)
+        self._offsets = list[int](offsets)  # by partition, that of the next message to append
+        self._text = bytearray(text)  # the window
+        self._start = int(start)  # the offset in the file at which the window begins
+        self._furthest = int(furthest)  # the offset in the file up to which it has been read
         self._handles = 0
 
     def state(self) -> tuple[Any, ...]:
