@@ -93,7 +93,7 @@ class ClockWatch:
                 answer = await self._requests.request(node, KIND, None, timeout_s=_ANSWER_S)
                 received_ns = self._boot_ns()
                 of_incarnation, peer_ns = _parse_answer(answer)
-                if of_incarnation != incarnation:
+                if of_incarnation != incarnation:  # the first answer, or the peer has restarted
                     readings = []
                     incarnation = of_incarnation
                 readings.append(ClockReading(sent_ns, peer_ns, received_ns))
@@ -124,10 +124,10 @@ class ClockWatch:
                 rates.leap_ns / _NS_PER_S,
                 CLOCK_CLEAN_S,
             )
-        now = {*doubts, _OWN} if rates.leap_ns else set(doubts)
-        for node in self._logged - now:
+        doubted = {*doubts, _OWN} if rates.leap_ns else set(doubts)
+        for node in self._logged - doubted:
             logger.info("node=%d clock: doubted no more", node or self._consensus.node_id)
-        self._logged = now
+        self._logged = doubted
 
 
 def _parse_answer(answer: Any) -> tuple[int, int]:

@@ -57,7 +57,10 @@ async def evaluate_in_thread(engine: Engine, state: StateDb, command: Command) -
             ended.set()
 
     async def take_turns() -> None:
-        """LMDB releases the interpreter at each row, so a busy loop would starve the thread."""
+        """Blocks the event loop half of the time, so that the thread gets the interpreter.
+
+        LMDB releases the interpreter at each row, so a busy loop would starve the thread.
+        """
         while not ended.wait(_TURN_S):  # noqa: ASYNC110 – it blocks the loop on purpose
             await trio.sleep(_TURN_S)
 

@@ -30,7 +30,8 @@ class PendingEntries:
         self._is_shown = is_shown
         self._scope_of = schema.scope_of
         self._decoded: dict[int, _Decoded] = {}  # by index
-        # never decoded; one whose writer epoch ends meanwhile changes nothing
+        # By index: this node's entries that reads already see. They are never decoded; one whose writer
+        # epoch ends meanwhile changes nothing.
         self._shown: dict[int, Entry] = {}
 
     def affects(self, entry: Entry, inodes: Collection[int] | None) -> bool:
@@ -41,6 +42,7 @@ class PendingEntries:
             return False
         if entry.kind != EntryKind.PROPOSAL:
             return True
+        # A proposal's header begins with the id of its node.
         is_own = HEADER.unpack_from(entry.data)[0] == self._node_id
         if inodes is None and not is_own:
             return True

@@ -41,7 +41,7 @@ CHANGE: Final = "member.change"
 
 State = Literal["joining", "member", "removed"]
 Act = Literal["promote", "demote", "remove", "lead"]
-_EQUAL: Final = 1
+_EQUAL: Final = 1  # the operator of a compare
 _WAIT_OR_FORCE: Final = (
     "try again after `aspen status --wait 1h`, or add --force at the risk of losing those files"
 )
@@ -122,6 +122,7 @@ class MemberManager:
                 return
 
     def _tell(self) -> None:
+        """Calls the callbacks in `changed`."""
         for callback in self.changed:
             callback()
 
@@ -199,6 +200,7 @@ class MemberManager:
             newcomer.promote,
             level=newcomer.level,
         )
+        # An absent key has the revision 0.
         free = compare_mod_revision(key_of(node), _EQUAL, 0)
         done = await self._store.txn([free, *compares], [put(key_of(node), pack(member)), *operations])
         if not done.succeeded:
@@ -314,7 +316,10 @@ class MemberManager:
         return warnings
 
     def _check_quorum_without(self, leaving: int) -> None:
-        """Raises PeerUnreachable if the cluster would stop without `leaving`, before its row is written."""
+        """Raises PeerUnreachable if the voters other than `leaving` would have no reachable majority.
+
+        Call it before writing the row of `leaving`.
+        """
         if not self.is_voter(leaving) or not self._is_reachable(leaving):
             return
         rest = [node for node in self.configuration.voters if node != leaving]
@@ -360,6 +365,7 @@ class MemberManager:
         return max(active)[1] if active else None
 
     def _lead(self) -> None:
+        """Raises NotLeader unless this node leads. Unlike `lead`, it changes nothing."""
         if not self._consensus.leading:
             raise errors.NotLeader(leader=self.leader)
 
@@ -500,6 +506,7 @@ class MemberManager:
                 raise errors.InvalidArgument("not a change of members").because(Reason.UNKNOWN_FIELD)
 
     async def _do(self, act: Act, node: int, force: bool) -> list[str]:
+        """Carries out a change on this node, which must lead. Returns warnings."""
         match act:
             case "demote":
                 return await self.demote(node, force)

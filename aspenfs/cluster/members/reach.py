@@ -35,7 +35,10 @@ class Reach:
         self.hidden = set[int]().union(*(view.hidden for view in views.values()))
 
     def _missed_s(self, one: int, other: int) -> list[int]:
-        """Returns for how long each of the two has missed the other, if known; -1 if it does not."""
+        """Returns for how many seconds `one` has had no connection to `other`, and then the reverse.
+
+        -1 means that the connection is not missing. A member without a report is left out of the list.
+        """
         ends = ((one, other), (other, one))
         return [self._views[node].missed_s.get(peer, -1) for node, peer in ends if node in self._views]
 
@@ -49,7 +52,7 @@ class Reach:
         return sorted(pair for pair in missed if min(self._missed_s(*pair)) >= APART_S)
 
     def between(self, one: int, other: int) -> int | None:
-        """Returns a member that reaches both of two that are apart."""
+        """Returns a member that is connected with both, or None if there is none or they are not apart."""
         if _pair(one, other) not in self.apart():
             return None
         return next((node for node, view in self._views.items() if view.connected >= {one, other}), None)
@@ -64,7 +67,7 @@ class Reach:
             # The voter's view decides, because one that lags refuses a member that it does not know yet.
             missed_s = next(iter(self._missed_s(voter, node)), -1)
             is_missed = missed_s >= for_s and (is_hidden or voter in self._running)
-            # 0.2.0 reports no links, and only dials.
+            # A voter of release 0.2.0 reports no links. It only dials, so it cannot reach a hidden node.
             if is_missed or (is_hidden and voter not in self._views):
                 return f"it has no connection with the voter {name(voter)}"
         if is_hidden and len(voters) % 2:
@@ -89,6 +92,7 @@ def describe_apart(
     pair: Pair, all_pairs: Sequence[Pair], voters: Sequence[int], leader: int, name: Callable[[int], str]
 ) -> tuple[ClusterProblem, bool]:
     """Returns what it costs that two members are apart, and whether that is a problem or only a warning."""
+    # `first` is the leader if the pair has it, else a voter if it has one.
     first, second = sorted(pair, key=lambda node: (node != leader, node not in voters, name(node)))
     missed = [voter for voter in voters if _pair(voter, second) in all_pairs]
     advice = f"aspen member demote {name(first)}, or {_MEND}"

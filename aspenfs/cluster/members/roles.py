@@ -43,7 +43,7 @@ class Roles:
         self._reports = reports
         self._own = own
         self._name = partial(name_of, members)
-        self._logged: dict[int, str] = {}
+        self._logged: dict[int, str] = {}  # by node: the last line that `_log_once` wrote about it
 
     def _candidates(self) -> list[int]:
         """Returns the learners that are to become voters."""
@@ -79,6 +79,8 @@ class Roles:
                     self._log_once(heir, f"does not lead yet: {error}")
 
     async def _promote(self, node: int) -> None:
+        """Promotes a learner if fresh reports show no obstacle. Raises Busy with the obstacle."""
+        # Fresh reports are not worth collecting while the present ones show a lasting obstacle.
         if not self._obstacle(node, APART_S):
             await self._reports.collect()
         if obstacle := self._obstacle(node, 0):
@@ -98,8 +100,8 @@ class Roles:
         leader = self._members.leader
         status = ReachStatus([], [], {}, "")
         for pair in (pairs := self._reports.reach(self._own).apart()):
-            text, is_problem = describe_apart(pair, pairs, voters, leader, self._name)
-            (status.problems if is_problem else status.warnings).append(text)
+            condition, is_problem = describe_apart(pair, pairs, voters, leader, self._name)
+            (status.problems if is_problem else status.warnings).append(condition)
             if self._own in pair:
                 status.apart.update(dict.fromkeys(set(pair) - {self._own}, is_problem))
         obstacles = {node: self._obstacle(node, APART_S) for node in self._candidates()}

@@ -25,6 +25,7 @@ def wall_clock_problems(
     `ahead_ns` has each member's offset from this node's clock, with 0 for this node, `own`. Causes have no
     figures, so they stay the same while the problem lasts.
     """
+    # Find the clock with which most members agree, and take it as the right one.
     right_ns = 0
     agreeing = 0
     for candidate_ns in ahead_ns.values():
@@ -46,7 +47,9 @@ def wall_clock_problems(
                 f"beside this host's, {offsets}: see which is wrong (date), and {_SET}",
             )
         ]
-    beside = {node: ahead - right_ns for node, ahead in ahead_ns.items() if abs(ahead - right_ns) > _APART_NS}
+    wrong_by_ns = {
+        node: ahead - right_ns for node, ahead in ahead_ns.items() if abs(ahead - right_ns) > _APART_NS
+    }
     return [
         conditions.CLOCK_WRONG(
             f"the clock of {'this host' if node == own else name(node)} is {_side(ahead)}",
@@ -54,7 +57,7 @@ def wall_clock_problems(
             "dated wrongly",
             members=[name(node)],
         )
-        for node, ahead in beside.items()
+        for node, ahead in wrong_by_ns.items()
     ]
 
 
@@ -63,6 +66,7 @@ def _side(ahead_ns: int) -> str:
 
 
 def _span(ahead_ns: int) -> str:
+    """Formats the size of an offset in the largest unit of which it has at least two."""
     seconds = round(abs(ahead_ns) / 1_000_000_000)
     size, unit = next((scale for scale in _UNITS if seconds >= 2 * scale[0]), _UNITS[-1])
     return f"{round(seconds / size)} {unit}"

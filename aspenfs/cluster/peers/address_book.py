@@ -65,8 +65,8 @@ class AddressBook:
         self._members: Mapping[int, MemberContact] = {}
         self._greeted: dict[int, _Greeting] = {}
         self._relayed: dict[int, PeerAddress] = {}  # where another member reaches the peer
-        self._addresses: dict[int, tuple[PeerAddress, ...]] = {}  # all of these, in order
-        self._sought: tuple[PeerAddress, ...] = ()
+        self._addresses: dict[int, tuple[PeerAddress, ...]] = {}  # by member: sources 2 to 5, in order
+        self._sought: tuple[PeerAddress, ...] = ()  # source 1
         self._sought_until = float("-inf")
 
     def candidates(self, peer: int) -> tuple[PeerAddress, ...]:
@@ -80,8 +80,9 @@ class AddressBook:
         return [address for address in self._addresses.get(node, ()) if present and address not in present]
 
     def found_at(self, peer: int) -> tuple[int, tuple[str, ...]]:
-        """Returns (incarnation since which they hold, addresses) of a member, from its greeting or
-        newer row.
+        """Returns a member's addresses, after the incarnation since which they hold.
+
+        They come from its row, unless a greeting that is at least as new has advertised different ones.
         """
         member = self._members.get(peer)
         greeted = self._greeted.get(peer)
@@ -136,6 +137,7 @@ class AddressBook:
         return True
 
     def _merged(self, peer: int) -> tuple[PeerAddress, ...]:
+        """Returns a member's addresses from the sources 2 to 5, in order and without duplicates."""
         member = self._members[peer]
         greeted = self._greeted.get(peer, _Greeting(0, (), ()))
         advertised = greeted.advertised if greeted.incarnation >= member.topology else ()

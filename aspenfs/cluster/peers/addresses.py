@@ -26,6 +26,7 @@ from aspenfs.limits import PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX, PEER_CONN
 _LABEL = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 _NAME = re.compile(rf"{_LABEL}(\.{_LABEL})*\.?", re.ASCII)
 _SCOPED = re.compile(r"[0-9A-Fa-f:.]+%[A-Za-z0-9_.-]{1,15}", re.ASCII)
+# The groups: key, HOST:PORT, relay.
 _IROH = re.compile(r"iroh:(?:([0-9a-f]{64})@)?([^@+]+)(?:\+(https?://[][A-Za-z0-9_.:/-]+))?")
 
 Accepted = trio.SocketStream | tunnel.TunnelStream
@@ -94,8 +95,9 @@ def parse_tcp(text: str, *, listen: bool = False) -> PeerAddress:
         host, _, port = text.partition(":")
         port = f":{port}"
     number = PEER_PORT
-    if port:
-        if not re.fullmatch(r":[0-9]{1,5}", port, re.ASCII) or not int(not listen) <= int(port[1:]) <= 65_535:
+    if port:  # with its colon, as in ":7420"
+        port_min = int(not listen)
+        if not re.fullmatch(r":[0-9]{1,5}", port, re.ASCII) or not port_min <= int(port[1:]) <= 65_535:
             raise InvalidArgument(f"address {text!r}: a port is a number from 1 to 65535")
         number = int(port[1:])
     if listen and host == "*":

@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 _JOIN_BYTES: Final = 64 * 1024  # smaller pieces are copied together, for fewer records
 _FAREWELL_S: Final = 1
 _MESSAGE_OVERHEAD: Final = 16
-_NOW_BYTES_MAX: Final = 16 * 1024  # that a socket surely takes, and one record holds
+_NOW_BYTES_MAX: Final = 16 * 1024  # sent without the writer task; it fits into one TLS record
 
 
 class FrameGuard:
@@ -58,15 +58,15 @@ class PeerChannel(ABC):
     def __init__(self, stream: TlsStream) -> None:
         self.stream = stream
         self.cause = ""
-        self._refusal: AspenError | None = None  # with which one end has ended it
+        self._refusal: AspenError | None = None  # the error with which either end closed the connection
         self.queued_bytes = 0
         self._frames: deque[Parts] = deque()
         self._messages: deque[bytes] = deque()
-        self._filled = trio.Event()
-        self._drained = trio.Event()
+        self._filled = trio.Event()  # wakes the writer task
+        self._drained = trio.Event()  # set when `queued_bytes` has fallen
         self._writing = False  # the writer task is sending
         self._scope = trio.CancelScope()
-        self._farewell = b""
+        self._farewell = b""  # the REFUSED frame to send before closing
         self.nursery: trio.Nursery | None = None  # for what belongs to this connection; ends with it
         self.over = trio.Event()
 
@@ -78,6 +78,7 @@ class PeerChannel(ABC):
     # --- sending ---
 
     def push(self, *frame: bytes) -> None:
+        """Queues one frame, given in pieces, for the writer task."""
         self._frames.append(frame)
         self.queued_bytes += sum(map(len, frame))
         self._filled.set()
@@ -115,6 +116,7 @@ class PeerChannel(ABC):
         self._drained.set()
 
     def _send_now(self, data: bytes) -> None:
+        """Writes to the socket without waiting, and wakes the writer task if some of `data` is left."""
         try:
             if not self.stream.send_now(data):
                 self._filled.set()
@@ -141,7 +143,7 @@ class PeerChannel(ABC):
             self.queued_bytes -= size
             self._drained.set()
             if self._frames or self._messages:
-                await trio.lowlevel.checkpoint()  # a socket that takes all would keep the loop from others
+                await trio.lowlevel.checkpoint()  # `send` may never wait, which would starve other tasks
 
     def _take(self) -> tuple[list[bytes], int]:
         """Removes up to PEER_BATCH_BYTES from the queues; a larger frame is removed alone.
@@ -210,6 +212,7 @@ class PeerChannel(ABC):
             self.over.set()
 
     async def _until_broken(self, body: Callable[[], Awaitable[Any]]) -> None:
+        """Runs `body`, and ends the connection if it raises Broken or ProtocolError."""
         try:
             await body()
         except Broken as error:

@@ -55,6 +55,7 @@ class NodeCredentials(NamedTuple):
         return context
 
     def _show(self, context: ssl.SSLContext) -> None:
+        """Makes `context` present this node's certificate."""
         context.load_cert_chain(
             self.directory / identity.NODE_CERTIFICATE_FILE, self.directory / identity.NODE_KEY_FILE
         )
@@ -116,6 +117,7 @@ def establish(directory: Path, clock: Clock, entropy: Entropy) -> NodeCredential
 
 
 def _authority(directory: Path, here: NodeIdentity, clock: Clock) -> ClusterCa:
+    """Returns the first CA whose key is in `directory`, or creates and stores a new one."""
     existing = authorities(directory)
     if existing:
         return existing[0]
@@ -139,8 +141,8 @@ def install(
         raise InvalidArgument("the certificate is not for this node")
     if ca.issued_by(certificate, bundle) is None:
         raise InvalidArgument("none of the CAs signed the certificate")
-    # The new CAs first: a crash in between leaves the old certificate, which `trust` has not taken
-    # from among them unless its owner meant to.
+    # The CAs are written first. A crash in between leaves the old certificate, which stays valid as long
+    # as the caller has kept its CA in `bundle`.
     trust(directory, bundle)
     path = directory / identity.NODE_CERTIFICATE_FILE
     identity.write_file(path, ca.bundle_pem([certificate]))

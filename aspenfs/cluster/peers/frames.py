@@ -30,12 +30,12 @@ from aspenfs.state_machine import levels
 
 MAGIC: Final = "aspen-peer"
 VERSION: Final = 1
-HEADER_BYTES: Final = 5  # of which the length counts the last, the type
+HEADER_BYTES: Final = 5  # the length (4 bytes) and the type; the length includes the type byte
 
 _GREETING_ITEMS_MAX = 64
 _NUMBER_MAX = (1 << 64) - 1
 _KIND_BYTES_MAX = 64
-_ARRAY32 = b"\xdd"
+_ARRAY32 = b"\xdd"  # msgpack: an array, whose count follows in 4 bytes
 
 
 class PeerFrameType(IntEnum):
@@ -265,6 +265,7 @@ def decode_welcome(payload: memoryview) -> PeerWelcome:
     value = unpack_greeting(payload)
     if type(value) is not tuple or len(value) < 3:
         raise errors.ProtocolError("not a welcome")
+    # The fields: version, incarnation, process, and optionally former and level.
     _check_version(value[:1])
     _check_incarnation(value[1])
     _check_numbers(value[2:3])
@@ -290,6 +291,7 @@ def _after_magic(payload: bytes | memoryview, count: int) -> tuple[tuple[Any, ..
 
 def decode_join(payload: bytes) -> JoinRequest:
     """Decodes a join request. It checks only the types; the caller must validate the values."""
+    # The last field, `level`, is optional.
     fields, more = _after_magic(payload, len(JoinRequest._fields) - 1)
     match fields:
         case (bytes(), bytes(), bytes(), bytes(), str(), tuple() as addresses, bool()):

@@ -22,12 +22,12 @@ from aspenfs.host.identity import Incarnation
 from aspenfs.host.refusals import COPIED, OLD_COPY, RUNS, WORDS
 from aspenfs.limits import PEER_PING_MS
 
-_ARRIVED_S: Final = 0.1  # what comes in later than that was sent after the question
+_ARRIVED_S: Final = 0.1  # data that arrives this long after a check began was sent after it began
 _POLL_S: Final = _ARRIVED_S / 2
-_SIGN_S: Final = 1.5 * PEER_PING_MS / 1000  # each end of a connection says something at least every ping
-_KEPT_S: Final = 10.0  # a copy that runs tries again sooner
-_COUNTS_S: Final = 5.0
-# Votes, entries that are on its disk, and those that it has others write as their leader.
+_SIGN_S: Final = 1.5 * PEER_PING_MS / 1000  # a live peer sends something within each ping interval
+_KEPT_S: Final = 10.0  # for which a refusal is reported; a copy that runs tries again sooner
+_COUNTS_S: Final = 5.0  # after which an incarnation is no longer provisional
+# The messages that confirm an incarnation: it sends entries as leader, acknowledges entries, or votes.
 _PROMISES: Final = frozenset((MessageType.APP, MessageType.APP_RESP, MessageType.VOTE_RESP))
 
 
@@ -63,7 +63,7 @@ class IncarnationTracker:
         """`connections(peer)` returns the open connections with a peer, in both directions."""
         self._connections = connections
         self._latest: dict[int, Incarnation] = {}
-        self._recent: dict[int, _Provisional] = {}
+        self._recent: dict[int, _Provisional] = {}  # the peers whose latest incarnation is provisional
         self._refused: dict[int, tuple[float, RefusedProcess]] = {}
 
     def received(self, peer: int, messages: Iterable[Message]) -> None:
@@ -110,6 +110,7 @@ class IncarnationTracker:
             raise
 
     async def _goes_on(self, peer: int, incarnation: Incarnation) -> bool:
+        """Whether `incarnation` still runs: new data arrives on one of its connections within _SIGN_S."""
         later = trio.current_time() + _ARRIVED_S
         # It counts polls, since a deadline would take a stall of this node for the peer's silence.
         for _ in range(round(_SIGN_S / _POLL_S)):
@@ -124,6 +125,7 @@ class IncarnationTracker:
         return False
 
     def _record(self, peer: int, incarnation: Incarnation) -> bool:
+        """Makes `incarnation` the latest, and returns whether it is new. Raises PeerRefused for a copy."""
         known = self._latest.get(peer)
         number = incarnation.number
         if known is not None:
@@ -149,6 +151,7 @@ class IncarnationTracker:
                 )
             if starts_since == 0:
                 return False
+        # If `known` is provisional too, `ended` must go back to the incarnation before that one.
         before = self._recent.get(peer, _Provisional(0, known)).before
         self._latest[peer], self._recent[peer] = incarnation, _Provisional(trio.current_time(), before)
         return True

@@ -162,6 +162,7 @@ class IncomingChannel(PeerChannel):
             self.push(frames.encode(PeerFrameType.DIAL_BACK, ()))
 
     def _start(self, request: PeerRequest) -> None:
+        """Passes a request to its handler: in a new task, or directly if the handler needs none."""
         if request.number in self._running:
             raise ProtocolError(f"request {request.number} is still under way")
         if len(self._running) >= PEER_REQUESTS_MAX:
@@ -304,6 +305,7 @@ class PeerServer:
         return None, str(refusal)
 
     async def _greeted(self, stream: TlsStream, stranger: _UnauthenticatedClient) -> PeerChannel | None:
+        """Answers a client's first frame. Returns its connection, or None if the answer ends it."""
         received = await stream.receive(PEER_GREETING_BYTES_MAX)
         kind, payload = frames.split(received[0])
         if len(received) > 1:
@@ -324,7 +326,8 @@ class PeerServer:
         await self._owner.check_client(name, hello, stranger.host)
         await stream.send([frames.encode_welcome(self._owner.welcome())])
         if hello.direction is Direction.REVERSED:
-            # Its sign of life shows that it accepts this node, and has read the welcome by itself.
+            # Wait for the peer's sign of life: it accepts this node, and has read the welcome before
+            # any further frame is sent.
             await stream.receive(PEER_GREETING_BYTES_MAX)
         return IncomingChannel(stream, hello, self._owner, name, certificate.issuer)
 

@@ -127,7 +127,7 @@ class TlsStream:
     async def send(self, parts: Iterable[bytes]) -> None:
         """Sends all parts in order. After a cancellation the stream can only be closed."""
         write = self._tls.write
-        waiting = 0
+        waiting = 0  # bytes that were encrypted since the last flush
         for part in parts:
             view = memoryview(part)
             size = len(view)
@@ -164,6 +164,7 @@ class TlsStream:
         return not self._left
 
     async def _flush(self) -> None:
+        """Writes all encrypted bytes to the socket, first those that `send_now` left."""
         left, self._left = self._left, b""
         data = self._outgoing.read()
         self.bytes_sent += len(data)

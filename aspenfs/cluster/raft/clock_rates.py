@@ -170,6 +170,8 @@ class ClockRates:
         self._judge()
 
     def _asleep_at_most(self) -> int:
+        """Returns an upper bound on the time that this host has slept since its boot."""
+        # Read first, so that a delay between the two readings can only raise the result.
         awake_ns = self._awake_ns()
         return self._boot_ns() - awake_ns
 
@@ -197,6 +199,7 @@ class ClockRates:
         self._judge()
 
     def _judge(self) -> None:
+        """Updates `_doubted`, so that `leases_allowed` need not look at each peer."""
         self._doubted = self._leapt_ns is not None or any(
             peer.doubt is not None for peer in self._peers.values()
         )

@@ -101,6 +101,7 @@ def _read_change(value: object) -> MemberChange:
 
 def read_configuration(value: Any) -> Configuration:
     """Builds a configuration from decoded msgpack. Raises InvalidArgument if it is malformed."""
+    # The fields: four sets of ids, and `auto_leave`.
     if not isinstance(value, (tuple, list)) or len(value) != 5 or type(value[4]) is not bool:
         raise errors.InvalidArgument("a configuration is an array of 5")
     sets: list[tuple[int, ...]] = []

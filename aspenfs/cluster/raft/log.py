@@ -17,7 +17,7 @@ from typing import Final
 from aspenfs.cluster.raft.types import Entry, EntryKind
 from aspenfs.limits import RAFT_APPEND_ENTRIES_MAX
 
-ENTRY_OVERHEAD_BYTES: Final = 64  # counted beside an entry's data: a log of empty entries is no empty log
+ENTRY_OVERHEAD_BYTES: Final = 64  # added to the size of each entry, since an empty one takes memory too
 
 # The advice in an EntriesLost.
 LOST_HERE: Final = (
@@ -158,6 +158,7 @@ class RaftLog:
         self.last_index = self.written = last + 1
 
     def _count(self, entries: Sequence[Entry]) -> None:
+        """Extends `_ends`, the running totals of sizes, by `entries`."""
         ends = self._ends
         end = ends[-1] if ends else self._start
         for entry in entries:

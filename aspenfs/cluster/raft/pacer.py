@@ -26,7 +26,7 @@ from aspenfs.cluster.raft.read_leases import ReadLeaseTable
 
 _UNCOMMITTED_MIN: Final = 3  # entries; fewer callers gain more from commits that overlap
 _SYNCS_MAX: Final = 4  # the longest commit that proposals wait for, in durations of a sync
-_SAMPLES: Final = 8  # that an average spans
+_SAMPLES: Final = 8  # the number of commits that a moving average spans
 
 
 class Pacer:
@@ -41,7 +41,7 @@ class Pacer:
         self._busy_commits = busy_commits
         self.is_busy = False
         self._commits = 0  # since the last tick
-        self._requesters: set[int] = set()  # in this period
+        self._requesters: set[int] = set()  # the members that have sent a request in this period
         self._earlier_requesters: set[int] = set()  # in the period before
 
     def count_commit(self) -> None:

@@ -64,7 +64,7 @@ class Inflights:
     def free_to(self, index: int) -> None:
         """Frees the appends that end at or before `index`."""
         appends = self._appends
-        while appends and appends[0][0] <= index:
+        while appends and appends[0][0] <= index:  # each is (last index, size)
             self._bytes -= appends.popleft()[1]
 
     def clear(self) -> None:

@@ -58,7 +58,7 @@ class ReadLeaseTable:
         self.holders: dict[int, _Lease] = {}
         self._ticks = 0
         self._reached = self._due = 0  # the quorum's index at the last tick, and at the one before
-        self._late_ticks: dict[int, deque[int]] = {}  # at which a holder was delaying a commit
+        self._late_ticks: dict[int, deque[int]] = {}  # by holder: the last ticks at which it delayed a commit
         self._paused_until: dict[int, int] = {}
 
     def inherit(self) -> None:
@@ -118,6 +118,7 @@ class ReadLeaseTable:
                 self._note_late(node)
 
     def _note_late(self, node: int) -> None:
+        """Records that `node` delays a commit in this tick, and pauses its leases if it often does."""
         late = self._late_ticks.setdefault(node, deque(maxlen=READ_LEASE_LATE_TICKS_MAX))
         late.append(self._ticks)
         if len(late) == late.maxlen and self._ticks - late[0] < READ_LEASE_PAUSE_TICKS:
@@ -160,6 +161,8 @@ class FollowerLease:
             return
         if not self.is_running(grant.term):  # else no commit has bypassed this node since the first grant
             self.index = grant.commit
+        # In a grant, `reject_hint` carries the duration in ms. A millisecond has a million ns, so
+        # subtracting the ppm from it shortens the lease by the greatest drift.
         duration_ns = min(grant.reject_hint, READ_LEASE_MS) * (NS_PER_MS - CLOCK_DRIFT_PPM_MAX) - _MARGIN_NS
         self.until_ns = max(self.until_ns, self._requested_ns + duration_ns)
         self._requested_ns = None

@@ -99,6 +99,8 @@ def is_unfinished(path: str) -> bool:
 
 
 class _Verifier:
+    """Checks and counts the entries of the LMDB databases `meta`, `root` and `nodes`, in that order."""
+
     def __init__(self, path: str, known: StateFormat) -> None:
         self._path = path
         self._seals = Checksums(path, known.seals, known.complete)
@@ -124,8 +126,10 @@ class _Verifier:
 
     def root(self, entries: Sequence[tuple[bytes, bytes]]) -> None:
         for key, stored in entries:
+            # A shortcut for an intact row. A key of exactly KEY_PART_BYTES is a link (`longkeys.py`).
             if crc32c(key + stored) == RESIDUE and len(key) != KEY_PART_BYTES:  # nearly always
                 self._keys += 1
+                # The length of stored[HEAD:TAIL]; TAIL is negative.
                 self._value_bytes += len(stored) - HEAD + TAIL
             else:
                 self._entry(key, key, stored, len(key) == KEY_PART_BYTES)
@@ -150,6 +154,7 @@ class _Verifier:
                 self._applied_index = int.from_bytes(value, "big")
 
     def _entry(self, name: bytes, key: bytes, stored: bytes, is_link: bool) -> None:
+        """Checks one row or link. `key` is its LMDB key, and `name` the store's key that leads to it."""
         value = self._value(key, stored)
         if is_link:
             if value is None or len(value) != NODE_ID_BYTES or value in self._above:

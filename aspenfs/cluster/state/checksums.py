@@ -66,7 +66,7 @@ class Checksums:
 
     def completed(self) -> "Checksums":
         """Returns a copy that requires checksums, for readers that began after all values had got them."""
-        seals = Checksums(self._path, True, True)
+        seals = Checksums(self._path, used=True, complete=True)
         seals.found = self.found
         return seals
 
@@ -81,6 +81,7 @@ class Checksums:
         """
         if stored[:1] == _SEAL and crc32c(key + stored) == RESIDUE:
             return stored[HEAD:TAIL]
+        # The last test finds a value with checksums whose first byte alone is damaged.
         if self.complete or is_sealed(stored) or crc32c(key + _SEAL + stored[1:]) == RESIDUE:
             error = self.damaged(name or key)
             self.found(error)

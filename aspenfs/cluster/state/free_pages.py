@@ -23,6 +23,7 @@ _fallocate.argtypes = ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64
 
 def oldest_read_view(environment: lmdb.Environment) -> int:
     """Returns the id of the oldest transaction that a present or future reader can see."""
+    # A line of the table of readers ends with its transaction id; the header and idle readers have none.
     columns = [line.split() for line in environment.readers().splitlines()]
     pinned = [int(line[-1]) for line in columns if line and line[-1].isdigit()]
     return min([environment.info()["last_txnid"], *pinned])

@@ -35,6 +35,7 @@ def walk(cursor: Any, items: Callable[..., Items], start: bytes, end: bytes, *, 
         if key < low or (end and key >= end):
             return
         if len(key) == KEY_PART_BYTES:
+            # A link to long keys: read all keys that begin with it, within the range.
             stop = min(filter(None, (end, prefix_end(key))), default=b"")
             yield from items(max(start, key), stop, reverse=reverse)
         elif record := _head(key, stored):
@@ -44,6 +45,7 @@ def walk(cursor: Any, items: Callable[..., Items], start: bytes, end: bytes, *, 
 
 
 def _head(key: bytes, stored: memoryview) -> Record | None:
+    """Decodes a row, a large one without its value. Returns None if it is damaged or lacks checksums."""
     if len(stored) <= _LOADED_BYTES_MAX:
         whole = key + stored
         return records.unpack(whole, len(key) + HEAD, TAIL) if crc32c(whole) == RESIDUE else None

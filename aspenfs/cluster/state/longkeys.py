@@ -208,6 +208,7 @@ def _end_below(chunk: bytes, end: bytes | None) -> bytes | None:
 def seek_before(cursor: "lmdb.Cursor[bytes]", node: bytes, end: bytes | None) -> bool:
     """Moves the cursor to the last entry of `node` with keys below `end`. Returns False if there is none."""
     if end is None:
+        # Find the first entry of the next node, and step back. For the root, `node` is empty.
         after = (int.from_bytes(node, "big") + 1).to_bytes(NODE_ID_BYTES, "big") if node else b""
         is_positioned = cursor.set_range(after) if after else False
     else:

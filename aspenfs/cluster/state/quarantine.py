@@ -29,7 +29,7 @@ OWN_ROWS: Final = b"c/"
 
 class StateQuarantine(NamedTuple):
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs
-    digest: bytes  # of the majority's state there; empty: it was not asked for
+    digest: bytes  # of the majority's state at `index`; empty: it was not asked for
     found: bytes  # of this node's; empty: it could not be read
     sources: tuple[int, ...]  # nodes whose state was the majority's, or may be sound
 

@@ -55,6 +55,7 @@ class Environment:
             return not self._retired
 
     def drop(self) -> None:
+        """Counts one read view less, and closes a retired environment after its last one."""
         with self._lock:
             self._read_view_count -= 1
             if self._retired and not self._read_view_count:
@@ -69,6 +70,7 @@ class Environment:
             return not self._read_view_count
 
     def retire(self) -> None:
+        """Refuses new read views, and closes the environment once none is open."""
         with self._lock:
             self._retired = True
             if not self._read_view_count:
@@ -114,6 +116,7 @@ class ReadView:
 
     def rows(self, after: bytes = b"") -> Iterator[Row]:
         """Yields the keys above `after` with their packed records, in order."""
+        # Appending a zero byte gives the smallest key above `after`.
         return longkeys.forward(self.txn, self.databases, after + b"\0" if after else b"", None)
 
     def verify(self, pause: Callable[[], object]) -> StateCheckSummary:
@@ -136,7 +139,9 @@ class ReadView:
                     raise
                 damaged.append(error.key)
                 keys, after = keys + 1, error.key
-        return StateCheckSummary(self.applied_index, keys, value_bytes, 0, 0, tuple(damaged))
+        return StateCheckSummary(
+            self.applied_index, keys, value_bytes, nodes=0, unsealed=0, damaged=tuple(damaged)
+        )
 
     def size(self) -> tuple[int, int]:
         """Returns an estimate of (rows, bytes). Parts of long keys count as rows, and unused space in pages

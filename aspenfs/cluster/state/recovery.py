@@ -93,8 +93,9 @@ def replay(
 
 
 def applied_entries(wal: Wal, applied: int, term: int) -> tuple[int, int, list[Entry]]:
-    """Returns the last entries up to `applied`, whose term is `term`, after the index and term before them.
+    """Reloads the last applied entries from the log. `term` is that of the entry `applied`.
 
+    Returns the index and term of the entry before the first one, and the entries.
     Without these, a restarted node that leads would send its whole state to a follower that lacks one.
     """
     entries = deque[Entry]()
@@ -113,6 +114,7 @@ def applied_entries(wal: Wal, applied: int, term: int) -> tuple[int, int, list[E
 
 
 def _apply(state: StateDb, engine: Engine, applier: Applier, index: int) -> None:
+    """Writes the overlay up to `index` to the state. On a full disk, it stays in memory if it fits."""
     engine.committed_to(index)
     try:
         applier.apply_now(index)

@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 
 _PAGES_A_PAUSE: Final = 16  # some 0.5 ms of work
 _ROWS_A_SECOND_MAX: Final = 750_000  # more than a fast machine verifies
-_HOPELESS_SHARE: Final = 20  # of its budget is spent on a check that cannot finish, for the first pages
+_HOPELESS_SHARE: Final = 20  # divides the budget of a check that cannot finish, to see the first pages
 
 
 class _GivenUp(Exception):

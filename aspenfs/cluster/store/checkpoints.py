@@ -131,6 +131,7 @@ class Checkpoints:
             pin.end()
 
     def _take(self, pin: "_Pin") -> None:
+        """Queues a pin for `run`, in place of the earlier ones."""
         if not self._running:
             pin.end()
             return
@@ -178,6 +179,7 @@ class Checkpoints:
             callback(digest)
 
     async def _enforce_bounds(self, pin: "_Pin") -> None:
+        """Hurries or aborts the walk of `pin` when it costs too much space or time, until cancelled."""
         try:
             while True:
                 await trio.sleep(self._poll_s)
@@ -194,6 +196,7 @@ class Checkpoints:
             pin.give_up("this node stops")  # of no effect on a walk that has ended
 
     def _miss(self, index: int, why: str) -> None:
+        """Records why the checkpoint `index` has no digest."""
         logger.info("index=%d state without a digest: %s", index, why)
         self._missed[index] = why
         while len(self._missed) > _KEPT:

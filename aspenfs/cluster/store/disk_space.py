@@ -46,7 +46,8 @@ class DiskReserve:
         total = status.f_blocks * status.f_frsize
         free = status.f_bavail * status.f_frsize
         target = min(self._bytes_max, total // _DISK_SHARE)
-        least = target * _LEAST_SHARE[0] // _LEAST_SHARE[1]
+        numerator, denominator = _LEAST_SHARE
+        least = target * numerator // denominator
         descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             held = os.fstat(descriptor).st_size
@@ -116,6 +117,7 @@ class DiskSpace:
         Those include locks, without which a database neither reads nor deletes, and this node's session,
         without which other nodes cannot delete (ADR 0011).
         """
+        # An operation is a tuple that begins with its kind and its key.
         return any(operation[0] in (DELETE, DELETE_RANGE) for operation in operations) or all(
             operation[1].startswith(self._essential) for operation in operations
         )

@@ -71,7 +71,7 @@ class StoreMaintenance:
                 if has_work and self._health.is_sound and not self._is_writing:
                     self._is_writing = True
                     nursery.start_soon(self._write)  # its wait for a quorum must not delay the local work
-                elif self._has_failed and not has_work:  # it is the next leader's
+                elif self._has_failed and not has_work:  # a former leader stops reporting its failure
                     self._has_failed = False
                     recurring.HISTORY.keep_only()
 
@@ -82,8 +82,8 @@ class StoreMaintenance:
             self._look_for_outage()
 
     async def _expire_some(self) -> bool:
-        """Returns whether it has ended leases, and others have expired too."""
-        if self._writer.is_held_up:  # so are the renewals
+        """Ends one batch of expired leases. Returns True if it did, and more have expired."""
+        if self._writer.is_held_up:  # the renewals of leases are held up too
             return False
         command = self._engine.expire_command(is_alone=self._consensus.replica.alone)
         if self._consensus.replica.alone:
@@ -100,7 +100,11 @@ class StoreMaintenance:
         raft = self._consensus.replica.raft
         leads = self._consensus.leading
         sight = LeadershipSample(
-            int(trio.current_time() * 1e9), raft.term, bool(raft.leader), leads, bool(raft.vote)
+            running_ns=int(trio.current_time() * 1e9),
+            term=raft.term,
+            has_leader=bool(raft.leader),
+            is_leading=leads,
+            has_voted=bool(raft.vote),
         )
         # A long gap between two samples counts as an outage, so leases outlast the wait for a large command.
         if self._health.is_sound and not self._writer.is_held_up:
@@ -131,6 +135,7 @@ class StoreMaintenance:
             logger.debug("revision=%d a chore waits: %s", self._engine.revision, error)
 
     async def _write(self) -> None:
+        """Does the chores that write to the log: those of a leader, and the compaction of history."""
         alone = self._consensus.replica.alone
         tolerated = _TOLERATED_ALONE if alone else (errors.AspenError,)
         try:

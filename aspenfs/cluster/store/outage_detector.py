@@ -21,7 +21,7 @@ FILE_NAME: Final = "outages.json"
 _UNNOTICED_NS: Final = ELECTION_TICKS * TICK_MS * 10**6  # at least, before a node gives up on its leader
 _FROZEN_NS: Final = 2 * 10**9  # a longer gap between two samples means that the process did not run
 _LEAP_NS: Final = 10**9  # a jump of log time by this much more than the local clock indicates an outage
-_SETTLED_NS: Final = 3 * 10**9  # with a leader; until then a thawed node may believe in a deposed one
+_SETTLED_NS: Final = 3 * 10**9  # before deciding; until then a thawed node may follow a deposed leader
 
 
 class LeadershipSample(NamedTuple):
@@ -74,6 +74,7 @@ class OutageDetector:
         elapsed_ns = boot_ns - last.boot_ns
         was_frozen = min(elapsed_ns, sight.running_ns - last.sight.running_ns) > _FROZEN_NS
         if was_frozen or not (sight.has_leader and last.sight.has_leader):
+            # At the first sample without a leader, the leader has been gone for an election timeout.
             is_first = last.sight.has_leader and not was_frozen
             unnoticed_ns = _UNNOTICED_NS if is_first else 0
             self._suspect(log_ns - elapsed_ns - unnoticed_ns, log_ns, last.sight.term)
@@ -89,6 +90,7 @@ class OutageDetector:
             self._save()
 
     def _suspect(self, start_ns: int, end_ns: int, term: int) -> None:
+        """Records an outage provisionally; `look` confirms or drops it once a leader has settled."""
         self._outages.add(start_ns, end_ns)
         self._doubt = (self._doubt or _SuspectedOutage(start_ns, end_ns, term))._replace(end_ns=end_ns)
 

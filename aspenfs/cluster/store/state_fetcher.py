@@ -40,7 +40,8 @@ class StateFetcher:
             self._ask()
 
     def _want(self, position: StatePosition, leader: int) -> None:
-        self._recovering.cancel()  # that state is as good, and newer
+        """Starts a fetch because the leader has offered its state."""
+        self._recovering.cancel()  # the leader's state also ends a quarantine, and is newer
         self._ask()
 
     def _ask(self) -> None:
@@ -106,9 +107,9 @@ class StateFetcher:
         """
         quarantine = self._store.quarantine
         assert quarantine is not None
-        there = [node for node in quarantine.sources if node in self._peers.connected()]
+        reachable = [node for node in quarantine.sources if node in self._peers.connected()]
         self._asks += 1
-        return there[self._asks % len(there)] if there else 0
+        return reachable[self._asks % len(reachable)] if reachable else 0
 
     def _note(self, progress: StateTransferProgress) -> None:
         self.progress = progress

@@ -15,7 +15,7 @@ from aspenfs.errors import Corrupt
 from aspenfs.limits import KIB, TRANSFER_BLOCK_BYTES
 from aspenfs.state_machine import rows
 
-_HASHED_BYTES = 64 * KIB  # between two chances for others, where no block is wanted: some 0.2 ms
+_HASHED_BYTES = 64 * KIB  # that `digest_of` hashes between two pauses: some 0.2 ms
 
 
 class RowBlock(NamedTuple):
@@ -37,10 +37,10 @@ def next_block(read_view: ReadView, after: bytes, bytes_max: int = TRANSFER_BLOC
     for key, record in read_view.rows(after):
         size += len(key) + len(record) + rows.FRAMING_BYTES
         if size > bytes_max and parts:
-            return RowBlock(b"".join(parts), len(parts), last, False)
+            return RowBlock(b"".join(parts), len(parts), last, end=False)
         parts.append(rows.pack(key, record))
         last = key
-    return RowBlock(b"".join(parts), len(parts), last, True)
+    return RowBlock(b"".join(parts), len(parts), last, end=True)
 
 
 class StateDigest(NamedTuple):

@@ -61,7 +61,7 @@ class _Transfer:
         self.file_bytes = state.size_bytes()
         self.hashers = {b"": blake3()}
         self.lock = trio.Lock()  # held while a thread reads
-        self.ended = ""  # why
+        self.ended = ""  # why the transfer has ended; "" while it runs
 
     def read(self, after: bytes, bytes_max: int) -> tuple[RowBlock, bytes]:
         """Returns the block after the key `after`, and the digest up to its end. Runs in a thread."""
@@ -93,7 +93,7 @@ class StateTransferServer:
         self._entropy = entropy
         self._free_bytes = free_bytes
         self._refusal = refusal
-        self._pins: dict[bytes, _Transfer] = {}
+        self._pins: dict[bytes, _Transfer] = {}  # the open transfers, by their random id
         self.sent: dict[int, int] = {}  # by node: the index of the last state that it read to the end
         self._digesting = trio.Lock()
 
@@ -190,7 +190,7 @@ class StateTransferServer:
                 block, digest = await trio.to_thread.run_sync(pin.read, after, most)
                 pin.read_s = trio.current_time()
         if pin.ended:
-            pin.end(pin.ended)
+            pin.end(pin.ended)  # closes the read view, if the transfer ended while the thread was reading
             return {"gone": pin.ended}
         if after not in pin.hashers:
             return {"gone": "it can only be read from the last key on, or the one before"}

@@ -122,7 +122,7 @@ class Tunnel:
             connection = await self._dialling[relay].connect(address, _ALPN)
             stream = await connection.open_bi()
         with self._holding(connection):
-            sock.send(b"\0")
+            sock.send(b"\0")  # the answer for success
             self._spawn(_close_when_silent(connection))
             await self._carry(sock, connection, stream)
 
@@ -130,7 +130,7 @@ class Tunnel:
 
     async def _listen(self, channel: socket.socket, secret: str, places: Places, relay: str) -> None:
         endpoint = await _bind(await _free(places), relay, bytes.fromhex(secret))
-        channel.send(b"\0")
+        channel.send(b"\0")  # the answer for success
         accepting = self._spawn(self._accept_all(endpoint, channel))
         await self._readable(channel)  # which happens when the daemon closes it
         accepting.cancel()
@@ -150,7 +150,7 @@ class Tunnel:
                 else:
                     host = _host(await incoming.remote_addr())
                     if len(strangers) >= PEER_UNAUTHENTICATED_MAX:
-                        busiest = Counter(strangers.values()).most_common(1)[0][0]
+                        [(busiest, _)] = Counter(strangers.values()).most_common(1)
                         oldest = next(task for task in strangers if task and strangers[task] == busiest)
                         del strangers[oldest]
                         oldest.cancel()
@@ -159,6 +159,7 @@ class Tunnel:
     async def _accept(
         self, incoming: iroh.Incoming, channel: socket.socket, host: str, strangers: dict[Any, str]
     ) -> None:
+        """Completes one connection, and sends the daemon a socket for it through `channel`."""
         with suppress(OSError, iroh.IrohError), ExitStack() as stack:
             try:
                 async with asyncio.timeout(PEER_HANDSHAKE_S):
@@ -292,7 +293,7 @@ async def _close_when_silent(connection: iroh.Connection) -> None:
     counts: deque[int] = deque(maxlen=_SILENCE_S + 1)
     while connection.close_reason() is None:
         counts.append(connection.stats().udp_rx_datagrams)
-        if counts.count(counts[-1]) == counts.maxlen:
+        if counts.count(counts[-1]) == counts.maxlen:  # no new datagram in any of these seconds
             connection.close(0, b"")
         await asyncio.sleep(1)
 

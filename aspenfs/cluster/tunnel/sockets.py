@@ -107,9 +107,9 @@ async def _ask(request: Mapping[str, Any], kind: socket.SocketKind) -> socket.so
             answer = b""
         if not answer:
             raise OSError("the tunnel for Iroh has exited")
-        if answer[0]:
-            raise OSError(answer[0], answer[1:].decode(errors="replace"))
-        ours.recv(1)
+        if error_number := answer[0]:
+            raise OSError(error_number, answer[1:].decode(errors="replace"))
+        ours.recv(1)  # only the zero byte: what follows it belongs to the caller
     except BaseException:
         ours.close()
         raise
@@ -157,12 +157,13 @@ class TunnelListener(trio.abc.Listener[TunnelStream]):
         """Returns the next connection. If the tunnel has ended, it first listens again with a new one."""
         while True:
             await trio.lowlevel.wait_readable(self.socket)
+            # A message has the host, and the descriptor as ancillary data: [(level, type, bytes)].
             host, rights, _, _ = self.socket.recvmsg(
                 _MESSAGE_BYTES_MAX, socket.CMSG_LEN(4), socket.MSG_CMSG_CLOEXEC
             )
             if not host:
                 await self._listen_again()
-            elif rights and rights[0][2]:  # else this process has no free descriptor
+            elif rights and rights[0][2]:  # the kernel drops the descriptor if this process has too many
                 return TunnelStream(int.from_bytes(rights[0][2], sys.byteorder), host.decode())
 
     async def _listen_again(self) -> None:
@@ -173,7 +174,7 @@ class TunnelListener(trio.abc.Listener[TunnelStream]):
                 self.socket = await _ask(self._request, socket.SOCK_SEQPACKET)
                 return
             except (OSError, errors.AspenError) as error:
-                if logged != (logged := str(error)):
+                if logged != (logged := str(error)):  # only when the cause changes
                     log.warning("iroh: cannot listen again yet: %s", error)
             await trio.sleep(_AGAIN_S)
 

@@ -42,11 +42,11 @@ ADVICE: Final = (
 _HEADER: Final = Struct("<8sII16sQQI")  # magic, version, first frame, cluster id, number, size, tag
 _CRC: Final = Struct("<I")
 _BODY: Final = Struct("<IIIIBBHQQ")  # a frame header without its crc
-_FRAME: Final = Struct("<IIIIIBBHQQ")
+_FRAME: Final = Struct("<IIIIIBBHQQ")  # a whole frame header, as in the table above
 _BEGIN: Final = Struct("<QIIIIQ")  # previous segment, its end, its synced offset, flags, vote length, term
 VOTE_BYTES_MAX: Final = 256
 BEGIN_BYTES_MAX: Final = FRAME_HEADER_BYTES + _BEGIN.size + VOTE_BYTES_MAX + 8
-_PADDING: Final = tuple(bytes(-size & 7) for size in range(8))
+_PADDING: Final = tuple(bytes(-size & 7) for size in range(8))  # by the payload's length modulo 8
 _READ_BYTES: Final = 1 * MIB
 
 
@@ -198,7 +198,7 @@ def read_frame(file: DiskFile, tag: int, offset: int) -> RawFrame | None:
     head = file.pread(FRAME_HEADER_BYTES, offset)
     if len(head) < FRAME_HEADER_BYTES:
         return None
-    length = _FRAME.unpack(head)[2]
+    _crc, _tag, length, *_ = _FRAME.unpack(head)
     if length > WAL_FRAME_BYTES_MAX:
         return None
     return _parse(memoryview(file.pread(_frame_bytes(length), offset)), 0, offset, tag)
@@ -219,7 +219,7 @@ def walk_frames(file: DiskFile, tag: int, offset: int, previous: int, limit: int
             known = window[at : at + FRAME_HEADER_BYTES]
             need = FRAME_HEADER_BYTES
             if len(known) == FRAME_HEADER_BYTES:
-                length = _FRAME.unpack(known)[2]
+                _crc, _tag, length, *_ = _FRAME.unpack(known)
                 need = _frame_bytes(length)
                 if length > WAL_FRAME_BYTES_MAX or len(window) - at >= need:
                     return
@@ -251,7 +251,8 @@ def find_frames(file: DiskFile, tag: int, offset: int, limit: int) -> Iterator[R
         chunk = file.pread(min(step + FRAME_HEADER_BYTES, limit - base), base)
         hit = chunk.find(needle)
         while hit >= 0:
-            start = base + hit - 4
+            start = base + hit - 4  # the tag follows the 4 bytes of the crc
+            # A frame counts in the step in which it starts, and starts at a multiple of 8.
             if 4 <= hit < step + 4 and not start & 7:
                 frame = read_frame(file, tag, start)
                 if frame is not None and frame.end <= limit:
@@ -261,10 +262,12 @@ def find_frames(file: DiskFile, tag: int, offset: int, limit: int) -> Iterator[R
 
 
 def _frame_bytes(length: int) -> int:
+    """Returns the size of a frame with `length` bytes of payload, padded to a multiple of 8."""
     return FRAME_HEADER_BYTES + (length + 7 & ~7)
 
 
 def _parse(window: memoryview, at: int, offset: int, tag: int) -> RawFrame | None:
+    """Returns the intact frame at `at` in `window`, or None. `offset` is its place in the file."""
     if len(window) - at < FRAME_HEADER_BYTES:
         return None
     crc, its_tag, length, previous, synced, kind, _zero, writer_id, term, index = _FRAME.unpack_from(

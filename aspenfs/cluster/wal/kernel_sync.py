@@ -37,7 +37,7 @@ class KernelSync:
 
     def __init__(self, context: Any) -> None:
         self._context = context
-        self._left = 0
+        self._left = 0  # files whose sync has not ended
         self._error: OSError | None = None
         self._done: Done  # of the last `start`
 
@@ -58,6 +58,7 @@ class KernelSync:
         return kernel_sync
 
     def _try(self, directory: str | os.PathLike[str]) -> None:
+        """Syncs `directory` once, to see whether the kernel can. Raises OSError if not."""
         answers: list[OSError | None] = []
         descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         with contextlib.closing(RealFile(descriptor)) as file:
@@ -95,6 +96,7 @@ class KernelSync:
             self._error = OSError(number, os.strerror(number))
 
     def _hear(self, *, blocking: bool = False) -> None:
+        """Collects the results that have arrived, and calls `done` after the last one."""
         before = self._left
         if blocking:
             self._context.process_events(_FILES_MAX, 1, _WAIT_SECONDS)

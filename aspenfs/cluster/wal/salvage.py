@@ -41,6 +41,7 @@ def collect_entries(disk: Disk, directory: str, cluster_id: bytes, applied: int)
     for frame in _intact_frames(disk, directory, cluster_id):
         last_index = max(last_index, frame.index)
         last_term = max(last_term, frame.term)
+        # After the first entry, a frame that does not chain to the one before marks a hole.
         is_broken = is_broken or (bool(entries) and frame.previous != crc)
         crc = frame.crc
         if is_broken:

@@ -134,6 +134,7 @@ class SegmentPool:
                 return
 
     def _tidy(self) -> None:
+        """Recycles the retired files, and prepares the next segment if none is ready."""
         with self._work:
             try:
                 while self._retired:
@@ -145,11 +146,13 @@ class SegmentPool:
                 pass  # kept in `failure`; `take` tries again, and raises
 
     def _fail(self, error: NoSpace | StorageError) -> NoSpace | StorageError:
+        """Records `error` as `failure`, unless that is a SyncFailed. Returns `error`, to be raised."""
         if not isinstance(self._failure, SyncFailed):
             self._failure = error
         return error
 
     def _retire_one(self, name: str) -> None:
+        """Renames a segment to the spare file, or removes it if there is a spare already."""
         try:
             if self._has_spare:
                 self._disk.unlink(self._path(name))
@@ -163,6 +166,7 @@ class SegmentPool:
         self._has_spare = True
 
     def _prepare(self) -> None:
+        """Makes the next segment from the spare file, and stores it in `_ready`."""
         if isinstance(self._failure, SyncFailed):
             raise self._failure
         number = self._next_number
@@ -195,16 +199,16 @@ class SegmentPool:
             raise OSError(errno.ENOSPC, "no space left")
         file = self._disk.open(path, create=True)
         try:
-            here = file.size()
-            if here and not self._has_spare:
+            file_bytes = file.size()
+            if file_bytes and not self._has_spare:
                 # A file of that name with unknown contents: they must not become part of a segment.
                 file.truncate(0)
-            elif here > size:
+            elif file_bytes > size:
                 file.truncate(size)
-            here = file.size()
-            while here < size:
-                here = min(size, here + _FILL_BYTES)
-                file.allocate(here)
+            file_bytes = file.size()
+            while file_bytes < size:
+                file_bytes = min(size, file_bytes + _FILL_BYTES)
+                file.allocate(file_bytes)
                 self._datasync(file)
             file.pwrite(encode_header(self._cluster_id, number, size), 0)
             self._datasync(file)

@@ -137,6 +137,7 @@ class WalTail:
         if end <= self.cached:
             return data
         assert self.segment is not None
+        # `end`, rounded up to a whole page.
         self.cached = min(end + PAGE_BYTES - 1 & -PAGE_BYTES, self.segment.size)
         return data + bytes(self.cached - end)
 
