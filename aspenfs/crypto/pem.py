@@ -50,13 +50,15 @@ def blocks(text: str, field: str) -> list[PemBlock]:
     start = text.find(_BEGIN)
     while start >= 0:
         label, dashes, _ = text[start + len(_BEGIN) : start + 100].partition(_DASHES)
-        body = start + len(_BEGIN) + len(label) + len(_DASHES)
-        end = text.find(f"{_DASHES}END {label}{_DASHES}", body) if dashes else -1
+        body_at = start + len(_BEGIN) + len(label) + len(_DASHES)
+        end = text.find(f"{_DASHES}END {label}{_DASHES}", body_at) if dashes else -1
         if end < 0:
             raise errors.InvalidArgument(f"{field}: a PEM block that begins has no end")
         if len(parsed) == BLOCKS_MAX:
             raise errors.InvalidArgument(f"{field}: more than {BLOCKS_MAX} PEM blocks")
-        parsed.append(PemBlock(label, _decoded(_body(text[body:end]), f"{field}: the {label} is not base64")))
+        parsed.append(
+            PemBlock(label, _decoded(_body(text[body_at:end]), f"{field}: the {label} is not base64"))
+        )
         start = text.find(_BEGIN, end)
     return parsed
 
@@ -130,8 +132,8 @@ def _touch(*_: object) -> None:
 
 def pem(label: str, der: bytes) -> str:
     """Encodes `der` as a PEM block without a trailing newline, as Vault does."""
-    lines = base64.b64encode(der).decode()
-    body = "\n".join(lines[at : at + 64] for at in range(0, len(lines), 64))
+    encoded = base64.b64encode(der).decode()
+    body = "\n".join(encoded[at : at + 64] for at in range(0, len(encoded), 64))
     return f"-----BEGIN {label}-----\n{body}\n-----END {label}-----"
 
 

@@ -30,6 +30,7 @@ def split(secret: bytes, shares: int, threshold: int, entropy: Entropy) -> list[
             "and a threshold from 2 to their number"
         )
     random = entropy.random_bytes(len(secret) * (threshold - 1))
+    # One polynomial for each byte: the byte is its constant term, and the other coefficients are random.
     polynomials = [(byte, *random[at :: len(secret)]) for at, byte in enumerate(secret)]
     return [
         bytes([*(_evaluate(polynomial, x) for polynomial in polynomials), x]) for x in range(1, shares + 1)

@@ -64,6 +64,7 @@ def _line(source: ByteStreamReader) -> bytes:
     """Reads one line of armor and strips its LF or CRLF."""
     line = source.line(_COLUMNS + 2)
     text = line.removesuffix(b"\n").removesuffix(b"\r")
+    # Only the END line may lack its line end.
     if len(text) > _COLUMNS or (text == line and text != END):
         raise _malformed("a line is too long" if line else "its end is missing")
     return text

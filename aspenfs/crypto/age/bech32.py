@@ -34,6 +34,7 @@ def decode(text: str) -> tuple[str, bytes]:
     if _polymod([*_expanded(prefix), *values]) != 1:
         raise errors.InvalidArgument("the checksum is wrong: a character was changed or is missing")
     del values[-_CHECKSUM_CHARS:]
+    # BIP 173: the padding after the last whole byte has at most four bits, and they are zero.
     if len(values) * 5 % 8 > 4 or (values and values[-1] & (1 << len(values) * 5 % 8) - 1):
         raise errors.InvalidArgument("the last character is not one that a key ends in")
     return prefix, bytes(_regrouped(values, 5, 8))
@@ -58,10 +59,12 @@ def _regrouped(values: bytes | list[int], width: int, new_width: int) -> list[in
 
 
 def _expanded(prefix: str) -> list[int]:
+    """Returns the prefix as the values that the checksum covers (BIP 173, bech32_hrp_expand)."""
     return [ord(char) >> 5 for char in prefix] + [0] + [ord(char) & 31 for char in prefix]
 
 
 def _polymod(values: list[int]) -> int:
+    """Computes the checksum of BIP 173 over 5-bit values. It is 1 for a valid string."""
     checksum = 1
     for value in values:
         top = checksum >> 25

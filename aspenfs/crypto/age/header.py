@@ -14,7 +14,7 @@ from aspenfs import errors
 from aspenfs.crypto.age.stream_reader import ByteStreamReader
 
 FILE_KEY_BYTES: Final = 16
-WRAPPED_BYTES: Final = FILE_KEY_BYTES + 16
+WRAPPED_BYTES: Final = FILE_KEY_BYTES + 16  # with the tag of ChaCha20-Poly1305
 HEADER_BYTES_MAX: Final = 1 << 20  # some 600 post-quantum recipients, or 10,000 others
 INTRO: Final = b"age-encryption.org/"
 _VERSION: Final = INTRO + b"v1\n"
@@ -69,6 +69,7 @@ def encode(stanzas: Sequence[Stanza], file_key: bytes) -> bytes:
     for stanza in stanzas:
         lines.append(f"-> {' '.join(stanza.arguments)}\n".encode("ascii"))
         body = encode_base64(stanza.body).encode()
+        # A body ends with a line that is not full, so the `+ 1` adds an empty one if need be.
         lines += [body[at : at + _COLUMNS] + b"\n" for at in range(0, len(body) + 1, _COLUMNS)]
     header = b"".join([*lines, b"---"])
     return header + b" " + encode_base64(mac(file_key, header)).encode() + b"\n"
@@ -101,7 +102,8 @@ def read(source: ByteStreamReader) -> AgeHeader:
     end = source.line(_COLUMNS)
     if not (end.startswith(b"--- ") and end.endswith(b"\n")):
         raise malformed("the line of its MAC is damaged")
-    return AgeHeader(stanzas, bytes(signed) + b"---", decode_base64(end[4:-1].decode("latin-1"), 32))
+    mac_text = end[4:-1].decode("latin-1")  # between "--- " and the line end
+    return AgeHeader(stanzas, signed=bytes(signed) + b"---", mac=decode_base64(mac_text, 32))
 
 
 def _read_stanza(source: ByteStreamReader, limit: int) -> tuple[Stanza, bytes]:
@@ -116,7 +118,7 @@ def _read_stanza(source: ByteStreamReader, limit: int) -> tuple[Stanza, bytes]:
         if not _BODY.fullmatch(line) or limit < len(first):
             raise malformed("too long" if limit < len(first) else "a line that is not base64, or too long")
         lines.append(line)
-        if len(line) <= _COLUMNS:
+        if len(line) <= _COLUMNS:  # a line that is not full ends the body
             break
     body = decode_base64(b"".join(line[:-1] for line in lines[1:]).decode())
     return Stanza(first[3:-1].decode().split(" "), body), b"".join(lines)

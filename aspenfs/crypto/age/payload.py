@@ -59,6 +59,7 @@ def decrypt(source: ByteStreamReader, file_key: bytes, nonce: bytes) -> Iterator
 
 def _open(cipher: ChaCha20Poly1305, number: int, sealed: bytes, at_end: bool) -> tuple[bytes, bool]:
     """Decrypts one chunk. Returns its plaintext and its last-chunk flag; only the last chunk may be short."""
+    # A full chunk is tried with both flags, so that the caller can tell a cut or extended file from damage.
     for last in (at_end, not at_end) if len(sealed) == CHUNK_BYTES + _TAG_BYTES else (True,):
         try:
             return cipher.decrypt(_nonce(number, last), sealed, None), last

@@ -23,7 +23,7 @@ _NONCE: Final = bytes(12)
 
 
 def _wrap_key(passphrase: str, salt: bytes, work_factor: int) -> bytes:
-    return Scrypt(_LABEL + salt, 32, 1 << work_factor, 8, 1).derive(passphrase.encode())
+    return Scrypt(_LABEL + salt, length=32, n=1 << work_factor, r=8, p=1).derive(passphrase.encode())
 
 
 class ScryptRecipient:
@@ -49,6 +49,7 @@ class ScryptIdentity:
         """Returns the file key, or None if there is no scrypt stanza or the passphrase is wrong."""
         for arguments, body in stanzas:
             if arguments[0] == TYPE:
+                # The arguments: type, salt, work factor.
                 if len(arguments) != 3 or len(body) != WRAPPED_BYTES:
                     raise malformed("a passphrase recipient that is not whole")
                 salt = decode_base64(arguments[1], _SALT_BYTES)

@@ -10,6 +10,7 @@ from aspenfs.crypto.sops.metadata import KINDS, Group, MasterKey, SopsMetadata
 from aspenfs.crypto.sops.selection import EncryptionRule, matches
 
 FILE: Final = ".sops.yaml"
+# The fields of a rule that name other recipients than those of age.
 _OTHERS: Final = frozenset((*KINDS, "gcp_kms", "azure_keyvault", "hc_vault_transit_uri", "hckms")) - {"age"}
 
 
@@ -21,6 +22,7 @@ def for_file(path: str, rules: bytes, groups: Sequence[Group] = ()) -> SopsMetad
     """
     sheet = formats.read_encrypted("yaml", rules)
     listed = formats.data(sheet, [slot.value for slot in sheet.slots]).get("creation_rules") or []
+    # Anything but a list becomes one invalid rule, for the error below.
     for number, rule in enumerate(listed if isinstance(listed, list) else [None], 1):
         if not isinstance(rule, Mapping):
             raise errors.InvalidArgument(f"creation_rules: number {number} is not a mapping")

@@ -133,7 +133,7 @@ def tree(slots: Sequence[Slot], values: Sequence[Value]) -> dict[str, Any]:
     for slot, value in zip(slots, values, strict=True):
         if isinstance(slot.value, SopsComment) or not slot.place:
             continue
-        if isinstance(value, SopsComment):  # in YAML's lists the original writes them as if they were values
+        if isinstance(value, SopsComment):  # `sops` writes the comments in a YAML list as if they were values
             _container(containers, slot.place[:-1], list)
         elif isinstance(value, EmptyContainer):
             _container(containers, slot.place, dict if value is EmptyContainer.MAPPING else list)
@@ -169,4 +169,5 @@ def _container(containers: dict[tuple[str | int, ...], Any], place: tuple[str | 
         else:
             parent[below[-1]] = container
         containers[below] = container
+    # The first loop has moved `place` up to an existing parent. `missing` begins with the one asked for.
     return containers[place if not missing else missing[0][0]]

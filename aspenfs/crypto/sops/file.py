@@ -31,6 +31,7 @@ from aspenfs.seams import Clock, Entropy
 # With `mac_only_encrypted`, the MAC's input begins with the SHA-256 of "sops", as in `sops` itself.
 _ONLY_ENCRYPTED: Final = hashlib.sha256(b"sops").digest()
 
+# The ciphertexts that an edited file can keep, by `_reuse_key`.
 _Known = Mapping[tuple[str, bool, bytes], EncryptedValue]
 
 
@@ -122,6 +123,7 @@ def _reuse_key(slot: Slot, value: Value) -> tuple[str, bool, bytes]:
 def _encrypted(
     sheet: SopsDocument, metadata: SopsMetadata, key: bytes, known: _Known, entropy: Entropy, clock: Clock
 ) -> bytes:
+    """Returns the file with its selected values encrypted by `key`, and a new MAC in its metadata."""
     mac = _Mac(metadata.selection)
     values = []
     for slot in sheet.slots:
@@ -141,6 +143,7 @@ def _encrypted(
 
 
 def _decrypted(sheet: SopsDocument, metadata: SopsMetadata, key: bytes) -> Sequence[Value]:
+    """Returns the plaintext of each slot. Raises InvalidArgument if a value or the MAC is wrong."""
     mac = _Mac(metadata.selection)
     values = []
     for at, slot in enumerate(sheet.slots):
@@ -174,6 +177,7 @@ def _is_selected(selection: EncryptionRule, slot: Slot) -> bool:
 
 def _open_value(slot: Slot, key: bytes) -> Value:
     try:
+        # A value that is no string is not encrypted, and "?" makes `unseal` report that.
         return unseal(slot.value if isinstance(slot.value, str) else "?", key, slot.path)
     except errors.InvalidArgument as error:
         raise errors.InvalidArgument(f"{slot.name}: {error}") from None

@@ -1,6 +1,6 @@
 """Flattens the SOPS metadata into one key for each value, for formats without nesting (dotenv, INI).
 
-age__list_0__map_recipient=age1…
+For example, the recipient of the first age key becomes `age__list_0__map_recipient=age1…`.
 """
 
 import re
@@ -39,6 +39,7 @@ def unflatten(flat: Mapping[str, str]) -> dict[str, Any]:
         if len(rest) > _LEVELS_MAX * 2:
             raise errors.InvalidArgument(f"sops: {name[:80]}: too many levels")
         steps: list[Any] = [first]
+        # `rest` alternates between a kind, "map" or "list", and its key or index.
         for kind, part in zip(rest[::2], rest[1::2], strict=True):
             steps.append(part if kind == "map" else _position(name, part))
         _put(root, name, steps, value.replace("\\n", "\n"))

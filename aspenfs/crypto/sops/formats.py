@@ -31,7 +31,8 @@ _READERS: Final[Mapping[str, Callable[[str], SopsDocument]]] = {
 }
 NAMES: Final = tuple(_READERS)
 _ENDINGS: Final = {".yaml": "yaml", ".yml": "yaml", ".json": "json", ".env": "dotenv", ".ini": "ini"}
-_UNCONVERTED: Final = re.compile(r"^sops_mac=[^\r\n]*\n", re.MULTILINE)  # its line ends are those of `sops`
+# Matches a dotenv file whose line ends are still LF, as `sops` wrote them. A CR in it is part of a value.
+_UNCONVERTED: Final = re.compile(r"^sops_mac=[^\r\n]*\n", re.MULTILINE)
 
 
 def of_file(name: str) -> str:
@@ -75,6 +76,7 @@ def read_plain(format: str, data: bytes, *, keeps_cr: bool = False) -> SopsDocum
 
 
 def plain(format: str, sheet: SopsDocument, values: Sequence[Value]) -> bytes:
+    """Returns the decrypted file: `sheet` with `values` in its slots, or the bytes of a binary file."""
     if format == BINARY:
         return _binary(data(sheet, values))
     return sheet.render(values).encode("utf-8", "surrogateescape")
@@ -109,6 +111,7 @@ def write(format: str, found: Any) -> bytes:
             raise errors.InvalidArgument(f"a list has no place in a file of the format {format}")
         case "binary":
             return _binary(found)
+    # INI needs a mapping for each section, and dotenv only scalars.
     for name, value in found.items():
         if isinstance(value, Mapping | list) != (format == "ini") or isinstance(value, list):
             raise errors.InvalidArgument(f"{name}: has no place in a file of the format {format}")

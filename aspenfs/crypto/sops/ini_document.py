@@ -71,7 +71,7 @@ def _quoted(name: str, text: str, former: str = "") -> str:
 
 class _ParsedValue(NamedTuple):
     """A parsed INI value. `clear` is go-ini's reading of it, if that differs; `comment` is its inline
-    comment's span.
+    comment's span. `end` is the offset after the value, and `next` that of the next line.
     """
 
     value: str
@@ -83,12 +83,15 @@ class _ParsedValue(NamedTuple):
 
 
 def _read_value(text: str, at: int) -> _ParsedValue | None:
+    """Parses the value at `at`, with its inline comment. Returns None if other text follows it."""
     quoted = _QUOTED.match(text, at)
     if quoted:
+        # The groups of _QUOTED: 1 is three double quotes, 2 backticks, 3 double and 4 single quotes.
         kind = next(number for number in range(1, 5) if quoted[number] is not None)
         value = quoted[kind]
         end = quoted.end()
         quote = ('"""', "`", '"', "'")[kind - 1]
+        # go-ini cuts a value at # or ; even inside ordinary quotes.
         is_cut = kind > 2 and _MARK.search(value)
     else:
         value = ""
@@ -152,10 +155,11 @@ class _Reader:
             self.sheet.cuts.append(TextEdit(metadata_from, at, ""))
         if METADATA in self.keys:
             self.sheet.metadata = flat_metadata.unflatten(self.metadata)
-        self.sheet.slots.sort(key=lambda slot: slot.place[:1] != (_DEFAULT,))  # the original has it first
+        self.sheet.slots.sort(key=lambda slot: slot.place[:1] != (_DEFAULT,))  # `sops` has DEFAULT first
         return self.sheet
 
     def _begin(self, section: str, at: int) -> None:
+        """Starts the section whose heading is at offset `at`."""
         if section in self.keys and (section != _DEFAULT or self.keys[section]):
             raise self._refused(at, f"the section {section[:80]!r} is there twice")
         self.keys[section] = set()
@@ -167,6 +171,7 @@ class _Reader:
             self.sheet.add(Slot(at, at, (section,), EmptyContainer.MAPPING))
 
     def _place_comments(self) -> None:
+        """Adds the waiting comments to the current section; those in the metadata are dropped."""
         for slot in self.comments:
             if self.section != METADATA:
                 slot.place = (self.section,)

@@ -45,6 +45,8 @@ def write(value: Value) -> str:
 
 @dataclass(slots=True, eq=False)
 class _Container:
+    """An object or array that is being parsed. `count` entries are complete; `key` is the latest key."""
+
     place: tuple[str | int, ...]
     is_list: bool
     start: int
@@ -54,6 +56,7 @@ class _Container:
 
     @property
     def next(self) -> tuple[str | int, ...]:
+        """The place of the entry that is being read."""
         return (*self.place, self.count if self.is_list else self.key)
 
 
@@ -73,7 +76,7 @@ class _Reader:
         self.at = 0
         self.stack: list[_Container] = []
         self.metadata: list[Slot] = []
-        self.metadata_from = -1
+        self.metadata_from = -1  # the offset of the key `sops` while its value is read, else -1
 
     def _refused(self, cause: str) -> errors.InvalidArgument:
         return errors.InvalidArgument(f"line {self.text.count(chr(10), 0, self.at) + 1}: {cause}")
@@ -192,6 +195,7 @@ class _Reader:
             self.metadata.append(slot)
 
     def _complete(self, container: _Container) -> None:
+        """Counts a finished entry. For the `sops` section, it records the cut of that and one comma."""
         container.count += 1
         if len(self.stack) == 1 and self.metadata_from >= 0:
             before = self.text[: self.metadata_from].rstrip()

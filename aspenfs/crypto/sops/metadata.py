@@ -9,7 +9,7 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.crypto.sops.selection import RULES, EncryptionRule
 
-VERSION: Final = "3.11.0"  # of the format, as the original numbers it
+VERSION: Final = "3.11.0"  # of the format, as `sops` numbers it
 KEYS_MAX: Final = 1000
 # kind of master key -> the fields that name it
 KINDS: Final[Mapping[str, Sequence[str]]] = {
@@ -74,6 +74,7 @@ class SopsMetadata:
         threshold = _whole(data.get("shamir_threshold")) or len(groups)
         if not min(len(groups), 2) <= threshold <= len(groups):
             raise errors.InvalidArgument(f"sops.shamir_threshold: {threshold} of {len(groups)} groups")
+        # _TEXTS gives `mac`, `modified` and `version`, in that order.
         return cls(groups, threshold, EncryptionRule.of(data), *(_text(data, name) for name in _TEXTS))
 
     def signed(self, mac: str, modified: str) -> "SopsMetadata":

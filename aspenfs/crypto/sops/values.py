@@ -72,7 +72,7 @@ def text_of(value: Value) -> str:
 
 
 def _float_text(value: float) -> str:
-    if value != value:
+    if value != value:  # only NaN differs from itself
         return "NaN"
     if value in (float("inf"), float("-inf")):
         return "+Inf" if value > 0 else "-Inf"
@@ -142,7 +142,7 @@ def _typed(text: str, kind: str) -> Value:
             return text
         case "int" | "int64":
             return int(text)
-        case "float":  # all of JSON's are
+        case "float":  # `sops` gives every JSON number this type
             return int(text) if _WHOLE.fullmatch(text) else float(text)
         case "bool":
             return {"true": True, "false": False}[text.lower()]

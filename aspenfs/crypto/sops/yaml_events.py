@@ -84,7 +84,8 @@ def value_of(event: ScalarEvent) -> Value:
             return base64.b64decode("".join(text.split()), validate=True).decode("utf-8", "surrogateescape")
         except ValueError:
             return text
-    if event.implicit[0] or kind in ("int", "float", "bool", "null", "timestamp"):
+    is_plain = event.implicit[0]  # unquoted, and no tag names its type
+    if is_plain or kind in ("int", "float", "bool", "null", "timestamp"):
         return scalars.plain(text)
     return text
 
@@ -115,12 +116,13 @@ class _Node:
 
 
 def _expansions(text: str, found: Sequence[Event]) -> Iterator[TextEdit]:
+    """Yields the edits that replace each alias by its anchor's value, and remove containers' anchors."""
     if not any(isinstance(event, AliasEvent) for event in found):
         return
-    anchors: dict[str, tuple[Any, int, int]] = {}
+    anchors: dict[str, tuple[Any, int, int]] = {}  # by name: the value, its size and its depth
     stack = [_Node(None, 0, True)]
-    total = 0
-    chars = 0
+    total = 0  # the values that the aliases so far stand for
+    chars = 0  # and their characters
     for event in found:
         match event:
             case MappingStartEvent() | SequenceStartEvent():
@@ -151,6 +153,7 @@ def _expansions(text: str, found: Sequence[Event]) -> Iterator[TextEdit]:
                     raise line_error(text, at, "its aliases stand for too many values, levels or characters")
                 expanded = scalars.below(value, stack[-1].column, isinstance(stack[-1].data, list))
                 chars += len(expanded)
+                # A value that begins on a new line also replaces the blank before the alias.
                 yield TextEdit(at - expanded.startswith("\n"), event.end_mark.index, expanded)
             case _:
                 continue

@@ -29,7 +29,7 @@ _TIME: Final = re.compile(
 _LEADING_ZERO: Final = re.compile(r"[-+]?0[0-9_]+")
 _MANY_DIGITS: Final = re.compile(r"[-+]?[0-9]{19,4000}")
 
-INDENT: Final = 4  # the original's
+INDENT: Final = 4  # as `sops` indents
 
 # Strings that every parser reads as strings without quotes. Narrow on purpose: quoting is always safe.
 _PLAIN: Final = re.compile(r"[A-Za-z_/][\w./+@%=()-]*(?:[ :][\w./+@%=()-]+)*", re.ASCII)
@@ -59,6 +59,7 @@ def plain(text: str) -> Value:
 
 
 def _int(digits: str, base: int) -> int:
+    """Parses digits. An absurdly long number is not parsed, and counts as just too large."""
     return int(digits, base) if len(digits) < 100 else INT_MAX + 1
 
 
