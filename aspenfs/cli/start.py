@@ -20,7 +20,7 @@ def main() -> None:
 
         aspen.main()
     finally:
-        gc.freeze()  # or Python's end goes through all of them several times
+        gc.freeze()  # or the interpreter's exit scans all objects several times
 
 
 def _piped_value(key: bytes) -> bool:

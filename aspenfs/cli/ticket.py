@@ -96,7 +96,7 @@ def create(
     sets_up: bool = False,
 ) -> None:
     """Make a ticket, and print the `aspen join` line to run on the new host."""
-    ttl_s = -(-ttl // _MS_PER_S)  # never shorter than was asked for
+    ttl_s = -(-ttl // _MS_PER_S)  # rounded up: never shorter than was asked for
     wanted = {"ttl_s": ttl_s, "listen": listen or "", "advertise": list(advertise)}
     if sets_up and ttl_s > _SETUP_TTL_S_MAX:
         raise click.UsageError("a ticket with --setup opens all secrets, so its --ttl is 1h at most")
@@ -181,7 +181,7 @@ def _loopback_of(host: str) -> str:
     if not host or is_loopback(host):
         return ""
     try:
-        resolved = [str(entry[4][0]) for entry in socket.getaddrinfo(host, None)]
+        resolved = [str(sockaddr[0]) for *_, sockaddr in socket.getaddrinfo(host, None)]
     except OSError:
         return ""
     return resolved[0] if all(map(is_loopback, resolved)) else ""
@@ -229,11 +229,11 @@ def _when(time_ns: int) -> str:
 def revoke(settings: GlobalOptions, which: str, as_json: bool) -> None:
     """Withdraw a ticket: nobody can join with it any more. A node that has joined stays a member."""
     with failures(), settings.client() as client:
-        done = _revoke(client, which)
+        ticket_id = _revoke(client, which)
     if as_json:
-        print_json({"id": done})
+        print_json({"id": ticket_id})
     else:
-        click.echo(f"ticket {done} is withdrawn")
+        click.echo(f"ticket {ticket_id} is withdrawn")
 
 
 def _revoke(client: ControlClient, which: str) -> str:

@@ -26,11 +26,11 @@ from aspenfs.histogram import BOUNDS_NS
 from aspenfs.host import accounts
 
 _AGAIN_S: Final = 0.5  # between two attempts to reach a daemon that restarts
-_CLEAR: Final = "\x1b[H\x1b[J"
+_CLEAR: Final = "\x1b[H\x1b[J"  # moves the cursor to the top left, and erases the screen
 
 
 def _follow(settings: GlobalOptions, mountpoint: str | None, method: str, **params: Any) -> Iterator[Any]:
-    """Yields the items of a method, also those of the daemon's successors."""
+    """Yields the items of a streaming method for ever, and reconnects when the daemon restarts."""
     chosen, *others = settings.mounts(mountpoint)
     if others:
         raise Failure("this host has several client mounts", advice="name the mountpoint of one")
@@ -141,6 +141,7 @@ def top(
 
 
 def _screen(report: Mapping[str, Any], rows_max: int | None = None) -> list[str]:
+    """Returns the lines of one report. `rows_max` limits the tables of callers and of waiting requests."""
     seconds = report["seconds"]
 
     def rates(row: Mapping[str, Any]) -> Row:
@@ -164,6 +165,7 @@ def _screen(report: Mapping[str, Any], rows_max: int | None = None) -> list[str]
             _time(row["seconds"] / row["count"]),
             f"< {_time(row['p99_seconds'])}" if row["p99_seconds"] else f"> {_time(BOUNDS_NS[-1] / 1e9)}",
         )
+        # Commits and syncs come first.
         for row in sorted(report["requests"], key=lambda row: row["kind"] not in ("commit", "sync"))
     ]
     tables: Sequence[tuple[Row, Sequence[Row]]] = (
@@ -191,6 +193,7 @@ def _user(uid: int | None) -> str:
 
 
 def _time(seconds: float) -> str:
+    """Formats a duration with three digits. The unit changes where rounding would give 1000."""
     unit, scale = ("s", 1) if seconds >= 0.9995 else ("ms", 1e3) if seconds >= 0.0009995 else ("µs", 1e6)
     return f"{seconds * scale:.3g} {unit}" if seconds < 100 else f"{seconds:.0f} s"
 
@@ -237,6 +240,7 @@ def requests(settings: GlobalOptions, mountpoint: str | None, slower_ms: int, as
 
 
 def _line(row: Mapping[str, Any]) -> str:
+    """Formats one request for `aspen requests`."""
     seconds, rest_ns = divmod(row["time_ns"], 10**9)
     words = [f"{time.strftime('%H:%M:%S', time.localtime(seconds))}.{rest_ns // 1000:06}"]
     if row["pid"] or row["address"]:

@@ -23,7 +23,8 @@ def exclude_mounts(root: Path, *, undo: bool = False) -> None:
         return
     text = path.read_bytes()
     match = _PRUNEFS.search(text)
-    if undo != bool(match and _TYPE in match[1].split()):
+    is_listed = bool(match and _TYPE in match[1].split())
+    if undo != is_listed:  # the file already is as wanted
         return
     if match:
         types = re.sub(b" ?" + re.escape(_TYPE), b"", match[1]) if undo else match[1] + b" " + _TYPE

@@ -90,6 +90,7 @@ def exact_size(size_bytes: int) -> str:
 
 
 def _in_largest_unit(amount: int, units: Mapping[str, int]) -> str:
+    """Formats `amount` in the largest of `units` that divides it. `units` must ascend."""
     return next(
         f"{amount // size}{unit}" for unit, size in reversed(list(units.items())) if not amount % size
     )

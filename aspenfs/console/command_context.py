@@ -51,6 +51,7 @@ def with_advice(
 
 
 def _is_doubtful(tree: str, name: str) -> bool:
+    """Whether `name` may be meant otherwise, as when it begins with a tree. A quick first test."""
     if tree == "secrets" and (".d/" in name or "data/" in name):
         return True
     words = name.split("/") if name.startswith("/") else name.split("/")[:1]

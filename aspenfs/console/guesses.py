@@ -12,7 +12,8 @@ import click
 
 from aspenfs.console.properties import Property, declare, declared_by
 
-# Where a group has two of a kind, the missing one means the first: `aspen secrets rm` can be undone.
+# A synonym that a group lacks means the first one that it has. So `aspen secrets remove` means `rm`, which
+# can be undone, and not `delete`.
 SYNONYMS: Final = (("ls", "list"), ("rm", "remove", "delete"))
 
 

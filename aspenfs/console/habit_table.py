@@ -1,4 +1,4 @@
-"""What people type from their habits with vault, etcdctl, gh and the shell, and what it is here.
+"""Maps what people type out of habit from vault, etcdctl, gh and the shell to the commands of `aspen`.
 
 `habits.py` applies this table, and `tools/reference` prints it in docs/reference/habits.md. Commas separate
 spellings, and a word in capitals stands for a value. `ls` and `rm` also stand for their synonyms.
@@ -15,13 +15,19 @@ class Habit(NamedTuple):
 
 
 def same(typed: str, ours: str, *, on: str = "") -> Habit:
-    """Ours means the same. For a flag, it is an option, the name of an argument, or "" for the default."""
-    return Habit(typed, (ours,), True, on)
+    """Returns a habit for which `ours` means the same as `typed`, and so runs in its place.
+
+    For a flag, `ours` is an option, the name of an argument, or "" for the default.
+    """
+    return Habit(typed, (ours,), is_same=True, on=on)
 
 
 def near(typed: str, *ours: str, on: str = "") -> Habit:
-    """These whole command lines do that job, with other arguments or a somewhat different effect."""
-    return Habit(typed, ours, False, on)
+    """Returns a habit for which an error suggests `ours`.
+
+    Those are whole command lines that do the same job, with other arguments or a somewhat different effect.
+    """
+    return Habit(typed, ours, is_same=False, on=on)
 
 
 _TRACKER: Final = "issue, patch, review"
@@ -36,7 +42,7 @@ VAULT_KV: Final = {
     "kv delete": "secrets rm",
     "kv rollback": "secrets rollback",
 }
-VAULT_KV_FLAGS: Final = ("mount", "field", "version", "versions", "cas")  # which no key has
+VAULT_KV_FLAGS: Final = ("mount", "field", "version", "versions", "cas")  # they apply to secrets, not to keys
 
 # Maps a program to its commands and flags.
 HABITS: Final = {

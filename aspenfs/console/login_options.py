@@ -30,7 +30,7 @@ _OPTIONS = (
 
 def login_options(command: F) -> F:
     """Adds the options whose values make a `LoginOptions`."""
-    for option in reversed(_OPTIONS):
+    for option in reversed(_OPTIONS):  # as decorators apply, so that the help keeps their order
         command = option(command)
     return command
 
@@ -47,7 +47,8 @@ class LoginOptions(NamedTuple):
     def check(self, method: str) -> None:
         """Raises UsageError unless the options suit the method."""
         count = sum(source is not None for source in (self.proof_file, self.proof_env, self.proof_command))
-        if count > (method in _PROOFS):
+        count_max = int(method in _PROOFS)
+        if count > count_max:
             takes = "one" if method in _PROOFS else "none"
             raise click.UsageError(f"{method} takes {takes} of --proof-file, --proof-env and --proof-command")
         if (method == "cert") != bool(self.client_cert) or (self.client_key and not self.client_cert):
@@ -62,6 +63,7 @@ class LoginOptions(NamedTuple):
             raise click.UsageError("--proof-env takes the name of an exported variable, without $")
 
     def mount(self, method: str) -> str:
+        """Returns the login method's path below auth/."""
         return (self.path or method).strip("/").removeprefix("auth/")
 
     def certificate_files(self) -> tuple[str, ...]:

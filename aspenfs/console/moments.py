@@ -19,6 +19,7 @@ from aspenfs.host.times import parse_start_ns, parse_time_ns
 _SECOND_NS: Final = 10**9
 _MILLISECOND_NS: Final = 10**6
 _TIME_NS_MAX: Final = 2**63 - 1
+# The fraction of a second, after a time of day or after seconds since the epoch.
 _FRACTION: Final = re.compile(r"(?:(?<=:\d\d)|(?<=\d{9}))[.,](\d+)", re.ASCII)
 _DOUBTFUL_AGE: Final = re.compile(r"\d ?M\b|^-")  # 6M may mean months, and -1d "younger than", as in find(1)
 _EXAMPLES: Final = "90m, 14:30, yesterday or '2030-01-31 14:30'"
@@ -35,7 +36,7 @@ class Edge(Enum):
 class Moment(click.ParamType[int]):
     """Converts a moment to nanoseconds since the epoch.
 
-    With `ages`, that type reads a plain duration, which is then not rounded to a second.
+    If `ages` is given, it parses a plain duration such as 90m, and that moment is not rounded to a second.
     """
 
     name = "time"

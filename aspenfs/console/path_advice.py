@@ -1,4 +1,8 @@
-"""Names the likely meaning of a path that was taken literally: after a miss, and after a creation."""
+"""Suggests what the user may have meant by a path that a command took literally.
+
+For example, a key may be spelled with the mountpoint before it. The advice comes when the command finds
+nothing, when it has created something under that name, or at once for a search.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -24,7 +28,7 @@ _TREES: Final = {
 
 @contextmanager
 def advising(context: click.Context, paths: Sequence[tuple[PathType, str]]) -> Iterator[None]:
-    """Surrounds a command that got these paths. It changes neither its effect nor its standard output."""
+    """Adds advice about `paths` to the command in the block, without changing its effect or its stdout."""
     hints = []
     warnings = []
     for kind, name in paths:
@@ -43,9 +47,9 @@ def advising(context: click.Context, paths: Sequence[tuple[PathType, str]]) -> I
         yield
     except Failure as failure:
         # Some commands look for the other name themselves.
-        new = [_printable(hint) for name, hint in hints if not failure.advice.endswith(f" {name}")]
-        if new and failure.name in _MISSES:
-            failure.advice = "; ".join(filter(None, [new[0], failure.advice]))
+        unsaid = [_printable(hint) for name, hint in hints if not failure.advice.endswith(f" {name}")]
+        if unsaid and failure.name in _MISSES:
+            failure.advice = "; ".join(filter(None, [unsaid[0], failure.advice]))
         raise
     for lines in filter(None, warnings):
         _say(*lines)
@@ -84,10 +88,11 @@ def _hint(kind: PathType, meant: Place) -> str:
 
 
 def _warning(tree: str, name: str, meant: Place) -> list[str]:
-    """Returns the lines about a creation, whose commands put it right in their order."""
+    """Returns the warning that `name` was created where `meant` is likely, with the commands to fix that."""
     wrong = quote(name)
     right = quote(meant.name)
-    heading = f"warning: the {_TREES[tree][0]} {wrong} is taken as it is. If you meant {right}:"
+    noun, _, _ = _TREES[tree]
+    heading = f"warning: the {noun} {wrong} is taken as it is. If you meant {right}:"
     match tree, meant.tree:
         case "kv", "secrets":
             return [

@@ -33,7 +33,7 @@ def if_missing(reason: str = "") -> Callable[[_Command], _Command]:
                 command(*args, **values)
             except Failure as failure:
                 if is_given and reason and failure.reason == reason:
-                    _end_unchanged(failure.message.partition(": ")[0])
+                    _end_unchanged(failure.message.partition(": ")[0])  # without what follows the cause
                 raise
 
         return repeatable

@@ -64,9 +64,9 @@ class RollbackReport:
         self._as_json = as_json
         self._is_dry_run = is_dry_run
         self._counts = Counter[str]()
-        self._reopen: list[str] = []
-        self._finish: list[str] = []
-        self._remove = ""
+        self._reopen: list[str] = []  # commands that let locked-out readers in again
+        self._finish: list[str] = []  # commands that restore what this rollback leaves out
+        self._remove = ""  # the command that also deletes newer keys
         self._discarded: dict[str, list[str]] = {}  # by writer, the commands; until they are printed
 
     @property
@@ -82,6 +82,7 @@ class RollbackReport:
         return self._counts["failed"] > 0
 
     def add(self, outcome: Mapping[str, Any]) -> None:
+        """Prints and counts the outcome for one key or secret, and saves its follow-up commands."""
         action = outcome["action"]
         source = outcome["source"]
         time_ns = outcome["source_ns"]

@@ -43,7 +43,7 @@ class UnreadBudget:
     def __init__(self, bytes_max: int = CONTROL_UNREAD_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
         self.unread_bytes = self.disconnected_count = 0
-        self._debtors: set[BudgetedConnection] = set()
+        self._debtors: set[BudgetedConnection] = set()  # the connections that have unread bytes
         self._queue = trio.StrictFIFOLock()
         self._freed = trio.Event()
 

@@ -137,12 +137,12 @@ class Call:
 
 Handler = Callable[[Call], Awaitable[Any]]
 
-# (params, client id, done) -> whether it has started the request; if not, the handler runs. It does not
-# raise. If it has, it calls `done` once, with an exception or a small result.
+# A fast path takes (params, client id, done), and never raises. If it returns True, it has started the
+# request and calls `done` once, with an exception or a small result. If it returns False, the handler runs.
 FastPath = Callable[[Mapping[str, Any], bytes, Callable[[Any], None]], bool]
 
-# A property that all calls of a method have or lack, or that depends on the parameters. Nothing has checked
-# those yet.
+# A property that all calls of a method have or lack, or a function that decides it from a call's
+# parameters. The function gets them before they are validated.
 PerCall = bool | Callable[[Mapping[str, object]], bool]
 
 
@@ -152,7 +152,7 @@ def holds(property_: PerCall, params: Mapping[str, object]) -> bool:
 
 
 def when_given(name: str) -> PerCall:
-    """Returns the property of the calls with this parameter, for a method that only reads without it."""
+    """Returns a property that holds for the calls with the parameter `name`, as when only those write."""
     return lambda params: params.get(name) is not None
 
 

@@ -35,7 +35,7 @@ class FastPathRequests:
         self.running: dict[int, protocol.ControlRequest] = {}
         self._answers: dict[int, bytes] = {}
         self._answered = trio.Event()
-        self._awaited = -1, trio.Event()
+        self._awaited = -1, trio.Event()  # the request of the last call of `written`, and its event
 
     def start(self, request: protocol.ControlRequest, fast_path: FastPath) -> bool:
         """Tries to start a request on its fast path. Returns False if it needs the regular handler."""
@@ -78,8 +78,9 @@ class FastPathRequests:
         for number in answers:
             del self.running[number]
         self._outbox.write(b"".join(answers.values()))
-        if self._awaited[0] in answers:
-            self._awaited[1].set()
+        awaited_number, was_written = self._awaited
+        if awaited_number in answers:
+            was_written.set()
 
     async def run(self) -> None:
         """Writes the answers that had to wait, until the connection cancels it."""

@@ -38,7 +38,7 @@ class LeaderNotices:
 
     async def send(self, outbox: ControlOutbox) -> None:
         """Sends one client each change, until cancelled. The client begins by assuming a leader."""
-        sent = False
+        sent = False  # the value of `_is_cut_off` that the client knows
         while True:
             if sent == self._is_cut_off:
                 await self._changed.wait()

@@ -100,8 +100,10 @@ class ControlOutbox:
                 await self._budget.wait()
 
     def write(self, frames: bytes) -> None:
+        """Writes what the socket takes at once, and leaves the rest to `run`. No rest may be pending."""
         assert not self._frames
-        # The frames may report a deletion. Then `run` sends them once the mount has lost that key.
+        # The frames may report the deletion of a key that the mount still has cached. Then `run` sends
+        # them once that key is dropped.
         is_kept_back = self._deleted_keys is not None and self._deleted_keys.are_cached()
         try:
             sent = 0 if is_kept_back else os.write(self._stream.socket.fileno(), frames)

@@ -104,6 +104,7 @@ class ItemFrames:
     def of(self, number: int) -> bytes:
         """Returns the frames of all items for request `number`, as `encode` would. Raises TooLarge."""
         packed: bytes = self._pack_id(number)
+        # The frames differ only in their id, so the bytes between the ids are cached, and joined by it.
         pieces = self._between_ids.get(len(packed))
         if pieces is None:
             pieces = self._between_ids[len(packed)] = [b""]
@@ -203,6 +204,7 @@ def read_request(message: Message) -> ControlRequest:
 # --- errors: the class's name crosses the socket, so both ends raise the same one ---
 
 
+# The error classes with a number that crosses the socket, and the name of that attribute.
 _NUMBERS = ((errors.Compacted, "oldest"), (errors.Lagged, "revision"), (errors.NotLeader, "leader"))
 
 
@@ -233,7 +235,7 @@ def decode_error(body: object) -> errors.AspenError:
         and hasattr(error_class, "errno")
     ):
         return errors.RemoteFailure(f"{name}: {message}")
-    # Not called: what __init__ of some classes wants beside the text did not travel.
+    # `__init__` is skipped, because some classes need arguments there that are not sent.
     error = error_class.__new__(error_class, message)
     reason = body.get("reason")
     if not isinstance(reason, str):
