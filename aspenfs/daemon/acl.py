@@ -73,6 +73,7 @@ class ClusterAcl:
         level to write the row now, which rules out a downgrade.
         """
         if self._options.acl is None:
+            # The row may arrive while the other members are asked, so it is read again.
             self.is_on = self.is_recorded or await self._ask(others) or self.is_recorded
             if self.is_on:
                 log.info("acl is on, as in the whole cluster")
@@ -92,6 +93,7 @@ class ClusterAcl:
                 await trio.sleep(_RECORD_AGAIN_S)
 
     def problem(self, node_name: Callable[[], str]) -> ClusterProblem | None:
+        """Returns a problem if the cluster enforces ACLs and this mount does not."""
         if self.is_on or not (self._options.mountpoint and self._is_decided and self.is_recorded):
             return None
         how = "without noacl" if self._options.acl is False else "to turn it on"
@@ -102,6 +104,7 @@ class ClusterAcl:
         )
 
     async def _record(self) -> bool:
+        """Tries to write the row `c/acl`, and returns whether that has worked."""
         try:
             await self._store.require_level(CLUSTER_ACL)
             result = await self._store.txn([absent(ENFORCED_KEY)], [put(ENFORCED_KEY, b"")])
@@ -132,6 +135,7 @@ class ClusterAcl:
                 except errors.AspenError:  # an older release
                     answer = False
                 answers.append(answer is True)
+                # One yes is enough. Otherwise a majority must have answered, counting this node.
                 if answers[-1] or len(answers) + 1 > (len(others) + 1) // 2:
                     nursery.cancel_scope.cancel()
                 return

@@ -101,10 +101,12 @@ class ChunkParts:
         return ChunkFacts(status.missing, status.unavailable, status.waiting_for_room, is_behind)
 
     def _room(self) -> int:
+        """Returns the free bytes with the reserve if the disk is nearly full, and otherwise 0."""
         total, free = self._disk_size()
         is_tight = is_nearly_full(total, free) or self._store.space.is_full
         return free + self._store.space.reserve_bytes if is_tight else 0
 
     def _disk_size(self) -> tuple[int, int]:
+        """Returns the total and the free bytes of the state directory's file system."""
         disk = os.statvfs(self._path)
         return disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize

@@ -27,7 +27,7 @@ FIRST_S: Final = 86_400  # before the first pass, which should not add to the lo
 BYTES_PER_S: Final = 4 * MIB  # some 10 TiB a month
 _PAUSE_S_MIN: Final = 0.01  # after a small chunk
 _LOOK_S: Final = 1.0  # on the shared timer, so an idle daemon does not wake for it
-_DAMAGED_MAX: Final = 100  # saved prefixes; one is enough to keep the alarm
+_DAMAGED_MAX: Final = 100  # prefixes of damaged chunks that are saved; one is enough to keep the alarm
 
 
 class ScrubProgress(NamedTuple):

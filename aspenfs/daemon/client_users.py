@@ -20,7 +20,7 @@ _CHECKED: Final = (
 
 
 def name_callers(operations: Operations, remote: RemoteExport) -> None:
-    """Wraps the handlers of a mount."""
+    """Wraps the handlers of a mount, so that each runs with its caller in `CALLING_USER`."""
 
     def wrap(holder: object, name: str, *, makes: bool) -> None:
         handler: _Handler = getattr(holder, name)

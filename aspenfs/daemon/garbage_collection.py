@@ -65,11 +65,13 @@ class GarbageCollection:
         return None if self._next_row is None else SEARCH_PAUSE_S
 
     async def _collect(self) -> None:
+        """Deletes some unreferenced chunks, and then compacts if that may free space."""
         for _ in range(COLLECTIONS_MAX if self.garbage.candidates else 0):
             if not await self._collector.collect():
                 break
             self._must_compact = True
             await trio.lowlevel.checkpoint()
+        # On a nearly full disk, fuller segments are compacted too, if their live chunks fit into the room.
         fitting = (self._room() - _SPARE_BYTES) / CHUNK_SEGMENT_BYTES
         live_share_max = max(LIVE_SHARE_MAX, min(fitting, TIGHT_LIVE_SHARE_MAX))
         if self._must_compact or live_share_max > self._compacted_share:

@@ -42,7 +42,7 @@ def receive(channel: socket.socket) -> tuple[Message, dict[str, int]]:
     try:
         try:
             data, attached, _, _ = channel.recvmsg(_MESSAGE_BYTES_MAX, space, flags)
-        except ConnectionResetError:  # it has ended without reading ours; its own messages follow
+        except ConnectionResetError:  # the other end exited with messages unread; what it sent follows
             data, attached, _, _ = channel.recvmsg(_MESSAGE_BYTES_MAX, space, flags)
         message, names = json.loads(data)
         numbers = [number for _, _, part in attached for number in memoryview(part).cast("i")]

@@ -33,6 +33,7 @@ class RateLimitFilter(logging.Filter):
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         super().__init__()
         self._clock = clock
+        # Maps (logger, format string) to the start of its period and its count of records.
         self._kinds = Lru[tuple[str, object], tuple[float, int]](_KINDS_MAX)
         self._lock = threading.RLock()  # any thread logs
 
@@ -94,6 +95,7 @@ class LogFile(logging.Handler):
         super().close()
 
     def _current(self) -> int:
+        """Returns the descriptor to write to, after reopening a moved file or rotating a full one."""
         if self._descriptor is None:
             self._descriptor = open_log(self._path)
         opened = os.fstat(self._descriptor)

@@ -61,6 +61,7 @@ class OutageReads:
 
     @property
     def serves_copy(self) -> bool:
+        """Whether reads may skip the barrier now, and use this node's copy."""
         store = self._store
         return (
             self.has_begun
@@ -70,11 +71,13 @@ class OutageReads:
         )
 
     def _left_ns(self) -> int:
+        """Returns how much longer the copy may be served."""
         if "current at" not in self._facts:
             return 0
         return max(0, self._facts["current at"] + self._duration_ns - self._clock.monotonic_ns())
 
     async def wait(self, barrier: Awaitable[object]) -> None:
+        """Awaits `barrier`, but returns early once an outage lets reads use the copy."""
         with trio.CancelScope() as scope:
             self._waiting.add(scope)
             try:
@@ -83,7 +86,10 @@ class OutageReads:
                 self._waiting.remove(scope)
 
     def follow_crash(self) -> None:
-        """Gives the copy up unless it has all that the crashed daemon has shown, such as a revocation."""
+        """After a crash, forbids reads from the copy unless it is as new as the one that was being served.
+
+        An older copy could undo what the crashed daemon had shown, such as a revocation.
+        """
         if not self.has_begun or self._store.revision < self._facts["revision"]:
             self._facts.pop("current at", None)
 

@@ -96,7 +96,8 @@ def main() -> int:
     send_report = partial(report, channel) if takeover is None else takeover.report
     notify = sd_notify if takeover is None else takeover.notify
     reported = False
-    # Whether a successor needs the lock. So does the next one, if this one fails to start.
+    # Whether the keeper holds the mount, so that the lock must stay for the next daemon. In a successor that
+    # is so from the beginning, even if its start fails.
     is_kept = takeover is not None and takeover.is_successor
 
     def mounted() -> None:

@@ -29,7 +29,10 @@ def fill(state: Path) -> None:
 
 
 def release_if_needed(state: Path) -> None:
-    """Frees the reserve unless the disk has as much room beside it. Only a trial also detects a quota."""
+    """Frees the reserve unless the disk has as much room beside it.
+
+    It finds that out by allocating as many temporary files, since only a trial also detects a quota.
+    """
     try:
         with ExitStack() as trial:
             for _ in (reserve := list((state / DIRECTORY).glob("*"))):

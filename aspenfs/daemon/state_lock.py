@@ -168,6 +168,7 @@ def is_dying(pid: int) -> bool:
     Its files, including locks and FUSE connections, stay open until that thread exits.
     """
     try:
+        # The state follows the command's name, which is in parentheses and may contain some.
         state = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0]
         return state == b"Z" and len(os.listdir(f"/proc/{pid}/task")) > 1
     except (FileNotFoundError, ProcessLookupError):
@@ -180,7 +181,7 @@ def _write_pid(directory: StateDirectory) -> None:
     try:
         fresh.write_text(f"{os.getpid()}\n", encoding="ascii")
         fresh.replace(directory.pid)
-    except OSError:  # the old file's block is reused
+    except OSError:  # on a full disk, overwriting the old file needs no new block
         with suppress(OSError):
             fresh.unlink(missing_ok=True)
         with suppress(OSError), directory.pid.open("r+", encoding="ascii") as file:

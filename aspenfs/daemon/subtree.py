@@ -19,7 +19,7 @@ _NAMES_A_TURN: Final = 256
 
 
 async def replace_removed_root(filesystem: FileSystem, subtree: str) -> None:
-    """Mounts the directory that has the path now whenever the mounted one is removed, until cancelled."""
+    """Whenever the mounted directory is removed, shows the one that then has its path. Runs for ever."""
     inodes = filesystem.inodes
     is_missing = False
 
@@ -45,14 +45,14 @@ async def replace_removed_root(filesystem: FileSystem, subtree: str) -> None:
 async def _invalidate_root(filesystem: FileSystem) -> None:
     """Drops the root's attributes and listing, and its names, which the kernel may have cached as absent."""
     tree, ino = filesystem.inodes.root
-    behind = None
+    cursor = None
     filesystem.invalidate(tree, Invalidation(ino, True))
     with suppress(errors.NotFound, errors.Stale):  # it is removed again
         await tree.prepare_listing(ino)
         while True:
-            names, behind = tree.list_names(ino, behind, _NAMES_A_TURN)
+            names, cursor = tree.list_names(ino, cursor, _NAMES_A_TURN)
             for name in names:
                 filesystem.invalidate(tree, Invalidation(parent=ino, name=name))
-            if behind is None:
+            if cursor is None:
                 return
             await trio.lowlevel.checkpoint()

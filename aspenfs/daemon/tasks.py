@@ -84,7 +84,8 @@ class BackgroundTasks:
 
     @staticmethod
     async def _run(work: Callable[[], Awaitable[None]]) -> None:
-        slots.CURRENT.set(None)  # it is no part of the call that has spawned it
+        # The task is no part of the call that has spawned it, so it drops what that call has set.
+        slots.CURRENT.set(None)
         LOCK_CHECK.set(tuple)
         CURRENT_WRITER.set(None)
         try:

@@ -47,7 +47,7 @@ class UsersSocket:
         self._succession = succession
         self._path = users_socket(directory.path, os.geteuid())
         self._listening: socket.socket | None = None
-        self._is_left = False
+        self._is_left = False  # to a successor, which needs the socket's name to stay
         self._threads = trio.CapacityLimiter(_THREADS_MAX)
 
     async def serve(

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from aspenfs.cluster.store.node_store import NodeStore
 
 _TICK_S = 0.1
-_LATE_S = 0.2
+_LATE_S = 0.2  # the clock stops this long after the last tick
 _TICKS: Final = 40  # after the clock was last read; no claim lasts longer
 _HELD_UP_S_MAX: Final = 20.0
 
@@ -35,7 +35,7 @@ class ServingClock(SystemClock):
         self._is_held_up = is_held_up
         self._ticks_left = 0
         self._stops_at_s = 0.0
-        self._lost_s = 0.0
+        self._lost_s = 0.0  # for which the clock has stood still in all
 
     def monotonic_ns(self) -> int:
         if not self._ticks_left:
@@ -46,6 +46,7 @@ class ServingClock(SystemClock):
         return int((min(self._now_s(), self._stops_at_s) - self._lost_s) * 1e9)
 
     async def _tick(self) -> None:
+        """Keeps moving `_stops_at_s` ahead while the daemon serves, until the clock is no longer read."""
         served_at_s = trio.current_time()
         while self._ticks_left:
             await trio.sleep(_TICK_S)
@@ -94,11 +95,12 @@ def value_host(
         try_barrier,
         DaemonCallers(),
         _has_requests,
-        int if store is None else store.lease_ns,
+        int if store is None else store.lease_ns,  # int() is 0
     )
 
 
 def _has_requests() -> bool:
+    """Whether a request of the kernel waits on the FUSE device."""
     if tap.device() < 0:
         return False
     device = select.poll()
@@ -107,6 +109,7 @@ def _has_requests() -> bool:
 
 
 async def _check_store(store: "NodeStore") -> None:
+    """Raises the error that a write of a key would get now: for a full disk, or without a majority."""
     if store.space.is_refusing:
         store.space.check([put(KEYS, b"")])
     await scopes.barrier(store, tuple)  # it needs a majority, and reads nothing

@@ -67,4 +67,5 @@ class ObjectsCheck:
         names = {digest.hex() for digest in lost}
         with self._store.read_view() as read_view:
             look = TreesCheck(read_view, lambda digest: digest not in lost)
+        # A finding about a missing chunk ends with its digest.
         return [finding for finding in look.findings() if finding.text.rpartition(" ")[2] in names]

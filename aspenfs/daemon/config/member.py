@@ -20,7 +20,7 @@ from aspenfs.text import decode_text
 
 
 class MemberSettings:
-    """`host` and `cluster` are sources for `config_commands`."""
+    """Collects settings for `config_commands`. `host` and `cluster` hold the sources of these two scopes."""
 
     def __init__(
         self, options: MountOptions, store: NodeStore, parts: ClusterParts, schedules: ClusterSchedules
@@ -34,9 +34,10 @@ class MemberSettings:
         self.cluster = self._members, self._recipients, self._chunks, parts.mutes.settings
 
     async def _mount(self) -> list[Setting]:
-        """Returns the options. One that is not given has the value that holds in its place."""
+        """Returns the mount options. One that was not given shows the cluster's or peer.json's value."""
         chunks = chunk_settings.read(self._store)
         settings = []
+        # By option: the value in effect if the option is not given, and the source of that value.
         others: dict[str, tuple[Any, str]] = {
             "acl": (self._parts.acl.is_on, CLUSTER),
             "upload": (chunks.upload, CLUSTER),
@@ -99,15 +100,15 @@ class MemberSettings:
         return [Setting("backup.recipients", recipients, CLUSTER if recipients else DEFAULT, command)]
 
     async def _chunks(self) -> list[Setting]:
-        now = chunk_settings.read(self._store)
-        usual = chunk_settings.ChunkSettings()
+        current = chunk_settings.read(self._store)
+        defaults = chunk_settings.ChunkSettings()
         target: dict[str, Any] = {"target": "local"}
-        if (place := now.places.get(now.target)) is not None:
+        if (place := current.places.get(current.target)) is not None:
             address = place.address
             target = {"target": address.url, "endpoint": address.endpoint, "region": address.region}
         settings = settings_of("chunks", target, "aspen chunks move URL", defaults={"target": "local"})
         for name in ("upload", "cache_bytes"):
-            value = getattr(now, name)
-            source = DEFAULT if value == getattr(usual, name) else CLUSTER
+            value = getattr(current, name)
+            source = DEFAULT if value == getattr(defaults, name) else CLUSTER
             settings.append(Setting(f"chunks.{name}", value, source, f"aspen chunks set {name}=VALUE"))
         return settings

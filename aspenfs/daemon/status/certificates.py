@@ -16,8 +16,10 @@ from aspenfs.web.certificate import ReloadingCertificate
 
 
 class CertificateExpiry:
-    """`http` returns the certificate in use. `node_expiry_ns` is that of the certificate between members,
-    or 0; `health_checks.py` reports its problem.
+    """Watches the expiry of the certificates of HTTPS and etcd's API.
+
+    `http` returns the certificate in use. `node_expiry_ns` returns when the certificate between members
+    expires, or 0. That is only for a metric, since `health_checks.py` reports its problem.
     """
 
     def __init__(

@@ -117,15 +117,15 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
     problems += wall_clock_problems(ahead_ns, facts.node, name)
     network = peering.network
     certificates = peering.certificates
-    chunk_store = facts.chunk_store()
+    chunks = facts.chunk_store()
     if (problem := overview.clock_problem(facts.clocks.doubts, name)) is not None:
         problems.append(problem)
-    if chunk_store.unavailable:
-        problems.append(_unavailable(chunk_store.unavailable))
+    if chunks.unavailable:
+        problems.append(_unavailable(chunks.unavailable))
     warnings = list(reach.warnings)
     if len(consensus.configuration.voters) == 2:
         warnings.append(_TWO_VOTERS)
-    is_copying = chunk_store.is_behind and not chunk_store.waiting_for_room  # that is reported as a full disk
+    is_copying = chunks.is_behind and not chunks.waiting_for_room  # that is reported as a full disk
     if is_copying and members.is_voter(facts.node):
         warnings.append(_BEHIND)
     current = facts.conditions.update(problems + warnings, reports)
@@ -153,8 +153,8 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
             row["state"] == "unreachable" and reach.apart.get(row["id"], True) for row in shown
         ),
         "members_in_trouble": sum(bool(report.problems) for report in reports.values()),
-        "blobs_missing": chunk_store.missing,
-        "blobs_unavailable": chunk_store.unavailable,
+        "blobs_missing": chunks.missing,
+        "blobs_unavailable": chunks.unavailable,
         "quarantine": int(quarantine is not None),
         "feature_level": level,
         **_comparison_metrics(verdict),

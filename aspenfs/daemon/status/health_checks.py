@@ -42,7 +42,7 @@ Check = Callable[[], Sequence[tuple[str, str]]]
 
 
 class PacedCheck:
-    """Keeps the findings of a check, and the longer the more it costs: some read the rows of all topics."""
+    """Caches the findings of a check. A costly one, which may read all topics, is cached for longer."""
 
     def __init__(self, check: Check, unnamed: conditions.ConditionKind) -> None:
         self._check = check
@@ -117,13 +117,15 @@ class HealthChecks:
         return findings
 
     def __call__(self) -> list[ClusterProblem]:
-        """Returns the problems for members of older releases, whose `/health` each of them fails."""
+        """Returns only the findings that fail `/health`, since on older members any reported one does."""
         return [finding for finding in self.findings() if conditions.fails_health(finding.kind)]
 
     def _space(self) -> list[conditions.Finding]:
+        """Checks for a nearly full disk. A full one is reported by `_condition`."""
         return [] if self._store.condition == "full" else disk.check_space(self._directory)
 
     def _of_node(self) -> list[ClusterProblem]:
+        """Returns the problems that are looked for at each call, without a cache."""
         problems = self._condition()
         certificates = self._peering.certificates
         if (problem := self._damaged.problem()) is not None:
@@ -156,6 +158,7 @@ class HealthChecks:
         return problems
 
     def _condition(self) -> list[ClusterProblem]:
+        """Returns the problem of a store that is full or has failed."""
         match self._store.condition:
             case "full":
                 return [

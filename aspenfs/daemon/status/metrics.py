@@ -19,6 +19,7 @@ Metrics = dict[str, dict[str, Any]]
 
 LOCK_WAITS: Final = "setlkw", "wait_for_lock"  # operations that last as long as another program's lock
 _COUNTERS: Final = {"revision", "committed", "applied", "durable", "syncs", "applied_batches"}
+# By the divisor of a `Successor`: how the help text of the former name ends.
 _UNITS: Final = {1: ".", 1000: ", in milliseconds.", 10**6: ", in microseconds."}
 _HISTOGRAM: Final = "_duration_seconds"
 _HISTOGRAM_PART: Final = re.compile(f"(?<={_HISTOGRAM})_(bucket|sum|count)$")
@@ -37,6 +38,8 @@ _TIMED: Final = {
 
 
 class Successor(NamedTuple):
+    """The new name of a metric. Its value is the old one divided by `divisor`."""
+
     name: str
     divisor: int = 1
 
@@ -119,6 +122,7 @@ def for_prometheus(figures: Mapping[str, float]) -> Metrics:
 
 
 def _family(name: str) -> str:
+    """Returns a series' name without its labels, and without a histogram's _bucket, _sum or _count."""
     return _HISTOGRAM_PART.sub("", name.partition("{")[0])
 
 

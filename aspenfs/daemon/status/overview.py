@@ -22,6 +22,7 @@ KIND: Final = "member.figures"
 MINUTES: Final = 60
 _ANSWER_S: Final = 2.0
 _FIGURES: Final = "secrets_sealed", "disk_bytes", "disk_free_bytes"
+# The kinds of `Timings` that count as requests.
 _ENTRANCES: Final = "fuse", "http", "client", "control", "ssh", "etcd"
 
 
@@ -37,6 +38,7 @@ class LastHour:
         await poll(60, lambda: self._samples.append(self._sample()))
 
     def _sample(self) -> tuple[Histogram, Histogram]:
+        """Returns the histograms of all requests and of all commits since the start."""
         timings = self._timings()
         requests = sum((histogram for key, histogram in timings.items() if key[0] in _ENTRANCES), Histogram())
         return requests, timings["commit", "", ""]
@@ -45,8 +47,10 @@ class LastHour:
         """Returns the figures of each minute, the unfinished one first."""
         minutes: list[dict[str, float]] = []
         for end, start in pairwise([self._sample(), *reversed(self._samples)]):
-            requests = end[0] - start[0]
-            commits = end[1] - start[1]
+            requests_at_end, commits_at_end = end
+            requests_at_start, commits_at_start = start
+            requests = requests_at_end - requests_at_start
+            commits = commits_at_end - commits_at_start
             mean_ns = commits.count and commits.sum_ns / commits.count
             bound_ns = commits.count and (commits.bound_ns(0.99) or max(BOUNDS_NS[-1], mean_ns))
             minutes.append({"requests": requests.count, "failed": requests.errors})

@@ -59,15 +59,15 @@ class RecentEvents:
     async def run(self) -> None:
         """Polls the status and records its changes, until cancelled."""
         self.note_changes()
-        await poll(_LOOK_S, self.note_changes)
+        await poll(_LOOK_S, self.note_changes)  # that returns None, so the polling never ends
 
     def note_changes(self) -> None:
         """Records an event for each change in the status since the previous call."""
-        now = _summarize(self._view(), self._status())
+        summary = _summarize(self._view(), self._status())
         if self._last is not None:
-            for text in differences(self._last, now):
+            for text in differences(self._last, summary):
                 self.note(text)
-        self._last = now
+        self._last = summary
 
     def note(self, text: str) -> None:
         """Adds an event that has just happened."""
@@ -94,6 +94,7 @@ def differences(before: StatusSummary, now: StatusSummary) -> Iterator[str]:
         yield f"no leader, term {now.term}"
     members = {**before.members, **now.members}
     names = Counter(member.name for member in members.values())
+    # By name, and then by id.
     for node, (name, role, *_) in sorted(members.items(), key=lambda item: (item[1].name, item[0])):
         label = name if names[name] == 1 else f"{name} ({node})"
         old = before.members.get(node)
