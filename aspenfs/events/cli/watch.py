@@ -13,6 +13,7 @@ from aspenfs.errors import Compacted
 from aspenfs.events.core.envelope import StreamEvent, StreamPosition, from_envelope, subject_of
 
 _AREAS: Final = ("kv/", "files/", "secrets/", "forge/", "cluster/", "leases/")
+# Fields that a line leaves out, because the event's subject stands for them.
 _IN_SUBJECT: Final = frozenset(("key", "key_encoding", "path", "path_encoding", "repository", "ref",
                                 "ref_encoding", "number", "name", "mount", "accessor"))  # fmt: skip
 _FIELD_SHOWN_MAX: Final = 200  # characters, on a line for people
@@ -63,8 +64,8 @@ def watch(
     printed = 0
     with failures(), watching_client(settings, require_leader) as client:
         try:
-            for place, item in enumerate(client.events(prefix, list(map(_text, types)), start)):
-                if not place and not as_json:
+            for item_number, item in enumerate(client.events(prefix, list(map(_text, types)), start)):
+                if not item_number and not as_json:
                     click.echo(f"aspen: watching from revision {item['position'][0]} on", err=True)
                 for envelope in item["events"]:
                     _print(from_envelope(envelope), as_json)

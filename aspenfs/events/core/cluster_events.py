@@ -57,7 +57,7 @@ async def log_changes(store: Store, seen: ObservedCluster) -> None:
         former = logged.members.get(logged.leader)
         more = {"term": seen.term, "previous": former.name if former else None}
         notices.append(_notice("cluster.leader_change", seen.leader, seen.members[seen.leader], more))
-    reached = dict(logged.members)
+    reached = dict(logged.members)  # the members as of the notices so far; it becomes the new VIEW
     for node, member in sorted({**logged.members, **seen.members}.items()):
         old, new = logged.members.get(node), seen.members.get(node)
         of_member = [_notice(kind, node, member, data) for kind, data in member_changes(old, new)]

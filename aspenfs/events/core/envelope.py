@@ -54,6 +54,7 @@ class StreamPosition(NamedTuple):
         match = re.fullmatch(r"([0-9]{1,18})\.([0-9]{1,9}|gap|end)", id_.strip())
         if match is None:
             return None
+        # After REVISION.gap and REVISION.end comes the start of the next revision.
         return cls(int(match[1]), int(match[2]) + 1) if match[2].isdigit() else cls(int(match[1]) + 1)
 
     @property

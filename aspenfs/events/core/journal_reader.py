@@ -12,7 +12,7 @@ from aspenfs.state_machine.keys import pack_u64
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Operation, prefix_end, put
 
-LEAPS: Final = b"j/l"  # the last revision that a restore or a recovery left out: the first one
+LEAPS: Final = b"j/l"  # a row for each leap: its last revision follows in the key, and its first is the value
 _PAGE_CHANGES: Final = 256  # a few milliseconds of decoding
 
 
@@ -50,7 +50,7 @@ def known_from(store: Store, revision: int) -> int:
 
 def size_bytes(store: Store) -> int:
     head = store.get(journal.HEAD)
-    return journal.HEAD_FIELDS.unpack(head.value)[1] if head else 0
+    return journal.HEAD_FIELDS.unpack(head.value)[1] if head else 0  # the fields: floor, bytes
 
 
 def time_ns(store: Store, revision: int) -> int | None:
@@ -66,6 +66,7 @@ def page(store: Store, first: int, last: int) -> list[JournalEntry]:
     entries: list[JournalEntry] = []
     count = 0
     rows = store.scan(journal.row_key(first), journal.row_key(last + 1))
+    # A large entry has several rows, with the same revision.
     for _, group in groupby(rows, key=lambda row: row[1].mod_revision):
         parts = [journal.unpack(record) for _, record in group]
         entries.append(parts[0]._replace(changes=[change for part in parts for change in part.changes]))

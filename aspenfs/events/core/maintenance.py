@@ -49,14 +49,16 @@ class JournalMaintenance:
         return has_deleted
 
     async def _stop_if_unused(self) -> None:
+        """Stops the journal if it has no follower, and no guest has renewed GUESTS for LINGER_NS."""
         store = self._store
         now_ns = self._clock.monotonic_ns()
         row = store.get(GUESTS)
         renewed = row.mod_revision if row else 0
         if renewed != self._guests[0]:
             self._guests = renewed, now_ns
+        _, renewed_at_ns = self._guests
         followers = FOLLOWERS, prefix_end(FOLLOWERS)
-        has_guests = renewed and now_ns - self._guests[1] < LINGER_NS
+        has_guests = renewed and now_ns - renewed_at_ns < LINGER_NS
         if store.get(HEAD) and not has_guests and not self._stream.has_followers():
             await store.txn(
                 [kv.range_empty(*followers), kv.compare_mod_revision(GUESTS, kv.EQUAL, renewed)],
@@ -74,19 +76,23 @@ class JournalMaintenance:
         end = journal.row_key(head.create_revision) if head else prefix_end(ROWS)
         rows = self._store.range(ROWS, end, limit=_STEP_ROWS, keys_only=True)
         if rows:
-            await self._store.txn([], [kv.delete_range(ROWS, rows[-1][0] + b"\0")])
+            last_key, _ = rows[-1]  # a zero byte after it makes the range include it
+            await self._store.txn([], [kv.delete_range(ROWS, last_key + b"\0")])
         return bool(rows)
 
     async def _trim(self) -> bool:
+        """Deletes the rows that `_due` names, and updates HEAD. Returns whether there were any."""
         head = self._store.get(HEAD)
         due = self._due() if head else []
         if head is None or not due:
             return False
+        first_key, _ = due[0]
+        last_key, last_row = due[-1]
         freed = kv.add(journal.BYTES_AT, -sum(journal.row_bytes(row) for _, row in due))
-        floor = kv.max_(journal.FLOOR_AT, due[-1][1].mod_revision + 1)
+        floor = kv.max_(journal.FLOOR_AT, last_row.mod_revision + 1)
         await self._store.txn(
-            [kv.exists(due[0][0]), kv.compare_create_revision(HEAD, kv.EQUAL, head.create_revision)],
-            [kv.delete_range(ROWS, due[-1][0] + b"\0"), kv.merge(HEAD, floor, freed)],
+            [kv.exists(first_key), kv.compare_create_revision(HEAD, kv.EQUAL, head.create_revision)],
+            [kv.delete_range(ROWS, last_key + b"\0"), kv.merge(HEAD, floor, freed)],
         )
         return True
 

@@ -44,16 +44,16 @@ def commands(stream: EventStream) -> Mapping[str, Command]:
         selection = _selection(call.params)
         start = _position(call.params.get("position"))
         await stream.store.require_level(selection.level)
-        now = await stream.join()
+        present = await stream.join()
         try:
-            position = start or now
-            stream.check_start(position, now)
+            position = start or present
+            stream.check_start(position, present)
             await call.item(item(position))
         except BaseException:
             stream.leave()
             raise
         return ItemSubscription(
-            EventSource(stream, idle, selection, now.revision - 1), position, stream.leave
+            EventSource(stream, idle, selection, present.revision - 1), position, stream.leave
         )
 
     async def watch_as_user(call: Call) -> ItemSubscription:

@@ -40,9 +40,9 @@ class IdleWatchers:
         self._reading = trio.Lock()
         self._position = StreamPosition(0)
         self._by_prefix: dict[str, set[_Watcher]] = {}
-        self._sizes: Counter[int] = Counter()  # of the prefixes
+        self._sizes: Counter[int] = Counter()  # counts the watchers by the length of their prefix
         self._areas: Counter[str] = Counter()
-        self._report_s = math.inf
+        self._report_s = math.inf  # when all watchers are next woken to report their position
 
     async def wait(self, position: StreamPosition, selection: EventSelection) -> StreamPosition:
         """Waits for an event that `selection` matches. Returns the position to read from, past the other
@@ -69,6 +69,7 @@ class IdleWatchers:
         return watcher.position
 
     async def _read_on(self) -> None:
+        """Reads one page for all watchers, and wakes those that it matches, or all if a report is due."""
         with trio.move_on_at(self._report_s):
             await self._stream.wait(self._position)
         if trio.current_time() >= self._report_s:
@@ -80,12 +81,12 @@ class IdleWatchers:
         page = await self._stream.read(self._position, _all_of(areas), gaps=True)
         if not areas.issuperset(self._areas):
             return  # a watcher of other events came meanwhile: read again
-        count = self._sizes.total()
+        watcher_count = self._sizes.total()
         for event in page.events:
             self._wake([watcher for watcher in self._near(event) if watcher.selection.matches(event)])
         self._position = page.following
         self._report_s = min(self._report_s, trio.current_time() + REPORT_S * self._sizes.total())
-        if count == self._sizes.total() and not self._stream.has_more(self._position, committed):
+        if watcher_count == self._sizes.total() and not self._stream.has_more(self._position, committed):
             await trio.sleep(_PAUSE_S)
 
     @property
@@ -104,6 +105,7 @@ class IdleWatchers:
         return [watcher for prefix in prefixes for watcher in self._by_prefix.get(prefix, ())]
 
     def _wake(self, watchers: Iterable[_Watcher]) -> None:
+        """Ends the waits of these watchers, moves them to the shared position, and unregisters them."""
         for watcher in watchers:
             if watcher.scope.cancel_called:
                 continue

@@ -39,10 +39,8 @@ class NameTable:
     """The table of `NameIndex`. A row, a *link*, records that a name led to an id in a range of revisions.
 
     It is a scratch database of SQLite with a fixed cache, so its memory does not grow with the number of
-    names. Its file has no name and is never synced: nothing is left of it after a crash.
-    """
-
-    """A table of links, in a nameless file in `directory`, or in memory if that is None.
+    names. Its file has no name and is never synced: nothing is left of it after a crash. The file is in
+    `directory`; if that is None, the table is in memory.
 
     It is unusable after a method has raised sqlite3.Error or OSError.
     """
@@ -156,6 +154,7 @@ class NameIndex:
                     self._give_up_file(error)
 
     def _give_up_file(self, error: Exception) -> None:
+        """Drops the map, so that it is rebuilt in memory. Raises `error` if it was in memory already."""
         directory = self._directory_in_use
         self._reset(None)
         if directory is None:
@@ -164,6 +163,7 @@ class NameIndex:
         log.warning("events: directory=%s the index of names moves to memory: %s", directory, str(error))
 
     def _has(self, revision: int) -> bool:
+        """Whether the journal is replayed past `revision`, and past all changes during the scan."""
         return self._next > revision and self._next >= self._scanned.stop
 
     async def _scan(self) -> None:
@@ -179,7 +179,8 @@ class NameIndex:
         while rows := self._store.range(start, end, limit=_STEP, revision=self._store.revision):
             for key, record in rows:
                 links.add(record.value[:ID_BYTES], key.removeprefix(self._prefix), record.mod_revision)
-            start = rows[-1][0] + b"\0"
+            last_key, _ = rows[-1]
+            start = last_key + b"\0"  # the smallest key after it
             await self._yield_to_loop()
         self._links, self._scanned = links, range(began + 1, self._store.revision + 1)
 

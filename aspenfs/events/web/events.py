@@ -48,11 +48,11 @@ async def _answer(stream: EventStream, idle: IdleWatchers, exchange: ApiExchange
         raise errors.InvalidArgument("no event can match this prefix and type: a prefix looks like kv/app/")
     async with exchange.lasting(permit):
         await stream.store.require_level(selection.level)
-        now = await stream.join()
+        present = await stream.join()
         try:
-            stream.check_start(start or now, now)
+            stream.check_start(start or present, present)
             await _follow(
-                exchange, permit, EventSource(stream, idle, selection, now.revision - 1), start or now
+                exchange, permit, EventSource(stream, idle, selection, present.revision - 1), start or present
             )
         finally:
             stream.leave()

@@ -1,6 +1,6 @@
 """Chooses the audit records that are acts of administration, and joins the requests of one act.
 
-A request is joined to another only if the common line names all rights that it has given.
+Requests are joined only if their one summary still names every right that they have given.
 """
 
 import re
@@ -89,7 +89,10 @@ def _changes_nothing(record: Record) -> bool:
 
 
 def _is_check_for(first: Record, second: Record) -> bool:
-    """Releases up to 0.7.0 record the check of the right to revoke a person like a token's revocation."""
+    """Whether `first` only checked the right for the revocation of a person in `second`.
+
+    Releases up to 0.7.0 record that check like the revocation of a token.
+    """
     is_revocation = second.get("act") in ("identity.revoke", _PREVIEW)
     may_be_check = first["path"] == "auth/token/revoke-accessor" and not first.get("details")
     return is_revocation and may_be_check and _is_near(first, second)

@@ -89,7 +89,7 @@ def shortened(text: str) -> str:
 
 
 def _named(value: Any, name_of: NameOf) -> Any:
-    """Replaces an id, or those in a list, by names. That of somebody who was deleted stays."""
+    """Replaces an id, or the ids in a list, by names. The id of a deleted entity or group stays."""
     if isinstance(value, list):
         return [_named(element, name_of) for element in value]
     is_id = isinstance(value, str) and _ID.fullmatch(value)
@@ -140,6 +140,7 @@ def _of_group(group: str, details: _Details, name_of: NameOf) -> str:
 
 
 def _of_share(details: _Details, name_of: NameOf) -> str:
+    """Words the giving or withdrawing of a grant, as in: shared secret/app/ with kim."""
     if "account" in details:
         kind = "group" if "gid" in details else "account"
         holder = f"the Unix {kind} {words(details.pop('account'))}"

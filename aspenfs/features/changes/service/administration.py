@@ -28,7 +28,10 @@ async def find_administration(
     *,
     is_unfolded: bool = False,
 ) -> None:
-    """Adds those acts. `search` runs `audit.search` as the caller, with parameters and a callback."""
+    """Adds the acts of administration to `found`, with a note for whatever may be missing.
+
+    `search` runs `audit.search` as the caller, with parameters and a callback.
+    """
     records: list[Record] = []
     known_as: Mapping[str, str] = {}
     hidden_count = 0
@@ -44,7 +47,7 @@ async def find_administration(
 
     times = {
         "since": _as_in_records(found.query.since_ns),
-        "until": _as_in_records(found.query.until_ns) + "~",
+        "until": _as_in_records(found.query.until_ns) + "~",  # it sorts after each fraction of that second
     }
     with trio.move_on_after(SEARCH_S) as waiting:
         result = await search({**times, "only_changes": True}, take)

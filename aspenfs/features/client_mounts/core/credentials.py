@@ -69,8 +69,8 @@ def decode(saved: bytes) -> ClientCredentials:
                 "`aspen client add` on a member print them; a join ticket is for `aspen join`"
             )
         match msgpack.unpackb(packed, use_list=False):
-            case (str(), str(), str(), str(), tuple(where), tuple(known), bool(), *_) as fields:
-                if set(map(type, where)) == {str} and set(map(type, known)) == {bytes}:
+            case (str(), str(), str(), str(), tuple(addresses), tuple(fingerprints), bool(), *_) as fields:
+                if set(map(type, addresses)) == {str} and set(map(type, fingerprints)) == {bytes}:
                     return ClientCredentials(*fields[:_WORD_FIELDS])
     except (ValueError, msgpack.exceptions.UnpackException):
         pass

@@ -49,6 +49,7 @@ def is_proven(chain: Sequence[bytes], signature: bytes, binding: bytes) -> bool:
 
 
 def _scheme(public: Any) -> tuple[Any, ...]:
+    """Returns the further arguments of `sign` and `verify` for this kind of key. Raises ValueError."""
     if isinstance(public, rsa.RSAPublicKey) and public.key_size <= _RSA_BITS_MAX:
         return _PSS, hashes.SHA256()
     if isinstance(public, ec.EllipticCurvePublicKey):

@@ -17,7 +17,7 @@ _ANY: Final = -1  # as an inode's number, this means that a change may concern a
 
 
 class WriteBacklog:
-    """`written` has the unfinished changes by their number, each with the number of its inode."""
+    """A connection's unfinished changes. `written` maps the number of each call to that of its inode."""
 
     def __init__(self, session: Session, cache: ClientCache) -> None:
         self._session = session

@@ -17,7 +17,7 @@ _FIRST_CREDIT_BYTES: Final = 2 * DATA_BYTES_MAX  # this covers what a new sessio
 
 
 class CacheReserve:
-    """There is one for all connections of a member. Each is named by the key of its session."""
+    """The shares of all connections of a member, each of which is named by the key of its session."""
 
     def __init__(self, files: FilesScope) -> None:
         self._chunks = files.tree.volume.chunks

@@ -31,7 +31,10 @@ _ANY_INODE: Final = range(1, 1 << 63)
 
 
 class Revision(NamedTuple):
-    """`changes` are by tree, and filled in by a round. `authors` has the front that alone has made them."""
+    """The events of one revision in the feed. `weight` estimates their memory, in bytes.
+
+    `translate` fills in `changes` by tree, and in `authors` the front that alone has made a tree's changes.
+    """
 
     number: int
     events: Sequence[Event]
@@ -47,7 +50,7 @@ class Follower(Protocol):
 
 
 class ChangeFeed:
-    """Positions count the revisions that were listed. Those from `start` to `end` can be read."""
+    """The recent revisions, at consecutive positions. Those from `start` to `end` are translated."""
 
     def __init__(self, store: Store, fronts: Fronts, trees: Sequence[Tree], writers: Writers) -> None:
         self._store = store
@@ -68,7 +71,7 @@ class ChangeFeed:
         self.lock = trio.Lock()
 
     def follow(self, follower: Follower) -> None:
-        if not self._complete_s:
+        if not self._complete_s:  # the first follower ever
             keyspaces = {keyspace for tree in self._trees for keyspace in tree.keyspaces}
             self._store.observe(self._observe, keyspaces)
             self._fronts.observers.append(self._note_author)
@@ -78,6 +81,7 @@ class ChangeFeed:
         self.followers.add(follower)
 
     def _lose_all(self) -> None:
+        """Drops all revisions. It skips a position, so that each follower is behind `start`."""
         self.start = self.end = self.start + len(self._revisions) + 1
         self._revisions = deque()
         self._weight = 0
@@ -90,7 +94,9 @@ class ChangeFeed:
             return
         now_s = time.monotonic()
         revisions = self._revisions
+        # After its key, an event has the new and the old row.
         weight = sum(len(row.value) for event in events for row in event[1:] if row)
+        # A charge for each event, so that the one bound on bytes also enforces _EVENTS_MAX.
         weight += len(events) * (_EVENT_BYTES_MAX // _EVENTS_MAX)
         revisions.append(Revision(number, events, origin, now_s, weight, {}, {}))
         self._weight += weight
@@ -122,13 +128,14 @@ class ChangeFeed:
         return list(islice(reversed(self._revisions), max(0, count)))[::-1]
 
     async def translate(self) -> None:
-        """Moves `end` behind the revisions so far. Call it with the lock."""
+        """Fills in `changes` and `authors` of the revisions from `end` on, and moves `end`. Hold `lock`."""
         for position, revision in enumerate(self.since(self.end), self.end):
             for tree, source in self._sources.items():
                 by_event = (source.changes(revision.number, event, _ANY_INODE) for event in revision.events)
                 distinct = dict.fromkeys(chain.from_iterable(by_event))
                 changes = [change for change in distinct if change.old != change.new]
                 revision.changes[tree] = changes
+                # A change begins with its inode and its name.
                 named = (self._named.get((tree, *change[:2])) or {} for change in changes)
                 oldest_s = revision.at_s - _AUTHOR_S
                 fronts = {front for authors in named for front, at_s in authors.items() if at_s > oldest_s}

@@ -244,6 +244,7 @@ class ClientChannel(PeerChannel):
         self._is_confirmed = False
 
     def _check_stall(self) -> None:
+        """Gives the connection up if this member's loop has not run for _STALL_S."""
         if trio.current_time() - self._alive_at > _STALL_S:
             self.give_up("the member has stalled", returns=True)
 
@@ -506,6 +507,7 @@ class ClientChannel(PeerChannel):
         await self._say(Goodbye(cause, returns, tuple(self._running), tuple(synced) if syncs else None))
 
     async def _say(self, goodbye: Goodbye) -> None:
+        """Sends the goodbye, waits briefly for the client to close, and ends the connection."""
         self.push(frames.encode(PeerFrameType.GOODBYE, goodbye))
         self.cause = self.cause or goodbye.cause
         with trio.move_on_after(_LAST_WORD_S):  # a reset could take the frame from the client
@@ -523,4 +525,5 @@ def _failure(error: errors.AspenError) -> dict[str, Any]:
 
 
 def _class_of(error: errors.AspenError) -> str:
+    """Returns the name of the error's nearest class in `errors.py`, which a client can decode."""
     return next(kind for kind in type(error).__mro__ if kind.__module__ == errors.__name__).__name__

@@ -21,7 +21,7 @@ _CLIENTS_A_TURN: Final = 32
 
 
 class Confirmations:
-    """`channels` is a view of the present connections."""
+    """Sends the confirmations. `channels` is a live view of the present connections."""
 
     def __init__(self, member: Member, channels: Collection[ClientChannel]) -> None:
         self._member = member
@@ -35,6 +35,7 @@ class Confirmations:
         self._access_times: dict[Front, dict[int, tuple[int, int]]] = {}
 
     async def round(self) -> None:
+        """Passes one barrier, and then confirms its time to each client whose clock is known."""
         now_s = trio.current_time()
         due = [
             (channel, now_s + channel.clock_ahead_s)

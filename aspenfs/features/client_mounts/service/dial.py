@@ -168,6 +168,7 @@ async def _exchange(
 
 
 async def _answer(stream: TlsStream, wanted: PeerFrameType) -> tuple[memoryview, list[bytes]]:
+    """Returns the payload of the next frame, and the frames that came with it. Raises a refusal."""
     first, *more = await stream.receive(PEER_FRAME_BYTES_MAX)
     kind, payload = frames.split(first)
     if kind == PeerFrameType.REFUSED:

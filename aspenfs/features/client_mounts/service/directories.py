@@ -63,6 +63,7 @@ class ExportedDirectories:
             self.invalidate_all()
 
     def invalidate_all(self) -> None:
+        """Resolves all exported paths again, notifies clients of changes, and holds the new parents."""
         tree = self._files.tree
         inodes = self._inodes
         former = self._inos
@@ -72,6 +73,7 @@ class ExportedDirectories:
         for path, clients in self._clients.items():
             way = [tree.root, *(ino for _, _, ino in self._files.steps(path))]
             self._names.update(zip(way, path.names, strict=False))
+            # `way` has the root and one inode for each name; it is shorter if a name is missing.
             self._inos[path] = ino = way[-1] if len(way) > len(path.names) else 0
             for notify in clients if ino != former.get(path) else ():
                 notify((Notice.MOVED, ino, path.id))

@@ -15,7 +15,7 @@ _RESTORED_MAX: Final = 16_000  # this lets one session fill eight engines
 
 
 class SessionDirectories:
-    """`notify` is that of the session's connection, if its client keeps a copy."""
+    """The tables of those directories. `notify` sends notices to the client, if that keeps a copy."""
 
     def __init__(self) -> None:
         self.notify: Callable[[tuple[Any, ...]], None] | None = None

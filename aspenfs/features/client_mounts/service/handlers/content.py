@@ -20,6 +20,7 @@ from aspenfs.vfs.values.draft_buffer import Span
 from aspenfs.vfs.values.files import DraftFile, KeyChange, KeyFile, Value
 
 T = TypeVar("T")
+# The modes of fallocate(2) that go with FALLOC_KEEP_SIZE.
 _KEEPING_MODES: Final = (0, FALLOC_ZERO_RANGE, FALLOC_PUNCH_HOLE)
 _ALLOCATE_MODES: Final = {0, FALLOC_ZERO_RANGE, *(mode | FALLOC_KEEP_SIZE for mode in _KEEPING_MODES)}
 # One call copies at most this much, since it runs to its end even after a revocation.
@@ -27,6 +28,7 @@ _COPY_BYTES_MAX: Final = 64 * MIB
 
 
 async def _change_data(call: ClientCall, opened: Opened, change: Awaitable[T]) -> T:
+    """Awaits a change of a file's bytes, and announces it even if it fails. A key's is committed."""
     try:
         result = await change
     finally:
@@ -166,6 +168,7 @@ async def flush(call: ClientCall, handle: int) -> None:
 
 
 async def fsync(call: ClientCall, handle: int, data_only: bool) -> DraftCopy | None:
+    """Syncs an open file, and returns a secret's draft. A resumed file repeats its earlier failure."""
     opened = call.file(handle)
     failure = opened.sync_failure if opened.is_resumed else None
     try:

@@ -85,6 +85,7 @@ async def close_locks(call: ClientCall, handle: int, owner: int) -> None:
     """Releases the fcntl(2) locks of a process that closes a descriptor."""
     opened = call.file(handle)
     owner = call.session.owner_of(owner)
+    # This lock only names the owner whose fcntl(2) locks go.
     call.session.note_locks(opened, partial(without_range, owner=Lock(0, owner, False, False, 0, 0, 0, 0, 0)))
     tree = call.session.scopes[opened.path.tree].tree
     if (released := tree.release_locks(opened.ino, owner=owner)) is not None:
@@ -92,7 +93,7 @@ async def close_locks(call: ClientCall, handle: int, owner: int) -> None:
 
 
 async def renew(call: ClientCall, handle: int) -> DraftCopy | None:
-    """Makes an open secret go on in its newest version, and returns the draft if it has one."""
+    """Switches an open secret to its newest version, and returns its draft if it has one."""
     opened = call.file(handle)
     await call.session.scopes[opened.path.tree].tree.renew(opened.ino, opened.target)
     return opens.draft_of(call, opened.target)
@@ -115,8 +116,10 @@ async def lock_sharers(call: ClientCall, handles: Sequence[int]) -> list[list[in
 async def reclaim(
     call: ClientCall, handle: int, choices: Sequence[Sequence[tuple[int, WireLock]]]
 ) -> int | None:
-    """Takes the first choice of locks on a file that the client still has anywhere. Returns its index, or
-    None if it has lost them.
+    """Moves a client's locks on one file to this member, after a failover.
+
+    Each of `choices` is a set of locks that the client may hold. Returns the index of the first set that it
+    still has on any member, or None if it has lost them.
 
     The client's claim proves nothing: only locks with the session's tag or its own handles can be moved.
 
@@ -168,6 +171,7 @@ def _replaced_by(new: tuple[Lock, ...], former: tuple[Lock, ...]) -> tuple[Lock,
 
 
 async def reclaimed(call: ClientCall) -> None:
+    """Ends the reclaims of a recovery: drops the client's locks that it has not claimed."""
     if call.session.tag and call.member.has_locks:
         await call.member.files.tree.locks.drop_unclaimed(call.session.tag, trio.lowlevel.checkpoint)
 

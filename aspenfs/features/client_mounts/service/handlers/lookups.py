@@ -1,4 +1,4 @@
-"""The calls that read names and attributes. Each costs a round trip, so they answer the next ones too.
+"""The calls that read names and attributes. To save round trips, they also answer the likely next ones.
 
 For example, the `listing` of a small directory has the attributes of its entries, which `ls -l` needs next.
 """
@@ -75,16 +75,17 @@ async def listing(call: ClientCall, reference: Reference, version: int | None, c
         return None
     changes = directory.changes
     await tree.prepare_listing(ino)
-    behind = None if cursor is None else call.cursors.take(directory.number, cursor)
+    # `cursor` is the client's token for `after`, the tree's own position in the listing.
+    after = None if cursor is None else call.cursors.take(directory.number, cursor)
     version = tree.listing_version(ino)
-    names, behind = tree.list_names(ino, behind, protocol.NAMES_MAX)
+    names, after = tree.list_names(ino, after, protocol.NAMES_MAX)
     is_present = None
-    if cursor is None and behind is None and len(names) <= protocol.ENTRIES_MAX:
+    if cursor is None and after is None and len(names) <= protocol.ENTRIES_MAX:
         with suppress(errors.AccessDenied):
             await call.check(directory, attr, SEARCH)
             is_present = await _give_all(call, directory, names)
     call.entries.append((directory, changes, attr))
-    return version, names, None if behind is None else call.cursors.keep(directory.number, behind), is_present
+    return version, names, None if after is None else call.cursors.keep(directory.number, after), is_present
 
 
 async def getattr(call: ClientCall, reference: Reference) -> None:

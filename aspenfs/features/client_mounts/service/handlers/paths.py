@@ -55,8 +55,10 @@ async def check_path(call: ClientCall, reached: Known) -> None:
 
 
 async def _holds(call: ClientCall, parent: int, name: bytes, child: int, inside: set[int]) -> bool:
-    """Whether a step holds. None does outside the export, or it would confirm guesses of names there.
-    `inside` has the numbers that need no check for that.
+    """Whether `name` in `parent` still leads to `child`. A negative `parent` stands for an exported path.
+
+    Outside the export it is always False, or it would confirm guesses of names there. `inside` has the
+    inodes that are known to be inside.
     """
     above = call.cache.known.get(parent)
     below = call.cache.known.get(child)

@@ -44,8 +44,9 @@ async def restore_directories(call: ClientCall, items: Sequence[tuple[str, str, 
 
 
 async def keep(call: ClientCall, references: Sequence[Reference]) -> None:
-    """Takes inodes of an earlier connection into the cache. It leaves out the removed ones: the client
-    has missed that notice, so its kernel would keep them for their names alone.
+    """Takes inodes of an earlier connection into the cache, except those that were removed meanwhile.
+
+    The client has missed the notice of such a removal, so its kernel would keep them for their names alone.
     """
     for reference in references:
         with suppress(errors.Stale, errors.NotFound):
