@@ -31,7 +31,7 @@ _LOCAL = ("127.", "::1", "fe80:", "?")  # hosts that mean nothing elsewhere: loo
 
 
 class MemberContact(Protocol):
-    """The fields of a member's row that the network uses; `MemberContact` and `BootstrapPeer` have them."""
+    """The fields of a member's row that the network uses; `Member` and `BootstrapPeer` have them."""
 
     @property
     def addresses(self) -> tuple[str, ...]:
