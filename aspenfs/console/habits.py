@@ -1,6 +1,6 @@
 """Translates a command line that click has refused, by `habit_table.py`.
 
-For example, Vault's `aspen read PATH` becomes `aspen secrets read PATH`. "Ours" is the spelling of `aspen`.
+For example, Vault's `read PATH` becomes `aspen secrets read PATH`. "Ours" is the spelling of `aspen`.
 
 A line that parses never gets here, so it keeps its meaning and does not pay for this import. A translation
 never runs a destructive command, but only names it.
