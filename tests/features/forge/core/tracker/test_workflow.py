@@ -25,7 +25,8 @@ async def test_a_request_for_changes_stands_until_it_is_lifted(team: Team, lift)
     await team.protect(approvals=1)
     await tracker.review(1, BOB, "request-changes")
     for who in (ANN, BOB):
-        await team.push(FOR_MAIN, head := await team.commit(head), who, "patch=1")
+        head = await team.commit(head, files={b"work": who.name.encode()})  # an empty commit is a rebase
+        await team.push(FOR_MAIN, head, who, "patch=1")
     for change in ({"target": "other"}, {"target": "main"}, {"state": "closed"}, {"state": "open"}):
         await tracker.edit(1, ANN, **change)
     await tracker.review(1, CY, "approve")
