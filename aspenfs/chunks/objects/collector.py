@@ -3,6 +3,13 @@
 A chunk keeps its location for OBJECT_GRACE_S after its last reference is gone. Every step is a transaction
 that compares what it relies on, so a former leader, or one with stale reads, does no harm. No progress is
 stored. See `orphan_objects.py` for objects without a row, and `backlog.py` for chunks that are not uploaded.
+
+- A *place* is a prefix in a bucket. The *target* is the place that should hold all chunks; 0 means the nodes'
+  own disks.
+- A *manifest* lists the chunks of an object. Its *residents* are those whose rows still point at the object.
+  An object without residents is *empty*.
+- A *hold* is a row that a running backup keeps. While one exists, no chunk expires and no object is deleted.
+- A *deferral* is a row that keeps an empty object until some time, since a finished backup may need it.
 """
 
 import logging
@@ -30,7 +37,7 @@ from aspenfs.state_machine.types import Compare, Record
 logger = logging.getLogger(__name__)
 
 _SEARCH_AGAIN_S: Final = 5.0  # after a move has skipped chunks of a store that cannot be read
-_HOLDS: Final = rows.HOLDS, kv.prefix_end(rows.HOLDS)
+_HOLDS: Final = rows.HOLDS, kv.prefix_end(rows.HOLDS)  # the range of the keys of all holds
 
 
 class ObjectCollector:
@@ -45,19 +52,22 @@ class ObjectCollector:
         self._replicator = replicator
         self._clock = clock
         self._leads = leads
-        self._revisions: deque[tuple[float, int]] = deque()  # samples of the last OBJECT_GRACE_S
+        self._revisions: deque[tuple[float, int]] = deque()  # (time, revision), for OBJECT_GRACE_S
         self._horizon = 0  # a revision that is older than OBJECT_GRACE_S
         self._due_at: dict[bytes, float] = {}  # by the key of a manifest, the earliest first
-        self._search_at: float | None = 0.0  # when all objects are examined
+        self._search_at: float | None = 0.0  # when to examine all objects; 0: at once, None: not planned
         self._confirmed: set[int] = set()  # places whose owner was read for the current batch
         self._undeletable: dict[int, errors.BucketError] = {}  # by place, in the latest batch
         self._unreadable: set[int] = set()  # those of them that are not read either
-        self._lost: tuple[bytes, errors.Unavailable] | None = None  # an object that cannot be moved
+        # The last object that could not be copied whole, since chunks are missing: the key of its manifest,
+        # and the error to report.
+        self._lost: tuple[bytes, errors.Unavailable] | None = None
         self._error: errors.AspenError | None = None  # of the latest batch
-        self.deleted = self.rewritten = 0
+        self.deleted = self.rewritten = 0  # numbers of objects
 
     @property
     def failure(self) -> errors.AspenError | None:
+        """The error of the latest batch, or else that of an object with missing chunks, or None."""
         return self._error or (self._lost[1] if self._lost else None)
 
     # --- finding work ---
@@ -119,8 +129,11 @@ class ObjectCollector:
 
     async def _search(self) -> bool:
         """Examines all objects, first those that must move. Returns False if it was interrupted."""
+        # False sorts before True, so the target comes last.
         for place in sorted(self._buckets.settings.places, key=lambda place: place == self._catalog.target):
             async for page in self._catalog.pages(rows.manifest_key(place)):
+                # An object at the target that is queued already waits for its turn. One elsewhere must move,
+                # so it is examined now in any case.
                 keys = [key for key, _ in page if place != self._catalog.target or key not in self._due_at]
                 if not await self._examine_all(keys):
                     return False
@@ -166,11 +179,16 @@ class ObjectCollector:
     async def _examine(self, key: bytes) -> None:
         """Expires an object's unreferenced chunks, and then moves, repacks or deletes it as needed.
 
-        It is repacked once at most half of its bytes are in use. Unfinished work is examined again later.
+        - An object that is not at the target is moved there.
+        - An object at the target is repacked once at most half of its bytes are in use, but not while one of
+          its chunks is still waiting to expire.
+        - An empty object is deleted.
+
+        Unfinished work is examined again later.
         """
         catalog = self._catalog
         if self._lost is not None and self._lost[0] == key:
-            self._lost = None
+            self._lost = None  # `_gather` sets it again if the chunks are still missing
         manifest = catalog.manifest(key)
         if manifest is None:
             return
@@ -179,14 +197,16 @@ class ObjectCollector:
         if manifest.place != catalog.target:
             if catalog.target:
                 await self._rewrite(manifest, residents)
-            else:
+            else:  # the target is the nodes' disks
                 await self._bring_home(manifest, residents)
             residents = catalog.residents(manifest)
         elif residents and all(map(self._is_named, residents)):
             is_mostly_used = 2 * _bytes_of(residents) > _bytes_of(manifest.locations())
             if is_mostly_used or not catalog.can_upload:
                 return
-            await self._rewrite(manifest, residents)  # the old object stays a while, for readers that lag
+            # Unlike after a move, `residents` is not read again. So the old object is not deleted below, but
+            # at its next examination, and readers that lag can still use it.
+            await self._rewrite(manifest, residents)
         try:
             if not residents and manifest.place not in self._undeletable and await self._delete(manifest):
                 return
@@ -195,6 +215,7 @@ class ObjectCollector:
         self._examine_later(key)
 
     def _is_named(self, digest: bytes) -> bool:
+        """Whether anything still refers to the chunk: its reference count is above 0."""
         return count_in(self._catalog.row(digest)) > 0
 
     async def _expire(self, manifest: Manifest) -> None:
@@ -216,8 +237,8 @@ class ObjectCollector:
             chunks |= await self._replicator.copies([digest for digest in wanted if digest not in chunks])
         if manifest.place in self._unreadable:
             self._search_at = trio.current_time() + _SEARCH_AGAIN_S
-        elif lost := sum(digest not in chunks and self._is_named(digest) for digest in wanted):
-            cause = f"{lost} chunks of {manifest.name} are missing or damaged: run `aspen check`"
+        elif lost_count := sum(digest not in chunks and self._is_named(digest) for digest in wanted):
+            cause = f"{lost_count} chunks of {manifest.name} are missing or damaged: run `aspen check`"
             self._lost = manifest.key, errors.Unavailable(cause)
         return {digest: chunks[digest] for digest in wanted if digest in chunks}
 
@@ -278,11 +299,12 @@ class ObjectCollector:
             await generations.confirm(self._catalog, manifest.place)
             self._confirmed.add(manifest.place)
         # No row can come to point at an object again. So once this is durable, the object may go.
+        # The row is a deferral until the time 0, which no later backup can extend (`_is_kept`).
         result = await store.txn(compares, [kv.put(manifest.deferral_key, I64(0))])
         if not result.succeeded:
             return False
         await store.committed(result.revision)
-        if is_own:
+        if is_own:  # at a foreign or abandoned place, only the rows are removed
             await buckets.bucket(manifest.place).delete(manifest.name)
             self.deleted += 1
         await store.txn([kv.exists(manifest.key)], rows.removal(manifest))

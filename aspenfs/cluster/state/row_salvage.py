@@ -8,7 +8,11 @@ rows that verify too. So the sources are, in this order:
 3. if the list of free pages or a page header is lost too, any rows found for the key ranges of the gaps. Such
    rows are *doubtful*: the newest version is taken, but it may have been changed or deleted since.
 
-Values of release 0.1.0 have no checksum; they count if they decode.
+Values of release 0.1.0 have no checksum; they count if they decode. A value with checksums is *sealed*.
+
+The file has three trees: `meta`, and the `root` and `nodes` of `longkeys.py`, which cuts a long key into
+parts. So a row has an *LMDB key*, and a *name*: its whole key in the store. A *head* is one of LMDB's two
+meta pages, 0 and 1. A *gap* is the range of keys below a page that cannot be read.
 
 All rows are held in memory, and the calls block. `cluster/store/salvage.py` builds a new database from the
 rows.
@@ -34,10 +38,10 @@ _NODES = "nodes"
 _META = "meta"
 _NEEDED: Final = frozenset((APPLIED_KEY, TERM.encode(), CONFIGURATION.encode()))
 _META_KEYS: Final = _NEEDED | {stateformat.KEY, LAST_NODE, SEALS_FROM.encode()}
-_IN_NODE: Final = b"\0\0"  # no key of the store begins so
-_EVERYTHING: Final = PageGap(0, b"", None)
+_IN_NODE: Final = b"\0\0"  # a key in `nodes` begins with the high bytes of an id; no key of the store does
+_EVERYTHING: Final = PageGap(0, b"", None)  # the gap of a tree whose root page is unknown: all keys
 
-_Entry = tuple[bytes, bytes]
+_Entry = tuple[bytes, bytes]  # an LMDB key, and the stored value with its checksums
 
 
 class _DatedLeaf(NamedTuple):
@@ -120,13 +124,16 @@ class _Collector:
         """Collects the rows that are reachable from the meta page `head`, if one is given."""
         self._file = file
         self._head = head
-        self._loose = RawPages(file)
+        self._loose = RawPages(file)  # reads any page by its number, whether or not a tree leads to it
+        # Verifies values. Until `_note_format` has found the format's row, checksums count as neither `used`
+        # nor `complete`, so a value may lack them. The path is empty since no error is passed on.
         self._seals = Checksums("", False, False)
         self._level = levels.FIRST
-        self._values: dict[bytes, bytes] = {}
-        self._lost: set[bytes] = set()
-        self._doubtful: set[bytes] = set()
-        self._nameless = 0
+        self._values: dict[bytes, bytes] = {}  # the salvaged values by LMDB key, without their checksums
+        self._lost: set[bytes] = set()  # the keys whose values are damaged
+        self._doubtful: set[bytes] = set()  # the keys in `_values` whose values may be outdated
+        self._nameless = 0  # the number of entries whose keys are damaged
+        # Maps a tree to its gaps, in order. All of a tree is missing until `_walk` has read it.
         self._gaps: dict[str, list[PageGap]] = {tree: [_EVERYTHING] for tree in (_META, _ROOT, _NODES)}
         self._mended: set[int] = set()  # pages of gaps whose entries could all be listed
         self._read: set[int] = set()  # pages that the trees led to, and that were sound
@@ -134,6 +141,7 @@ class _Collector:
             self._walk(head)
 
     def _walk(self, head: int) -> None:
+        """Takes the rows that the trees of the meta page `head` lead to, and notes the gaps of each tree."""
         gaps: list[PageGap] = []
         pages = PageWalker(self._file, head=head, gaps=gaps)
         for tree in self._gaps:
@@ -148,26 +156,34 @@ class _Collector:
     # --- rows that are current ---
 
     def _take(self, entries: Sequence[_Entry]) -> None:
+        """Keeps the sound entries of a current leaf, and counts each damaged one as lost or as nameless."""
         self._note_format(entries)
         for key, stored in entries:
             value = self._value(key, stored)
             if value is not None:
                 self._values[key] = value
             elif key == stateformat.KEY:
-                continue
+                continue  # it is no row, and `_note_format` has read it
             elif not stored or has_its_key(key, stored) or not (self._seals.used or is_sealed(stored)):
+                # The key can be reported in three cases: only the overflow pages are missing, which leaves
+                # the value empty; the checksum of the key matches; or neither the file nor this value has
+                # checksums, so that nothing speaks against the key.
                 self._lost.add(key)
             else:
                 self._nameless += 1
 
     def _note_format(self, entries: Iterable[_Entry]) -> None:
+        """Adopts the feature level and the use of checksums from the format's row, if `entries` have it.
+
+        Outdated pages may hold older copies of that row, so the most advanced one counts.
+        """
         for key, stored in entries:
             if key == stateformat.KEY:
                 with suppress(Corrupt):
-                    known = stateformat.unpack("state", stored)
-                    if (known.level, known.complete) >= (self._level, self._seals.complete):
-                        self._seals = Checksums("", known.seals, known.complete)
-                        self._level = known.level
+                    file_format = stateformat.unpack("state", stored)
+                    if (file_format.level, file_format.complete) >= (self._level, self._seals.complete):
+                        self._seals = Checksums("", file_format.seals, file_format.complete)
+                        self._level = file_format.level
 
     def _value(self, key: bytes, stored: bytes) -> bytes | None:
         """Returns the value of an entry, or None if it fails its checksum or, lacking one, is implausible."""
@@ -187,12 +203,18 @@ class _Collector:
     # --- gaps ---
 
     def fill_gaps(self) -> None:
-        """Searches for the rows of the gaps in all pages that are neither read nor known to be free."""
+        """Searches for the rows of the gaps in all pages that are neither read nor known to be free.
+
+        Rows of a leaf that is certainly current are taken at once. The other leaves are collected, and
+        `_take_newest` chooses among their rows at the end.
+        """
         if not any(self._gaps.values()):
             return
         free, knows_all_free = self._free_pages()
+        # The damaged pages that a tree leads to. Pages 0 and 1 are the heads, and never hold rows.
         gap_pages = {gap.page for gaps in self._gaps.values() for gap in gaps} - free - {0, 1}
-        doubtful: list[list[_Entry]] = []
+        doubtful_leaves: list[list[_Entry]] = []
+        # Every page after the heads is a candidate. The `+ 1` includes a last page that is cut short.
         for number in sorted({*range(2, self._loose.count + 1)} - free - self._read):
             entries, is_complete = self._loose.leaf(number)
             if entries and not _is_of_lmdb(entries):
@@ -203,14 +225,14 @@ class _Collector:
                         self._mended.add(number)
                 else:
                     self._note_format(entries)
-                    doubtful.append(entries)
+                    doubtful_leaves.append(entries)
             if number in gap_pages:
                 # Its list of entries may be damaged, so look for entries that the list misses.
                 sound_entries = sorted(self._loose.search(number, is_sound))
-                if not {*sound_entries} <= {*entries}:
+                if not {*sound_entries} <= {*entries}:  # the search has found more
                     self._mended.discard(number)
-                    doubtful.append(sound_entries)
-        self._take_newest(doubtful)
+                    doubtful_leaves.append(sound_entries)
+        self._take_newest(doubtful_leaves)
 
     def _free_pages(self) -> tuple[set[int], bool]:
         """Returns the pages known to be free or to hold the free list, and whether these are all such."""
@@ -261,6 +283,7 @@ class _Collector:
 
     def _is_in_gap(self, key: bytes) -> bool:
         gaps = self._gaps[_tree_of(key)]  # in order
+        # Only the last gap that begins at or before the key can contain it.
         at = bisect_right(gaps, key, key=lambda gap: gap.low) - 1
         if at < 0:
             return False
@@ -279,14 +302,16 @@ class _Collector:
             row_keys = [key for key in lmdb_keys if key not in _META_KEYS and not _is_link(key)]
             return {key: _name(key, links) for key in row_keys}
 
-        named = names(values)
-        lost = names(self._lost)
-        doubtful = names(self._doubtful)
-        rows = {name: values[key] for key, name in named.items() if name is not None}
-        meta = {name: values[name.encode()] for name in (TERM, CONFIGURATION) if name.encode() in values}
+        # A name is None if the row has a long key, and a link to one of its parts is lost.
+        salvaged_names = names(values)
+        lost_names = names(self._lost)
+        doubtful_names = names(self._doubtful)
+        rows = {name: values[key] for key, name in salvaged_names.items() if name is not None}
+        meta = {field: values[field.encode()] for field in (TERM, CONFIGURATION) if field.encode() in values}
         has_meta = values.keys() >= _NEEDED and not self._doubtful & _NEEDED
         index = _revision(APPLIED_KEY, values.get(APPLIED_KEY, b""))
         if not has_meta:
+            # The applied index is missing or may be outdated, but it was at least that of the newest row.
             newest_revision = max((records.unpack(row).mod_revision for row in rows.values()), default=0)
             index = max(index, newest_revision)
         return SalvagedRows(
@@ -295,10 +320,10 @@ class _Collector:
             meta=meta,
             has_meta=has_meta,
             level=self._level,
-            lost=sorted(name for name in lost.values() if name is not None),
-            nameless=self._nameless + [*named.values(), *lost.values()].count(None),
+            lost=sorted(name for name in lost_names.values() if name is not None),
+            nameless=self._nameless + [*salvaged_names.values(), *lost_names.values()].count(None),
             gaps=self._open_gaps(links),
-            doubtful=sorted(name for name in doubtful.values() if name is not None),
+            doubtful=sorted(name for name in doubtful_names.values() if name is not None),
         )
 
     def _open_gaps(self, links: dict[bytes, bytes]) -> list[tuple[bytes, bytes | None]]:
@@ -311,12 +336,16 @@ class _Collector:
             if spans and spans[-1][1] == low:  # adjacent gaps make one range
                 low, _ = spans.pop()
             spans.append((low, gap.high))
-        gaps = [gap for gap in self._gaps[_NODES] if gap.page not in self._mended]
-        for node, key in sorted(links.items()):
-            is_hit = any(
-                gap.low[:NODE_ID_BYTES] <= node and (gap.high is None or node < gap.high) for gap in gaps
+        node_gaps = [gap for gap in self._gaps[_NODES] if gap.page not in self._mended]
+        for node_id, link_key in sorted(links.items()):
+            # The LMDB keys of a node all begin with its id. A gap may begin among them, so only the id in its
+            # lower bound is compared.
+            overlaps_gap = any(
+                gap.low[:NODE_ID_BYTES] <= node_id and (gap.high is None or node_id < gap.high)
+                for gap in node_gaps
             )
-            if is_hit and (name := _name(key, links)) is not None:
+            if overlaps_gap and (name := _name(link_key, links)) is not None:
+                # The rows of this node all have names that begin with `name`. 0xFF is the highest next byte.
                 spans.append((name, name + b"\xff"))
         return spans
 
@@ -343,6 +372,8 @@ def _is_of_lmdb(entries: Iterable[_Entry]) -> bool:
     """Whether a leaf lists the trees or the free pages, in which case none of its entries is a row."""
 
     def lists_pages(key: bytes, value: bytes) -> bool:
+        # In the free list, a key is a little-endian transaction id, whose high bytes are zero. Its value is a
+        # list of numbers of 8 bytes.
         return len(key) == 8 and key.endswith(b"\0\0") and not is_sealed(value) and not len(value) % 8
 
     return all(key in (b"root", b"nodes", b"meta") or lists_pages(key, value) for key, value in entries)

@@ -1,7 +1,13 @@
 """Keeps the entries of each watched inode, and turns changes into the inotify events to raise.
 
 The kernel reports only its own calls. When another host runs `mv a b`, a watcher here is owed that move.
-Inode numbers are the kernel's.
+
+Each file has two numbers. `inode` is the kernel's, which is unique in the mount; `ino` is the one within its
+tree. A `Change` and all calls of the `ChangeSource` use `ino`. The places in this module use `inode`.
+`Watches.ino` and `Watches._place` convert between them.
+
+A *place* is a pair: `place[0]` is an inode, and `place[1]` is a name in that directory, or ITSELF for the
+inode itself. ITSELF is empty, so `if change.name` asks whether a change is that of a name.
 """
 
 import stat
@@ -53,7 +59,7 @@ class Watches:
         self.tree = tree
         self.source = source
         self._inodes = inodes
-        self._step = step
+        self._step = step  # awaited between pieces of long work, so that other tasks can run
         self.pending = deque[InotifyEvent]()
         self.unclosed: dict[Place, float] = inodes.table(f"{tree.name} unclosed")
         # This is the ledger's copy of `_shown`, by place. `record` updates it for the `_unrecorded` places.
@@ -64,18 +70,20 @@ class Watches:
         self._links: dict[int, set[Place]] = {}
         self._unrecorded: set[Place] = set()
         self._doubted: set[int] = set()  # these inodes are to be compared with the tree
-        self._watched: Set[int] = set()
+        self._watched: Set[int] = set()  # the inodes that had a watch at the last `update`
         # Maps a place to the events that its content and attributes are owed, until `finish` queues them.
         self._edits: dict[Place, set[Kind]] = {}
-        self._has_removals = False
+        self._has_removals = False  # `finish` must check whether a watched inode is gone
         for place, entry in self._recorded.items():
             self._keep(place, entry)
         self._unrecorded.clear()
 
     def ino(self, inode: int) -> int:
+        """Returns the number within the tree for the kernel's number `inode`."""
         return self._inodes.locate(inode)[1]
 
     def _place(self, ino: int, name: bytes) -> Place:
+        """Returns the place of a name in the tree's inode `ino`, or NOWHERE if `ino` is 0."""
         return (self._inodes.inode_of(self.tree, ino), name) if ino else NOWHERE
 
     async def update(
@@ -97,9 +105,9 @@ class Watches:
         of each revision, which a client fetches from its member. Last it compares the inodes whose changes
         no event describes: all after a gap, and those that are derived from changed rows.
         """
-        inos = set(map(self.ino, watched))
-        new = watched - self._shown.keys()
-        fetched = await self.source.fetch(inos, set(map(self.ino, new)), since_s)
+        watched_inos = set(map(self.ino, watched))
+        newly_watched = watched - self._shown.keys()
+        fetched = await self.source.fetch(watched_inos, set(map(self.ino, newly_watched)), since_s)
         self._set_watched(watched)
         if not watched:
             return
@@ -107,15 +115,18 @@ class Watches:
         for inode in watched:
             if has_gap or self.source.depends_on(self.ino(inode), keyspaces):
                 self._doubted.add(inode)
-        for inode in new:
+        for inode in newly_watched:
             await self._begin(inode, batches, later, has_gap=has_gap)
         for fetched_changes, is_own in fetched:
             self._apply(fetched_changes, is_own=is_own)
         for count, (revision, events, is_own) in enumerate(batches, 1):
-            changes = [change for event in events for change in self.source.changes(revision, event, inos)]
+            changes = [
+                change for event in events for change in self.source.changes(revision, event, watched_inos)
+            ]
             # A client's change has this mount as its origin too, but the kernel has raised no event for it.
+            # `change[:2]` is its `ino` and its `name`.
             is_own = is_own and not any(self._place(*change[:2]) in by_clients for change in changes)
-            self._apply(list(dict.fromkeys(changes)), is_own=is_own)
+            self._apply(list(dict.fromkeys(changes)), is_own=is_own)  # without duplicates, in order
             if not count % PAGE_NAMES:
                 await self._step()
         await self._compare()
@@ -177,6 +188,7 @@ class Watches:
             with suppress(errors.AccessDenied):
                 if entry and not self.source.may_return(ino) and await self.source.entry(ino, ITSELF) is None:
                     # DELETE_SELF ends the watch, so names whose removals are in later batches go first.
+                    # Compared with an empty directory, each name that is still kept counts as removed.
                     self._apply(differences(ino, self._shown[inode], {ITSELF: entry}), is_own=False)
                     self.pending.append(InotifyEvent("delete", (inode, ITSELF), entry.mode))
                     self._keep((inode, ITSELF), None)
@@ -215,6 +227,7 @@ class Watches:
         entries = await self._read(inode)
         if not entries:
             self._doubted.add(inode)
+            # It is gone or unreadable. An entry with the number 0 and only a type stands in for it.
             entries = {ITSELF: Entry(0, stat.S_IFDIR if self.source.is_directory(ino) else stat.S_IFREG)}
         elif inode in self._doubted or later:  # what was just read includes the later changes
             events = chain.from_iterable(batch.events for batch in chain(batches, later))
@@ -260,19 +273,21 @@ class Watches:
 
     def _pair_moves(self, changes: Sequence[Change], *, is_own: bool) -> tuple[set[Change], set[Change]]:
         """Handles each file that has left one name and got another. Returns the sources and the targets."""
-        key = self.source.rename_key
-        departed = {}  # this maps each file that has left a name to that change
+        rename_key = self.source.rename_key
+        departed = {}  # maps the rename key of each file that has left a name to that change
         for change in changes:
             if change.name and change.old and not _stays(change.old, change.new):
-                departed[key(change.old)] = change
+                departed[rename_key(change.old)] = change
         departed.pop(None, None)  # the renames of such files cannot be recognised
         sources: set[Change] = set()
         targets: set[Change] = set()
         if not departed:
             return sources, targets
         for change in changes:
-            if change.name and change.new and departed.get(key(change.new), change) is not change:
-                source = departed.pop(key(change.new))
+            # This change is the target of a move if its new file has left a name in another change. The
+            # default makes the test false for a file that has left no name.
+            if change.name and change.new and departed.get(rename_key(change.new), change) is not change:
+                source = departed.pop(rename_key(change.new))
                 sources.add(source)
                 targets.add(change)
                 self._move(source, change, is_own=is_own)
@@ -288,17 +303,21 @@ class Watches:
             self._replace(place, old, new)
 
     def _move(self, source: Change, target: Change, *, is_own: bool) -> None:
-        old = self._place(*source[:2])
-        new = self._place(*target[:2])
+        """Adds the event for a rename, unless the kernel has raised it, and moves owed events to the new
+        name.
+        """
+        # The first two fields of a change are its `ino` and its `name`.
+        old_place = self._place(*source[:2])
+        new_place = self._place(*target[:2])
         entry = target.new
         assert entry is not None
         assert source.old is not None
         inode = self._inodes.inode_of(self.tree, entry.number) if self.source.has_links else 0
-        if not is_own and not self._watched.isdisjoint((old[0], new[0], inode)):
-            self.pending.append(InotifyEvent("move", old, entry.mode, new, inode))
-        self._edit(new, self._edits.pop(old, set()))
-        if self.unclosed.pop(old, None) is not None or source.old.content != entry.content:
-            self._edit(new, {"close_write"})
+        if not is_own and not self._watched.isdisjoint((old_place[0], new_place[0], inode)):
+            self.pending.append(InotifyEvent("move", old_place, entry.mode, new_place, inode))
+        self._edit(new_place, self._edits.pop(old_place, set()))
+        if self.unclosed.pop(old_place, None) is not None or source.old.content != entry.content:
+            self._edit(new_place, {"close_write"})
 
     def _replace(self, place: Place, old: Entry | None, new: Entry | None) -> None:
         """Adds the events for a name that leads to another inode or to none. One file moves over another."""
@@ -313,6 +332,7 @@ class Watches:
             self._edit(place, {"modify", "close_write"})
 
     def _edit(self, place: Place, kinds: set[Kind]) -> None:
+        """Notes that the watchers of `place` are owed these events. `finish` queues them."""
         if kinds:
             for watched_place in self._watched_places(place):
                 self._edits.setdefault(watched_place, set()).update(kinds)
@@ -323,6 +343,7 @@ class Watches:
         return [place, *links] if place[0] in self._watched else [*links]
 
     def _keep(self, place: Place, entry: Entry | None) -> None:
+        """Stores `entry` as the last known state of `place`, or forgets the place if it is None."""
         inode, name = place
         shown = self._shown.setdefault(inode, {})
         is_link = self.source.has_links and name != ITSELF
@@ -343,5 +364,9 @@ def _stays(old: Entry, new: Entry | None) -> bool:
 
 
 def _differences(old: Entry, new: Entry) -> set[Kind]:
+    """Returns the kinds of events that a file is owed whose entry has changed from `old` to `new`.
+
+    The imported `differences` compares whole directories instead, and returns changes.
+    """
     kinds: set[Kind] = {"modify", "close_write"} if old.content != new.content else set()
     return kinds | {"attrib"} if (old.mode, old.attributes) != (new.mode, new.attributes) else kinds

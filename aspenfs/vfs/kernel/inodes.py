@@ -19,7 +19,9 @@ from aspenfs.vfs.tasks import Tasks
 SETTLING = "settling"  # a GETATTR is expected, as after new permissions
 VALUE = "value"  # an open key or secret needs its size in the kernel
 READ = "read"  # a READ of the previous daemon is unanswered, and an invalidation would wait for it
-PAUSES_MAX: Final = 100  # this bounds a wait for the kernel, which the caller's own system call may hold up
+# A wait for the kernel gives up after this many calls of `pause`. It needs a bound, since the system call
+# that is being served may itself hold up the invalidation.
+PAUSES_MAX: Final = 100
 _STEP_S: Final = 0.01  # holds are counted in steps, which stand still while the daemon stalls
 _BRIEF_STEPS: Final = 2  # a request that is on its way gets this long to arrive
 _CALL_STEPS: Final = 10  # a thread gets this long to wake up with its reply, and to send its next request
@@ -66,20 +68,32 @@ class KernelCache(Protocol):
 class _Inode(Record):
     """The record of one inode. It counts as *changed* until it has aged, and stays for longer while it
     `is_resized` or has `holds`.
+
+    Two clocks are in use. *Ticks* are those of `Ageing`: the inherited `ends` is the tick at which the inode
+    stops counting as changed, or 0 if it does not count so now. *Steps* last _STEP_S, and time the holds.
     """
 
     inode: int
     is_dropped: bool = False  # an open has dropped its attributes since the change
     is_resized: bool = False  # no open has shown since that the kernel has the size
-    walkers: tuple[int, ...] = ()  # threads whose next GETATTR no invalidation has overtaken so far
-    permissions: tuple[int, int] = 0, 0  # the number of their last change, and the tick until which it counts
+    # The threads that will send a GETATTR before their OPEN (`expect_getattr`), and so get the current size.
+    # A further change, or a drop of the attributes, may overtake that reply, and empties the tuple.
+    walkers: tuple[int, ...] = ()
+    # The last change of mode, owner or ACL: [0] is its number from `Ageing.next_change`, and [1] the tick
+    # until which it counts as recent.
+    permissions: tuple[int, int] = 0, 0
     is_unasked: bool = False  # no GETATTR has come since that change
     # Maps a holder to the step at which its hold ends, from `hold` until `release`. VALUE and READ have no
-    # end.
+    # end, which is stored as math.inf.
     holds: dict[int | str, float] = field(default_factory=dict)
-    due: bool | None = None  # an invalidation is held back; True: of the pages too
-    limit: float = math.inf  # the step from which no new GETATTR delays that
-    settled: float = 0  # the step at which the replies to the earlier ones have had their effect
+    # The invalidation that the holds keep back. None: there is none. False: one of the attributes. True: one
+    # of the attributes and the pages.
+    due: bool | None = None
+    # The deadline of `due`, as a step, or math.inf if nothing is due. From then on, timed holds no longer
+    # keep it back; only GETATTRs that began before the deadline are still waited for.
+    limit: float = math.inf
+    # The step by which the kernel should have applied the replies to the GETATTRs that began before `limit`.
+    settled: float = 0
 
 
 class KernelInodes:
@@ -122,6 +136,11 @@ class KernelInodes:
     # --- questions ---
 
     def _find(self, inode: int) -> _Inode | None:
+        """Returns the record of an inode, or None if it has none.
+
+        `all_changed` only lists its inodes in `_unrecorded`. Such an inode gets its record here, at the first
+        use, as changed and resized.
+        """
         if inode in self._unrecorded:
             self._unrecorded.remove(inode)
             self._mark(inode).is_resized = True
@@ -159,6 +178,7 @@ class KernelInodes:
     # --- transitions ---
 
     def _record(self, inode: int) -> _Inode:
+        """Returns the record of an inode, and creates one if it has none."""
         return self._find(inode) or self._records.setdefault(inode, _Inode(inode))
 
     def _mark(self, inode: int) -> _Inode:
@@ -170,6 +190,7 @@ class KernelInodes:
         return record
 
     def _tidy(self, record: _Inode) -> None:
+        """Deletes a record once its inode is neither changed nor resized, and has no hold."""
         if not (record.ends or record.is_resized or record.holds):
             del self._records[record.inode]
 
@@ -209,6 +230,7 @@ class KernelInodes:
     def expect_getattr(self, inode: int, thread: int) -> None:
         """Records a reply after which a thread sends a GETATTR before any OPEN."""
         if thread and (record := self._find(inode)) and not self._kernel.is_pending(inode):
+            # Only the latest threads are kept. PAUSES_MAX serves as a mere bound on their number here.
             record.walkers = (*record.walkers[-PAUSES_MAX:], thread)
 
     def opened(self, inode: int, thread: int) -> None:
@@ -298,6 +320,7 @@ class KernelInodes:
                 record.settled = self._step + _BRIEF_STEPS
 
     async def _count_steps(self) -> None:
+        """Advances `_step` and ends the holds that are over, for as long as any record has a timed hold."""
         assert self._tasks is not None
         while self._timed:
             await self._tasks.wait(self._tasks.event(), _STEP_S)
@@ -309,19 +332,22 @@ class KernelInodes:
 
     def _end_holds(self, record: _Inode) -> None:
         """Ends the holds whose time is over, and sends an invalidation that they have delayed too long."""
+        # The step at which the oldest running GETATTR began, or math.inf if none is running.
         oldest_getattr = self._getattrs.get(record.inode, (math.inf,))[0]
+        # The deadline has passed, and each GETATTR from before it is answered and has had its effect.
         is_overdue = oldest_getattr >= record.limit and self._step >= max(record.limit, record.settled)
-        if is_overdue and math.inf not in record.holds.values():
+        if is_overdue and math.inf not in record.holds.values():  # VALUE and READ outlast any deadline
             self._send_due(record)
         if oldest_getattr == math.inf:  # no hold ends while a GETATTR is under way
             for holder in [holder for holder, end in record.holds.items() if end <= self._step]:
                 self.release(record.inode, holder)
-        if min(record.holds.values(), default=math.inf) == math.inf:
+        if min(record.holds.values(), default=math.inf) == math.inf:  # no timed hold is left
             self._timed.remove(record)
 
     # --- waiting ---
 
     async def _wait(self, is_over: Callable[[], object], pauses: float = PAUSES_MAX) -> None:
+        """Pauses until `is_over()`, at most `pauses` times. With math.inf it waits without a bound."""
         while pauses and self._pause is not None and not is_over():
             await self._pause()
             pauses -= 1
@@ -348,7 +374,7 @@ class KernelInodes:
         for record in waited:
             record.limit = min(record.limit, limit)
 
-        def are_sent() -> bool:  # `_send_due` raises the limit
+        def are_sent() -> bool:  # `_send_due` resets a record's limit to math.inf
             return all(record not in self._timed or record.limit > limit for record in waited)
 
         await self._wait(are_sent, math.inf)

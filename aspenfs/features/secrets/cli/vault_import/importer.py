@@ -104,7 +104,7 @@ class _KeyDifference(NamedTuple):
     """How a local transit key differs from the source's."""
 
     text: str = ""  # empty if they are equal
-    is_older: bool = False  # the source has only rotated it since
+    is_older: bool = False  # each local version is one of the source's, which has newer ones too
     destroys: bool = False  # replacing it may lose key material
 
 
@@ -185,8 +185,11 @@ class Importer:
 
     With `overwrites`, local items that differ are replaced. With `dry_run`, nothing is written. Versions of
     a secret are equal if their numbers and times are; with `compares_values`, their values must be equal too.
-    `prunes` is for `copies.py`. Only with `destroys_keys` does it replace a local transit key that has key
-    material which the source does not give out.
+    Only with `destroys_keys` does it replace a local transit key that has key material which the source does
+    not give out.
+
+    `prunes` is the flag --prune. This class only carries it: `Copies` reads it, and then removes the local
+    copies of items that the source has deleted.
     """
 
     def __init__(
@@ -207,7 +210,7 @@ class Importer:
         self.overwrites = overwrites
         self.dry_run = dry_run
         self._compares_values = compares_values
-        self._mounts = here("read", "sys/mounts")
+        self._mounts = here("read", "sys/mounts")  # the local ones, by "PATH/"; `mount` adds to it
         self._unmade: set[str] = set()  # mounts that a dry run would have created
         self.other_fields: dict[tuple[str, str], set[str]] = {}  # by path and kind
 
@@ -220,7 +223,8 @@ class Importer:
     def decide(self, differs: str, write: Callable[[], object], *, absent: bool = False) -> ImportResult:
         """Calls `write` if the item is absent, or if it differs and `overwrites` is set.
 
-        `differs` says how the local item differs, or is empty. Returns the outcome.
+        `differs` says how the local item differs, or is empty. Callers also pass `absent` for an item that
+        exists but has nothing to lose, such as settings that are all defaults. Returns the outcome.
         """
         if not absent and not differs:
             return ImportResult(UNCHANGED)
@@ -234,10 +238,10 @@ class Importer:
 
     def obstacle(self, path: str, kind: str) -> str:
         """Returns why the local mounts leave no room for a mount of this `kind` at `path`; else ""."""
-        for local_path, known in self._mounts.items():
+        for local_path, local_mount in self._mounts.items():
             if local_path == f"{path}/":
-                if kind_of(known) != kind:
-                    return f"is of type {kind_of(known)} here and {kind} there"
+                if kind_of(local_mount) != kind:
+                    return f"is of type {kind_of(local_mount)} here and {kind} there"
             elif local_path.startswith(f"{path}/") or path.startswith(local_path):
                 return f"overlaps the mount {local_path} here"
         return ""
@@ -251,8 +255,10 @@ class Importer:
         return not has_settings and not self._destination.names(f"{path}/metadata", limit=1)
 
     def mount(self, path: str, theirs: Mapping[str, Any], *, replaces: bool = False) -> ImportResult:
-        """Creates a local mount like the source's mount `theirs`. With `replaces`, it replaces an unused
-        mount at `path`.
+        """Creates a local mount at `path` like the source's mount, whose entry in sys/mounts is `theirs`.
+
+        An existing mount of the same kind is never tuned: the result only names the settings that differ.
+        With `replaces`, the unused mount at `path` is replaced instead.
         """
         kind = kind_of(theirs)
         config = theirs.get("config") or {}
@@ -260,25 +266,32 @@ class Importer:
             return ImportResult(FAILED, f"it {obstacle}; --rename {path}=NAME imports it under another name")
         self.note_fields(path, "mount", theirs, config, theirs.get("options") or {})
         limits = {name: fields.duration_s(config, name) for name in ("default_lease_ttl", "max_lease_ttl")}
-        data: dict[str, Any] = {
+        request: dict[str, Any] = {
             "type": kind,
             "description": str(theirs.get("description") or ""),
             "config": {name: limit for name, limit in limits.items() if limit not in (0, DEFAULT_TTL_S)},
         }
-        if not replaces and (ours := self._mounts.get(f"{path}/")):
-            local = {**ours, **(ours.get("config") or {})}
-            wanted = {"description": data["description"], **data["config"]}
-            differing = [name for name, value in wanted.items() if value and value != local.get(name)]
+        if not replaces and (existing := self._mounts.get(f"{path}/")):
+            existing_settings = {**existing, **(existing.get("config") or {})}
+            source_settings = {"description": request["description"], **request["config"]}
+            differing = [
+                name
+                for name, value in source_settings.items()
+                if value and value != existing_settings.get(name)
+            ]
             note = f"its {', '.join(differing)}: write sys/mounts/{path}/tune" if differing else ""
             return ImportResult(UNCHANGED, left_behind=note)
         if self.dry_run:
             self._unmade.add(path)
         elif replaces:
-            self._replace(path, data)
+            self._replace(path, request)
         else:
-            self._destination("update", f"sys/mounts/{path}", data)
-        shown = {"type": "kv", "options": {"version": kind[-1]}} if kind.startswith("kv-") else {"type": kind}
-        self._mounts = {**self._mounts, f"{path}/": shown}
+            self._destination("update", f"sys/mounts/{path}", request)
+        # Later calls must see the new mount, also in a dry run. They need only what `kind_of` reads.
+        listing_entry = (
+            {"type": "kv", "options": {"version": kind[-1]}} if kind.startswith("kv-") else {"type": kind}
+        )
+        self._mounts = {**self._mounts, f"{path}/": listing_entry}
         return ImportResult(IMPORTED)
 
     def _replace(self, path: str, data: Mapping[str, Any]) -> None:
@@ -326,8 +339,8 @@ class Importer:
         target = f"{mount.here}/{path}"
         ours = supported({} if self._is_new(mount) else self._destination("read", target))
         differs = "its settings are others here" if ours != theirs else ""
-        is_unset = bool(differs) and ours == supported({})
-        return self.decide(differs, lambda: self._destination("update", target, theirs), absent=is_unset)
+        is_default = bool(differs) and ours == supported({})
+        return self.decide(differs, lambda: self._destination("update", target, theirs), absent=is_default)
 
     # --- secrets ---
 
@@ -338,16 +351,23 @@ class Importer:
     def secret(self, mount: MountPaths, path: str) -> ImportResult:
         """Imports a KV version 2 secret with all its versions.
 
-        The metadata goes first. The daemon answers what differs and which values it lacks, and those follow
-        in parts. Its `origins` map each version here to the source's number, or to 0 for a version that was
+        1. The source's metadata is sent alone. The daemon answers how the local secret conflicts with it
+           (`differs`), and which values it lacks (`missing`).
+        2. A conflict ends the import, unless `overwrites` is set.
+        3. The missing values are read from the source, and sent in parts.
+        4. The outcome is OVERWRITTEN after a conflict, IMPORTED if anything was missing or written, and else
+           UNCHANGED. With `compares_values`, a version that has another value here makes it DIFFERS.
+
+        The daemon's `origins` map each version here to the source's number, or to 0 for a version that was
         written here.
         """
         metadata = self._source.object(f"{mount.there}/metadata/{check_path(path)}")
         self.note_fields(mount.here, "secrets", metadata, *(metadata.get("versions") or {}).values())
         deleted = _deleted(metadata)
-        lost = f"the values of its deleted versions: {', '.join(deleted)}" if deleted else ""
-        if self._is_new(mount):
-            return ImportResult(IMPORTED, left_behind=lost)
+        left_behind = f"the values of its deleted versions: {', '.join(deleted)}" if deleted else ""
+        if self._is_new(mount):  # a dry run has not created the mount, so the daemon cannot compare
+            return ImportResult(IMPORTED, left_behind=left_behind)
+        # With "keep", versions that exist only here stay as earlier versions, even with "overwrite".
         request = {"metadata": metadata, "overwrite": self.overwrites, "keep": True, "dry_run": self.dry_run}
         send = partial(self._destination, "update", f"{mount.here}/import/{path}")
         answer = send(request)
@@ -359,28 +379,29 @@ class Importer:
         if not self.dry_run:
             for part in self._parts(mount.there, path, missing):
                 changed |= send({**request, "data": part})["changed"]
-        numbers = [int(number) for number in metadata.get("versions") or ()]
+        source_numbers = [int(number) for number in metadata.get("versions") or ()]
         # An older daemon sends no origins, and keeps all numbers.
-        origins = dict(answer.get("origins") or {number: number for number in numbers})
-        lost = "; ".join(filter(None, [lost, _note_on_displaced(numbers, origins)]))
-        result = ImportResult(UNCHANGED, left_behind=lost, is_copy=all(origins.values()))
+        origins = dict(answer.get("origins") or {number: number for number in source_numbers})
+        left_behind = "; ".join(filter(None, [left_behind, _note_on_displaced(source_numbers, origins)]))
+        # It is a mere copy if no version has the origin 0.
+        result = ImportResult(UNCHANGED, left_behind=left_behind, is_copy=all(origins.values()))
         if differs:
             return result._replace(outcome=OVERWRITTEN, reason=differs + _note_on_local_value(origins))
         if self._compares_values and not missing:
             number = self._other_value(mount, path, metadata, origins)
             if number:
                 advice = f"delete {mount.here}/metadata/{path} here, and repeat the command"
-                return ImportResult(DIFFERS, f"version {number} has another value: {advice}", lost)
+                return ImportResult(DIFFERS, f"version {number} has another value: {advice}", left_behind)
         return result._replace(outcome=IMPORTED) if changed or missing else result
 
     def _other_value(self, mount: MountPaths, path: str, metadata: JSON, origins: Mapping[int, int]) -> str:
         """Returns the number of a readable version whose value differs between the two sides, or ""."""
         deleted = _deleted(metadata)
-        local = {origin: number for number, origin in origins.items()}
+        local_numbers = {origin: number for number, origin in origins.items()}
         for number, version in (metadata.get("versions") or {}).items():
             if version.get("destroyed") or str(number) in deleted:
                 continue
-            if local_number := local.get(int(number)):
+            if local_number := local_numbers.get(int(number)):
                 theirs = self._source.object(f"{mount.there}/data/{path}", version=number)
                 ours = self._destination("read", f"{mount.here}/data/{path}", {"version": local_number})
                 if not exact_json.is_same(ours["data"], theirs["data"]):
@@ -392,18 +413,18 @@ class Importer:
         one request.
         """
         part: dict[str, Any] = {}
-        size = 0
+        part_bytes = 0
         for number in numbers:
             data = self._source.object(f"{mount}/data/{path}", version=number)["data"]
             if data is None:
                 raise Refused(404, f"version {number} was deleted there meanwhile: import it again")
-            more = len(exact_json.dumps(data))
-            if part and (size + more > PART_BYTES_MAX or len(part) == PART_VERSIONS_MAX):
+            value_bytes = len(exact_json.dumps(data))
+            if part and (part_bytes + value_bytes > PART_BYTES_MAX or len(part) == PART_VERSIONS_MAX):
                 yield part
                 part = {}
-                size = 0
+                part_bytes = 0
             part[str(number)] = data
-            size += more
+            part_bytes += value_bytes
         if part:
             yield part
 
@@ -424,28 +445,41 @@ class Importer:
             self._destination("update", f"sys/policies/acl/{name}", {"policy": text})
 
     def key(self, mount: MountPaths, name: str) -> ImportResult:
-        """Imports an exportable transit key with all its versions that may still decrypt."""
-        shown = self._source.object(f"{mount.there}/keys/{name}")
-        if not shown.get("exportable"):
+        """Imports an exportable transit key with all its versions that may still decrypt.
+
+        A local key that the source has merely rotated since is updated without `overwrites`. One whose
+        replacement may lose key material needs `destroys_keys`.
+        """
+        their_key = self._source.object(f"{mount.there}/keys/{name}")
+        if not their_key.get("exportable"):
             return ImportResult(LEFT_OUT, "it may not be exported")
-        key, versions = read_export(*_export(self._source.object, mount.there, shown), time.time_ns())
-        ours = None if self._is_new(mount) else self._destination.find(f"{mount.here}/keys/{name}")
-        self.note_fields(mount.here, "keys", shown)
-        has_older = min(versions) > max(1, fields.integer(shown, "min_available_version"))
-        lost = f"its versions below {min(versions)}; lower min_decryption_version there" if has_older else ""
+        key, versions = read_export(*_export(self._source.object, mount.there, their_key), time.time_ns())
+        our_key = None if self._is_new(mount) else self._destination.find(f"{mount.here}/keys/{name}")
+        self.note_fields(mount.here, "keys", their_key)
+        # The source exports no version below its min_decryption_version, although it may still have some.
+        has_unexported = min(versions) > max(1, fields.integer(their_key, "min_available_version"))
+        left_behind = (
+            f"its versions below {min(versions)}; lower min_decryption_version there"
+            if has_unexported
+            else ""
+        )
+        # Without a local key, nothing differs.
         differs, is_older, destroys = _KeyDifference()
-        if ours is not None:
-            differs, is_older, destroys = self._compare_keys(mount, ours, key, versions)
+        if our_key is not None:
+            differs, is_older, destroys = self._compare_keys(mount, our_key, key, versions)
         if differs and destroys and not self.destroys_keys:
             if self.overwrites:
                 differs += "; only --destroy-keys replaces it, which makes its own ciphertexts unreadable"
-            return ImportResult(DIFFERS, differs, lost)
+            return ImportResult(DIFFERS, differs, left_behind)
 
         def restore() -> None:
-            data = {"backup": write_backup(key, versions), "force": ours is not None}
+            data = {"backup": write_backup(key, versions), "force": our_key is not None}
             self._destination("update", f"{mount.here}/restore/{name}", data)
 
-        return self.decide(differs, restore, absent=ours is None or is_older)._replace(left_behind=lost)
+        # A local key that only lacks the latest rotations is no conflict, so it counts as absent.
+        return self.decide(differs, restore, absent=our_key is None or is_older)._replace(
+            left_behind=left_behind
+        )
 
     def _compare_keys(
         self, mount: MountPaths, ours: JSON, key: TransitKey, versions: Mapping[int, KeyVersion]
