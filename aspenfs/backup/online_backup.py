@@ -178,10 +178,10 @@ class OnlineBackup:
         keep_ms = call.params.get("keep_ms", 0)
         if type(keep_ms) is not int or not 0 <= keep_ms <= _KEEP_MS_MAX or (keep_ms and stale):
             raise errors.InvalidArgument("objects are kept for at most 100 years, and not for a stale backup")
-        until_ns = keep_ms and self._source.clock.time_ns() + keep_ms * 1_000_000
+        until_ns = keep_ms and self._source.clock.time_ns() + keep_ms * 1_000_000  # 0 unless it is thin
         if self.is_running:
             raise errors.Busy("a backup is under way; wait for it to finish")
-        self._needed_above = b""
+        self._needed_above = b""  # all chunks must stay so far
         try:
             run = _Run(self._source, partial(self._send, call), self._release_up_to, skip_damaged, until_ns)
             if stale:
@@ -221,7 +221,7 @@ class _Run:
         self._skip_damaged = skip_damaged
         self._kept_until_ns = kept_until_ns
         self._writer: BackupFrameWriter  # created once the read view is open
-        self._state = blake3()
+        self._state = blake3()  # the digest of all rows, for the trailer
         # What has been written so far, and what there is in all.
         self._rows = self._row_bytes = self._chunks = self._chunk_bytes = self._lost = 0
         self._rows_total = self._chunks_total = 0
@@ -242,11 +242,11 @@ class _Run:
                     "write the backup to a faster disk first"
                 )
             await self._write_chunks(digest_file)
-        end = BackupTrailer(
+        trailer = BackupTrailer(
             self._rows, self._row_bytes, self._state.digest(), self._chunks, self._chunk_bytes, self._lost
         )
-        await self._write(self._writer.frame(BackupFrameKind.END, fmt.pack(end)))
-        return {**end._asdict(), "index": header.index, "cluster": header.cluster}
+        await self._write(self._writer.frame(BackupFrameKind.END, fmt.pack(trailer)))
+        return {**trailer._asdict(), "index": header.index, "cluster": header.cluster}
 
     async def _write(self, data: bytes) -> None:
         await self._send(
@@ -261,13 +261,13 @@ class _Run:
 
     async def _write_rows(self, read_view: ReadView) -> BackupHeader:
         source = self._source
-        who = self._source.store.identity
+        identity = self._source.store.identity
         self._rows_total, size = read_view.size()
         self._writer = BackupFrameWriter(read_view.level)
         header = BackupHeader(
-            who.cluster_id,
-            who.name,
-            who.node_id,
+            identity.cluster_id,
+            identity.name,
+            identity.node_id,
             read_view.applied_index,
             read_view.term,
             source.clock.time_ns(),
@@ -280,9 +280,9 @@ class _Run:
             fmt.file_head(read_view.level) + self._writer.frame(BackupFrameKind.HEADER, fmt.pack(header))
         )
         after = b""
-        end = False
-        while not end:
-            data, count, after, end = await trio.to_thread.run_sync(self._rows_after, read_view, after)
+        is_last = False
+        while not is_last:
+            data, count, after, is_last = await trio.to_thread.run_sync(self._rows_after, read_view, after)
             if count:
                 self._rows += count
                 await self._write(data)
@@ -305,8 +305,8 @@ class _Run:
         size = 0
         while packed := digest_file.read(_DIGESTS_A_TURN * DIGEST_BYTES):
             digests = list(_split_digests(packed))
-            for following, digest in enumerate(digests, 1):
-                data = await self._chunk(digest, digests[following : following + _CHUNKS_AHEAD])
+            for next_at, digest in enumerate(digests, 1):
+                data = await self._chunk(digest, digests[next_at : next_at + _CHUNKS_AHEAD])
                 if parts and size + len(data) > TRANSFER_BLOCK_BYTES:
                     await self._write(await trio.to_thread.run_sync(self._framed, parts))
                     parts = []

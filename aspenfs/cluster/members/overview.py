@@ -223,6 +223,7 @@ class QuorumStatus(NamedTuple):
 def quorum(configuration: Configuration, reached: Set[int]) -> QuorumStatus:
     """Checks whether the `reached` nodes, which include this one, form a majority of the voters."""
     voters = set(configuration.voters) | set(configuration.outgoing)
+    # During a change of voters, both the new and the outgoing ones must have a majority.
     halves = [half for half in (configuration.voters, configuration.outgoing) if half]
     held = all(2 * len(reached & set(half)) > len(half) for half in halves)
     return QuorumStatus(len(voters), tuple(sorted(voters - reached)), held)
@@ -241,11 +242,11 @@ def problems(
     The members in `apart` run although this node cannot reach them, so it does not advise starting them.
     """
     names = {row["id"]: str(row["name"]) for row in rows}
-    named: list[ClusterProblem] = []
+    with_names: list[ClusterProblem] = []
     for problem in _problems(rows, configuration, leader, own, now_ns, apart):
         cause, advice = (_substitute_names(text, names) for text in problem)
-        named.append(problem.kind(cause, advice, members=problem.members))
-    return named
+        with_names.append(problem.kind(cause, advice, members=problem.members))
+    return with_names
 
 
 def _substitute_names(text: str, names: Mapping[int, str]) -> str:
@@ -383,7 +384,7 @@ def state_problems(
         ]
     if verdict is None:
         return []
-    if verdict.digest:
+    if verdict.digest:  # a majority agrees on this one
         # This node is left out: it is not in quarantine, so it has recovered if the verdict names it.
         bad = [name(node) for node in (*verdict.differing, *verdict.quarantined) if node != own]
         difference = (

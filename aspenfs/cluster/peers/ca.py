@@ -61,6 +61,7 @@ class NodeName(NamedTuple):
 
 
 def parse_uri(uri: str) -> NodeName | None:
+    """Returns the node that a URI in the form of `NodeName.uri` names, or None for any other URI."""
     match = _URI.fullmatch(uri)
     if match is None or int(match[2]) > NODE_ID_MAX:
         return None
@@ -149,6 +150,7 @@ def _builder(
 
 
 def _key_usage(*, signs: bool) -> x509.KeyUsage:
+    """Returns the key usage of a CA if it `signs` certificates, and else that of a node."""
     return x509.KeyUsage(
         digital_signature=not signs,
         content_commitment=False,

@@ -2,6 +2,8 @@
 
 That can differ from the grant, since a `deny` keeps it from holding, and other rules can give more. A pattern
 is tried as a path, in which `*` and `+` stand for a name that no rule has. A pattern of hosts is tried alike.
+
+`words` are the names of capabilities, such as "read".
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -68,6 +70,7 @@ class GrantJudge:
         """Returns a warning if the account has the name of a group, or of a person who logs in otherwise."""
         rows = self._people.rows
         kind = GROUP if wanted.uid is None else ENTITY
+        # The rule is called user-NAME or group-NAME.
         other = await rows.get(kind, rows.index.named(kind, wanted.name.partition("-")[2]))
         if other is None or (kind == ENTITY and not other.aliases_outside(UNIX)):
             return []
@@ -154,6 +157,7 @@ class GrantJudge:
         """Returns a process of each user on each host where a grant holds."""
         callers = []
         for ids in users:
+            # `ids` are a uid and a gid.
             account = self._accounts(str(ids[0]))
             name = account.name if account else f"uid {ids[0]}"
             hosts = filter(holds_on, self.hosts_of(ids, rules))
@@ -236,6 +240,7 @@ class GrantJudge:
         hosts_by_outcome |= {(path, (), ""): hosts for path in named if path not in listed_paths}
         effects: list[JSON] = []
         for (path, words, rule), its_hosts in hosts_by_outcome.items():
+            # "*" covers all hosts, so those with another outcome must be named as exceptions.
             excepted = [host for host in hosts if host not in its_hosts] if "*" in its_hosts else []
             effects.append(
                 {
@@ -305,16 +310,17 @@ class GrantJudge:
             await self._node.sleep(0)
             inner.update(overlaps(folder, patterns))
         differences = []
+        # Shorter paths come first, so that a folder is in `by_path` before the paths inside it.
         for path in sorted(inner - by_path.keys(), key=lambda place: (len(place.rstrip("*")), place)):
             await self._node.sleep(0)
             above = [folder for folder in by_path if folder.endswith("*") and path.startswith(folder[:-1])]
             if not above:
                 continue
             words = capabilities_at(subject, path)
-            usual = by_path[max(above, key=len)]
-            if words != usual:
+            folder_words = by_path[max(above, key=len)]  # of the innermost folder
+            if words != folder_words:
                 by_path[path] = words
-                differences.append((path, words, deciding_rule(subject, path, {*words} ^ {*usual})))
+                differences.append((path, words, deciding_rule(subject, path, {*words} ^ {*folder_words})))
         return differences
 
 

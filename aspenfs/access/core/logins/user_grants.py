@@ -128,7 +128,12 @@ class UserGrants:
         return SecretsResponse(data=answer, warnings=[*warnings, *mismatches])
 
     async def _form(self, subject: Subject, path: str, data: JSON) -> GrantForm:
-        """Returns the form of the lines that a request adds."""
+        """Returns the form of the lines that a request adds (`grant_texts.py`).
+
+        They are additive, with two exceptions. Below the feature level for that, all have the released form.
+        And for a single user, a line is ranked where only that lets it override a `deny`; a trial draft shows
+        where.
+        """
         if "allow" not in data:
             return ADDITIVE
         draft, _ = await self._planned(subject, path, data, ADDITIVE)
@@ -161,13 +166,14 @@ class UserGrants:
 
     async def _served(self, draft: "GrantDraft") -> list[NamedCaller]:
         """Returns the processes of known users to which a request gives its paths."""
-        grants = [grant for grant, had in draft.granted() if had.keys() & set(draft.paths)]
+        grants = [grant for grant, capabilities in draft.granted() if capabilities.keys() & set(draft.paths)]
 
         def holds_on(host: str) -> bool:
             return draft.wanted.is_for(host) and any(grant.is_for(host) for grant in grants)
 
-        users = [ids for ids in await self._judge.ids_served(draft.wanted) if ids[0] != ID_MAX]
-        return await self._judge.processes(users, draft.after(), holds_on)
+        # Each is a uid and a gid. The uid ID_MAX stands for the unknown members of a group.
+        user_ids = [ids for ids in await self._judge.ids_served(draft.wanted) if ids[0] != ID_MAX]
+        return await self._judge.processes(user_ids, draft.after(), holds_on)
 
     def _has_policy(self, name: str) -> bool:
         return self._policy_rows.stat(ROWS + name) is not None
@@ -215,9 +221,9 @@ class UserGrants:
         """Plans to take those of `paths` that an account has, on all hosts. Raises AccessDenied."""
         revision = self._users.revision
         draft, expected = await self._unchanged(subject, account)
-        had = draft.allowed_among(paths, only_writes=only_writes)
-        draft.disallow(had, only_writes=only_writes)
-        return AccountEnding(had, await self._rows(subject, draft, revision, expected))
+        allowed = draft.allowed_among(paths, only_writes=only_writes)
+        draft.disallow(allowed, only_writes=only_writes)
+        return AccountEnding(allowed, await self._rows(subject, draft, revision, expected))
 
     async def lacking(self, account: UnixUser, lines: Sequence[GrantLine]) -> Sequence[GrantLine]:
         """Returns the lines that no grant of an account has."""
@@ -267,6 +273,7 @@ class GrantDraft:
         is_taken: Callable[[str], bool],
         form: GrantForm = RELEASED,
     ) -> None:
+        # With both verbs, "allow" is taken, and "disallow" is refused below as an unknown field.
         verb = min(data.keys() & _VERBS)
         name = names.checked(name, "user name")
         if other := data.keys() - {verb, "write", "uid", "gid", "hosts", "account"}:
@@ -312,16 +319,26 @@ class GrantDraft:
         return [rule for rule in same_ids if rule.account in ("", self.wanted.account)]
 
     def granted(self) -> list[tuple[UnixUser, Mapping[str, Sequence[str]]]]:
-        """Returns each grant with its capabilities by path. Those for `undelete` go without saying."""
+        """Returns each grant with its capabilities by path.
+
+        The `undelete` paths that merely accompany the right to write a secret are left out.
+        """
         granted = [(grant, grant_texts.capabilities(self.texts[grant.name])) for grant in self.grants()]
         implied = {path for _, paths in granted for path in grant_texts.undelete_paths(paths).values()}
-        return [(grant, {path: had[path] for path in had if path not in implied}) for grant, had in granted]
+        return [
+            (grant, {path: by_path[path] for path in by_path if path not in implied})
+            for grant, by_path in granted
+        ]
 
     def grants(self) -> list[UnixUser]:
         return list(filter(_is_grant, self._rules()))
 
     def denying(self) -> set[str]:
-        """Returns the policies whose denials a new grant must repeat."""
+        """Returns the policies whose denials a new grant must repeat.
+
+        There are none if the user's first grant holds on all requested hosts, since its denials apply there
+        anyway.
+        """
         first = self.former.get(self.wanted.name)
         is_covered = first and _is_grant(first) and all(_covers(first, host) for host in self.wanted.hosts)
         if is_covered or self.verb == "disallow":
@@ -337,6 +354,7 @@ class GrantDraft:
         if self.verb == "disallow":
             self.disallow(self.paths, only_writes=writes)
             return
+        # `lines` also has those for `undelete`, which `_allow_undeleting` adds below.
         named = [line for line in self.lines if line.path in self.paths]
         if "hosts" in self._data:
             self._allow(named, self.wanted.hosts, self.wanted.account)
@@ -349,9 +367,10 @@ class GrantDraft:
         """Lets each grant that may delete a named secret bring it back, also an older grant."""
         undeleting = grant_texts.undelete_paths(self.paths)
         for grant in self.grants():
-            had = grant_texts.capabilities(self.texts[grant.name])
-            wanted = {undelete for path, undelete in undeleting.items() if "delete" in had.get(path, ())}
-            by_hand = {path for path, words in had.items() if tuple(words) != WRITES}
+            by_path = grant_texts.capabilities(self.texts[grant.name])
+            wanted = {undelete for path, undelete in undeleting.items() if "delete" in by_path.get(path, ())}
+            # A line with other capabilities than those of a writer stays as it is.
+            by_hand = {path for path, words in by_path.items() if tuple(words) != WRITES}
             self._add(grant, [line for line in self.lines if line.path in wanted - by_hand])
 
     def lacking(self, lines: Sequence[GrantLine]) -> Sequence[GrantLine]:
@@ -381,6 +400,7 @@ class GrantDraft:
         self._add(next(same, None) or replace(self._new(hosts), account=account), lines)
 
     def _add(self, grant: UnixUser, lines: Sequence[GrantLine]) -> None:
+        """Adds lines to a grant's policy, which begins with the denials if it is new."""
         text = self.texts.get(grant.name) or self._denials
         if (longer := grant_texts.with_lines(text, lines)) != text:
             self.texts[grant.name] = longer
@@ -405,25 +425,26 @@ class GrantDraft:
         Raises InvalidArgument if a path was not allowed, or cannot be taken away as it is named.
         """
         remainders: list[_Remainder] = []
+        # The paths that no grant has given up so far.
         missing = {*paths}
         for grant in self.grants():
             allowed = self._allowed_by(grant, paths, only_writes=only_writes)
             if not allowed:
                 continue
-            others = self._spared_hosts(grant, allowed[0])
-            is_on_named_host = len(others) < len(grant.hosts)
+            spared_hosts = self._spared_hosts(grant, allowed[0])
+            is_on_named_host = len(spared_hosts) < len(grant.hosts)
             if not is_on_named_host:
                 continue
             missing -= {*allowed}
-            undoing = (
+            undelete_paths = (
                 undelete for path, undelete in grant_texts.undelete_paths(paths).items() if path in allowed
             )
-            gone = grant_texts.stored_lines(self.texts[grant.name], [*allowed, *undoing])
-            self._remove(grant, [*allowed, *(line.path for line in gone)])
-            if others:
-                remainders.append(_Remainder(gone, others, grant.account))
+            removed_lines = grant_texts.stored_lines(self.texts[grant.name], [*allowed, *undelete_paths])
+            self._remove(grant, [*allowed, *(line.path for line in removed_lines)])
+            if spared_hosts:
+                remainders.append(_Remainder(removed_lines, spared_hosts, grant.account))
             if only_writes:
-                reads = [line.for_reading() for line in gone if line.path in allowed]
+                reads = [line.for_reading() for line in removed_lines if line.path in allowed]
                 remainders.append(_Remainder(reads, grant.hosts, grant.account))
         if missing:
             raise errors.InvalidArgument(
@@ -441,9 +462,9 @@ class GrantDraft:
 
     def _allowed_by(self, grant: UnixUser, paths: Sequence[str], *, only_writes: bool) -> list[str]:
         """Returns those of `paths` at which a grant has a capability to take away."""
-        had = grant_texts.capabilities(self.texts[grant.name])
+        by_path = grant_texts.capabilities(self.texts[grant.name])
         ignored = {"deny", *READS} if only_writes else {"deny"}
-        return [path for path in paths if {*had.get(path, ())} - ignored]
+        return [path for path in paths if {*by_path.get(path, ())} - ignored]
 
     def _spared_hosts(self, grant: UnixUser, path: str) -> list[str]:
         """Returns the hosts of a grant that the request does not name. `path` is for the message.
@@ -483,11 +504,12 @@ class GrantDraft:
 
 def _covers(rule: UnixUser, host: str) -> bool:
     """Whether a rule holds on every host that the name or pattern `host` matches."""
-    is_name = not {*host} & {*"*?["}
+    is_name = not {*host} & {*"*?["}  # it has no wildcard
     return any(pattern in ("*", host) or (is_name and fnmatchcase(host, pattern)) for pattern in rule.hosts)
 
 
 def _is_grant(rule: UnixUser) -> bool:
+    """Whether a rule is a grant: it is called user-NAME or group-NAME, and has the policy of that name."""
     return rule.name.startswith(("user-", "group-")) and rule.name in rule.policies
 
 

@@ -97,9 +97,10 @@ class SecretLeases:
         tuning = await self._environment.tuning(mount) or Tuning()
         now = self._clock.time_ns()
         ttl_s = min(lease.duration_s, tuning.bound_s or lease.duration_s)
+        # A lease of a batch token ends with that token at the latest, and cannot be renewed.
         if holder is not None and holder.expires_ns:
             ttl_s = min(ttl_s, max(0, holder.expires_ns - now) // SECOND_NS)
-        held = StoredLease(
+        stored = StoredLease(
             revoke=f"{mount}/{lease.revoke}",
             data=lease.data,
             accessor=holder.accessor if holder is not None else "",
@@ -109,13 +110,15 @@ class SecretLeases:
             expires_ns=now + ttl_s * SECOND_NS,
         )
         id_ = f"{path}/{self._entropy.random_bytes(_ID_BYTES).hex()}"
-        await self._storage.commit({f"lease/{id_}": _packed(held), **dict.fromkeys(_links(id_, held), b"")})
+        await self._storage.commit(
+            {f"lease/{id_}": _packed(stored), **dict.fromkeys(_links(id_, stored), b"")}
+        )
         # A revocation of the token meanwhile may have looked for its leases before this one was stored.
         if await self._environment.holder(caller) is None:
             await self._expire(id_)
             raise errors.AccessDenied("permission denied: the token became invalid during the request")
         warnings = [capped_warning("TTL", lease.duration_s, ttl_s)] if ttl_s < lease.duration_s else []
-        lease = replace(lease, id=id_, duration_s=ttl_s, renewable=held.renewable)
+        lease = replace(lease, id=id_, duration_s=ttl_s, renewable=stored.renewable)
         return replace(response, lease=lease, warnings=[*response.warnings, *warnings])
 
     def has_below(self, path: str) -> bool:
@@ -161,6 +164,7 @@ class SecretLeases:
                 await self._expire(row.removeprefix(prefix))
 
     async def tidy(self, now_ns: int) -> None:
+        """Deletes the leases of removed mounts, and revokes those that have expired."""
         await self._forget_unmounted()
         end = f"expiry/{now_ns // SECOND_NS:012d}-"
         due = list(takewhile(lambda row: row <= end, self._storage.walk("expiry/")))
@@ -219,6 +223,7 @@ class SecretLeases:
         return id_, *stored
 
     async def _is_over(self, id_: str, held: StoredLease) -> bool:
+        """Whether a lease has expired, its mount is gone, or its token is no longer valid."""
         return (
             held.expires_ns <= self._clock.time_ns()
             or await self._environment.tuning(id_) is None
@@ -232,13 +237,15 @@ class SecretLeases:
             if not held.renewable:
                 raise errors.InvalidArgument("lease is not renewable")
             max_s = (await self._environment.tuning(id_) or Tuning()).max_s
-            now = self._clock.time_ns()
-            wanted = fields.duration_s(data, "increment") or held.ttl_s
-            expires = min(now + wanted * SECOND_NS, held.issued_ns + max_s * SECOND_NS)
-            if expires <= now:
+            now_ns = self._clock.time_ns()
+            increment_s = fields.duration_s(data, "increment") or held.ttl_s
+            expires_ns = min(now_ns + increment_s * SECOND_NS, held.issued_ns + max_s * SECOND_NS)
+            if expires_ns <= now_ns:
                 raise errors.InvalidArgument("past the max TTL, cannot renew")
-            if await self._change(id_, held, replace(held, expires_ns=expires, renewed_ns=now), revision):
-                lease = SecretLease(id=id_, renewable=True, duration_s=(expires - now) // SECOND_NS)
+            if await self._change(
+                id_, held, replace(held, expires_ns=expires_ns, renewed_ns=now_ns), revision
+            ):
+                lease = SecretLease(id=id_, renewable=True, duration_s=(expires_ns - now_ns) // SECOND_NS)
                 return SecretsResponse(status=200, lease=lease)
 
     async def _change(self, id_: str, former: StoredLease, held: StoredLease, revision: int) -> bool:
@@ -262,10 +269,10 @@ class SecretLeases:
             stored = await self._find(id_)
             if stored is None:
                 return
-            held, revision = stored
+            lease, revision = stored
             now_ns = self._clock.time_ns()
-            expired = replace(held, expires_ns=now_ns)
-            if held.expires_ns <= now_ns or await self._change(id_, held, expired, revision):
+            expired = replace(lease, expires_ns=now_ns)
+            if lease.expires_ns <= now_ns or await self._change(id_, lease, expired, revision):
                 await self._finish(id_, forced=False, patient=True)
                 return
 
@@ -283,11 +290,11 @@ class SecretLeases:
         stored = await self._find(id_)
         if stored is None:
             return
-        held, _ = stored
-        if patient and held.expires_ns > self._clock.time_ns():
+        lease, _ = stored
+        if patient and lease.expires_ns > self._clock.time_ns():
             return  # renewed meanwhile
         try:
-            await self._environment.end_lease(held.revoke, held.data)
+            await self._environment.end_lease(lease.revoke, lease.data)
         except errors.NotFound:
             pass  # its mount or the leased secret is gone
         except errors.AspenError as error:
@@ -298,7 +305,7 @@ class SecretLeases:
                 return
             if not forced:
                 raise
-        await self._storage.commit(dict.fromkeys((f"lease/{id_}", *_links(id_, held))))
+        await self._storage.commit(dict.fromkeys((f"lease/{id_}", *_links(id_, lease))))
 
     def _show(self, id_: str, held: StoredLease) -> dict[str, Any]:
         return {

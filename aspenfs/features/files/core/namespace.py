@@ -132,9 +132,10 @@ class Namespace:
     def entries(self, parent: int, after: bytes | None, limit: int) -> list[DirectoryEntry]:
         """Returns up to `limit` entries in the byte order of their names, after the name `after`, if any."""
         prefix = DIRENT_PREFIX + pack_u64(parent)
-        start = prefix if after is None else prefix + after + b"\0"
+        start = prefix if after is None else prefix + after + b"\0"  # the first key after that name
         dirents = self.store.range(start, prefix_end(prefix), limit=limit)
         unpack = DIRENT.unpack
+        # The name follows the 3 bytes of the prefix and the 8 of the parent. `record[0]` is the row's value.
         return [DirectoryEntry(key[11:], *unpack(record[0])) for key, record in dirents]
 
     async def refresh(self, parent: int, name: bytes | None = None) -> None:
@@ -216,12 +217,13 @@ class Namespace:
             counts = (1, len(target), 0, now)
             parent_or_quota = quota
         flags = HAS_XATTRS if inherited else 0
+        # The order is that of `Inode`; the three times are atime, mtime and ctime.
         fields = (*counts, now, now, now, new_mode, uid, new_gid, rdev, parent_or_quota, FORMAT, flags)
         operations = (
             put(name_key, DIRENT.pack(ino, kind)),
             put(inode_key(ino), INODE.pack(*fields) + target),
             merge(parent_key, *parent_edits(1, 1 if kind == DIRECTORY else 0, now)),
-            merge(USAGE_KEY, add(0, 1)),
+            merge(USAGE_KEY, add(0, 1)),  # one more inode, in the counter at offset 0
             *inherited,
             *slots.outcome(ino),
         )
@@ -236,26 +238,26 @@ class Namespace:
         that store its ACLs and its `maker`.
         """
         key = inode_key(parent)
-        above = self.volume.directory(parent)
-        compares = [quota_rows.same_tag(parent, above)]
+        parent_inode = self.volume.directory(parent)
+        compares = [quota_rows.same_tag(parent, parent_inode)]
         if not self.store.alone:
-            compares += _same(key, above, MODE), ids.unchanged(self.store, parent)
-        directory = mode >> 12 == DIRECTORY
-        if above.mode & stat.S_ISGID:
-            compares.append(_same(key, above, GID))
-            gid = above.gid
-            if directory:
+            compares += _same(key, parent_inode, MODE), ids.unchanged(self.store, parent)
+        is_directory = mode >> 12 == DIRECTORY
+        if parent_inode.mode & stat.S_ISGID:
+            compares.append(_same(key, parent_inode, GID))
+            gid = parent_inode.gid
+            if is_directory:
                 mode |= stat.S_ISGID
         inherited: list[Operation] = []
-        if above.flags & HAS_XATTRS and mode >> 12 != SYMLINK:
+        if parent_inode.flags & HAS_XATTRS and mode >> 12 != SYMLINK:
             default = self.store.get(xattr_key(parent, acl.DEFAULT))
             revision = 0 if default is None else default.mod_revision
             compares.append(compare_mod_revision(xattr_key(parent, acl.DEFAULT), EQUAL, revision))
             if default is not None:
-                mode, inherited = self._inherit(default.value, ino, mode, directory)
+                mode, inherited = self._inherit(default.value, ino, mode, is_directory)
         if maker:
             inherited.append(put(xattr_key(ino, MAKER), maker))
-        return compares, mode, gid, above.quota, inherited
+        return compares, mode, gid, parent_inode.quota, inherited
 
     @staticmethod
     def _inherit(default: bytes, ino: int, mode: int, directory: bool) -> tuple[int, list[Operation]]:
@@ -280,6 +282,7 @@ class Namespace:
             compares, new_mode, new_gid, quota, inherited = self.inheritance(parent, ino, mode, gid, maker)
             now = self.volume.now()
             flags = HAS_XATTRS if inherited else 0
+            # nlink, size and allocated are 0. The times are those of birth, access, modification and change.
             inode = Inode(0, 0, 0, now, now, now, now, new_mode, uid, new_gid, 0, quota, FORMAT, flags)
             operations = (
                 put(inode_key(ino), INODE.pack(*inode)),
@@ -392,6 +395,14 @@ class Namespace:
 
         A file that loses its last name stays as an orphan if `keep` is set, it is open, or the kernel knows
         it: a bind mount or O_PATH may still lead to it. In a cluster it always does.
+
+        After the name's own row, and its item in the trash if that is on, there are four cases:
+
+        1. A directory, which must be empty, is deleted.
+        2. A file with further names only loses a link.
+        3. A file that may still be in use, or whose content one transaction cannot release, becomes an
+           orphan.
+        4. Any other file is deleted with its content.
         """
         key = inode_key(ino)
         name_key = dirent_key(parent, name)
@@ -419,15 +430,15 @@ class Namespace:
         if kind == DIRECTORY:
             if inode.entries:
                 raise errors.DirectoryNotEmpty(name)
-            below = DIRENT_PREFIX + pack_u64(ino)
-            change.compares.append(range_empty(below, prefix_end(below)))
+            entries_prefix = DIRENT_PREFIX + pack_u64(ino)
+            change.compares.append(range_empty(entries_prefix, prefix_end(entries_prefix)))
             change.destroy(ino, inode, [])
             change.count(-1)
             return UnlinkedInode(ino, inode._replace(nlink=0, ctime=now), True)
         if inode.nlink > 1:
             change.then.append(merge(key, add(NLINK, -1), patch(CTIME, I64(now))))
             return UnlinkedInode(ino, inode._replace(nlink=inode.nlink - 1, ctime=now), False)
-        after = inode._replace(nlink=0, ctime=now)
+        unlinked = inode._replace(nlink=0, ctime=now)
         is_unused = self.store.alone and not (
             keep or self.in_use(ino) or self.is_known(ino) or self.volume.is_held(ino)
         )
@@ -442,13 +453,13 @@ class Namespace:
                 merge(key, add(NLINK, -1), patch(CTIME, I64(now))),
                 put(orphan_key(ino), b""),
             )
-            return UnlinkedInode(ino, after, False)
+            return UnlinkedInode(ino, unlinked, False)
         operations, references = release
         change.destroy(ino, inode, operations)
         change.count(-1)
         change.references.append(references)
         change.deleting = ino
-        return UnlinkedInode(ino, after, True)
+        return UnlinkedInode(ino, unlinked, True)
 
     async def apply(self, change: Transaction) -> bool:
         """Runs `Transaction.apply` under the locks that guard the call.
@@ -472,6 +483,7 @@ class Namespace:
         deletion was committed first.
         """
         key = inode_key(ino)
+        # Adding 0 changes no field, but gives the row a new revision, which the deletion compares.
         if not (await self.volume.txn([exists(key)], [merge(key, add(NLINK, 0))])).succeeded:
             raise errors.Stale(f"inode {ino} is gone")
 

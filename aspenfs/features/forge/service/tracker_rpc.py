@@ -77,6 +77,7 @@ class _Request:
 
     @cached_property
     def repository(self) -> Repository:
+        """The git repository that the request names. Raises NotSupported for one of another kind."""
         self.of_any_kind.settings.check_kind(GIT)
         return self.of_any_kind
 
@@ -111,6 +112,7 @@ class _Request:
         return value
 
     def get(self, name: str, default: T) -> T:
+        """Returns a parameter, which must have the type of `default`, or `default` if it is missing."""
         value = self.optional(name, type(default))
         return default if value is None else value
 
@@ -136,6 +138,7 @@ class _Request:
 
 
 def _who(service: ForgeService, call: Call) -> Principal:
+    """Returns whom a call on the control socket acts as: its parameter `user`, or else the caller."""
     user = call.params.get("user")
     if user is not None and not isinstance(user, str):
         raise errors.InvalidArgument(f"user must be str, not {type(user).__name__}")
@@ -143,6 +146,7 @@ def _who(service: ForgeService, call: Call) -> Principal:
 
 
 def _uid(user: str) -> int:
+    # A uid has 32 bits, and the highest value stands for no user.
     if user.isdecimal() and len(user) <= 10 and int(user) < 2**32 - 1:
         return int(user)
     try:
@@ -254,6 +258,7 @@ async def _edit(request: _Request) -> dict[str, Any]:
 
 
 async def _triage(change: Callable[..., Awaitable[TrackerItem]], request: _Request) -> dict[str, Any]:
+    """Calls the tracker's method `change` with the names to add and to remove, such as labels."""
     names = request.names("add"), request.names("remove")
     return _summary(await change(request.tracker, request.item().number, request.author, *names))
 
@@ -261,10 +266,10 @@ async def _triage(change: Callable[..., Awaitable[TrackerItem]], request: _Reque
 async def _comment(request: _Request) -> dict[str, Any]:
     number = request.item().number
     text = request.get("text", "")
-    replaced = request.optional("replace", int)
-    if replaced is None:
+    edited_number = request.optional("replace", int)
+    if edited_number is None:
         return (await request.tracker.add_comment(number, request.author, text))._asdict()
-    return (await request.tracker.edit_comment(number, replaced, request.author, text))._asdict()
+    return (await request.tracker.edit_comment(number, edited_number, request.author, text))._asdict()
 
 
 def _position(position: LinePosition) -> dict[str, Any]:
@@ -358,6 +363,7 @@ async def _diff(request: _Request) -> dict[str, bool]:
 
 
 async def _checks(request: _Request) -> list[dict[str, Any]]:
+    """Returns the checks of a commit. With the parameter `check`, it first records a result for that one."""
     commit = await request.commit()
     if (check := request.optional("check", str)) is not None:
         texts = [request.get(name, "") for name in ("state", "url", "description")]
@@ -366,6 +372,7 @@ async def _checks(request: _Request) -> list[dict[str, Any]]:
 
 
 async def _policy(request: _Request) -> dict[str, Any]:
+    """Returns a repository's policy. With the parameter `text`, it first stores that as the policy."""
     settings = request.of_any_kind.settings
     if (text := request.optional("text", str)) is not None:
         expected = request.optional("expected", str)
@@ -376,6 +383,7 @@ async def _policy(request: _Request) -> dict[str, Any]:
 async def _reflog(request: _Request) -> None:
     """Sends a reader what `aspen changes` shows: branches and tags, without the accessors of tokens."""
     ref = request.get("ref", b"") if request.is_privileged else request.get("ref", "").encode()
+    # The caller may give a full name, or only that of a branch or a tag.
     refs = [ref, HEADS + ref, TAGS + ref] if ref else []
     below = (b"",) if request.is_privileged else (HEADS, TAGS)
     limit = max(1, min(request.get("limit", 50), reflog.CHANGES_KEPT))
@@ -428,10 +436,11 @@ class TrackerMethod(NamedTuple):
         if not self.has_items:
             return await self.run(request)
         host = requester.service.host
-        first_share = ConcurrencyLimit(ANSWERS_MAX, "of your commands")
-        share = host.tracker_shares.setdefault(requester.who.name, first_share)
+        # A person gets a limit at their first request. An answer needs room in it, and in that of the host.
+        new_limit = ConcurrencyLimit(ANSWERS_MAX, "of your commands")
+        person_limit = host.tracker_shares.setdefault(requester.who.name, new_limit)
         with trio.move_on_after(ANSWER_S):
-            async with share.take(), host.tracker_answers.take():
+            async with person_limit.take(), host.tracker_answers.take():
                 return await self.run(request)
         raise errors.Overloaded(f"the answer was not made and read within {ANSWER_S} s")
 

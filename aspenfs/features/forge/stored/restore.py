@@ -122,12 +122,14 @@ class RepositoriesRestore:
     async def _restore_all(self, sources: Mapping[bytes, bytes], live_ids: dict[bytes, bytes]) -> None:
         job = self._job
         forge = self._forge
+        # The restored path and its destination, as names of repositories or folders. Each repository keeps
+        # its place below them: with `team` and `old`, team/app becomes old/app.
         top, to = (b"/".join(names).removesuffix(SUFFIX.encode()) for names in (job.names, job.to))
         targets = {}
         for name, identity in sources.items():
             target = b"/".join(filter(None, (to, name.removeprefix(top).lstrip(b"/"))))
             targets[check_repository(os.fsdecode(target)).encode()] = identity
-        if job.deletes and top not in sources:
+        if job.deletes and top not in sources:  # the path is a folder, and not one repository
             await self._rename_back(to, targets, live_ids)
         for name, identity in targets.items():
             old = self._old.by_id(identity)
@@ -171,12 +173,12 @@ class RepositoriesRestore:
         confirmation of its own command.
         """
         forge = self._forge
-        names = {identity: name for name, identity in targets.items()}
+        former_names = {identity: name for name, identity in targets.items()}
         inside = [name for name in live_ids if name != folder and is_within(name, folder)]
         for name in inside:
             if name in targets:
                 continue
-            former = names.get(live_ids[name])
+            former = former_names.get(live_ids[name])
             if former is None:
                 reason = f"a restore deletes no repository; `aspen forge delete {name.decode()}` does"
                 await self._report.note(SKIPPED, path_of(name), reason=reason)
@@ -188,6 +190,10 @@ class RepositoriesRestore:
     # --- parts of a repository that exists ---
 
     async def _restore_part(self, old: Repository, subject: bytes, live_ids: Mapping[bytes, bytes]) -> None:
+        """Restores one subject of a repository: refs, channels, HEAD, the policy or the description.
+
+        The destination must lie in a repository that exists now, and be a subject of the same kind.
+        """
         job = self._job
         source = shown(KIND, self._job.names)
         top = shown(KIND, [old.settings.name.encode()])
@@ -293,9 +299,9 @@ class RepositoriesRestore:
         wanted = {
             to + name.removeprefix(subject): value for name, value in _refs_within(old, subject).items()
         }
-        others = [name for name in _refs_within(live, to) if name not in wanted] if job.deletes else []
+        surplus = [name for name in _refs_within(live, to) if name not in wanted] if job.deletes else []
         changes = []
-        for name in (*others, *wanted):
+        for name in (*surplus, *wanted):
             change = RefChange(name, live.refs.get(name), wanted.get(name))
             if to == REFS and name.startswith(PATCHES):
                 await self._report.pause()
@@ -337,6 +343,7 @@ class RepositoriesRestore:
             (path / "objects/info/alternates").write_bytes(bytes(source.absolute() / "objects"))
             both = ScratchRepository(path)  # it has the live refs, and the objects of both repositories
             packs = list[Path]()
+            # For git, `^ID` excludes what that ref reaches, so the pack has only what the live refs lack.
             tips = b"".join(missing) + await both.git("for-each-ref", "--format=^%(objectname)")
 
             async def pack() -> None:

@@ -72,7 +72,9 @@ class _File:
         if name == "-" and not (input_type or called):
             raise click.UsageError("stdin has no name to tell its format from: use --input-type")
         source = cls(name, input_type or formats.of_file(called or name))
-        former = formats.of_file((called or name).lower())  # release 0.2.0 encrypted app.YAML as YAML
+        # Release 0.2.0 ignored the case of a suffix, and encrypted app.YAML as YAML. A file that is encrypted
+        # in that former format is still read in it.
+        former = formats.of_file((called or name).lower())
         if not input_type and former != source.format and name != "-" and os.path.isfile(name):
             with failures():
                 if formats.is_encrypted_as(former, source.read()):
@@ -107,7 +109,7 @@ def _write(data: bytes, source: str, in_place: bool, output: str | None, mode: i
     descriptor = None if in_place else user_files.output_descriptor(output or "-")
     if descriptor is None:
         write_file(Path(output or source), data, mode)
-    elif descriptor == 1:
+    elif descriptor == 1:  # stdout
         print_bytes([data])
         flush()
     else:
@@ -338,9 +340,13 @@ def _with_recipients(metadata: SopsMetadata, added: str, removed: str) -> SopsMe
     groups = [[key for key in group if key.recipient not in gone] for group in metadata.groups]
     if added and len(groups) > 1:
         raise errors.NotSupported("it has several key groups: encrypt it again to add somebody to one")
-    known = {key.recipient for key in groups[0]}
-    more: list[MasterKey] = [key for key in creation_rules.age_group(added) if key.recipient not in known]
-    return creation_rules.metadata([[*groups[0], *more], *groups[1:]], metadata.selection, metadata.threshold)
+    present = {key.recipient for key in groups[0]}
+    new_keys: list[MasterKey] = [
+        key for key in creation_rules.age_group(added) if key.recipient not in present
+    ]
+    return creation_rules.metadata(
+        [[*groups[0], *new_keys], *groups[1:]], metadata.selection, metadata.threshold
+    )
 
 
 @declare(Property.OWN_OUTPUT)

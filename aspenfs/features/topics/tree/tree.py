@@ -3,6 +3,9 @@
 The kernel caches only what never changes, so a publish invalidates nothing. Mode bits cannot express a
 topic's lists of users; open(2) checks those. A file that goes on publishing or consuming ends if its opener
 is disabled or denied.
+
+A `place` is the `TopicPath` of an inode. An `opener` is the uid and gid that are checked again for an open
+file. It is empty for root and the daemon's user, who are not checked.
 """
 
 import json
@@ -101,12 +104,12 @@ class TopicsTree(Tree):
         raise errors.NotFound(name)
 
     def _mode(self, place: TopicPath) -> int:
-        mode, shared, act = ACCESS[place.kind]
+        mode, bits_for_all, act = ACCESS[place.kind]
         if place.topic:
             settings = place.find(self.topics).settings
             listed_users = settings.publishers if act == "publish" else settings.consumers
             if listed_users:  # the mode lets everybody try, and open(2) checks the list
-                mode |= shared
+                mode |= bits_for_all
         return mode
 
     def _attr(self, place: TopicPath) -> Attr:
@@ -130,7 +133,7 @@ class TopicsTree(Tree):
                 size = self._streams.size(place)
             case TopicPathKind.INFO | TopicPathKind.LAG | TopicPathKind.SKIPPED:
                 size = len(self._text(place))
-        blocks = -(-size // 512)
+        blocks = -(-size // 512)  # rounded up
         return Attr(self._inodes.number(place), mode, 1, *owner, 0, size, blocks, time_ns, time_ns, time_ns)
 
     def _message(self, place: TopicPath) -> StoredMessage:
@@ -384,6 +387,7 @@ class TopicsTree(Tree):
 
     def describe(self, ino: int) -> tuple[Any, ...]:
         place = self._inodes.item(ino)
+        # The kind goes by its name, and the other fields of the path as they are. `adopt` reverses that.
         return place.kind.name, *place[1:]
 
     def adopt(self, described: Mapping[int, Any], last_ino: int) -> None:
@@ -434,7 +438,7 @@ class TopicsTree(Tree):
                 reader.resume(description)
                 return reader
         ids, is_begun, *private = description  # from `LineFile.describe` or `describe_privately`
-        pid, *opener = [ids] if isinstance(ids, int) else ids
+        pid, *opener = [ids] if isinstance(ids, int) else ids  # a bare pid has no opener
         writer = self._open_lines(place, pid, opener, is_begun=is_begun)
         if private:
             writer.resume(*private)
@@ -442,6 +446,7 @@ class TopicsTree(Tree):
 
 
 def _verb(place: TopicPath) -> str:
+    """Returns the last part of a group's path in policies: a writable file's kind, or else `receive`."""
     return place.kind.name.lower() if ACCESS[place.kind].mode & stat.S_IWUSR else "receive"
 
 

@@ -3,6 +3,9 @@ the revisions of a patch that follows a branch.
 
 No ref below refs/for/ is ever stored. `features/forge/core/refs/update.py` commits the operations built here,
 together with the patch's own refs.
+
+A *mark* is a key by which a later push finds an open patch. Its first word is its kind, such as `topic`,
+`change` (a Change-Id), `amended` or `head`.
 """
 
 import re
@@ -152,6 +155,7 @@ class PatchPush:
         self._who = who
         self._name = change.name
         self._commit = change.new
+        # The number for a new patch: 0 until `plan` has taken one. A dry run uses a stand-in.
         self._number = NUMBER_MAX if trial else 0
         self._trial = trial
         self._source = source
@@ -265,13 +269,17 @@ class PatchPush:
     async def _find(self, plan: TxnBuilder, base: bytes, marks: dict[str, str]) -> TrackerItem | None:
         """Returns the open patch that this push updates, or None.
 
+        The option `patch` decides if it is given. Else it tries the topic, the Change-Id and the pushed
+        commit as a head. Without topic and Change-Id, it also tries that commit as an amended one, and then
+        the commits below it.
+
         Adds compares to `plan` that fail if a patch with one of the same lookup keys is opened before the
         commit.
         """
         ledger = self._issues
-        wanted = self._options.get("patch")
-        if wanted is not None:
-            return None if wanted == "new" else self._named(wanted)
+        patch_option = self._options.get("patch")
+        if patch_option is not None:
+            return None if patch_option == "new" else self._named(patch_option)
         explicit = [marks[kind] for kind in ("topic", "change") if kind in marks]
         lookups = [*explicit, head_mark(self._commit.decode())]
         if not explicit:  # a new topic or Change-Id asks for a new patch, even for an amended commit
@@ -280,7 +288,7 @@ class PatchPush:
             if numbers := ledger.marked(self._ref, mark):
                 return ledger.item(numbers[-1])
             plan.compares.append(ledger.none_marked(self._ref, mark))
-        if not explicit and ledger.marked(self._ref, limit=1):
+        if not explicit and ledger.marked(self._ref, limit=1):  # the branch has some open patch
             return await self._find_below(base)
         return None
 
@@ -308,9 +316,11 @@ class PatchPush:
         candidates = [
             patch for patch in map(issues.item, issues.following(self._source)) if patch.ref == self._ref
         ]
-        same = map(issues.item, issues.marked(self._ref, head_mark(self._commit.decode())))
+        with_same_head = map(issues.item, issues.marked(self._ref, head_mark(self._commit.decode())))
         candidates += [
-            patch for patch in same if self._who.was(patch.author, patch.created_ns) and not patch.source
+            patch
+            for patch in with_same_head
+            if self._who.was(patch.author, patch.created_ns) and not patch.source
         ]
         return candidates[0] if candidates else None
 

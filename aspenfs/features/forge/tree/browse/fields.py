@@ -17,8 +17,8 @@ from aspenfs.features.forge.core.tracker.revisions import parse_position
 from aspenfs.features.forge.core.validation import TEXT_BYTES_MAX, check_choice, check_line
 from aspenfs.features.forge.tree.browse.base import BrowseContext
 
-_COMMAND: Final = re.compile(r"(\S+)(?: +(\S+))?")
-_RESULT: Final = re.compile(r"(\S*) *(https?://\S+)? *(.*)", re.DOTALL)
+_COMMAND: Final = re.compile(r"(\S+)(?: +(\S+))?")  # one word, or two
+_RESULT: Final = re.compile(r"(\S*) *(https?://\S+)? *(.*)", re.DOTALL)  # state, URL, description
 
 
 class EditableField:
@@ -195,8 +195,9 @@ class NewThreadField(ItemField):
         return str(len(self.item.revisions) - 1)
 
     async def store(self, who: Principal, text: str, base: str) -> str:
-        first, text = _first_line(text)
-        position = parse_position(first)
+        first_line, text = _first_line(text)
+        position = parse_position(first_line)
+        # `saved` is empty before the first save, and then has the number and the position of the comment.
         index, *saved = base.split(" ", 2)
         tracker = self.view.tracker
         if saved[1:] == [str(position)]:  # it is saved again for the same line, which edits the comment
@@ -254,7 +255,10 @@ class PatchCommandField(ItemField):
         return f"{self.item.head} {self.item.branch}"
 
     def parse(self, text: str, base: str, words: tuple[str, ...]) -> tuple[str, str, str | None]:
-        """Returns the command, and the head and target that it is meant for."""
+        """Returns the command, and the head and target that it is meant for.
+
+        Raises InvalidArgument unless the command is one of `words`.
+        """
         head, _, target = base.partition(" ")
         matched = _COMMAND.fullmatch(text.strip())
         if matched is None or matched[1] not in words:
@@ -263,6 +267,8 @@ class PatchCommandField(ItemField):
 
 
 class VerdictField(PatchCommandField):
+    """A reviewer's verdict. Only that reviewer may give it; an admin may also write `dismiss`."""
+
     def __init__(self, view: BrowseContext, number: int, reviewer: str) -> None:
         super().__init__(view, number)
         self._reviewer = reviewer
@@ -291,11 +297,13 @@ class VerdictField(PatchCommandField):
 
 
 class MergeCommandField(PatchCommandField):
+    """Merges the patch. The text is a method, optionally with the id of the head and `delete-branch`."""
+
     async def store(self, who: Principal, text: str, base: str) -> str:
-        text, deletes = re.subn(r" delete-branch(?!\S)", "", text)
+        text, flag_count = re.subn(r" delete-branch(?!\S)", "", text)
         method, head, target = self.parse(text, base, items.METHODS)
         await self.view.tracker.merge(
-            self.number, who, head=head, method=method, target=target, delete_branch=bool(deletes)
+            self.number, who, head=head, method=method, target=target, delete_branch=bool(flag_count)
         )
         return base
 

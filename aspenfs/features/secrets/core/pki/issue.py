@@ -50,11 +50,12 @@ from aspenfs.features.secrets.core.pki.roles import PkiRole
 from aspenfs.features.secrets.core.pki.sans import CertificateNames
 from aspenfs.features.secrets.core.pki.state import Issuer
 
+# `sign-verbatim` signs under this role, with the VERBATIM_FIELDS of the request.
 _VERBATIM: Final = PkiRole(key_type="any", server_flag=False, client_flag=False)
 
 
 class IssuanceContext(NamedTuple):
-    """The role, the issuer and the mount's state that were resolved for one request."""
+    """The role, the issuer and the mount's state that were resolved for one request; `place` for short."""
 
     role: PkiRole
     authority: PkiAuthority
@@ -63,6 +64,7 @@ class IssuanceContext(NamedTuple):
 
     @property
     def holder(self) -> str:
+        """The marks of the requester, which are stored with the certificate."""
         return self.caller.lineage
 
     def signer(self) -> CertificateSigner:
@@ -97,6 +99,7 @@ async def _resolve_context(
 
 
 async def issue(mount: PkiMount, request: SecretsRequest, *where: str) -> SecretsResponse:
+    """Handles `issue/ROLE`: generates a key, and returns it with a certificate for the requested names."""
     place = await _resolve_context(mount, where, request.caller, request.data)
     data = request.data
     output_formats.chosen_format(data)  # an unknown format is refused before anything is signed
@@ -116,6 +119,7 @@ async def issue(mount: PkiMount, request: SecretsRequest, *where: str) -> Secret
 
 
 async def sign(mount: PkiMount, request: SecretsRequest, *where: str) -> SecretsResponse:
+    """Handles `sign/ROLE`: certifies the key of a CSR, for names that the role allows."""
     place = await _resolve_context(mount, where, request.caller, request.data)
     role = place.role
     data = request.data
@@ -149,6 +153,7 @@ async def _sign_verbatim(
 ) -> SecretsResponse:
     """Signs a CSR with its own subject and extensions, except for those that only the issuer may set.
 
+    `reference` is the issuer in the path, or "". `names` holds the name of the role in the path, or is empty.
     A role contributes only its lifetime, its issuer, and its settings for storage and leases.
     """
     data = request.data
@@ -276,6 +281,7 @@ def _names_for(
 
 
 def _kind(role: PkiRole, data: Mapping[str, Any]) -> KeyKind:
+    """Returns the kind of key to generate: the role's, or the request's if the role allows any."""
     if role.key_type != "any":
         return KeyKind(role.key_type, role.key_bits)
     key_type = fields.text(data, "key_type", "")
@@ -351,6 +357,7 @@ def _answer(
     warnings: Sequence[str],
     key: PrivateKey | None = None,
 ) -> SecretsResponse:
+    """Returns the response for a signed certificate, with its chain, and with `key` if that was generated."""
     authority = place.authority
     expiration = expiry_s(certificate)
     chain = authority.chain(place.issuer)
