@@ -208,6 +208,7 @@ class ChunksControl:
     # --- settings ---
 
     async def _move(self, call: Call) -> None:
+        """Handles `chunks.move`: sets the target to the disks, or to a bucket that the members can use."""
         await self._store.barrier()
         target = LOCAL
         if call.params.get("url") != "local":
@@ -231,16 +232,17 @@ class ChunksControl:
         for node in sorted(self._peers.connected()):
             with suppress(errors.AspenError):
                 rooms[node] = await self._peers.request(node, ROOM, None, timeout_s=_ANSWER_S)
-        small = [
+        too_small = [
             f"{self._name_of(node)} has {room // MIB:,} MiB" for node, room in rooms.items() if room < needed
         ]
-        if small:
+        if too_small:
             raise errors.TooLarge(
-                f"every host needs space for {needed // MIB:,} MiB of objects, but {', '.join(small)}; "
+                f"every host needs space for {needed // MIB:,} MiB of objects, but {', '.join(too_small)}; "
                 "free some space, or use --force if much of that is deleted data"
             )
 
     async def _room(self, sender: int, body: object) -> int:
+        """Answers ROOM: the free bytes of this disk, plus those that cached chunks take already."""
         return shutil.disk_usage(self._directory).free + self._objects.figures().get("objects_cache_bytes", 0)
 
     async def _claimed(self, address: BucketAddress, login: Login) -> BucketPlace:
@@ -293,6 +295,7 @@ class ChunksControl:
         await settings.change(self._store, lambda latest: replace(latest, **call.params))
 
     async def _relocate(self, call: Call) -> str:
+        """Handles `chunks.relocate`: gives a place a new address, and returns the old one."""
         address = address_in(call.params)
         login = login_in(call.params)
         await self._store.barrier()

@@ -173,6 +173,9 @@ class SimDisk:
         return self._used
 
     # --- the port ---
+    # In these methods, `down` means that a scheduled crash or kill hits the call. That takes the place of a
+    # scheduled error. A `NameChange` has the directory whose sync makes it durable, then the entry that it
+    # removes, and the one that it adds.
 
     def open(self, path: str, *, create: bool = False) -> SimFile:
         with self._lock:
@@ -297,10 +300,10 @@ class SimDisk:
                 self._write(inode, content[: self._rng.randint(0, len(content))], offset)
                 self._go_down()
             fault = self._planned("pwrite")
-            room = self._room(inode, offset + len(content))
-            if fault or room < len(content) + offset:
-                part = self._rng.randint(0, len(content)) if fault else max(0, room - offset)
-                self._write(inode, content[:part], offset)
+            size_max = self._room(inode, offset + len(content))
+            if fault or size_max < len(content) + offset:
+                written_bytes = self._rng.randint(0, len(content)) if fault else max(0, size_max - offset)
+                self._write(inode, content[:written_bytes], offset)
                 self._fail(fault or errno.ENOSPC)
             self._write(inode, content, offset)
 
@@ -318,8 +321,8 @@ class SimDisk:
                 if fault:
                     self._fail(fault)
                 return
-            room = self._room(inode, size)
-            target = self._rng.randint(end, size) if fault else min(size, room)
+            size_max = self._room(inode, size)
+            target = self._rng.randint(end, size) if fault else min(size, size_max)
             self._write(inode, bytes(target - end), end)
             if fault or target < size:
                 self._fail(fault or errno.ENOSPC)

@@ -175,6 +175,8 @@ async def _describe(core: AccessCore, by: CallerCredentials, params: JSON, item:
 
 
 async def _permit(core: AccessCore, by: CallerCredentials) -> Authorizer:
+    """Returns the caller if it may revoke holders. Raises AccessDenied."""
+
     def allows(who: Authorizer) -> bool:
         if not may_revoke(who):
             raise errors.AccessDenied(
@@ -220,6 +222,11 @@ async def _revoke(
     suspends: bool = False,
     is_for_page: bool = False,
 ) -> JSON:
+    """Ends the credentials of the holder that `params` name, and reports each to `item`.
+
+    With `spares`, those that it has made for machines stay. With `is_preview`, they are only listed. With
+    `suspends`, its entity is disabled first. `is_for_page` words the advice for the page of people.
+    """
     who = await _permit(core, by)
     if unknown := params.keys() - {"name"}:  # ignoring it could end more than a newer client has asked for
         raise errors.InvalidArgument(f"no field is called {min(unknown)!r:.40}; there is only name").because(
@@ -283,7 +290,7 @@ class _Revocation:
         self._is_for_page = is_for_page
         self.left: list[str] = []  # sentences on what it cannot end
         self._failed: dict[str, str] = {}  # the errors, by credential
-        self._ended = 0
+        self._ended = 0  # the number of credentials that were reported
 
     async def run(self, *, is_preview: bool) -> dict[str, Any]:
         """Ends the holder's credentials, or only lists them. Returns `spared`, `left` and `failed`."""
@@ -320,17 +327,17 @@ class _Revocation:
     async def _end_all(self) -> list[inventory.Held]:
         """Ends credentials until a pass finds no more. Returns what that pass has found."""
         marks = self._holder.marks
-        named = {mark for mark in marks if not mark.startswith("token:")}
+        non_token_marks = {mark for mark in marks if not mark.startswith("token:")}
         for _ in range(_PASSES_MAX):
-            before = self._ended
+            ended_before = self._ended
             held = []
-            for mark in sorted(named or marks):  # a name covers its tokens
+            for mark in sorted(non_token_marks or marks):  # a name covers its tokens
                 await self._opened.tokens.rows.void_unstored(OWN + mark if self._spares else mark)
             for kind in inventory.kinds(self._core):
                 of_kind = await kind(self._core, self._holder)
                 held += of_kind
                 await self._end([credential for credential in of_kind if credential.relation in self._ending])
-            if self._ended == before:
+            if self._ended == ended_before:
                 return inventory.distinct(held)
         self._failed["it keeps getting new tokens"] = "run `aspen identity disable`, and then this again"
         return inventory.distinct(held)
@@ -358,11 +365,11 @@ class _Revocation:
         for accessor in self._holder.accessors:
             if (stored := await tokens.rows.by_accessor(accessor)) is None:
                 continue
-            known = await tokens.identity_of(stored.token)
-            owner = known.person.name or known.marks[0].partition(":")[2]
-            owner = (await known_as(self._core, [(owner, known.person.id)])).get(owner, owner)
+            identity = await tokens.identity_of(stored.token)
+            owner = identity.person.name or identity.marks[0].partition(":")[2]
+            owner = (await known_as(self._core, [(owner, identity.person.id)])).get(owner, owner)
             advice = f"`aspen identity revoke {shlex.quote(owner)}` ends them, with all that {owner} holds"
-            if not known.is_traced:
+            if not identity.is_traced:
                 raise errors.InvalidArgument(
                     "nothing has ended: this token descends from so many logins that its own descendants do "
                     f"not record its accessor. {advice}; auth/token/revoke-accessor ends the token alone"

@@ -125,6 +125,11 @@ class BackupControl:
     # --- turning on ---
 
     async def _start(self, call: Call) -> dict[str, Any]:
+        """Turns the backups on or changes their settings, and requests a run.
+
+        With a `url` it first opens that target. A target is recognised by its `mark`, so the record of the
+        runs is kept for the same target, and starts empty for another.
+        """
         every_s = call.params.get("every_s")
         if every_s is not None and (type(every_s) is not int or not 1 <= every_s <= EVERY_S_MAX):
             raise errors.InvalidArgument("the time between two points is from a second to a day")
@@ -279,12 +284,14 @@ class BackupControl:
                 return settings
 
     def _required(self) -> BackupSettings:
+        """Returns the settings, also of stopped or paused backups. Raises NotFound if there are none."""
         settings = self._backups.settings()
         if settings is None:
             raise errors.NotFound(f"continuous backups are off; `{_TURN_ON}` turns them on")
         return settings
 
     def _required_active(self) -> BackupSettings:
+        """Returns the settings. Raises NotFound unless the backups are on, and not paused."""
         settings = self._required()
         if self._backups.is_paused(settings):
             raise errors.NotFound(

@@ -163,6 +163,7 @@ def paths_for(rule: AclRule, entity: str, values: Mapping[str, str]) -> Sequence
     if not rule.allows & DENY or not all(value_of(template, entity, values) for template in templates):
         return ()
     # For a/{{name}}/b that is a/+/b, and also a/*, since the value may have several segments.
+    # NUL marks the places of the templates. Their segments become `+`, or `*` at the end of a prefix.
     parts = _TEMPLATE.sub("\0", rule.path).split("/")
     widened = "/".join(("*" if part[-1] == "*" else "+") if "\0" in part else part for part in parts)
     return widened, rule.path.partition("{{")[0] + "*"

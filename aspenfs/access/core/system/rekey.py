@@ -36,6 +36,8 @@ class RekeyHandler:
         self._seal = seal
         self._entropy = entropy
         self._opened = opened
+        # The attempts in progress, with the field names of Vault's answers: `n` is the number of new shares,
+        # `t` their threshold, and `progress` the number of shares submitted so far.
         self._rekey: dict[str, Any] | None = None
         self._verification: dict[str, Any] | None = None  # of a rekey whose new shares are handed out
         self._root: dict[str, Any] | None = None
@@ -70,6 +72,7 @@ class RekeyHandler:
         share = whole_share(fields.text(data, "key"))
         attempt["progress"] = 0  # stays 0 if `prove` raises, because wrong shares are forgotten
         attempt["progress"], root = await self._seal.prove(kind, share)
+        # The progress is 0 again once there are enough shares.
         return None if attempt["progress"] else root
 
     # --- new shares ---
@@ -113,13 +116,18 @@ class RekeyHandler:
         return SecretsResponse(data=data)
 
     async def _update_rekey(self, data: JSON) -> SecretsResponse:
+        """Handles rekey/update, which takes one of the present shares.
+
+        With the last one, it makes the new shares and returns them. They replace the former ones at once, or
+        only after `_verify` if the attempt requires that.
+        """
         if self._verification is not None:
             raise errors.InvalidArgument("rekey operation already finished; verification must be performed")
         attempt = _require_attempt("rekey", self._rekey, data)
         proven = await self._offer("rekey", attempt, data)
         if proven is None:
             return self._show_rekey()
-        parts, new = await self._seal.share_anew(attempt["n"], attempt["t"])
+        shares, new_set = await self._seal.share_anew(attempt["n"], attempt["t"])
         if self._rekey is not attempt or self._verification is not None:
             raise errors.Conflict("another request has finished or cancelled this rekey")
         answer = {
@@ -130,10 +138,10 @@ class RekeyHandler:
             "verification_required": attempt["verification_required"],
         }
         if attempt["verification_required"]:
-            self._verification = {"nonce": self._nonce(), "progress": 0, "proven": proven, "new": new}
-            return shares_response(parts, {**answer, "verification_nonce": self._verification["nonce"]})
+            self._verification = {"nonce": self._nonce(), "progress": 0, "proven": proven, "new": new_set}
+            return shares_response(shares, {**answer, "verification_nonce": self._verification["nonce"]})
         self._rekey = None
-        return shares_response(parts, answer, await self._replace(proven, new, is_shown=False))
+        return shares_response(shares, answer, await self._replace(proven, new_set, is_shown=False))
 
     async def _replace(self, proven: bytes, new: ShareSet, *, is_shown: bool) -> Sequence[str]:
         """Makes the share set `new` current in place of `proven`, and returns the response's warnings."""
@@ -250,6 +258,7 @@ class RekeyHandler:
         return password[:length]
 
     async def _update_root(self, data: JSON) -> SecretsResponse:
+        """Handles generate-root/update, which takes one share. With the last one, it creates the token."""
         attempt = _require_attempt("generate-root", self._root, data)
         if await self._offer("generate-root", attempt, data) is None:
             return self._show_root("")

@@ -68,6 +68,7 @@ def _unless_swap_file(key: bytes, record: Record | None) -> Record | None:
 
 
 def _row_bytes(row: list[Any]) -> int:
+    """Returns the bytes of the key and the value of a row from `_row`."""
     return sum(map(len, row[:2]))
 
 
@@ -105,7 +106,7 @@ class _Methods:
         is_local = params["serializable"] and params["revision"] <= store.revision
         newest = store.revision if is_local else await store.barrier(REVISION)
         revision = params["revision"] or newest
-        wanted = params["rows"]
+        rows_max = params["rows"]
         count = 0
         if end == start + b"\0":
             # No other key lies between a key and that key with a NUL appended.
@@ -119,9 +120,9 @@ class _Methods:
         history.check_readable(store.engine.overlay, revision, newest)
         swap_files = params.get("swap_files", False)
         rest: bytes | None = start  # the key at which the unread part begins; None at the end
-        while rest is not None and count != wanted:
+        while rest is not None and count != rows_max:
             await call.wait_room()
-            limit = _STEP_KEYS if wanted is None else min(_STEP_KEYS, wanted - count)
+            limit = _STEP_KEYS if rows_max is None else min(_STEP_KEYS, rows_max - count)
             rows, rest = store.page(rest, end, limit, revision=revision, keys_only=params["keys_only"])
             if not swap_files:
                 rows = [row for row in rows if not is_swap_file(row[0], row[1].attributes)]

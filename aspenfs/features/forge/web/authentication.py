@@ -208,9 +208,9 @@ async def identify_by_headers(service: ForgeService, peer: HttpPeer, headers: "H
     if not name or not secret or secret.startswith(_TOKEN_PREFIXES):
         return await identify(service, peer, secret)
     if service.secrets.seal.is_open:
-        place, _, name = name.rpartition("/")  # the user name may be MOUNT/NAME
+        method, _, name = name.rpartition("/")  # the user name may be MOUNT/NAME
         mounts = service.secrets.opened().mounts
-        mount = (await mounts.table()).get(f"auth/{place or 'userpass'}")
+        mount = (await mounts.table()).get(f"auth/{method or 'userpass'}")
         if name and mount is not None and isinstance(users := mounts.engine(mount), PasswordUsers):
             return await _by_password(service, peer, mount.path, users, name.lower(), secret)
     return await identify(service, peer, secret)
@@ -257,6 +257,7 @@ async def identify(
     again = partial(identify, service, peer, token, is_repeated=True)
     if token is None:
         if peer.uid is not None:
+            # Root's rights cannot change, so uid 0 is not checked again.
             return Visitor(service, service.people.who(peer.uid, peer.gid), again=again if peer.uid else None)
         stranger = service.secrets.stranger(peer.remote)
         return Visitor(
@@ -268,7 +269,7 @@ async def identify(
     else:
         caller = CallerCredentials(token, peer.uid, peer.gid, peer.pid, peer.remote)
         authorizer = await service.secrets.admit(caller, _PATH)
-    accessor = authorizer.identity.token or "batch"  # which has none
+    accessor = authorizer.identity.token or "batch"  # a batch token has no accessor
     return replace(await admitted(service, authorizer, accessor), again=again)
 
 

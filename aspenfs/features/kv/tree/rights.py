@@ -13,6 +13,9 @@ Otherwise a user could find the names of its keys by halving the range.
 If a user closes a key by chmod(2), that does not reach the history of the key's former name, nor that of an
 editor's copy. So only root sees those among a key's last values. A watch must not lose the events of renamed
 keys, so it follows a value to its present name and judges that (`reads_at`).
+
+A *marker* is the row with a directory's mode and owner; an implicit directory has none. A directory is named
+by its *prefix*, such as b"app/", which is empty for kv/ itself.
 """
 
 import os
@@ -64,6 +67,7 @@ class KeyRights:
         self._order = deque[tuple[int, bytes]]()
         self._listeners: set[Callable[[], None]] = set()
         self._known_from = space.store.revision
+        # Caches, by key, the revision that `departure` was asked about and its answer.
         self._departures: Lru[bytes, tuple[int, Attributes, Ending]] = Lru(_DEPARTURES_KEPT)
         space.store.observe(self._observe, (MARKERS,))
 
@@ -122,13 +126,14 @@ class KeyRights:
 
     def is_guarded(self, prefix: bytes) -> bool:
         """Whether a directory, or one above it, is closed to all but root and the daemon's user."""
-        path = (self.ownership(self.space.marker(directory)) for directory in directories_of(prefix))
-        return any(owner.uid in (0, self.space.uid) and not owner.mode & 0o011 for owner in path)
+        owners = (self.ownership(self.space.marker(directory)) for directory in directories_of(prefix))
+        # 0o011 are the bits that let the group and the others enter a directory.
+        return any(owner.uid in (0, self.space.uid) and not owner.mode & 0o011 for owner in owners)
 
     def is_public(self, prefix: bytes) -> bool:
         """Whether the modes of a directory and of those above it let everybody enter it."""
-        path = (self.ownership(self.space.marker(directory)) for directory in directories_of(prefix))
-        return all(owner.mode & 0o011 == 0o011 for owner in path)
+        owners = (self.ownership(self.space.marker(directory)) for directory in directories_of(prefix))
+        return all(owner.mode & 0o011 == 0o011 for owner in owners)
 
     def marker_at(self, prefix: bytes, revision: int) -> Record | None:
         """Returns a directory's marker after `revision`, or the oldest one that is known."""
@@ -293,8 +298,8 @@ class UserAccess:
         """Whether the user may see the version that a key had at `revision`. Raises as `finds`."""
         if not self._view.allows(self._user, os.R_OK, self.file(attributes)):
             return False
-        now = self._space.store.get(KEYS + key)
-        is_open = now is None or self._view.allows(self._user, os.R_OK, self.file(now.attributes))
+        present = self._space.store.get(KEYS + key)
+        is_open = present is None or self._view.allows(self._user, os.R_OK, self.file(present.attributes))
         return is_open and self.by_policy(key, _READ).is_allowed and self.finds(key, revision)
 
     def read_until(self, key: bytes, attributes: Attributes, ended: int) -> bool:

@@ -69,6 +69,7 @@ class PkiView(EngineView):
         return response
 
     def _row(self, who: Authorizer, role: str, name: str = "") -> str:
+        """Returns the row of the caller's certificate `name` of a role; without a name, the prefix of all."""
         return f"{ISSUED}{who.identity.uid}/{role}/{name}"
 
     # --- looking ---
@@ -126,6 +127,7 @@ class PkiView(EngineView):
         return bool(self._storage.stat(f"role/{role}") or self._storage.names(self._row(who, role), limit=1))
 
     async def _issued(self, who: Authorizer, role: str, name: str, kind: str = "") -> OwnedCertificate:
+        """Loads one of the caller's certificates. `kind` is SIGNED for one from a CSR."""
         return (await owned.load(self._pki, self._row(who, role, kind + name)))[0]
 
     async def names(self, who: Authorizer, path: str) -> NamePager:
@@ -155,11 +157,11 @@ class PkiView(EngineView):
     ) -> tuple[Sequence[str], str | None]:
         """Returns a page of the names below `prefix`, with `end` added. `first` precedes them all."""
         names = self._storage.names(prefix, after=after, limit=limit)
-        shown = [name + end for name in names if not name.endswith("/")]
+        page = [name + end for name in names if not name.endswith("/")]
         if not after:
-            shown = [*first, *shown]
+            page = [*first, *page]
         resume_after = names[-1] if len(names) == limit else None
-        return shown, resume_after
+        return page, resume_after
 
     # --- issuing ---
 
@@ -204,6 +206,9 @@ class PkiView(EngineView):
         await renewal.run_for(who)
 
     async def remove_directory(self, who: Authorizer, path: str) -> None:
+        """Revokes one of the caller's certificates. The right to issue with its role, or to revoke, is
+        needed.
+        """
         match path.split("/"):
             case ["roles", role, name]:
                 revoke = f"{self._mount}/revoke"

@@ -86,6 +86,7 @@ class KeyManagementHandlers:
         return SecretsResponse(data={"name": key.name, "type": key.type, "keys": texts})
 
     async def _usable(self, found: StoredKey) -> Mapping[int, KeyVersion]:
+        """Returns the versions of a key that may still decrypt, by number."""
         return await self._keys.versions(found, range(found.key.oldest_version, found.key.latest_version + 1))
 
     async def _run(
@@ -96,6 +97,7 @@ class KeyManagementHandlers:
         def run() -> dict[str, Any]:
             return {str(number): show(versions[number]) for number in sorted(versions)}
 
+        # Only the types of key pairs have a `display` name.
         return await self._work(run) if len(versions) > 20 and found.key.key_type.display else run()
 
 
@@ -103,6 +105,7 @@ class KeyManagementHandlers:
 
 
 def read_new(name: str, data: JSON, *, imported: bool = False) -> TransitKey:
+    """Returns the settings of the key that a request creates, without an id and without versions."""
     type_name = fields.text(data, "type", DEFAULT_TYPE) or DEFAULT_TYPE
     if type_name == "ml-dsa":  # as Vault's Enterprise release names it
         type_name += "-" + fields.text(data, "parameter_set", "44")
@@ -187,6 +190,7 @@ def apply_config(key: TransitKey, data: JSON) -> TransitKey:
 
 
 def apply_trim(key: TransitKey, number: int) -> TransitKey:
+    """Returns `key` with `number` as its min_available_version. Raises InvalidArgument."""
     if number < 1:
         raise errors.InvalidArgument("minimum available version should be positive")
     if number < key.min_available_version:
