@@ -272,7 +272,7 @@ class HostSetup:
         """Returns the cluster's recipients of backups. Only a cluster that has none gets a new key."""
         if not (recipients := cluster_recipients.read(self._settings)):
             file = Path(self._chosen.keys)
-            is_written = self._chosen.written == str(file) and file.exists()
+            is_written = self._chosen.written == str(file) and os.path.exists(file)
             if not shared and not is_written:
                 keys_file.check_new(file, self._directory.path)
                 self._save_choices(written=str(file))
