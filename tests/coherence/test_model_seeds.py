@@ -83,6 +83,7 @@ FOUND = {
     1008921869: "an open whose lookup was refused is not refused again for its working directory",
     1651468273: "a successor does not refuse the rename that a hidden caller repeats",
     2000000041: "a walk does not end at a directory of keys that another host has replaced",
+    2000000066: "a walk through a replaced directory of keys does not get ENOENT",
 }
 
 
