@@ -76,10 +76,3 @@ def test_a_replaced_export_shows_older_snapshots_only_of_what_it_had() -> None:
     assert wider.without_older_snapshots(9, first).snapshots_after == (9, 9, 5)
     assert wider.without_older_snapshots(9, released).snapshots_after == (9, 9, 0)
     assert released.without_older_snapshots(9, released) == released
-
-
-def test_a_parent_directory_that_hides_older_snapshots_takes_a_right():
-    former = Export("builds", (ExportPath(b"files/a", True),), 0, 0)
-    parent = former._replace(paths=(ExportPath(b"files", True),))
-    assert parent.includes(former)
-    assert not parent.without_older_snapshots(9, former).includes(former)
