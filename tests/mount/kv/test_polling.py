@@ -13,10 +13,18 @@ SMALL_LOG = True
 pytestmark = pytest.mark.mount
 OPENS = 300
 PAUSE_S = 0.006  # longer than any burst of the tap
+# The daemon's loop polls too, for up to `spin_us` at a pause. That would hide what the tap saves.
+LOOP_DOES_NOT_POLL = """
+from aspenfs.fuse.idle import IdleWaiter
+assert IdleWaiter._spin
+IdleWaiter._spin = lambda self, now_s: []
+"""
 
 
 def cpu_s_for_slow_reader(options):
     with closing(Mount(options)) as node:
+        (node.base / "sitecustomize.py").write_text(LOOP_DOES_NOT_POLL)
+        node.environment["PYTHONPATH"] += f":{node.base}"
         path = node.start().mountpoint / "kv/key"
         path.write_bytes(b"value")
         before_s = cpu_s(node.pid)
@@ -28,7 +36,7 @@ def cpu_s_for_slow_reader(options):
         return cpu_s(node.pid) - before_s
 
 
-def test_the_daemon_stops_polling_for_a_reader_that_pauses():
+def test_the_tap_stops_polling_for_a_reader_that_pauses():
     """Polling at each of these pauses would take 0.6 to 4.6 ms."""
     extra_s = cpu_s_for_slow_reader("spin_us=2500") - cpu_s_for_slow_reader("spin_us=0")
-    assert extra_s < OPENS * 0.0015
+    assert extra_s < OPENS * 0.001
