@@ -25,6 +25,7 @@ COMMITS: Final = {
     "0.6.0": "ef9b8d2284b1faf02145b43ee39cffdc0198d904",
     "0.7.0": "cb9e7b6521625426f67e18b73ea2987d045702fd",
     "0.8.0": "9560ed64ed4b5b169e84f325f24e249cf80ec5cc",
+    "0.9.0": "205510e27fb175e01f150a5295476d7eaf39c6fd",
 }
 # With the directory named, git neither takes a repository above an archive nor refuses root a user's clone.
 _GIT: Final = ("git", f"--git-dir={ROOT / '.git'}")

@@ -53,6 +53,7 @@ FIFTH: Final = functools.partial(Release, "0.5.0")
 SIXTH: Final = functools.partial(Release, "0.6.0")
 SEVENTH: Final = functools.partial(Release, "0.7.0")
 EIGHTH: Final = functools.partial(Release, "0.8.0")
+NINTH: Final = functools.partial(Release, "0.9.0")
 # The releases that have a keeper and clients, by name, with the newest last.
 RECENT: Final = {
     "0.3.0": THIRD,
@@ -61,6 +62,7 @@ RECENT: Final = {
     "0.6.0": SIXTH,
     "0.7.0": SEVENTH,
     "0.8.0": EIGHTH,
+    "0.9.0": NINTH,
 }
 
 
