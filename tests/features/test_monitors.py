@@ -3,12 +3,13 @@
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 import trio
 from trio.testing import MockClock
 
 from aspenfs import errors
 from aspenfs.access.service import monitor as secrets_monitor
-from aspenfs.events.core import cluster_events, kv_events
+from aspenfs.events.core import cluster_events, journal_reader, kv_events, maintenance
 from aspenfs.events.core.stream import EventStream
 from aspenfs.features.hooks.core.delivery import DeliveryOutcome, HookDelivery
 from aspenfs.features.hooks.core.registry import HookRegistry
@@ -182,6 +183,34 @@ def test_every_node_reports_a_hook_that_lags_gives_up_or_has_no_standby() -> Non
     trio.run(main, clock=MockClock(autojump_threshold=0))
 
 
+@pytest.mark.parametrize("limit", ["age", "size"])
+def test_every_node_warns_before_the_journal_drops_the_events_of_a_hook(limit, monkeypatch) -> None:
+    async def expiring(scene: Hooked, seconds: int) -> list[str]:
+        return [cause for cause in (await scene.after(seconds))[0] if "journal" in cause]
+
+    async def main() -> None:
+        scene = Hooked()
+        await scene.registry.declare("h", 'events = ["kv.*"]\nprefix = "kv/a"\ntopic.name = "t"\n', 0)
+        async with trio.open_nursery() as nursery:
+            for node in scene.nodes:
+                nursery.start_soon(node.run)
+            await scene.store.txn([], [put(b"k/a", b"")])
+            assert await expiring(scene, 64 * 3600) == []
+            if limit == "size":
+                size_bytes = journal_reader.size_bytes(scene.store)
+                monkeypatch.setattr(maintenance, "BYTES_MAX", 10 * size_bytes)
+                assert await expiring(scene, 0) == []
+                while journal_reader.size_bytes(scene.store) < 8 * size_bytes:
+                    await scene.store.txn([], [put(b"k/b", b"")])
+            (cause,) = await expiring(scene, 24 * 3600 if limit == "age" else 0)
+            assert cause.endswith("h (52%, active)") or limit == "size"
+            scene.answered.set()
+            assert await expiring(scene, 0) == []
+            nursery.cancel_scope.cancel()
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
 def test_a_gap_in_the_events_of_a_hook_is_a_warning() -> None:
     hook = {
         "name": "h",
@@ -189,6 +218,7 @@ def test_a_gap_in_the_events_of_a_hook_is_a_warning() -> None:
         "dead": 0,
         "gaps": 2,
         "lag_ms": 0,
+        "journal_percent": 0,
         "standbys": [],
         "no_standbys": {},
     }
@@ -206,6 +236,7 @@ def test_a_gap_in_the_events_of_a_hook_is_a_warning() -> None:
 
 def test_a_rate_limit_of_the_receiver_is_no_failure() -> None:
     hook = {"name": "h", "state": "retrying", "dead": 0, "gaps": 0, "lag_ms": 0, "no_standbys": {}}
+    hook["journal_percent"] = 0
     monitor = HooksMonitor(lambda: [hook], FakeClock())
     for error, expected in ("HTTP 429", []), ("HTTP 500", ["the deliveries of hooks fail: h"]):
         hook["error"] = error

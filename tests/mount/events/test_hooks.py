@@ -23,6 +23,7 @@ from aspenfs.features.hooks.core import declaration
 from aspenfs.features.hooks.core.declaration import FILE_BYTES_MAX
 from aspenfs.features.hooks.core.delivery import HookDelivery
 from aspenfs.features.hooks.service import forward
+from aspenfs.host import installed
 from tests.support.events.hooking import receiving
 from tests.support.mount.commanding import expect
 from tests.support.mount.mounting import Mount, alive
@@ -181,6 +182,36 @@ def test_webhooks_are_signed_and_retried_and_follow_no_redirect(host: Host, tmp_
     assert host.sh(f"grep -rlsF -e '{key.decode()}' -e '{base64.b64encode(key).decode()}' {host.state}") == ""
 
 
+def test_a_webhook_waits_for_its_receiver_and_a_redrive_keeps_the_id(host: Host, tmp_path: Path) -> None:
+    def warnings() -> set[str]:
+        return {one["name"] for one in host.ask("status")["conditions"] if one["name"].startswith("hook")}
+
+    if not host.ask("secrets.request", operation="read", path="sys/init", data={})["data"]["initialized"]:
+        host.aspen("secrets", "init")
+    host.aspen("secrets", "put", "secret/waits", "value=key")
+    with receiving(tmp_path, has_tls=False) as receiver:
+        place = f"127.0.0.1:{receiver.server_port}"
+        host.allow(f'webhook.allow = ["{place}"]')
+        options = "--secret secret/waits --attempts 1 --delay 10ms --max-delay 200ms --wait-for-receiver"
+        host.aspen("hook", "put", "h", "--on", "kv.write", "--webhook", f"http://{place}", *options.split())
+        receiver.answers = [(503, {})] * 10_000
+        revision = host.write(b"old")
+        host.write(b"new")
+        host.until(state="waiting")
+        assert wait_for(lambda: warnings() == {"hook_waiting"}, 60), warnings()
+        receiver.answers = [(500, {})]
+        host.until(dead=1, delivered=1)
+        assert wait_for(lambda: warnings() == {"hook_dead_letters"}, 60), warnings()
+        said = host.sh(f"{installed.program('aspen')} --state-dir {host.state} hook redrive h")
+        assert "overtaken 1 of the dead letters (kv/old)" in said
+        assert f"`aspen hook replay h --from-revision {revision}`" in said
+        host.until(dead=0, delivered=2)
+    *failed, newer, redriven = [one.headers["webhook-id"] for one in receiver.received.queue]
+    assert set(failed) == {redriven} != {newer}
+    with pytest.raises(errors.InvalidArgument, match="is for webhooks and forwards"):
+        host.declare('retry.wait_for_receiver = true\ntopic.name = "t"')
+
+
 def test_the_options_of_a_webhook_become_its_declaration(host: Host) -> None:
     options = (
         "--url-secret s/url --secret s/new --secret s/old --header X-A=b=c --secret-header Cookie=s/c "
@@ -224,6 +255,7 @@ def test_a_ticket_publishes_each_event_once_and_is_good_for_nothing_else(host: H
                 outcome = await link.send(HookDelivery("h", one, 1, 1, "series"))
                 if revokes and one is event:
                     host.ask("hook.ticket.revoke", name="shop")
+            assert outcome.is_away == (bool(outcome.error) and not outcome.is_final)
             return outcome.error
 
     assert wait_for(lambda: not trio.run(send, text, event), 60)

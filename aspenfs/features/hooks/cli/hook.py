@@ -23,11 +23,13 @@ from aspenfs.console.properties import Property, declare
 from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import aligned, print_table
 from aspenfs.errors import Reason
+from aspenfs.features.warnings import first_few
 from aspenfs.host import user_files
 from aspenfs.text import json_bytes
 
 _POSITIVE: Final = click.IntRange(1, 2**63 - 1)
 _WEBHOOK_FIELDS: Final = ("url_secret", "certificate_secret", "proxy", "proxy_secret", "dead_on", "pause_on")
+_RETRY_FIELDS: Final = ("attempts", "delay", "max_delay", "jitter", "wait_for_receiver")
 _READ_BYTES_MAX: Final = 1 << 20  # the daemon's limit is lower
 
 
@@ -78,7 +80,7 @@ def hook() -> None:
     epilog="""\b
 Examples:
   aspen hook put site --on forge.ref_update --prefix forge/site/ -- /usr/local/bin/rebuild
-  aspen hook put ci --on 'forge.*' --webhook https://ci.example.com/aspen --secret secret/hooks/ci
+  aspen hook put ci --on 'forge.*' --webhook https://ci.example.com/ --secret secret/ci --wait-for-receiver
   aspen hook put chat --on 'forge.*' --url-secret secret/hooks/chat --text '{type}: {subject}'
   aspen hook put changes --on 'kv.*' --topic changes
   aspen hook put site --file site.toml"""
@@ -142,6 +144,12 @@ Examples:
     "--max-delay", metavar="TIME", callback=plain_duration, help="The longest delay.  [default: 5m]"
 )
 @click.option("--jitter", is_flag=True, default=None, help="Shorten each delay randomly, by up to half.")
+@click.option(
+    "--wait-for-receiver",
+    is_flag=True,
+    default=None,
+    help="Use up no attempts while the receiver of a webhook or forward is away, so events keep their order.",
+)
 @click.pass_obj
 def put(settings: GlobalOptions, /, name: str, file: IO[bytes] | None, **options: Any) -> None:
     """Declare the hook NAME, or replace its declaration.
@@ -187,7 +195,7 @@ def _declaration(options: Mapping[str, Any]) -> str:
         "webhook.secret_headers": _headers("--secret-header", options["secret_header"], "NAME=SECRET"),
         "topic": {"name": options["topic"]},
         "forward": {"secret": options["forward"]},
-        "retry": {name: options[name] for name in ("attempts", "delay", "max_delay", "jitter")},
+        "retry": {name: options[name] for name in _RETRY_FIELDS},
     }
     parts = []
     for table, fields in tables.items():
@@ -341,7 +349,27 @@ def history(settings: GlobalOptions, name: str, output: bool, as_json: bool) -> 
 @click.pass_obj
 def dead(settings: GlobalOptions, name: str, output: bool, as_json: bool) -> None:
     """Show the dead letters: events that a hook has given up."""
-    _print_attempts(_ask(settings, "dead", name=name).items, "no dead letters", output, as_json)
+    letters = _ask(settings, "dead", name=name).items
+    _print_attempts(letters, "no dead letters", output, as_json)
+    if not as_json:
+        _note_overtaken(name, _overtaken(letters))
+
+
+def _overtaken(letters: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+    return [letter for letter in letters if letter.get("overtaken")]  # a daemon of 0.9.0 sends no such field
+
+
+def _note_overtaken(name: str, letters: Sequence[dict[str, Any]]) -> None:
+    if not letters:
+        return
+    subjects = first_few(list(dict.fromkeys(letter["subject"] for letter in letters)))
+    oldest = min(letter["revision"] for letter in letters)
+    click.echo(
+        f"aspen: newer events have overtaken {len(letters)} of the dead letters ({subjects}), so a redrive "
+        "can leave the receiver with an old state\n"
+        f"  `aspen hook replay {name} --from-revision {oldest}` delivers them and all later events in order",
+        err=True,
+    )
 
 
 def _print_attempts(entries: Sequence[dict[str, Any]], empty: str, output: bool, as_json: bool) -> None:
@@ -378,9 +406,17 @@ def _print_attempts(entries: Sequence[dict[str, Any]], empty: str, output: bool,
 @json_option
 @click.pass_obj
 def redrive(settings: GlobalOptions, name: str, as_json: bool) -> None:
-    """Try the dead letters of a hook again."""
+    """Try the dead letters of a hook again.
+
+    They arrive after the events that were delivered meanwhile. A note names the letters that this concerns.
+    """
+    overtaken = _overtaken(_ask(settings, "dead", name=name).items)
     count = _ask(settings, "redrive", name=name).result
-    click.echo(to_json({"count": count}) if as_json else f"dead letters due again: {count}")
+    if as_json:
+        print_json({"count": count, "overtaken": [letter["id"] for letter in overtaken]})
+    else:
+        click.echo(f"dead letters due again: {count}")
+        _note_overtaken(name, overtaken)
 
 
 @declare(Property.DESTRUCTIVE)

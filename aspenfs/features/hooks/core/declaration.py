@@ -86,6 +86,7 @@ class RetryPolicy:
     delay_s: float = 1.0
     delay_s_max: float = 300.0
     has_jitter: bool = False
+    waits_for_receiver: bool = False  # a receiver that is away uses up no attempts
 
     def pause_s(self, failures: int, asked_s: float = 0.0, chance: float = 0.0) -> float:
         """Returns the delay after `failures` failed attempts at one event.
@@ -165,7 +166,8 @@ def check_start(text: str) -> int:
 
 def _complete_handler(table: TomlTable) -> None:
     """Adds valid values for the required fields of a handler, whose lines may still follow."""
-    kind = next((kind for kind in _HANDLERS if kind in table.values), "exec")
+    # Without a handler so far, it assumes one that takes every setting of `retry`.
+    kind = next((kind for kind in _HANDLERS if kind in table.values), "forward")
     table.values.setdefault(kind, {})
     fields = table.table(kind).values
     if kind == "exec" and not (fields.get("command") or fields.get("shell")):
@@ -188,14 +190,20 @@ def _declaration(table: TomlTable, *, editor_files: bool) -> HookDeclaration:
     kinds = [kind for kind in _HANDLERS if kind in table.values]
     if len(kinds) != 1:
         raise errors.InvalidArgument("a hook has exactly one handler: exec, webhook, topic or forward")
-    retry_table = table.table("retry").only("attempts", "delay", "max_delay", "jitter")
+    retry_table = table.table("retry").only("attempts", "delay", "max_delay", "jitter", "wait_for_receiver")
     usual = RetryPolicy()
     retry = RetryPolicy(
         retry_table.count("attempts", usual.attempts, ATTEMPTS_MAX),
         retry_table.seconds("delay", usual.delay_s, DELAY_HOURS_MAX),
         retry_table.seconds("max_delay", usual.delay_s_max, DELAY_HOURS_MAX),
         retry_table.flag("jitter"),
+        retry_table.flag("wait_for_receiver"),
     )
+    if retry.waits_for_receiver and kinds[0] not in ("webhook", "forward"):
+        raise retry_table.refusal(
+            "wait_for_receiver",
+            f"is for webhooks and forwards; with {kinds[0]}, raise retry.attempts instead",
+        )
     # Each setting that an older release could not read raises the feature level that the hook needs.
     has_new_retry = "jitter" in retry_table.values or max(retry.delay_s, retry.delay_s_max) > _HOUR_S
     webhook = table.table("webhook").values
@@ -212,6 +220,8 @@ def _declaration(table: TomlTable, *, editor_files: bool) -> HookDeclaration:
         level = levels.EDITOR_FILES
     elif _names_editor_files(selection.prefix, where):
         editor_files = True
+    if "wait_for_receiver" in retry_table.values:
+        level = levels.WAITING_HOOKS
     return HookDeclaration(
         selection,
         where,

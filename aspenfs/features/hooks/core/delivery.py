@@ -12,6 +12,7 @@ from typing import Any, Final
 import msgpack
 
 from aspenfs import errors
+from aspenfs.events.core import journal_reader
 from aspenfs.events.core.envelope import GAP, StreamEvent, StreamPosition, from_envelope
 from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.declaration import RetryPolicy
@@ -29,7 +30,7 @@ class HookDelivery:
     """One attempt to deliver an event to a hook's handler.
 
     `series` identifies a run of deliveries whose positions only rise, which lets a receiver drop duplicates.
-    A replay begins a new series.
+    A replay begins a new series, and so does each redriven letter.
     """
 
     hook: str
@@ -38,10 +39,16 @@ class HookDelivery:
     number: int  # among all attempts of the hook
     series: str
     letter: int = 0  # the number of the dead letter that is redriven
+    first_series: str = ""  # of a redriven letter: the series in which its event was first tried
 
     @property
     def body(self) -> bytes:
         return json.dumps(self.event.envelope()).encode()
+
+    @property
+    def identity(self) -> str:
+        """A text that is the same for all attempts at this event, also after a redrive, but not a replay."""
+        return f"{self.event.source} {self.first_series or self.series} {self.event.id}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +58,7 @@ class DeliveryOutcome:
     is_final: bool = False  # another attempt would fail too
     retry_after_s: float = 0.0
     pauses: bool = False  # the receiver wants no more events; this one waits too
+    is_away: bool = False  # the receiver takes no event now, so the failure says nothing about this one
 
 
 class DeliveryRecorder:
@@ -72,9 +80,14 @@ class DeliveryRecorder:
         """Returns the next attempt for an event, or for the dead letter with the number `letter`."""
         progress = self._progress()
         created_revision = self._registry.row(PROGRESS, self._name).create_revision
-        series = f"{created_revision}.{progress.replays}.{letter}"
+        series = f"{created_revision}.{progress.replays}"
+        first_series = ""
+        if row := self._store.get(rows.numbered(DEAD, self._name, letter)):
+            # A letter of release 0.9.0 lacks the field. Unless there was a replay, it is of this series.
+            first_series = msgpack.unpackb(row.value).get("series", f"{series}.0")
         attempt = progress.failures + 1 if progress.failing == event.id else 1
-        return HookDelivery(self._name, event, attempt, progress.attempts + 1, series, letter)
+        number = progress.attempts + 1
+        return HookDelivery(self._name, event, attempt, number, f"{series}.{letter}", letter, first_series)
 
     def redriven(self) -> HookDelivery | None:
         if letter := self._registry.due_letter(self._name):
@@ -116,6 +129,16 @@ class DeliveryRecorder:
             raise errors.Stale(f"the hook {self._name} has changed, or another node runs it")
         return self._registry.progress(self._name)
 
+    def _waits(self, delivery: HookDelivery, outcome: DeliveryOutcome) -> bool:
+        """Whether a failure uses up no attempt, because the hook waits for its receiver.
+
+        The wait ends when the journal drops the hook's events, or else one event that crashes the receiver
+        would cost all later ones. A gap, which stands for dropped events, goes on waiting.
+        """
+        if not (self._retry.waits_for_receiver and outcome.is_away) or outcome.is_final:
+            return False
+        return delivery.event.type == GAP or self.cursor().revision >= journal_reader.oldest(self._store)
+
     def _effects(
         self,
         before: HookProgress,
@@ -132,7 +155,8 @@ class DeliveryRecorder:
         letter = rows.numbered(DEAD, name, delivery.letter)
         other_letters = before.dead - (self._store.get(letter) is not None)
         is_last_attempt = outcome.is_final or delivery.attempt >= self._retry.attempts
-        gives_up = is_last_attempt and other_letters < rows.DEAD_MAX
+        waits = self._waits(delivery, outcome)
+        gives_up = is_last_attempt and not waits and other_letters < rows.DEAD_MAX
         if not error:
             result = "delivered"
         elif gives_up and not outcome.pauses:
@@ -162,15 +186,19 @@ class DeliveryRecorder:
             failed=before.failed + bool(error),
             busy_ms=before.busy_ms + took_ms,
             error=error,
+            is_waiting=waits,
         )
+        if not error:
+            after = replace(after, delivered_revision=max(before.delivered_revision, event.revision))
         if outcome.pauses:
             after = replace(after, paused=True, is_refused=True)
         if result == "failed":
-            return replace(after, failing=event.id, failures=delivery.attempt), writes
+            failures = delivery.attempt - 1 if waits else delivery.attempt
+            return replace(after, failing=event.id, failures=failures), writes
         if delivery.letter:
             writes.append(delete(letter))
         if error:
-            dead_letter = entry | {"event": delivery.body}
+            dead_letter = entry | {"event": delivery.body, "series": delivery.first_series or delivery.series}
             writes.append(put(rows.numbered(DEAD, name, number), msgpack.packb(dead_letter)))
         if event.type == GAP and not delivery.letter:
             after = replace(after, gaps=before.gaps + 1, last_gap_ns=time_ns)

@@ -73,6 +73,13 @@ class HookRegistry:
         self.row(DECLARATION, name)
         return (msgpack.unpackb(record.value) for _, record in self.store.scan(*rows.span(kind, name)))
 
+    def dead_letters(self, name: str) -> Iterator[dict[str, Any]]:
+        """Returns a hook's dead letters. One is `overtaken` if a newer event has been delivered."""
+        # The history covers the deliveries of release 0.9.0, which does not keep `delivered_revision`.
+        delivered = [entry["revision"] for entry in self.entries(HISTORY, name) if not entry["error"]]
+        newest = max([self.progress(name).delivered_revision, *delivered])
+        return (letter | {"overtaken": letter["revision"] < newest} for letter in self.entries(DEAD, name))
+
     def due_letter(self, name: str) -> dict[str, Any] | None:
         """Returns the oldest dead letter that was redriven and awaits delivery, or None."""
         end = rows.numbered(DEAD, name, self.progress(name).redrive_to + 1)

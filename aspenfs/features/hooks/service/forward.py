@@ -105,6 +105,7 @@ class ForwardLink:
             {"forward": VERSION, "series": delivery.series, "event": delivery.body}
         )
         causes = {}
+        is_away = True  # an expired ticket or a full disk would fail every other event too
         # An open connection may have gone stale, so its address gets a second try.
         for _ in range(len(self._addresses) + (self._stream is not None)):
             address = self._addresses[0]
@@ -119,11 +120,14 @@ class ForwardLink:
                 causes[address] = f"{error}: {_ADVICE}"
             except errors.AspenError as error:
                 causes[address] = str(error).removeprefix(f"{address}: ")
+                if isinstance(error, errors.ProtocolError):  # the receiver cannot read this event
+                    is_away = False
             finally:
                 if not is_sent:  # also at a timeout: the next attempt begins with another address
                     self.close()
                     self._addresses.append(self._addresses.pop(0))
-        return DeliveryOutcome("; ".join(f"{address}: {cause}" for address, cause in causes.items()))
+        text = "; ".join(f"{address}: {cause}" for address, cause in causes.items())
+        return DeliveryOutcome(text, is_away=is_away)
 
     async def _exchange(self, address: addresses.PeerAddress, frame: bytes) -> None:
         if self._stream is None:

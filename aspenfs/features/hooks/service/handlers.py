@@ -86,7 +86,8 @@ class HookHandlers:
                 return partial(_within, hook.timeout_s, partial(self._to_topic, name))
             case Forward(secret):
                 link.use(await self._secret(secret))
-                return partial(_within, hook.timeout_s, link.send)
+                # No event keeps a cluster busy for long. One that is silent is frozen, or lacks its quorum.
+                return partial(_within, hook.timeout_s, link.send, is_away=True)
 
     def _is_disabled(self, account: program.Account) -> bool:
         return self._secrets.local.subject(account.entry.pw_uid).identity.person.is_disabled
@@ -211,7 +212,10 @@ class HookHandlers:
         raise errors.NotPermitted(f"{what}: no answer in {_BLOCKED_S:g} s")
 
 
-async def _within(timeout_s: float, deliver: Deliver, delivery: HookDelivery) -> DeliveryOutcome:
+async def _within(
+    timeout_s: float, deliver: Deliver, delivery: HookDelivery, *, is_away: bool = False
+) -> DeliveryOutcome:
+    """Delivers within a time limit. `is_away` is that of the outcome after a timeout."""
     with trio.move_on_after(timeout_s):
         return await deliver(delivery)
-    return DeliveryOutcome(f"no answer within the timeout of {timeout_s:g} s")
+    return DeliveryOutcome(f"no answer within the timeout of {timeout_s:g} s", is_away=is_away)

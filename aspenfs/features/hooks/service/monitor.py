@@ -8,6 +8,7 @@ from aspenfs.host import conditions
 from aspenfs.seams import Clock
 
 LAGGING_S: Final = 30
+EXPIRING_PERCENT: Final = 50  # of the journal: by age three and a half days, which is more than a weekend
 
 _Hooks = Mapping[str, Mapping[str, Any]]  # the description of each hook, by its name
 
@@ -20,18 +21,43 @@ def _dead_letters(hooks: _Hooks) -> conditions.Finding | None:
     cause = f"hooks have dead letters: {format_counts(dead)}"
     advice = (
         f"`aspen hook dead {names[0]}` shows why; `aspen hook redrive {names[0]}` tries again, "
-        f"and `aspen hook discard {names[0]}` gives them up"
+        f"and `aspen hook discard {names[0]}` gives them up; "
+        "with --wait-for-receiver, an outage makes no dead letters of a webhook or forward"
     )
     return conditions.HOOK_DEAD_LETTERS(cause, advice, subject=conditions.HOST)
 
 
 def _failing(hooks: _Hooks) -> conditions.Finding | None:
-    names = [name for name, hook in hooks.items() if _is_failing(hook)]
+    names = [name for name, hook in hooks.items() if hook["state"] == "retrying" and not _is_throttled(hook)]
     if not names:
         return None
     cause = f"the deliveries of hooks fail: {first_few(names)}"
     advice = f"`aspen hook history {names[0]}` shows why; fix the receiver, and the next retry works"
     return conditions.HOOK_FAILING(cause, advice, subject=conditions.HOST)
+
+
+def _waiting(hooks: _Hooks) -> conditions.Finding | None:
+    names = [name for name, hook in hooks.items() if hook["state"] == "waiting" and not _is_throttled(hook)]
+    if not names:
+        return None
+    cause = f"hooks wait for their receivers: {first_few(names)}"
+    advice = (
+        f"`aspen hook history {names[0]}` shows why; when the receiver is back, it gets the events in order"
+    )
+    return conditions.HOOK_WAITING(cause, advice, subject=conditions.HOST)
+
+
+def _expiring(hooks: _Hooks) -> conditions.Finding | None:
+    percents = {name: hook["journal_percent"] for name, hook in hooks.items()}
+    names = [name for name in ranked_names(percents) if percents[name] >= EXPIRING_PERCENT]
+    if not names:
+        return None
+    listed = first_few([f"{name} ({percents[name]}%, {hooks[name]['state']})" for name in names])
+    cause = f"the events that wait for hooks near the journal's limit of age or size: {listed}"
+    advice = (
+        "at 100% the oldest are lost; `aspen hook list` shows why they wait: fix that, or resume the hook"
+    )
+    return conditions.HOOK_EVENTS_EXPIRING(cause, advice, subject=conditions.HOST)
 
 
 def _gaps(recent_gaps: Mapping[str, int]) -> conditions.Finding | None:
@@ -68,10 +94,9 @@ def _no_standby(hooks: _Hooks) -> conditions.Finding | None:
     return conditions.HOOK_WITHOUT_STANDBY(cause, advice, subject=conditions.HOST)
 
 
-def _is_failing(hook: Mapping[str, Any]) -> bool:
+def _is_throttled(hook: Mapping[str, Any]) -> bool:
     # A chat's rate limit is routine, and a warning would go to that same chat. If it lasts, the hook lags.
-    is_throttled = hook.get("error") == "HTTP 429"
-    return hook["state"] == "retrying" and not is_throttled
+    return hook.get("error") == "HTTP 429"
 
 
 class HooksMonitor:
@@ -97,7 +122,15 @@ class HooksMonitor:
         )
         # These warn of hooks that still name the former path of a renamed repository.
         findings = self._left_behind() if hooks else []
-        troubles = (_dead_letters(hooks), _failing(hooks), _gaps(gaps), _lagging(hooks), _no_standby(hooks))
+        troubles = (
+            _dead_letters(hooks),
+            _failing(hooks),
+            _waiting(hooks),
+            _expiring(hooks),
+            _gaps(gaps),
+            _lagging(hooks),
+            _no_standby(hooks),
+        )
         return findings + [finding for finding in troubles if finding is not None]
 
     def series(self) -> dict[str, float]:

@@ -8,7 +8,7 @@ hook.get, hook.remove
     result  the text; nil
 hook.list
     result  [{name, handler, state, node, cursor, delivered, failed, dead, gaps, busy_ms, error, refusals,
-            lag_ms, standbys: [node], no_standbys: {node: reason}}]
+            lag_ms, journal_percent, standbys: [node], no_standbys: {node: reason}}]
 hook.pause
     params  name, paused
     result  nil
@@ -17,7 +17,7 @@ hook.replay
     result  nil; errors Compacted, FutureRevision
 hook.history, hook.dead
     params  name
-    items   the rows
+    items   the rows; a dead letter also has `overtaken`
     result  nil
 hook.redrive, hook.discard
     params  name
@@ -93,8 +93,8 @@ class HookControl:
             "hook.discard": Command(lambda call: registry.discard(_name(call)), slow=True, audited=True),
             "hook.get": Command(self._get),
             "hook.list": Command(self._list),
-            "hook.history": Command(lambda call: self._entries(call, rows.HISTORY)),
-            "hook.dead": Command(lambda call: self._entries(call, rows.DEAD), slow=True),
+            "hook.history": Command(self._history),
+            "hook.dead": Command(self._dead, slow=True),
             "hook.dry_run": Command(self._dry_run, slow=True),
             "hook.ticket.create": Command(self._create_ticket, drained=True, audited=True),
             "hook.ticket.list": Command(self._list_tickets),
@@ -114,10 +114,15 @@ class HookControl:
                 hook["handler"] = running.hook(hook["name"]).kind
         return hooks
 
-    async def _entries(self, call: Call, kind: bytes) -> None:
+    async def _history(self, call: Call) -> None:
         await self._store.barrier()
-        for entry in self._registry.entries(kind, _name(call)):
+        for entry in self._registry.entries(rows.HISTORY, _name(call)):
             await call.item(entry)
+
+    async def _dead(self, call: Call) -> None:
+        await self._store.barrier()
+        for letter in self._registry.dead_letters(_name(call)):
+            await call.item(letter)
 
     async def _dry_run(self, call: Call) -> dict[str, Any]:
         """Sends the events that a declaration would get, and returns why this node could not run it."""

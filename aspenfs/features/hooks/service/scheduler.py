@@ -11,7 +11,7 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
-from aspenfs.events.core import journal_reader
+from aspenfs.events.core import journal_reader, maintenance
 from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.declaration import HookDeclaration
 from aspenfs.features.hooks.core.delivery import DeliveryRecorder, one_line
@@ -174,11 +174,15 @@ class HookScheduler:
             do_all_refuse = len(refusals) == len(members)
             is_refused = do_all_refuse or (name in self._refusals and ownership.is_silent(name))
             state = "stranded" if is_refused else "starting"
+        elif progress.failing and progress.is_waiting:
+            state = "waiting"
         elif progress.failing:
             state = "blocked" if progress.dead >= rows.DEAD_MAX else "retrying"
         else:
             state = "active"
         cursor = self.registry.stream.cursor(rows.follower(name))
+        waiting_from = self._waiting_from(name, owner, cursor.revision) if cursor else 0
+        lag_ms = self._age_ms(waiting_from)
         return {
             "name": name,
             "state": state,
@@ -191,12 +195,13 @@ class HookScheduler:
             "busy_ms": progress.busy_ms,
             "error": progress.error,
             "refusals": refusals if state == "stranded" else {},
-            "lag_ms": self._lag_ms(name, owner, cursor.revision) if cursor else 0,
+            "lag_ms": lag_ms,
+            "journal_percent": self._journal_percent(waiting_from, lag_ms) if waiting_from else 0,
             **self._standbys(name, owner),
         }
 
-    def _lag_ms(self, name: str, owner: int, cursor: int) -> int:
-        """Returns the age of a hook's oldest undelivered event.
+    def _waiting_from(self, name: str, owner: int, cursor: int) -> int:
+        """Returns the revision of a hook's oldest undelivered event, or 0 if it has none.
 
         Without an owner, any change after the cursor counts as one.
         """
@@ -204,8 +209,27 @@ class HookScheduler:
         if owner:
             worker = self._workers.get(name)
             first = worker.waiting_from if worker else self._ownership.waiting_from(name)
-        time_ns = journal_reader.time_ns(self._store, max(first, cursor)) if first else None
+        return max(first, cursor) if first else 0
+
+    def _age_ms(self, revision: int) -> int:
+        time_ns = journal_reader.time_ns(self._store, revision) if revision else None
         return 0 if time_ns is None else max(0, self._resources.clock.time_ns() - time_ns) // 10**6
+
+    def _journal_percent(self, waiting_from: int, age_ms: int) -> int:
+        """Returns how much of the journal's age or size a hook's backlog takes. At 100, it loses events.
+
+        The size is an estimate, as if all revisions were equally large, since counting would read them all.
+        """
+        store = self.registry.store
+        oldest = journal_reader.oldest(store)
+        if waiting_from < oldest:
+            return 100
+        if not age_ms:  # the journal has nothing after the cursor
+            return 0
+        end = store.revision + 1
+        backlog_bytes = journal_reader.size_bytes(store) * (end - waiting_from) / (end - oldest)
+        share = max(age_ms * 10**6 / maintenance.AGE_MAX_NS, backlog_bytes / maintenance.BYTES_MAX)
+        return min(100, int(100 * share))
 
     def _standbys(self, name: str, owner: int) -> dict[str, Any]:
         """Returns the members that could take over the hook, and for each of the others why it could not."""

@@ -34,6 +34,7 @@ from aspenfs.outgoing.url import Url
 _KEY_PREFIX: Final = "whsec_"
 _BODY_S: Final = 2.0  # for the text of a refusal
 _CONTEXTS_MAX: Final = 16  # each holds the host's CAs, about 1 MB
+_AWAY: Final = (429, 502, 503, 504)  # the receiver is overloaded, or its proxy cannot reach it
 _HIDDEN: Final = "the secret URL"
 
 
@@ -155,7 +156,7 @@ async def post(endpoint: WebhookEndpoint, delivery: HookDelivery) -> DeliveryOut
     except errors.PeerUnreachable as error:
         if answer is None:  # else only the text of a refusal is cut off
             cause = route.hide(str(error))
-            return DeliveryOutcome((proxy or route).hide(cause))
+            return DeliveryOutcome((proxy or route).hide(cause), is_away=True)
     outcome = _outcome(endpoint, answer)
     return replace(outcome, output=b"") if endpoint.sends_secrets else outcome
 
@@ -166,8 +167,7 @@ def _without_host(text: str, url: Url) -> str:
 
 
 def _headers(endpoint: WebhookEndpoint, delivery: HookDelivery, body: bytes) -> dict[str, str]:
-    named = f"{delivery.event.source} {delivery.series} {delivery.event.id}"
-    identity = f"msg_{hashlib.sha256(named.encode()).hexdigest()[:32]}"
+    identity = f"msg_{hashlib.sha256(delivery.identity.encode()).hexdigest()[:32]}"
     now_s = int(time.time())
     signatures = " ".join(signature(key, identity, now_s, body) for key in endpoint.keys)
     return {
@@ -185,7 +185,10 @@ def _outcome(endpoint: WebhookEndpoint, answer: Response) -> DeliveryOutcome:
     if status < 300:
         return DeliveryOutcome()
     refusal = DeliveryOutcome(
-        f"HTTP {status}", is_final=status in endpoint.dead_on, pauses=status in endpoint.pause_on
+        f"HTTP {status}",
+        is_final=status in endpoint.dead_on,
+        pauses=status in endpoint.pause_on,
+        is_away=status in _AWAY,
     )
     if status < 400:
         error = f"{refusal.error}: redirects are not followed, change the url"

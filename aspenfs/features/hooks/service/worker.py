@@ -2,6 +2,7 @@
 letter.
 """
 
+import itertools
 import logging
 import random
 import time
@@ -73,7 +74,8 @@ class HookWorker:
                 await self._stream.wait(position)
 
     async def _deliver_with_retries(self, delivery: HookDelivery) -> None:
-        while True:
+        # The delay grows with each failure, also with those that use up no attempt.
+        for failures in itertools.count(delivery.attempt):
             deliver = await self._prepare()
             began_s = trio.current_time()
             try:
@@ -89,7 +91,7 @@ class HookWorker:
             if outcome.pauses:
                 log.warning("hook=%s is paused by its receiver: %s", self._name, one_line(outcome.error))
                 raise errors.Stale(f"the hook {self._name} is paused")
-            pause_s = self._hook.retry.pause_s(delivery.attempt, outcome.retry_after_s, random.random())
+            pause_s = self._hook.retry.pause_s(failures, outcome.retry_after_s, random.random())
             await trio.sleep(pause_s)
             delivery = self._recorder.delivery(delivery.event, delivery.letter)
         if outcome.error:

@@ -442,3 +442,66 @@ def test_only_new_hooks_skip_editors_files_unasked(is_older: bool, line: str, wa
         assert [event.data["key"] for event in await scene.deliveries(30)] == wanted.split()
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+WAITING = 'events = ["kv.*"]\nforward.secret = "s/t"\nretry = { attempts = 3, wait_for_receiver = true }\n'
+
+
+@staged
+async def test_a_hook_waits_with_growing_delays_and_then_has_all_attempts(scene: Scene) -> None:
+    await scene.registry.declare("h", WAITING, 0)
+    tried: list[tuple[str, int]] = []
+
+    async def deliver(delivery: HookDelivery) -> DeliveryOutcome:
+        tried.append((delivery.event.subject, delivery.attempt))
+        if trio.current_time() < 1800:
+            return DeliveryOutcome("refused", is_away=True)
+        return DeliveryOutcome("HTTP 500" if delivery.event.subject == "kv/a" else "")
+
+    for key in b"k/a", b"k/b":
+        await scene.registry.store.txn([], [put(key, b"")])
+    running = scene.running(scene.members[0], deliver)
+    with trio.move_on_after(1700):
+        await running.run()
+    assert (running.describe("h")["state"], running.describe("h")["dead"]) == ("waiting", 0)
+    assert tried == [("kv/a", 1)] * 13
+    with trio.move_on_after(1000):  # as the next daemon
+        await scene.running(scene.members[0], deliver).run()
+    assert tried[-4:] == [("kv/a", 1), ("kv/a", 2), ("kv/a", 3), ("kv/b", 1)]
+
+
+@staged
+async def test_the_wait_ends_with_the_journal_but_not_for_a_gap(scene: Scene) -> None:
+    policy = RetryPolicy(1, waits_for_receiver=True)
+    recorder = DeliveryRecorder(scene.registry, "h", scene.first.token("h"), policy, "node")
+
+    async def is_given_up(kind: str, **outcome: bool) -> bool:
+        delivery = recorder.delivery(StreamEvent(kind, "kv/a", {}, 50))
+        return await recorder.record(delivery, DeliveryOutcome("503", is_away=True, **outcome), 0, 0)
+
+    assert not await is_given_up("kv.write")
+    assert await is_given_up("kv.write", is_final=True)
+    await recorder.skip_to(StreamPosition(0))
+    assert not await is_given_up("gap")
+    assert await is_given_up("kv.write")
+
+
+@staged
+async def test_a_letter_keeps_its_identity_and_knows_that_it_was_overtaken(scene: Scene) -> None:
+    registry, recorder = scene.registry, scene.recorder(scene.first, 1)
+    first = recorder.delivery(StreamEvent("kv.write", "kv/a", {}, 50))
+    await attempt(recorder, 50, "no")
+    await attempt(recorder, 51)
+    for _ in range(rows.HISTORY_MAX):  # the delivery leaves the history
+        await attempt(scene.recorder(scene.first, 1000), 52, "no")
+    await attempt(recorder, 52, "no")
+    assert [letter["overtaken"] for letter in registry.dead_letters("h")] == [True, False]
+    await registry.replay("h", registry.store.revision)
+    recorder = scene.recorder(scene.first, 1)
+    assert recorder.delivery(first.event).identity != first.identity
+    for _ in range(2):
+        await registry.redrive("h")
+        letter = recorder.redriven()
+        assert (letter.identity, letter.series != first.series) == (first.identity, True)
+        while letter := recorder.redriven():
+            await recorder.record(letter, DeliveryOutcome("again"), 0, 0)

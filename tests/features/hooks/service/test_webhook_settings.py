@@ -67,6 +67,15 @@ def test_a_hook_chooses_the_statuses_that_are_final_and_those_that_pause_it(tmp_
     assert [(one.is_final, one.pauses) for one in outcomes] == [(False, False), (True, False), (False, True)]
 
 
+def test_a_receiver_is_away_if_it_cannot_be_reached_or_its_proxy_says_so(tmp_path: Path) -> None:
+    statuses = {429: True, 500: False, 502: True, 503: True, 504: True, 404: False}
+    with receiving(tmp_path, has_tls=False) as receiver:
+        fields = f'url = "http://127.0.0.1:{receiver.server_port}"'
+        receiver.answers = [(status, {}) for status in statuses]
+        assert {status: deliver(tmp_path, fields).is_away for status in statuses} == statuses
+        assert deliver(tmp_path, fields.replace("http:", "https:")).is_away
+
+
 def test_nothing_of_a_secret_url_reaches_an_outcome_or_a_refusal(tmp_path: Path) -> None:
     fields, texts = 'url_secret = "secret/url"', []
     with receiving(tmp_path) as receiver:
