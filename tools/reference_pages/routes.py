@@ -203,7 +203,8 @@ def _fields(fields: Fields) -> Iterator[str]:
 
 def _needs(prefix: str, route: ApiRoute) -> str:
     if route in access.KEY_SHARE_ROUTES:
-        return " (key shares)"
+        can_cancel = "delete" in route.verbs
+        return " (key shares; delete needs any token)" if can_cancel else " (key shares)"
     if route in access.PREFLIGHT:
         return " (any token)"
     if route in access.SEALED:

@@ -98,6 +98,7 @@ class CallerIdentity:
     makers: Sequence[str] = ()
     made_by: str = ""
     user_agent: str = ""  # see `CallerCredentials`
+    has_chosen_metadata: bool = False  # its token's maker has chosen `metadata`, so that proves nothing
 
     @property
     def marks(self) -> list[str]:

@@ -111,7 +111,7 @@ SEALED: Final = (
     ApiRoute("sys/seal-status", read=NONE, is_open=True),
     ApiRoute("sys/unseal", update=Fields("key reset cluster", migrate=False), is_open=True),
 )
-# These are authorized by key shares instead of a token.
+# These are authorized by key shares instead of a token, except for a deletion (`target.py`).
 KEY_SHARE_ROUTES: Final = (
     ApiRoute("sys/rekey/init", read=NONE, update=_REKEY, delete=Fields("nonce"), is_open=True),
     ApiRoute("sys/rekey/update", update=_SHARE, is_open=True),

@@ -28,6 +28,7 @@ class RequestTarget:
     """The mount, engine and route that a request addresses.
 
     `is_open`: no token is needed. `is_preflight`: any valid token suffices, and none of its uses is consumed.
+    `is_cancellation`: it ends a rekey or generate-root, for which a local user must be root or show a token.
     """
 
     def __init__(
@@ -44,13 +45,14 @@ class RequestTarget:
         self._engine = mounts.engine(self.mount) if found else None
         self._has_table = self.mount.type in routes.ROUTE_PREFIXES  # `routes.py` lists this mount's paths
         self._match = routes.find(self.mount.type, self._below, operation) if self._has_table else None
-        self.is_open = self.is_login = self._needs_sudo = self.is_preflight = False
+        self.is_open = self.is_login = self._needs_sudo = self.is_preflight = self.is_cancellation = False
         if self._match is not None:
             route = self._match.route
-            self.is_open = route.is_open
+            self.is_cancellation = operation is SecretsOperation.DELETE and route in routes.KEY_SHARE_ROUTES
+            self.is_open = route.is_open and not self.is_cancellation
             self.is_login = route.is_login
             self._needs_sudo = route.sudo
-            self.is_preflight = route in routes.PREFLIGHT
+            self.is_preflight = route in routes.PREFLIGHT or self.is_cancellation
         elif isinstance(self._engine, SpecialPaths):
             self.is_open = self._engine.is_open(self._below, operation)
             self._needs_sudo = self._engine.needs_sudo(self._below)

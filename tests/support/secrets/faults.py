@@ -73,7 +73,7 @@ async def give(node: Secrets, path: str, nonce: str, shares: list[str]) -> Any:
 
 async def rekey(node: Secrets, shares: list[str], count: int, **more: Any) -> Any:
     """To `count` shares, all of which are needed."""
-    await node("delete", "sys/rekey/init", caller=NOBODY)
+    await node("delete", "sys/rekey/init")
     wanted = {"secret_shares": count, "secret_threshold": count, **more}
     begun: Any = (await node("update", "sys/rekey/init", wanted, caller=NOBODY)).data
     return await give(node, "sys/rekey/update", begun["nonce"], shares)

@@ -87,3 +87,34 @@ def test_a_cancelled_attempt_forgets_its_shares(kind: str, start: str) -> None:
             await secrets("delete", f"sys/{kind}/{start}")
 
     run(main)
+
+
+@pytest.mark.parametrize("path", ["sys/rekey/init", "sys/rekey/verify", "sys/generate-root/attempt"])
+def test_only_a_token_or_the_hosts_root_cancels_an_attempt(path: str) -> None:
+    async def main() -> None:
+        secrets = await Secrets(owner=900).init()
+        token = await secrets.token('path "secret/data/a" { capabilities = ["read"] }')
+
+        async def nonce() -> str:
+            return (await secrets("read", path, caller=NOBODY)).data["nonce"]
+
+        async def begin() -> None:
+            if path != "sys/rekey/verify":
+                await begun(secrets, path, {})
+
+        if path == "sys/rekey/verify":
+            attempt = await begun(secrets, "sys/rekey/init", {"require_verification": True})
+            await offered(secrets, "sys/rekey/update", attempt["nonce"], secrets.shares)
+        strangers = NOBODY, CallerCredentials(token="hvs.unknown"), CallerCredentials(uid=1000, gid=1000)
+        root, daemons_user = CallerCredentials(uid=0, gid=0), CallerCredentials(uid=900, gid=900)
+        for allowed in (CallerCredentials(token=token), root, daemons_user):
+            await begin()
+            before = await nonce()
+            for stranger in strangers:
+                with pytest.raises(errors.AccessDenied):
+                    await secrets("delete", path, caller=stranger)
+            assert await nonce() == before
+            await secrets("delete", path, caller=allowed)
+            assert await nonce() != before
+
+    run(main)

@@ -126,8 +126,9 @@ def expand_identity_template(template: str, caller: CallerIdentity) -> str | Non
     """
     expanded = template
     values = dict(caller.person.values)
-    # A token's own metadata counts only for AppRoles and callers without an entity: its creator chooses it.
-    metadata = caller.metadata if not caller.person.is_linked or ":" in caller.entity else {}
+    # The metadata of a login, such as a secret ID's, counts for AppRoles and for callers without an entity.
+    is_machine = not caller.person.is_linked or ":" in caller.entity
+    metadata = caller.metadata if is_machine and not caller.has_chosen_metadata else {}
     for match in _TEMPLATE.finditer(template):
         value = rules.value_of(match[1], caller.entity, values) or metadata.get(match[2] or "", "")
         if not _PLAIN.fullmatch(value):

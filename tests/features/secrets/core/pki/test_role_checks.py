@@ -2,6 +2,7 @@
 
 import ipaddress
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ from aspenfs import errors
 from aspenfs.access.core.request import ROOT, CallerIdentity
 from aspenfs.features.secrets.core.pki import der
 from tests.features.secrets.core.pki.place import Place, certificate, csr
+from tests.support.secrets.cores import Secrets
 from tests.support.secrets.engines import run
 
 UPN = "1.3.6.1.4.1.311.20.2.3"
@@ -172,7 +174,7 @@ def test_a_template_allows_the_name_of_the_caller_alone(caller: CallerIdentity, 
     run(main)
 
 
-def test_a_template_of_uris_reads_the_metadata_of_the_token() -> None:
+def test_a_template_of_uris_reads_the_metadata_of_the_login() -> None:
     async def main() -> None:
         place = Place()
         await place.with_root()
@@ -262,5 +264,31 @@ def test_a_certificate_has_the_usages_and_names_of_its_role() -> None:
         ]
         lasting = made.not_valid_after_utc - made.not_valid_before_utc
         assert lasting.total_seconds() == 3600 + 600
+
+    run(main)
+
+
+def test_a_template_takes_the_metadata_of_a_secret_id_and_never_that_of_a_created_token() -> None:
+    async def main() -> None:
+        secrets = await Secrets().init()
+        write = partial(secrets, "update")
+        await write("pki/root/generate/internal", {"common_name": "Root", "key_type": "ec"})
+        own = {"allowed_domains": "{{identity.entity.metadata.host}}", "allowed_domains_template": True}
+        await write("pki/roles/own", {**BARE, **own, "key_type": "ec"})
+        rules = [f'path "{path}" {{ capabilities = ["update"] }}' for path in ("pki/issue/*", "auth/token/*")]
+        await write("sys/policies/acl/ci", {"policy": "\n".join(rules)})
+        await write("sys/auth/approle", {"type": "approle"})
+        await write("auth/approle/role/ci", {"token_policies": "ci"})
+        role_id = (await secrets("read", "auth/approle/role/ci/role-id")).data["role_id"]
+        made = await write("auth/approle/role/ci/secret-id", {"metadata": '{"host": "ci.example.com"}'})
+        login = await write("auth/approle/login", {"role_id": role_id, "secret_id": made.data["secret_id"]})
+        token = login.auth["client_token"]
+        assert (await write("pki/issue/own", {"common_name": "ci.example.com"}, token=token)).data
+
+        for path, kind in (("create", "service"), ("create", "batch"), ("create-orphan", "service")):
+            wanted = {"type": kind, "meta": {"host": "db.example.com"}}
+            child = (await write(f"auth/token/{path}", wanted, token=token)).auth["client_token"]
+            with pytest.raises(errors.InvalidArgument, match="not allowed by this role"):
+                await write("pki/issue/own", {"common_name": "db.example.com"}, token=child)
 
     run(main)
