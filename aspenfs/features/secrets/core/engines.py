@@ -17,7 +17,9 @@ _OF_AUTHORITY: Final = (
 )
 ENGINES: Final = {
     "kv": EngineType(
-        lambda it: mount_options.engine(it.mount, it.storage, it.clock, lambda: it.tuned().default_s),
+        lambda it: mount_options.engine(
+            it.mount, it.storage, it.clock, lambda: it.tuned().default_s, lambda: it.store.level
+        ),
         first_path="secret",
         aliases=tuple(mount_options.ALIASES),
         settle=mount_options.settle,

@@ -15,7 +15,7 @@ from aspenfs.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.kv.engine import KvEngine
 from aspenfs.features.secrets.core.kv.unversioned import UnversionedEngine
 from aspenfs.seams import Clock
-from aspenfs.state_machine.levels import KV_VERSION_1
+from aspenfs.state_machine.levels import FIRST, KV_VERSION_1
 from aspenfs.state_machine.store import Store
 
 ALIASES: Final = {"kv-v1": "1", "generic": "1", "kv-v2": "2"}
@@ -31,11 +31,15 @@ def kind_of(mount: EngineMount) -> str:
 
 
 def engine(
-    mount: EngineMount, storage: EngineStorage, clock: Clock, default_ttl_s: Callable[[], int]
+    mount: EngineMount,
+    storage: EngineStorage,
+    clock: Clock,
+    default_ttl_s: Callable[[], int],
+    level: Callable[[], int] = lambda: FIRST,
 ) -> SecretsEngine:
     if is_unversioned(mount):
         return UnversionedEngine(storage, clock, default_ttl_s)
-    return KvEngine(storage, clock)
+    return KvEngine(storage, clock, level)
 
 
 async def settle(store: Store, kind: str, options: Options) -> tuple[str, Options]:

@@ -37,3 +37,36 @@ def test_a_row_keeps_its_date_when_it_is_sealed_again_and_an_erasure_expires():
             assert len(storage.names(ERASURES)) == count
 
     run(main)
+
+
+def test_an_expired_version_keeps_its_value_unless_it_was_written_below_the_level():
+    async def main():
+        kv = Kv()
+        store, storage, clock, _ = kv.place
+        await kv("update", "config", {"delete_version_after": "1h"})
+        await kv.write("earlier", {"n": 1})
+        await store.require_level(levels.KEPT_EXPIRIES)
+        await kv.write("later", {"n": 2})
+
+        async def expire():
+            clock.advance_ms(61 * 60_000)
+            await kv.engine.tidy(clock.time_ns())
+            assert await kv.read("later") is None
+            assert not storage.names("x/")
+
+        for _ in range(2):  # the lifetime begins anew with each undeletion
+            await expire()
+            version = (await kv("read", "metadata/later")).data["versions"]["1"]
+            assert not version["destroyed"]
+            assert (version["deleted_by"]["actor"], version["deleted_by"]["operation"]) == (
+                "expiry",
+                "delete",
+            )
+            for path in ("earlier", "later"):
+                await kv("update", f"undelete/{path}", {"versions": [1]})
+            assert (await kv.read("earlier"), await kv.read("later")) == (None, {"n": 2})
+        await expire()
+        await kv("update", "destroy/later", {"versions": [1]})
+        assert not storage.names("d/")
+
+    run(main)

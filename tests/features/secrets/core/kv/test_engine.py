@@ -152,7 +152,7 @@ def test_only_the_newest_versions_are_kept() -> None:
     run(main)
 
 
-def test_versions_end_by_themselves_and_their_values_are_removed() -> None:
+def test_below_level_11_versions_end_by_themselves_and_their_values_are_removed() -> None:
     async def main() -> None:
         kv = Kv()
         await kv("update", "config", {"delete_version_after": "1h"})
