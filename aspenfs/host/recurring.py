@@ -192,6 +192,7 @@ EARLY_WARNINGS = RecurringTask(
     "early_warnings", "looks for what expires soon, or would fail at the next start"
 )
 FILES = RecurringTask("files", "maintains locks, deleted files, the trash and quotas")
+FILE_HISTORY = RecurringTask("file_history", "adds to the history of files, and expires and bounds it")
 FORGE = RecurringTask("forge", "repacks repositories, and collects their garbage")
 HISTORY = RecurringTask("history", "expires leases, and compacts the history of keys")
 HOOKS = RecurringTask("hooks", "delivers events to hooks")

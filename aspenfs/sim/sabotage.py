@@ -411,29 +411,29 @@ _right_dropping = snapshots._dropping  # noqa: SLF001 – a sabotage replaces in
 _right_reload = Engine._reload_caches  # noqa: SLF001
 
 
-def _keep_without_groups(state: State, index: int, outcome: Outcome, revisions: Sequence[int]) -> Outcome:
+def _keep_without_groups(state: State, index: int, outcome: Outcome, *holders: Sequence[int]) -> Outcome:
     is_group = any(event.key.startswith(writers.PREFIX) for event in outcome.events)
-    return outcome if is_group else _right_extended(state, index, outcome, revisions)
+    return outcome if is_group else _right_extended(state, index, outcome, *holders)
 
 
 def _drop_for_all(
-    state: State, index: int, outcome: Outcome, step: Event, revisions: Sequence[int]
+    state: State, index: int, outcome: Outcome, step: Event, revisions: Sequence[int], moments: Sequence[int]
 ) -> Outcome:
     """Deletes a snapshot as if no earlier one existed, and so drops the rows that they share."""
-    deleted = int.from_bytes(step.key[3:], "big")
+    deleted = int.from_bytes(step.key[-8:], "big")
     later = [revision for revision in revisions if revision > deleted]
-    return _right_dropping(state, index, outcome, step, later)
+    return _right_dropping(state, index, outcome, step, later, moments)
 
 
 def _drop_nothing(
-    state: State, index: int, outcome: Outcome, step: Event, revisions: Sequence[int]
+    state: State, index: int, outcome: Outcome, step: Event, revisions: Sequence[int], moments: Sequence[int]
 ) -> Outcome:
     return Outcome(outcome.result, [(step.key, None)], [step._replace(record=None)])
 
 
 def _forget_deletions(self: Engine) -> None:
     _right_reload(self)
-    self._may_keep = bool(self._snapshots)
+    self._may_keep = bool(self._snapshots or self._moments)
 
 
 async def _ignore_level(self: SimMemberStore, level: int) -> None:

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, cast
 from aspenfs import errors
 from aspenfs.lru import Lru
 from aspenfs.state_machine.keys import KEYS
-from aspenfs.state_machine.snapshots import NAMED, kept_bound, kept_key, split_kept_key
+from aspenfs.state_machine.snapshots import MOMENT_MARK, kept_bound, kept_span, row_key, split_kept_key
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Record
 
@@ -44,7 +44,7 @@ class AsOf:
     def __init__(self, live: Store, name: bytes, revision: int, *, pauses: bool = False) -> None:
         self.live = live
         self.revision = revision
-        self._key = NAMED + name
+        self._key = row_key(name)
         self.node_id = live.node_id
         self.level = live.level
         self._checked_at = 0
@@ -77,8 +77,7 @@ class AsOf:
 
     def _kept(self, key: bytes) -> Record | None:
         """Returns the first kept row of `key` that died after the snapshot, if it was born by then."""
-        after_its_rows = kept_bound(key) + b"\0\1"  # each of them goes on with two zero bytes and its death
-        rows = self.live.range(kept_key(key, self.revision + 1), after_its_rows, limit=1)
+        rows = self.live.range(*kept_span(key, self.revision), limit=1)
         if not rows:
             return None
         _, row = rows[0]
@@ -180,6 +179,11 @@ class Snapshot(NamedTuple):
     name: str
     time_ns: int
     period: str
+
+    @property
+    def is_moment(self) -> bool:
+        """Whether it belongs to the history of files, and so has only files/."""
+        return self.name.startswith(MOMENT_MARK)
 
     def reader(self, store: Store, *, pauses: bool = False) -> AsOf:
         return AsOf(store, self.name.encode(), self.revision, pauses=pauses)

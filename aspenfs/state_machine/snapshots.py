@@ -9,8 +9,16 @@ its *birth* is its mod revision, its *death* the revision that replaced it, and 
     v/q death part             a list of the rows that this revision has kept (`Kept`)
     v/d revision               a deleted snapshot whose rows are not all dropped: the next key of v/q
 
-Evaluation writes v/k and v/q, and drops some of them whenever a transaction changes a row of v/d. These rules
-are part of the log's format. `as_of.py` reads the rows; see docs/dev/design/backup.md.
+A *moment* is an unlisted snapshot of files/ alone. The moments make up the history of files.
+
+    v/m ~time                  a moment
+    v/d first last             like the above, for the deleted moments from one revision to another
+    v/f                        the keys of v/k that were last *forgotten*: dropped although moments have them
+    v/h                        the settings of the history, which is off without this row
+
+Evaluation writes v/k and v/q, and drops some of them whenever a transaction changes a row of v/d, or v/f.
+These rules are part of the log's format. `as_of.py` reads the rows; see docs/dev/design/backup.md and
+file-history.md.
 """
 
 from bisect import bisect_left
@@ -30,6 +38,13 @@ NAMED: Final = b"v/n"
 KEPT: Final = b"v/k"
 KEPT_AT: Final = b"v/q"
 DELETED: Final = b"v/d"
+MOMENTS: Final = b"v/m"
+MOMENT_MARK: Final = "~"  # begins the name of each moment, and of no snapshot
+FORGOTTEN: Final = b"v/f"
+HISTORY_SETTINGS: Final = b"v/h"
+# Followed by an inode's number, this is the key of a row that is only ever kept, and never live. Its value is
+# msgpack of the inode's last row and its last ACL, which decide who may read the versions of a deleted file.
+LAST_RIGHTS: Final = b"f/R"
 
 # The rows that snapshots have. Not among them: secrets, topics, hooks, members; sessions, locks, quotas and
 # the trash of files/; and a repository's garbage collection, mirrors, former names, and the uploads and
@@ -39,6 +54,11 @@ _KEYSPACES: Final = frozenset((keys.KEYS, b"d/"))
 _KINDS: Final = frozenset(
     [b"f/%c" % kind for kind in b"idxe"] + [b"g/%c" % kind for kind in b"nrhvlpoqtidacexbkLQTIGDJ"]
 )
+_FILES: Final = b"f/"
+_INODES: Final = b"f/i"
+_XATTRS: Final = b"f/x"
+_FORGETTABLE: Final = b"f/e", _XATTRS
+_ACL: Final = b"system.posix_acl_access"
 _REFERENCES: Final = b"f/b"
 _DIGEST_BYTES: Final = 32
 _ROW_OVERHEAD_BYTES: Final = 128  # both record headers and checksums, and the entry in the list, about
@@ -60,6 +80,11 @@ def is_in_snapshots(key: bytes) -> bool:
     return key[:3] in _KINDS or key[:2] in _KEYSPACES
 
 
+def row_key(name: bytes) -> bytes:
+    """Returns the key of the snapshot or moment with this name."""
+    return (MOMENTS if name.startswith(MOMENT_MARK.encode()) else NAMED) + name
+
+
 def kept_bound(key: bytes) -> bytes:
     """Returns a key of v/k that is below the kept rows of `key`, and above those of all smaller keys."""
     return KEPT + key.replace(b"\0", b"\0\xff")
@@ -67,6 +92,11 @@ def kept_bound(key: bytes) -> bytes:
 
 def kept_key(key: bytes, death: int) -> bytes:
     return KEPT + key.replace(b"\0", b"\0\xff") + b"\0\0" + death.to_bytes(8, "big")
+
+
+def kept_span(key: bytes, after: int = 0) -> tuple[bytes, bytes]:
+    """Returns the range of the kept rows of `key` that have died after a revision."""
+    return kept_key(key, after + 1), kept_bound(key) + b"\0\1"  # each goes on with two zero bytes
 
 
 def split_kept_key(stored: bytes) -> tuple[bytes, int]:
@@ -106,9 +136,21 @@ def chunks_of(key: bytes, record: Record) -> Sequence[bytes]:
     return [value[at : at + _DIGEST_BYTES] for at in range(start, len(value), _DIGEST_BYTES)]
 
 
-def revisions_in(state: State) -> list[int]:
-    """Returns the revisions of all snapshots, ascending."""
-    return sorted(row.create_revision for _, row in state.items(NAMED, prefix_end(NAMED)))
+def revisions_in(state: State, prefix: bytes = NAMED) -> list[int]:
+    """Returns the revisions of all snapshots, or with MOMENTS of all moments, ascending."""
+    return sorted(row.create_revision for _, row in state.items(prefix, prefix_end(prefix)))
+
+
+def moments_after(moments: list[int], events: Sequence[Event]) -> list[int]:
+    """Returns the ascending revisions of the moments after `events`. It leaves `moments` as it is, since a
+    fork of the engine may use that list in another thread.
+    """
+    changes = [event for event in events if event.key.startswith(MOMENTS)]
+    if not changes:
+        return moments
+    deleted = {previous.create_revision for _, row, previous in changes if previous and not row}
+    taken = [row.create_revision for _, row, previous in changes if row and not previous]
+    return [revision for revision in moments if revision not in deleted] + taken
 
 
 def holders(revisions: Sequence[int], birth: int, death: int) -> Sequence[int]:
@@ -116,21 +158,40 @@ def holders(revisions: Sequence[int], birth: int, death: int) -> Sequence[int]:
     return revisions[bisect_left(revisions, birth) : bisect_left(revisions, death)]
 
 
-def extended(state: State, index: int, outcome: Outcome, revisions: Sequence[int]) -> Outcome:
-    """Returns `outcome` with the effects that keep the rows that it replaces, or that continue a deletion.
+def is_held(revisions: Sequence[int], birth: int, death: int) -> bool:
+    """Whether `holders` would return any. It takes no longer if thousands have the row."""
+    return bisect_left(revisions, birth) < bisect_left(revisions, death)
 
-    `revisions` is `revisions_in(state)`.
+
+def is_in_moments(key: bytes, moments: Sequence[int], birth: int, death: int) -> bool:
+    """Whether a kept row belongs to one of the ascending `moments`."""
+    return key[:2] == _FILES and is_held(moments, birth, death)
+
+
+def extended(
+    state: State, index: int, outcome: Outcome, revisions: Sequence[int], moments: Sequence[int] = ()
+) -> Outcome:
+    """Returns `outcome` with the effects that keep the rows that it replaces, that continue a deletion, or
+    that forget.
+
+    `revisions` and `moments` are the results of `revisions_in`.
     """
     newest = revisions[-1] if revisions else 0
+    newest_moment = moments[-1] if moments else 0
     replaced = []
     for event in outcome.events:
         key, record, previous = event
+        if key == FORGOTTEN and record is not None:
+            return _forgetting(state, index, outcome, msgpack.unpackb(record.value), revisions)
         if previous is None:
             continue
-        if previous.mod_revision <= newest and is_in_snapshots(key):
+        birth = previous.mod_revision
+        if (birth <= newest or (birth <= newest_moment and key[:2] == _FILES)) and is_in_snapshots(key):
             replaced.append((key, previous))
         elif key[:3] == DELETED and record is not None:
-            return _dropping(state, index, outcome, event, revisions)
+            return _dropping(state, index, outcome, event, revisions, moments)
+        if record is None and previous.create_revision <= newest_moment and key[:3] == _INODES:
+            replaced.append(_last_rights(state, key[3:], previous))
     if not replaced:
         return outcome
     effects: list[Effect] = []
@@ -150,16 +211,59 @@ def extended(state: State, index: int, outcome: Outcome, revisions: Sequence[int
     return _with(outcome, _counted(state, index, outcome.events, named, 1), effects)
 
 
-def _dropping(state: State, index: int, outcome: Outcome, step: Event, revisions: Sequence[int]) -> Outcome:
+def _last_rights(state: State, number: bytes, inode_row: Record) -> tuple[bytes, Record]:
+    """Returns the row of LAST_RIGHTS for a deleted inode. It belongs to every moment that has the inode."""
+    acl_row = state.get(_XATTRS + number + _ACL)
+    value = msgpack.packb((inode_row.value, acl_row.value if acl_row else b""))
+    return LAST_RIGHTS + number, internal(inode_row.create_revision, value)
+
+
+def _forgetting(
+    state: State, index: int, outcome: Outcome, stored_keys: Sequence[bytes], revisions: Sequence[int]
+) -> Outcome:
+    """Drops these kept extents and extended attributes, except those that a snapshot has."""
+    effects: list[Effect] = []
+    named: list[bytes] = []
+    dropped: dict[int, set[bytes]] = {}  # the keys, by their death
+    for stored in dict.fromkeys(stored_keys):
+        key, death = split_kept_key(stored)
+        row = state.get(stored) if stored.startswith(KEPT) and key.startswith(_FORGETTABLE) else None
+        if row is not None and not is_held(revisions, row.mod_revision, death):
+            effects.append((stored, None))
+            named += chunks_of(key, row)
+            dropped.setdefault(death, set()).add(key)
+    for death, dropped_keys in dropped.items():
+        for at, listed in state.items(list_key(death), list_key(death + 1)):
+            _, entries = unpack_list(at, listed)
+            staying = [entry for entry in entries if entry.key not in dropped_keys]
+            if len(staying) < len(entries):
+                effects.append(_list_effect(at, index, staying))
+    return _with(outcome, _counted(state, index, outcome.events, named, -1), effects)
+
+
+def _list_effect(key: bytes, index: int, entries: Sequence[Kept]) -> Effect:
+    return key, internal(index, msgpack.packb(entries)) if entries else None
+
+
+def _dropping(
+    state: State,
+    index: int,
+    outcome: Outcome,
+    step: Event,
+    revisions: Sequence[int],
+    moments: Sequence[int] = (),
+) -> Outcome:
     """Drops some kept rows that belong to no snapshot any more, and moves or removes the row of `step`.
 
-    Only rows that died between the deleted snapshot and the next one can have lost their last snapshot.
+    Only rows that died between the deleted snapshot and the next one can have lost their last snapshot. The
+    same holds for moments.
     """
     key, row, previous = step
     assert row is not None
     assert previous is not None
-    deleted_snapshot = int.from_bytes(key[3:], "big")
-    later = holders(revisions, deleted_snapshot, row.create_revision)
+    last_deleted = int.from_bytes(key[-8:], "big")
+    is_of_moments = len(key) > len(DELETED) + 8
+    later = holders(moments if is_of_moments else revisions, last_deleted, row.create_revision)
     end = list_key((later[0] if later else row.create_revision) + 1)
     effects: list[Effect] = []
     named: list[bytes] = []
@@ -175,7 +279,9 @@ def _dropping(state: State, index: int, outcome: Outcome, step: Event, revisions
         examined += len(entries)
         staying = []
         for entry in entries:
-            if holders(revisions, entry.birth, death):
+            if is_held(revisions, entry.birth, death) or is_in_moments(
+                entry.key, moments, entry.birth, death
+            ):
                 staying.append(entry)
                 continue
             stored = kept_key(entry.key, death)
@@ -185,7 +291,7 @@ def _dropping(state: State, index: int, outcome: Outcome, step: Event, revisions
                 named += chunks_of(entry.key, kept_row)
                 read_bytes += entry.size
         if len(staying) < len(entries):
-            effects.append((at, internal(index, msgpack.packb(staying)) if staying else None))
+            effects.append(_list_effect(at, index, staying))
     events = [Event(key, rest, previous) if event is step else event for event in outcome.events]
     return _with(outcome, _counted(state, index, events, named, -1), effects)
 

@@ -10,6 +10,8 @@ from aspenfs.features.files.service import maintenance
 from aspenfs.features.files.stored.diff import FilesDiff
 from aspenfs.features.files.stored.reader import KIND, FilesReader, OldFiles
 from aspenfs.features.files.stored.restore import FilesRestore
+from aspenfs.features.files.stored.versions import Versions
+from aspenfs.features.files.stored.versions import has_changed as has_changed
 from aspenfs.features.files.tree.open_files import OpenInode
 from aspenfs.features.files.tree.scope import FilesScope as FilesScope
 from aspenfs.features.files.tree.tree import FilesTree
@@ -44,7 +46,11 @@ def _snapshots(resources: Resources) -> TreeSupport:
     volume = resources.volume
 
     def part(snapshot: Snapshot) -> OldFiles:
-        return OldFiles(snapshot.reader(resources.store), volume)
+        rows = snapshot.reader(resources.store)
+        if not snapshot.is_moment:
+            return OldFiles(rows, volume)
+        assert resources.filesystem is not None
+        return Versions(rows, volume, resources.filesystem.inodes.view)
 
     def diff(job: Diff) -> Awaitable[None]:
         return FilesDiff(job, part(job.earlier), part(job.later) if job.later else FilesReader(volume)).run()

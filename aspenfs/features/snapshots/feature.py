@@ -25,9 +25,10 @@ def _make(resources: Resources) -> SnapshotsTree:
 
 
 def _control(resources: Resources, tree: SnapshotsTree) -> Mapping[str, Command]:
+    from aspenfs.features.snapshots.service.history_rpc import HistoryControl
     from aspenfs.features.snapshots.service.rpc import SnapshotControl
 
-    return SnapshotControl(resources, tree).commands()
+    return SnapshotControl(resources, tree).commands() | HistoryControl(resources, tree).commands()
 
 
 def _monitor(resources: Resources, tree: SnapshotsTree) -> SnapshotsMonitor:
@@ -37,9 +38,9 @@ def _monitor(resources: Resources, tree: SnapshotsTree) -> SnapshotsMonitor:
 
 
 def _essential() -> Sequence[bytes]:
-    from aspenfs.state_machine.snapshots import DELETED
+    from aspenfs.state_machine.snapshots import DELETED, FORGOTTEN, HISTORY_SETTINGS
 
-    return (DELETED,)
+    return DELETED, FORGOTTEN, HISTORY_SETTINGS
 
 
 def _chunks_of(key: bytes, record: Record) -> Iterable[bytes]:

@@ -8,6 +8,7 @@ from aspenfs import errors
 from aspenfs.features.client_mounts.core.export import SNAPSHOTS_PATH
 from aspenfs.features.client_mounts.tree.inodes import ROOT
 from aspenfs.features.client_mounts.tree.tree import RemoteTree
+from aspenfs.features.snapshots.api import LATEST_MOMENT
 from aspenfs.vfs.tree import Attr
 
 
@@ -23,9 +24,17 @@ class RemoteSnapshots(RemoteTree):
         top = await self.lookup(ROOT, SNAPSHOTS_PATH.names[0])
         if self._subtree:
             await self.before_listing(top.ino)
-            if self._subtree[0] == b"secrets" or not self.list_names(top.ino, None, 1)[0]:
+            is_used = bool(self.list_names(top.ino, None, 1)[0]) or await self._has_history(top.ino)
+            if self._subtree[0] == b"secrets" or not is_used:
                 raise errors.NotFound(self.name)
         return top
+
+    async def _has_history(self, top: int) -> bool:
+        if self._subtree[0] == b"files":
+            with suppress(errors.NotFound, errors.NotSupported):
+                await super().lookup(top, LATEST_MOMENT)
+                return True
+        return False
 
     def _leads_to_subtree(self, ino: int) -> bool:
         return bool(self._subtree) and ino not in self._inodes.stems and self._inodes.find(ino).parent == ROOT

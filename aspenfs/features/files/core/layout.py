@@ -20,7 +20,8 @@
     f/q, f/v, f/p <id>  quota     a directory's limits, its usage, a pending walk (`quotas/rows.py`)
     f/c, f/t <id> ...   trash     the retention, and the removed names of an inode (`trash/rows.py`)
     f/E, f/X            trash     replaced versions may expire early; exempt paths (`trash/exemptions.py`)
-    f/z                 paused    the cluster was restored, and prunes no trash and no snapshots; empty
+    f/z                 paused    no trash, snapshots or history expire; empty after a restore, or "root"
+    f/R <id>            rights    a deleted inode's last row and ACL; only kept (`state_machine/snapshots.py`)
 
 <x> is u64 big-endian, so that byte order is numeric order; numbers inside values are little-endian.
 """

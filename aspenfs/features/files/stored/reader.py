@@ -105,6 +105,10 @@ class OldFiles(FilesReader):
 
         A repair may have given up an extent, which would otherwise read as zeros.
         """
+        if (missing := await self.missing_bytes(ino, inode)) > 0:
+            raise errors.Corrupt("snapshot", 0, f"{missing} bytes of inode {ino} are lost", _LOST)
+
+    async def missing_bytes(self, ino: int, inode: layout.Inode) -> int:
         span: Span | None = layout.extent_key(ino, 0), layout.extent_key(ino, inode.size)
         missing = inode.allocated
         while span is not None and missing > 0:
@@ -112,8 +116,7 @@ class OldFiles(FilesReader):
             missing -= sum(layout.unpack_extent(key, row.value).length for key, row in rows)
             if span is not None and missing > 0:
                 await self.volume.yield_to_loop()
-        if missing > 0:
-            raise errors.Corrupt("snapshot", 0, f"{missing} bytes of inode {ino} are lost", _LOST)
+        return missing
 
 
 class FileNode(Node):

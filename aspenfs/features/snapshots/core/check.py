@@ -6,7 +6,17 @@ from collections.abc import Iterator, Sequence
 from aspenfs.features.check import Problem
 from aspenfs.features.snapshots.core.catalog import unpack
 from aspenfs.state_machine import snapshots
-from aspenfs.state_machine.snapshots import DELETED, KEPT, KEPT_AT, NAMED, holders, split_kept_key
+from aspenfs.state_machine.snapshots import (
+    DELETED,
+    KEPT,
+    KEPT_AT,
+    MOMENTS,
+    NAMED,
+    holders,
+    is_held,
+    is_in_moments,
+    split_kept_key,
+)
 from aspenfs.state_machine.state import Scannable
 from aspenfs.state_machine.types import Record, delete, prefix_end
 
@@ -17,23 +27,44 @@ def chunks_of(key: bytes, record: Record) -> Sequence[bytes]:
 
 
 def problems(state: Scannable) -> Iterator[Problem]:
-    """Yields the snapshots that have lost rows, and the rows that no deletion will drop."""
-    names = {row.create_revision: unpack(key, row).name for key, row in state.scan(NAMED, prefix_end(NAMED))}
+    """Yields the snapshots and moments that have lost rows, and the rows that no deletion will drop."""
+    names = _names(state, NAMED)
     revisions = sorted(names)
-    lost = Counter[int]()
+    moment_names = _names(state, MOMENTS)
+    moments = sorted(moment_names)
+
+    def is_needed(key: bytes, birth: int, death: int) -> bool:
+        return is_held(revisions, birth, death) or is_in_moments(key, moments, birth, death)
+
+    lost = Counter[int]()  # by snapshot
+    lost_in_history = 0
+    last_damaged_moment = 0
     is_settled = next(state.scan(DELETED, prefix_end(DELETED)), None) is None  # no deletion is under way
     for key, row in state.scan(KEPT_AT, prefix_end(KEPT_AT)):
         death, entries = snapshots.unpack_list(key, row)
-        needed = [entry for entry in entries if holders(revisions, entry.birth, death)]
+        needed = [entry for entry in entries if is_needed(entry.key, entry.birth, death)]
         for entry in needed:
-            if state.get(snapshots.kept_key(entry.key, death)) is None:
-                lost.update(holders(revisions, entry.birth, death))
+            if state.get(snapshots.kept_key(entry.key, death)) is not None:
+                continue
+            lost.update(holders(revisions, entry.birth, death))
+            if is_in_moments(entry.key, moments, entry.birth, death):
+                lost_in_history += 1
+                last_damaged_moment = holders(moments, entry.birth, death)[-1]
         if is_settled and not needed:
             yield Problem(f"revision {death}", "lists rows of no snapshot", [delete(key)])
     for revision, count in sorted(lost.items()):
         advice = "restore what you need from it, and delete it"
         yield Problem(f".snapshots/{names[revision]}", f"has lost {count} of its rows: {advice}", None)
-    for key, row in state.scan(KEPT, prefix_end(KEPT)) if is_settled else ():
-        _, death = split_kept_key(key)
-        if not holders(revisions, row.mod_revision, death):
-            yield Problem(f"revision {death}", "has kept a row for no snapshot", [delete(key)])
+    if lost_in_history:
+        advice = "this ends when they expire, or with `aspen files keep off`"
+        cause = f"and earlier states in the history of files have lost {lost_in_history} rows: {advice}"
+        yield Problem(f".snapshots/{moment_names[last_damaged_moment]}", cause, None)
+    for stored, row in state.scan(KEPT, prefix_end(KEPT)) if is_settled else ():
+        key, death = split_kept_key(stored)
+        if not is_needed(key, row.mod_revision, death):
+            yield Problem(f"revision {death}", "has kept a row for no snapshot", [delete(stored)])
+
+
+def _names(state: Scannable, prefix: bytes) -> dict[int, str]:
+    """Returns the names of the snapshots or moments, by their revisions."""
+    return {row.create_revision: unpack(key, row).name for key, row in state.scan(prefix, prefix_end(prefix))}

@@ -12,6 +12,7 @@ from aspenfs.features.files import api as files
 from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.core import schedule
 from aspenfs.features.snapshots.core.catalog import SNAPSHOTS_MAX
+from aspenfs.features.snapshots.service.history_schedule import TURN_S, HistorySchedule
 from aspenfs.features.snapshots.tree.tree import SnapshotsTree
 from aspenfs.host import conditions, recurring
 from aspenfs.host.disk import is_nearly_full
@@ -36,12 +37,15 @@ class SnapshotsMonitor:
     def __init__(self, resources: Resources, tree: SnapshotsTree) -> None:
         self._resources = resources
         self._catalog = tree.catalog
+        self._history = tree.history
 
     async def run(self) -> None:
         self._resources.store.observe(self._note_garbage, (KEYSPACE,))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(recurring.SNAPSHOTS.repeat, SCHEDULE_S, self._run_schedule)
             nursery.start_soon(recurring.SNAPSHOTS.repeat, DROP_S, self._drop)
+            schedule_of_history = HistorySchedule(self._resources, self._history)
+            nursery.start_soon(recurring.FILE_HISTORY.repeat, TURN_S, schedule_of_history.take_turn)
 
     def _note_garbage(self, revision: int, events: Sequence[Event], origin: object) -> None:
         """Reports to the chunk store the chunks that these events leave without a reference."""

@@ -1,0 +1,149 @@
+"""Decides who may open a former version of a file, so that the history widens no right.
+
+Root and the version's owner may. Another user must have been able to read and write it then, and must be able
+to read the file now, or at its deletion. So Bob can take back his overwrite of a shared file. But he cannot
+read the password that Ann has removed from her file of mode 644, nor a file that she has closed since.
+"""
+
+import os
+import stat
+from typing import NamedTuple
+
+import msgpack
+
+from aspenfs import errors
+from aspenfs.features.files.core import layout
+from aspenfs.host.local_user import LocalUser, MountView, Ownership
+from aspenfs.state_machine.as_of import AsOf
+from aspenfs.state_machine.snapshots import LAST_RIGHTS, kept_span, split_kept_key
+from aspenfs.state_machine.types import RowLookup
+from aspenfs.vfs import acl
+from aspenfs.vfs.permissions import groups_of
+from aspenfs.vfs.tree import Caller
+
+
+class Name(NamedTuple):
+    parent: int
+    name: bytes
+
+
+class _Rights(NamedTuple):
+    """An inode's row, and its access ACL as stored, or nothing."""
+
+    inode: layout.Inode
+    acl: bytes
+
+
+class _User(NamedTuple):
+    ids: LocalUser
+    view: MountView
+
+    def shown(self, rights: _Rights) -> Ownership:
+        return self.view.shown(Ownership(rights.inode.mode, rights.inode.uid, rights.inode.gid))
+
+    def may(self, wanted: int, rights: _Rights | None) -> bool:
+        if rights is None:
+            return False
+        return self.ids.may(wanted, *self.shown(rights), acl.parse(rights.acl) if rights.acl else ())
+
+
+def _rights_in(rows: RowLookup, ino: int) -> _Rights | None:
+    row = rows.get(layout.inode_key(ino))
+    if row is None:
+        return None
+    acl_row = rows.get(layout.xattr_key(ino, acl.ACCESS))
+    return _Rights(layout.unpack_inode(row.value), acl_row.value if acl_row else b"")
+
+
+class VersionRights:
+    """The rights on the versions of one moment. `view` applies to the callers of this member's own mount."""
+
+    def __init__(self, then: AsOf, view: MountView) -> None:
+        self._then = then
+        self._now = then.live
+        self._view = view
+
+    def check(self, caller: Caller, ino: int, name: Name | None) -> None:
+        """Raises AccessDenied unless `caller` may open the version that was looked up by `name`.
+
+        If the decision needs a name and there is none, it raises Stale, and the kernel looks it up again.
+        """
+        user = self._user(caller)
+        version = _rights_in(self._then, ino)
+        assert version is not None
+        if caller.uid in (0, user.shown(version).uid):
+            return
+        if not user.may(os.R_OK | os.W_OK, version):
+            raise errors.AccessDenied("only those who could write a version may read it")
+        if name is None:
+            raise errors.Stale("the name of this version is not known")
+        is_readable = (
+            user.may(os.R_OK, self._last_rights(ino))
+            and not self._has_moved(ino, name)
+            and self._may_read_successor(user, name)
+            and self._may_reach(user, name.parent)
+        )
+        if not is_readable:
+            raise errors.AccessDenied("only those who can still read a file may read its versions")
+
+    def _user(self, caller: Caller) -> _User:
+        groups_at_client = getattr(caller, "groups", None)  # the kernel's callers have no such field
+        if groups_at_client is not None:
+            return _User(LocalUser.of(caller.uid, caller.gid, *groups_at_client), MountView())
+        return _User(LocalUser.of(caller.uid, caller.gid, *groups_of(caller.pid)), self._view)
+
+    def _last_rights(self, ino: int) -> _Rights | None:
+        """Returns the rights of an inode now, or at its deletion. None if they are not recorded."""
+        if (rights := _rights_in(self._now, ino)) is not None:
+            return rights
+        for _, row in self._now.range(*kept_span(LAST_RIGHTS + ino.to_bytes(8, "big")), limit=1):
+            inode_value, acl_value = msgpack.unpackb(row.value)
+            return _Rights(layout.unpack_inode(inode_value), acl_value)
+        return None
+
+    def _child(self, name: Name) -> int:
+        row = self._now.get(layout.dirent_key(*name))
+        return 0 if row is None else int(layout.DIRENT.unpack(row.value)[0])
+
+    def _has_moved(self, ino: int, name: Name) -> bool:
+        """Whether a file has lost this name, and lived on under another.
+
+        No row leads from a file to its name, which may be in a directory that the user cannot enter.
+        """
+        if self._child(name) == ino:
+            return False
+        for stored, _ in self._now.range(*kept_span(layout.dirent_key(*name), self._then.revision), limit=1):
+            _, unlinked_at = split_kept_key(stored)
+            key = layout.inode_key(ino)
+            later_rows = self._now.range(*kept_span(key, unlinked_at), limit=1)
+            row = later_rows[0][1] if later_rows else self._now.get(key)
+            return row is not None and layout.unpack_inode(row.value).nlink > 0
+        return True  # a speculative write has taken the name, and has kept no row yet
+
+    def _may_read_successor(self, user: _User, name: Name) -> bool:
+        """Whether the user may read what has the name now. After a save by rename, that is "the file"."""
+        successor = _rights_in(self._now, self._child(name))
+        return successor is None or not stat.S_ISREG(successor.inode.mode) or user.may(os.R_OK, successor)
+
+    def _may_reach(self, user: _User, directory: int) -> bool:
+        """Whether the user may search a directory and those above it, now or at their deletion.
+
+        One that was above the version and closed then too does not count: since the user has come this far,
+        it lies above the root of the mount or export.
+        """
+        above_then = set[int]()
+        ino = directory
+        while ino not in above_then and (rights := _rights_in(self._then, ino)) is not None:
+            above_then.add(ino)
+            ino = rights.inode.parent  # the root is its own
+        passed = set[int]()
+        ino = directory
+        while ino not in passed:
+            passed.add(ino)
+            if (rights := self._last_rights(ino)) is None:
+                return False
+            is_above_mount = ino in above_then and not user.may(os.X_OK, _rights_in(self._then, ino))
+            if not is_above_mount and not user.may(os.X_OK, rights):
+                return False
+            ino = rights.inode.parent
+        return True

@@ -1,0 +1,199 @@
+"""The history of files on a member and its clients: finding versions, and who may open them."""
+
+import errno
+import os
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from datetime import datetime
+from pathlib import Path
+
+import pytest
+
+from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.file_history import take_moment
+from tests.support.mount.storing import ask, aspen
+from tests.support.waiting import DEADLINE_S, wait_for
+from tools.harness.fixtures import Loopback
+
+pytestmark = pytest.mark.mount
+ANN = "setpriv --reuid 1001 --regid 1001 --groups 2000"
+BOB = "setpriv --reuid 1002 --regid 1002 --groups 2000"
+
+
+@pytest.fixture(scope="module")
+def shared_cluster() -> Iterator[Cluster]:
+    with Cluster(1, network=Loopback(1), options="allow_other,acl") as cluster:
+        open_secrets(cluster.start())
+        yield cluster
+
+
+@pytest.fixture
+def node(shared_cluster: Cluster) -> Iterator[Node]:
+    shared_node = shared_cluster[1]
+    shared_node.extend()
+    yield shared_node
+    aspen(shared_node, "snapshot", "delete", "--all")
+    shared_node.call("files.keep", keep_s=0)
+    shared_node.sh("find files kv -mindepth 1 -delete")
+    shared_node.assert_healthy()
+
+
+@pytest.fixture(scope="module")
+def trusted_client(shared_cluster: Cluster) -> Iterator[ClientHost]:
+    member = shared_cluster[1]
+    make_export(member, "trusted", "files", "--trust", "root")
+    with closing(ClientHost(1, member.network, "allow_other")) as client:
+        yield client.attach(add_client(member, "trusted", "server"))
+
+
+@pytest.fixture(params=["member", "client"])
+def host(request, node: Node) -> Node:
+    if request.param == "member":
+        return node
+    client = request.getfixturevalue("trusted_client")
+    client.extend()
+    return client
+
+
+def link(host: Node, name: str) -> str:
+    return os.readlink(host.mountpoint / ".snapshots" / name)
+
+
+def error_of(path: Path) -> int:
+    with pytest.raises(OSError, match="Errno") as raised:
+        path.read_bytes()
+    return raised.value.errno
+
+
+def present(host: Node) -> str:
+    """Requests a moment of the present state, as a rollback does."""
+    try:
+        last = link(host, "~latest")
+    except FileNotFoundError:
+        last = "~"
+    names = []
+
+    def has_come() -> bool:
+        with suppress(BlockingIOError):
+            names.append(link(host, "~next" + last))
+        return bool(names)
+
+    assert wait_for(has_come, DEADLINE_S)
+    return names[0]
+
+
+def test_a_new_cluster_has_the_history_on(node: Node) -> None:
+    assert node.call("files.keep")["keep_s"] == 7 * 86_400
+
+
+def test_links_lead_to_moments_which_have_only_files_and_are_never_listed(node: Node, host: Node) -> None:
+    node.sh("echo one > files/a; echo key > kv/k")
+    first = take_moment(node)
+    node.sh("echo two > files/a")
+    second = take_moment(node)
+    node.sh("rm files/a")
+    assert (link(host, "~oldest"), link(host, "~latest")) == (first, second)
+    first_s = int(datetime.fromisoformat(first[1:]).timestamp())
+    assert link(host, f"~{first_s}") == first
+    assert error_of(host.mountpoint / f".snapshots/~{first_s - 1}") == errno.ENOENT
+    assert host.sh(f"cat .snapshots/{first}/files/a .snapshots/{second}/files/a") == "one\ntwo\n"
+    assert host.sh(f"ls .snapshots .snapshots/{first}").split() == [
+        ".snapshots:",
+        f".snapshots/{first}:",
+        "files",
+    ]
+    assert error_of(host.mountpoint / f".snapshots/{first}/kv/k") == errno.ENOENT
+    assert error_of(host.mountpoint / ".snapshots/@latest") == errno.ENOENT
+    assert ask(node, "snapshot", "list")["snapshots"] == []
+    node.call("files.keep", keep_s=0)
+    assert error_of(host.mountpoint / ".snapshots/~latest") == errno.EOPNOTSUPP
+
+
+def test_reading_files_and_changing_keys_takes_no_moment(node: Node) -> None:
+    node.sh("echo one > files/a; touch -a -d 2001-01-01 files/a; echo 1 > kv/k")
+    moment = take_moment(node)
+    aspen(node, "snapshot", "create")
+    node.sh("echo 2 > kv/k; dd if=files/a iflag=direct of=/dev/null bs=4k")
+    assert take_moment(node) == moment
+    node.sh("chmod 600 files/a")
+    assert take_moment(node) != moment
+
+
+def test_callers_share_one_extra_moment_each_ten_seconds(node: Node, trusted_client: ClientHost) -> None:
+    node.sh("echo one > files/a")
+    scheduled = take_moment(node)
+    assert present(trusted_client) == scheduled
+    trusted_client.sh("echo two > files/a")
+    extra = node.sh(f"{BOB} readlink -v .snapshots/~next{scheduled}").strip()
+    assert node.sh(f"cat .snapshots/{extra}/files/a") == "two\n"
+    node.sh("echo three > files/a")
+    assert link(trusted_client, "~next" + scheduled) == extra  # its first look came before that one too
+    shared = present(trusted_client)
+    assert node.sh(f"cat .snapshots/{shared}/files/a") == "three\n"
+    waited = datetime.fromisoformat(shared[1:]) - datetime.fromisoformat(extra[1:])
+    was_scheduled = shared[-3:-1] in ("58", "59", "00", "01")
+    assert waited.seconds >= 8 or was_scheduled
+
+
+# Each case has the mode of Ann's team/dir/f at the moment, what she does then, and whether Bob may read it.
+_CASES = {
+    "shared": ("664", "echo new > dir/f", True),
+    "only-readable": ("644", "echo new > dir/f", False),
+    "shared-later": ("644", "chmod 666 dir/f", False),
+    "closed": ("664", "chmod 600 dir/f", False),
+    "closed-by-acl": ("664", "setfacl -m u:1002:- dir/f", False),
+    "directory-closed": ("664", "chmod 700 dir", False),
+    "directory-moved-away": ("664", "mkdir -m 700 own; mv dir own", False),
+    "moved-away": ("664", "mkdir -m 700 own; mv dir/f own", False),
+    "saved-by-rename": ("664", "echo new > g; mv g dir/f", True),
+    "saved-by-rename-and-closed": ("664", "echo new > g; mv g dir/f; chmod 600 dir/f", False),
+    "deleted": ("664", "rm -r dir", True),
+    "closed-and-deleted": ("664", "chmod 600 dir/f; rm -r dir", False),
+    "closed-by-acl-and-deleted": ("664", "setfacl -m u:1002:- dir/f; rm -r dir", False),
+    "directory-closed-and-deleted": ("664", "chmod 700 dir; rm -r dir", False),
+}
+
+
+def test_another_user_opens_a_version_that_was_writable_and_is_still_readable(node: Node, host: Node) -> None:
+    node.sh("install -d -o 1001 -g 2000 -m 2775 " + " ".join(f"files/{name}" for name in _CASES))
+    for name, (mode, _, _) in _CASES.items():
+        node.sh(f"cd files/{name}; {ANN} sh -ec 'mkdir dir; echo old > dir/f; chmod {mode} dir/f'")
+    moment = take_moment(node)
+    for name, (_, script, _) in _CASES.items():
+        node.sh(f"cd files/{name}; {ANN} sh -ec '{script}'")
+    take_moment(node)  # it waits until the removed files are deleted
+    outcomes = {}
+    for name in _CASES:
+        path = f".snapshots/{moment}/files/{name}/dir/f"
+        assert host.sh(f"cat {path}; {ANN} cat {path}") == "old\nold\n"
+        outcomes[name] = host.sh(f"{BOB} cat {path} 2>&1", check=False).strip().rpartition(": ")[2]
+    assert outcomes == {name: "old" if case[2] else "Permission denied" for name, case in _CASES.items()}
+
+
+def test_the_rights_on_a_version_outlast_a_takeover(node: Node) -> None:
+    node.sh("echo old | tee files/shared files/private; chmod 666 files/shared")
+    top = f".snapshots/{take_moment(node)}/files"
+    script = f"{BOB} cat {top}/shared {top}/private 2>/dev/null"
+    assert node.sh(script, check=False) == "old\n"
+    node.restart()
+    assert node.sh(script, check=False) == "old\n"
+
+
+def test_an_export_shows_its_paths_in_the_moments_since_it_was_made(node: Node) -> None:
+    node.sh("mkdir -p files/home/ada files/other; chmod 700 files/home; echo secret > files/home/ada/f")
+    older = take_moment(node)
+    node.sh("echo old > files/home/ada/f; chmod 666 files/home/ada/f")
+    take_moment(node)
+    make_export(node, "ada", "files/home/ada", "--user", "1003:1003")
+    with closing(ClientHost(2, node.network)) as client:
+        client.attach(add_client(node, "ada", "laptop"))
+        for hidden in (older, "~latest", "~oldest"):
+            assert error_of(client.mountpoint / ".snapshots" / hidden) == errno.ENOENT
+        moment = present(client)  # it is a new one, although nothing has changed
+        assert link(client, "~oldest") == moment
+        client.sh("echo new > files/home/ada/f")
+        assert client.sh(f"cd .snapshots/{moment}/files; ls; cat home/ada/f") == "home\nold\n"
+        client.stop()
+        client.start(spec="demo:/files/home/ada")
+        assert client.sh("cat .snapshots/~latest/f") == "old\n"
