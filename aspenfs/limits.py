@@ -77,6 +77,8 @@ AUDIT_FILES_MAX = 64  # the oldest is condensed when a new one begins
 AUDIT_COPIES_BYTES = 2 * GIB  # all copies of other members' trails on one host, unless audit_copies= is set
 AUDIT_COPIES_BYTES_MIN = 64 * MIB  # holds the newest files of two members, and room for the next
 RESERVE_BYTES = 64 * MIB  # reserved for deletions on a full disk; holds most of a segment for compaction
+HEADROOM_BYTES = 1 * GIB  # kept free of files, pushes and messages, unless headroom= is set
+HEADROOM_PARTS = 8  # of a small disk, only one of so many parts is kept free
 FREE_SHARE_MIN = 0.05  # of a disk that is not nearly full
 OVERLAY_BYTES_MAX = 64 * MIB  # accepted but not yet applied; beyond it writers wait for the disk
 APPLY_BATCH_KEYS_MAX = 16_384  # in one transaction of the state; a larger one only costs memory

@@ -19,9 +19,10 @@ from aspenfs.cluster.raft.types import NodeId
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.daemon.chunk_scrubber import ChunkScrubber
 from aspenfs.daemon.garbage_collection import GarbageCollection
+from aspenfs.daemon.headroom import Headroom, default_bytes
 from aspenfs.daemon.mount_options import MountOptions
 from aspenfs.daemon.status.cluster import ChunkFacts
-from aspenfs.host.disk import RealDisk, is_nearly_full
+from aspenfs.host.disk import is_nearly_full
 from aspenfs.host.system import SystemEntropy
 from aspenfs.seams import Clock
 from aspenfs.vfs.tree import Usage
@@ -34,7 +35,6 @@ class ChunkParts:
         self,
         options: MountOptions,
         path: Path,
-        disk: RealDisk,
         chunk_store: ChunkStore,
         store: NodeStore,
         peers: DeferredPeers,
@@ -53,6 +53,7 @@ class ChunkParts:
             cache_bytes=options.cache_bytes,
         )
         store.replaced.append(self.buckets.reload)
+        self.headroom = headroom = Headroom(path, options.headroom, clock)
         garbage = GarbageCandidates(store)
         garbage.protect(store.ahead.needs_chunk)
         self.replicator = replicator = ChunkReplicator(
@@ -66,13 +67,16 @@ class ChunkParts:
             sync=self.sync,
             leads=lambda: consensus.leading,
             refusal=lambda: store.space.refusal,
-            free_bytes=lambda: 0 if store.space.is_log_full else disk.free_bytes(),
+            free_bytes=lambda: 0 if store.space.is_log_full else headroom.room_bytes(),
+            is_in_headroom=headroom.is_reached,
             delivered_bytes=peers.delivered_bytes,
         )
         store.await_before_proposals(replicator.before_propose)
         store.observe(replicator.observe, (CHUNK_PREFIX[:2],))
         store.replaced.append(replicator.state_replaced)
-        self.port = port = RefcountedChunks(store, replicator, replicator, garbage, trio.lowlevel.checkpoint)
+        self.port = port = RefcountedChunks(
+            store, replicator, replicator, garbage, trio.lowlevel.checkpoint, headroom
+        )
         self.objects = ObjectService(
             self.buckets,
             replicator,
@@ -82,17 +86,24 @@ class ChunkParts:
             is_in_use=lambda digest: digest in port.pinned or store.ahead.needs_chunk(digest),
             leads=lambda: consensus.leading,
             sync=self.sync,
-            disk_size=self._disk_size,
+            disk_size=self._disk_size_for_cache,
             directory=path,
         )
+        headroom.count_evictable(self.objects.evictable_bytes)
         self.collection = GarbageCollection(port, chunk_store, store.space.note_collection, self._room)
         self.healer = ChunkHealer(replicator, garbage)
         self.scrubber = ChunkScrubber(chunk_store, path, clock)
 
     def usage(self) -> Usage:
-        """Returns the size and free space that statfs(2) reports."""
+        """Returns the size and free space of the disk, with its headroom, or those of the object store."""
         disk = os.statvfs(self._path)
         free = disk.f_bavail if self._store.space.refusal is None else 0  # the rest is reserved for deletes
+        return self.objects.usage(Usage(disk.f_frsize, disk.f_blocks, free, 0, 0))
+
+    def bulk_usage(self) -> Usage:
+        """Returns `usage` without the headroom, as statfs(2) reports it for files."""
+        disk = os.statvfs(self._path)
+        free = self.headroom.room_bytes() // disk.f_frsize if self._store.space.refusal is None else 0
         return self.objects.usage(Usage(disk.f_frsize, disk.f_blocks, free, 0, 0))
 
     def facts(self) -> ChunkFacts:
@@ -103,8 +114,14 @@ class ChunkParts:
     def _room(self) -> int:
         """Returns the free bytes with the reserve if the disk is nearly full, and otherwise 0."""
         total, free = self._disk_size()
-        is_tight = is_nearly_full(total, free) or self._store.space.is_full
+        is_tight = is_nearly_full(total, self.headroom.room_bytes()) or self._store.space.is_full
         return free + self._store.space.reserve_bytes if is_tight else 0
+
+    def _disk_size_for_cache(self) -> tuple[int, int]:
+        """Hides the part of a large headroom that the cache of an object store would not leave by itself."""
+        total, free = self._disk_size()
+        extra_bytes = max(0, self.headroom.size_bytes - default_bytes(total))
+        return total, free - extra_bytes
 
     def _disk_size(self) -> tuple[int, int]:
         """Returns the total and the free bytes of the state directory's file system."""

@@ -66,6 +66,13 @@ def cache_size(key: str, text: str) -> int:
     raise bad_value(key, text, f"a size of at least {CACHE_BYTES_MIN // MIB}M, such as 500M or 20G")
 
 
+def headroom_size(key: str, text: str) -> int:
+    count = size_bytes(text)
+    if text == "0" or MIB <= count < 1 << 63:
+        return count
+    raise bad_value(key, text, "0, or a size of at least 1M, such as 500M or 20G")
+
+
 def mode_mask(key: str, text: str) -> int:
     if re.fullmatch(r"0*[0-7]{1,3}", text):
         return int(text, 8)

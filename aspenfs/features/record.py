@@ -74,6 +74,7 @@ class Feature:
     successor. `startup`: work that the mount waits for, if this mount has any.
     `check`: what is wrong in a state that stands still. `problems`: what is wrong on this node,
     and what to do, for `aspen status`. `figures`: for `aspen status --verbose` and metrics.
+    `stored_bytes`: the size of its bulk data, by which the status names the tree that fills a disk.
     `monitor`: warnings, and metrics with labels. `metric_prefix`: begins their names, in place of `name`.
     `rights`: who may use its resources, for `aspen access`.
     `host_settings`, `cluster_settings`: for `aspen config`. Only the latter is called after a barrier.
@@ -107,6 +108,7 @@ class Feature:
     host_settings: Callable[[Resources, Any], Awaitable[Sequence[Setting]]] | None = None
     cluster_settings: Callable[[Resources, Any], Awaitable[Sequence[Setting]]] | None = None
     metric_prefix: str = ""
+    stored_bytes: Callable[[Any], Awaitable[int]] | None = None
 
     def __post_init__(self) -> None:
         renamed = {"status": "cluster_status", "exports": "client_mounts"}  # since release 0.3.0

@@ -188,6 +188,7 @@ CHUNK_REPAIR = RecurringTask("chunk_repair", "fetches the chunks that this membe
 CHUNK_SCRUBBING = RecurringTask("chunk_scrubbing", "verifies all chunks on this member's disk, once a month")
 CLIENT_SESSIONS = RecurringTask("client_sessions", "maintains the sessions of client mounts")
 CONTINUOUS_BACKUPS = RecurringTask("continuous_backups", "takes the cluster's continuous backups")
+DISK_USAGE = RecurringTask("disk_usage", "finds the tree that fills a disk which is short of space")
 EARLY_WARNINGS = RecurringTask(
     "early_warnings", "looks for what expires soon, or would fail at the next start"
 )

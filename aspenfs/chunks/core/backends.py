@@ -3,7 +3,7 @@
 `chunks/local/`, `chunks/replication/` and `chunks/objects/` implement them.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
 from aspenfs import errors, limits
@@ -17,6 +17,47 @@ class LocalChunks(Protocol):
     def has(self, digest: bytes) -> bool: ...
     def length(self, digest: bytes) -> int: ...
     def delete(self, digests: Sequence[bytes]) -> None: ...
+
+
+class BulkRoom(Protocol):
+    """Keeps files, pushes and messages out of the disk's last bytes, the headroom (`daemon/headroom.py`)."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the headroom."""
+
+    def room_bytes(self) -> int:
+        """Returns how much bulk data this node's disk may still take."""
+
+    def has_room(self) -> bool:
+        """Whether `admit` would return at once."""
+
+    async def admit(self) -> None:
+        """Raises NoSpace if this node or a majority of the voters has only its headroom left.
+
+        Each entrance calls it before it accepts new bulk data. It suspends only as `wait_while` says.
+        """
+
+    def wait_while(self, can_free: Callable[[], bool]) -> None:
+        """Has `admit` wait up to ten seconds before a refusal, as long as `can_free()` promises space."""
+
+
+class NoHeadroom:
+    """The `BulkRoom` that admits everything."""
+
+    size_bytes = 0
+
+    def room_bytes(self) -> int:
+        return limits.FILE_BYTES_MAX
+
+    def has_room(self) -> bool:
+        return True
+
+    async def admit(self) -> None:
+        """Returns at once."""
+
+    def wait_while(self, can_free: Callable[[], bool]) -> None:
+        """Does nothing, since nobody is refused."""
 
 
 class ObjectTier(Protocol):
@@ -81,7 +122,7 @@ class Replicas(Protocol):
         """Whether a majority has lately reported room for more chunks. Requests new reports when due."""
 
     def room_bytes(self) -> int:
-        """Returns the free space on this node's disk, or 0 while the node refuses writes."""
+        """Returns the space for new chunks on this node's disk, or 0 while the node refuses writes."""
 
     def is_pinned(self, digest: bytes) -> bool:
         """Whether this node has promised another to keep the chunk. When the pin ends, the chunk becomes a

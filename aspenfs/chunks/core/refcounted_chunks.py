@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
 from aspenfs import errors
 from aspenfs.chunks.core import references
-from aspenfs.chunks.core.backends import LocalChunks, NoReplicas, Replicas
+from aspenfs.chunks.core.backends import BulkRoom, LocalChunks, NoHeadroom, NoReplicas, Replicas
 from aspenfs.chunks.core.garbage import GarbageCandidates
 from aspenfs.chunks.core.references import References
 from aspenfs.state_machine.store import Store
@@ -32,11 +32,13 @@ class RefcountedChunks:
         replicas: Replicas | None = None,
         garbage: GarbageCandidates | None = None,
         yield_to_loop: Callable[[], Awaitable[None]] = no_pause,
+        headroom: BulkRoom | None = None,
     ) -> None:
         self.store = store
         self.local = local
         self.yield_to_loop = yield_to_loop
         self.replicas: Replicas = replicas or NoReplicas()
+        self.headroom: BulkRoom = headroom or NoHeadroom()
         self.garbage = garbage or GarbageCandidates(store)
         # Chunks that were stored but that no accepted transaction names yet: they must not be collected.
         self.pinned: dict[bytes, int] = {}

@@ -14,13 +14,19 @@ import trio
 from aspenfs import errors
 from aspenfs.chunks.objects.catalog import ObjectCatalog
 from aspenfs.chunks.replication.replicator import ChunkReplicator
-from aspenfs.limits import CHUNK_SEGMENT_BYTES, FILE_BYTES_MAX, MIB, OBJECT_CHUNKS_MAX
+from aspenfs.limits import (
+    CHUNK_SEGMENT_BYTES,
+    FILE_BYTES_MAX,
+    HEADROOM_BYTES,
+    HEADROOM_PARTS,
+    MIB,
+    OBJECT_CHUNKS_MAX,
+)
 
 IDLE_S: Final = 0.25
 BUSY_S: Final = 0.05
 _UNSYNCED_BYTES: Final = 32 * MIB  # no commit syncs cached copies, and a start after a crash has to read them
-_HEADROOM_BYTES_MAX: Final = 1024 * MIB  # eviction begins a quarter below the limit, or this much
-_SPARE_BYTES_MAX: Final = 1024 * MIB  # an eighth of the disk stays free for log and state, or this much
+_MARGIN_BYTES_MAX: Final = 1024 * MIB  # eviction begins a quarter below the limit, or this much
 _SQUEEZED_BYTES: Final = 16 * MIB  # a disk that is short of space shrinks the cache to no less
 _SEGMENTS_MIN: Final = 16  # in a full cache
 _REST_S: Final = 0.01  # a segment with nothing to evict is skipped for this times the number of segments
@@ -69,6 +75,11 @@ class DiskCache:
         return self._chunks.total_bytes <= self._ceiling_bytes + self.reserve_bytes
 
     @property
+    def evictable_bytes(self) -> int:
+        """How much the cache would shrink on a disk that is short of space, once all is uploaded."""
+        return max(0, self._chunks.total_bytes - _SQUEEZED_BYTES)
+
+    @property
     def is_overfull(self) -> bool:
         """Whether the cache is too full to accept chunks from other nodes.
 
@@ -89,13 +100,13 @@ class DiskCache:
             self._least_bytes = used
             self._chunks.resize_segments(CHUNK_SEGMENT_BYTES)
             return
-        possible = max(_SQUEEZED_BYTES, used + free - min(disk // 8, _SPARE_BYTES_MAX))
+        possible = max(_SQUEEZED_BYTES, used + free - min(disk // HEADROOM_PARTS, HEADROOM_BYTES))
         self.limit_bytes = limit = min(self._catalog.buckets.settings.cache_bytes or disk // 4, possible)
-        headroom = min(limit // 4, _HEADROOM_BYTES_MAX)
-        self._low_bytes = limit - headroom
+        margin = min(limit // 4, _MARGIN_BYTES_MAX)
+        self._low_bytes = limit - margin
         # A move to an object store begins far above the limit. Writers go on as long as the disk's use falls.
         self._least_bytes = min(self._least_bytes, used)
-        self._ceiling_bytes = min(max(limit, self._least_bytes + headroom), possible)
+        self._ceiling_bytes = min(max(limit, self._least_bytes + margin), possible)
         self._chunks.resize_segments(min(CHUNK_SEGMENT_BYTES, limit // _SEGMENTS_MIN))
 
     async def step(self) -> float:
@@ -128,7 +139,7 @@ class DiskCache:
     async def _shrink(self) -> None:
         await self._sync()  # seals the full segments
         await self._compact()
-        goal = self.evicted_bytes + min(self._chunks.total_bytes - self._low_bytes, _HEADROOM_BYTES_MAX)
+        goal = self.evicted_bytes + min(self._chunks.total_bytes - self._low_bytes, _MARGIN_BYTES_MAX)
         segments = self._chunks.coldest_segments()
         now = trio.current_time()
         self._resting = {segment: until for segment, until in self._resting.items() if until > now}

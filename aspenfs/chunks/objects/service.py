@@ -187,6 +187,14 @@ class ObjectService:
             totals = [rows.totals(self._store, place) for place in self._buckets.settings.places]
         return sum(count for count, _ in totals), sum(size for _, size in totals)
 
+    def evictable_bytes(self) -> int:
+        """Returns the space that eviction can free on this node's disk, at once or after uploads."""
+        tier = self.tier
+        if tier is None or not tier.catalog.can_upload:
+            return 0
+        is_blocked = tier.cache.is_stuck and tier.uploader.failure is not None
+        return 0 if is_blocked else tier.cache.evictable_bytes
+
     def usage(self, disk: Usage) -> Usage:
         """Returns the usage that df should show, given that of the state directory's disk."""
         if self.tier is None or not self.tier.catalog.can_upload:

@@ -29,10 +29,12 @@ class ChunkReceiver:
         chunk_store: ChunkStore,
         pins: ChunkPins,
         sync: Callable[[], Awaitable[None]],
-        has_room: Callable[[], bool],
+        has_room: Callable[[bytes], bool],
         damaged: Callable[[bytes], object],
     ) -> None:
-        """`damaged` is called with the digest of each local chunk that turns out to be unreadable."""
+        """`has_room` returns whether the chunk with this digest may be stored. `damaged` is called with the
+        digest of each local chunk that turns out to be unreadable.
+        """
         self._chunk_store = chunk_store
         self._pins = pins
         self._sync = sync
@@ -58,7 +60,7 @@ class ChunkReceiver:
         if digest_of(data) != digest:
             logger.error("node=%d sent bytes that are not chunk %s", node, digest.hex())
             return PutResult.DAMAGED
-        if not self._has_room():
+        if not self._has_room(digest):
             return PutResult.FULL
         if not self._pins.add(digest):  # pin first, so that collection cannot remove it in between
             return PutResult.BUSY

@@ -15,7 +15,7 @@ PUT: Final = "blob.put"  # [[digest, bytes], ...]; the answer: a PutResult for e
 HAVE: Final = "blob.have"  # [digest, ...]; the answer: bytes, one for each: 1 on disk and pinned, 0 not here
 GET: Final = "blob.get"  # [digest, ...]; the answer: the bytes, or nil, of at least the first, in order
 LACKS: Final = "blob.lacks"  # nil; the answer: [chunks known to be missing there, are these all?]
-ROOM: Final = "blob.room"  # nil; the answer: the free bytes of its disk, 0 if it refuses chunks
+ROOM: Final = "blob.room"  # nil; the answer: its disk's space for new chunks, 0 if it refuses them
 
 BATCH_BYTES_MAX: Final = PEER_REQUEST_BYTES_MAX - 64 * KIB  # chunks and what comes with them, in one message
 CHUNK_OVERHEAD: Final = DIGEST_BYTES + 16  # what comes with a chunk, at most

@@ -30,9 +30,7 @@ class ServingState:
         is_sealed = self._is_sealed()
         is_full = store.space.is_full or self._free_bytes() < _FREE_BYTES_MIN
         voters = store.consensus.configuration.voters
-        full = {node: "space" in (report.failing or ()) for node, report in self._reports.latest.items()}
-        full[store.node_id] = is_full
-        full_count = sum(full.get(node, False) for node in voters)
+        full_count = self._count_other_full_voters() + (is_full and store.node_id in voters)
         return {
             "has_leader": int(bool(store.consensus.leader)),
             "quarantine": int(store.quarantine is not None),
@@ -45,6 +43,15 @@ class ServingState:
 
     def failing(self) -> list[str]:
         return serving.failing(self.figures())
+
+    def are_most_voters_full(self) -> bool:
+        """Whether a majority of the voters, without this member, reports a lack of space for files."""
+        return 2 * self._count_other_full_voters() > len(self._store.consensus.configuration.voters)
+
+    def _count_other_full_voters(self) -> int:
+        voters = self._store.consensus.configuration.voters
+        reports = self._reports.latest
+        return sum("space" in (report.failing or ()) for node, report in reports.items() if node in voters)
 
     def _has_substitute(self, is_sealed: bool) -> bool:
         """Whether another member takes writes, and serves all that this one does."""

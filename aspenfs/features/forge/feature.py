@@ -135,6 +135,12 @@ def _figures(tree: ForgeTree) -> Mapping[str, int]:
     return forge.figures
 
 
+async def _stored_bytes(tree: ForgeTree) -> int:
+    from aspenfs.features.forge.core.space import stored_bytes
+
+    return await stored_bytes(tree.forge.chunks)
+
+
 def _monitor(resources: Resources, tree: ForgeTree) -> Monitor:
     from aspenfs.features.forge.service.monitor import MirrorMonitor
 
@@ -198,5 +204,6 @@ FEATURE: Final = Feature(
     run=_run,
     check=_check,
     figures=_figures,
+    stored_bytes=_stored_bytes,
     monitor=_monitor,
 )

@@ -113,6 +113,10 @@ def _check(state: Scannable) -> list[Problem]:
     return [Problem(where, text, None) for where, text in faults(state)]
 
 
+async def _stored_bytes(tree: TopicsTree) -> int:
+    return _figures(tree).get("bytes", 0)
+
+
 def _figures(tree: TopicsTree) -> Mapping[str, int]:
     from aspenfs import errors
 
@@ -162,5 +166,6 @@ FEATURE: Final = Feature(
     routes=_routes,
     check=_check,
     figures=_figures,
+    stored_bytes=_stored_bytes,
     monitor=_monitor,
 )

@@ -23,8 +23,8 @@ NOISE = random.Random(0).randbytes(CHUNK + 100_000)
 
 @pytest.fixture
 def small(disk: Path) -> Iterator[Mount]:
-    """A mount with its state on the small disk."""
-    mount = Mount()
+    """A mount with its state on the small disk, which files may fill to the last byte."""
+    mount = Mount("headroom=0")
     mount.state = disk / "state"
     mount.environment["ASPEN_STATE_DIR"] = str(mount.state)
     try:

@@ -144,6 +144,7 @@ class PijulRepository:
                 while piece := await receive(CHUNK_BYTES_MAX):
                     size += len(piece)
                     change_file.check_size(size)
+                    await self._chunks.headroom.admit()
                     digests.append(self._chunks.put(piece))
                 change = await self._verify(name, digests, size)
                 change = change._replace(pusher=who.name, pushed_ns=now_ns, digests=tuple(digests))

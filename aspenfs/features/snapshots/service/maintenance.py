@@ -89,7 +89,7 @@ class SnapshotsMonitor:
                     f"the {period} snapshot that was due at {due} has not been taken", advice
                 )
             )
-        usage = self._resources.usage()
+        usage = (self._resources.bulk_usage or self._resources.usage)()
         if count and is_nearly_full(usage.blocks, usage.blocks_free):
             keep = "1 snapshot keeps" if count == 1 else f"{count:,} snapshots keep"
             findings.append(

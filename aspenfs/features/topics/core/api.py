@@ -155,6 +155,7 @@ class Topics(TopicCatalog):
         must have been stored, by that caller or with the same content. Raises Stale otherwise.
         """
         size = _check_batch(messages, producer, sequence)
+        await self._chunks.headroom.admit()
         if size > model.INLINE_BYTES_MAX:
             messages = [await self._by_chunk(topic, message) for message in messages]
         numbering = self._numbering(producer, sequence, caller)
@@ -172,10 +173,12 @@ class Topics(TopicCatalog):
     ) -> bool:
         """Starts `publish_counted` without a task; `done` gets the outcome.
 
-        Returns False, without effect, if the request may need an upload or a barrier.
+        Returns False, without effect, if the request may need an upload, a barrier or disk space.
         """
         size = _check_batch(messages, producer, sequence)
         if size > model.INLINE_BYTES_MAX or self.store.get(rows.topic_key(topic)) is None:
+            return False
+        if not self._chunks.headroom.has_room():
             return False
         numbering = self._numbering(producer, sequence, caller)
         self.batching_client.post(("publish", topic, messages, *numbering), size, done)
@@ -219,6 +222,7 @@ class Topics(TopicCatalog):
         if offset + len(data) > model.PAYLOAD_BYTES_MAX:
             raise model.too_large()
         await self._require(topic)
+        await self._chunks.headroom.admit()
         upload = upload or self._entropy.random_bytes(16)
         key = rows.UPLOAD + upload
         digest = self._chunks.put(data)

@@ -195,6 +195,7 @@ class LfsUpload:
             if not await self._commit([], [put(self._key, time)]):
                 raise _interrupted()
             self._own = compare_value(self._key, EQUAL, time)
+        await self._objects.chunks.headroom.admit()
         self._digests.append(self._objects.chunks.put(data))
         if len(self._digests) >= _UNSENT_CHUNKS_MAX:
             # git-lfs gives up after a pause of 30 s, and a whole part takes longer on a slow link.
