@@ -175,8 +175,12 @@ async def sign_self_issued(
     _check_algorithms(data, root, signing)
     start_s = int(root.not_valid_before_utc.timestamp())
     end_s = expiry_s(root)
-    if bound_s := mount.tuned().bound_s:
-        end_s = min(end_s, mount.now_s() + bound_s)
+    now_s = mount.now_s()
+    bound_s = mount.tuned().bound_s
+    warnings = []
+    if bound_s and end_s > now_s + bound_s:
+        warnings.append(lifetime.shortened_warning(end_s - now_s, bound_s))
+        end_s = now_s + bound_s
     if issuer.leaf_not_after_behavior != "permit":
         end_s = min(end_s, expiry_s(signing))
     signer = CertificateSigner(signing.subject, authority.private_key(issuer), authority.extensions(issuer))
@@ -195,7 +199,7 @@ async def sign_self_issued(
     signed_pem, issuer_pem = [
         pem.certificate_pem(der) for der in (certificate.public_bytes(Encoding.DER), issuer.der)
     ]
-    return SecretsResponse(data={"certificate": signed_pem, "issuing_ca": issuer_pem})
+    return SecretsResponse(data={"certificate": signed_pem, "issuing_ca": issuer_pem}, warnings=warnings)
 
 
 # The extensions of a root that its cross-signed certificate does not take over.

@@ -305,6 +305,7 @@ def _validity(mount: PkiMount, data: Mapping[str, Any], place: IssuanceContext) 
         until=role.not_after,
         back_s=role.not_before_duration,
         bound_s=tuned.bound_s,
+        is_roles_default=bool(role.ttl),
     )
     end_s = expiry_s(place.authority.certificate(place.issuer))
     issuer = IssuerLifetime(end_s, place.issuer.leaf_not_after_behavior)

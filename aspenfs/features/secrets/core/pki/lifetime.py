@@ -15,7 +15,7 @@ class LifetimeLimits(NamedTuple):
     """The certificate lifetimes that a role or the mount allows, in seconds. A `max_s` of 0 means no limit.
 
     `until` is a fixed expiry in RFC 3339. `bound_s` is the mount's `max_lease_ttl`, which overrides all
-    others, or 0 if it was never set.
+    others, or 0 if it was never set. `is_roles_default`: a role has chosen `default_s`, and not the mount.
     """
 
     default_s: int = LEASE_TTL_S
@@ -23,6 +23,7 @@ class LifetimeLimits(NamedTuple):
     until: str = ""
     back_s: int = 30  # backdates notBefore, for clients whose clocks are slow
     bound_s: int = 0
+    is_roles_default: bool = False
 
     @classmethod
     def of_issuer(cls, tuning: Tuning, back_s: int) -> "LifetimeLimits":
@@ -81,11 +82,8 @@ def validity(
     role_max_s = 0 if limits.until else limits.max_s  # a fixed expiry overrides the role's maximum
     max_s = min((limit_s for limit_s in (role_max_s, limits.bound_s) if limit_s), default=0)
     if max_s and end_s > now_s + max_s:
-        if ttl_s or until:
-            warnings.append(
-                f'TTL "{fields.show_duration(end_s - now_s)}" is longer than permitted maxTTL '
-                f'"{fields.show_duration(max_s)}", so maxTTL is being used'
-            )
+        if ttl_s or until or limits.is_roles_default:
+            warnings.append(shortened_warning(end_s - now_s, max_s))
         end_s = now_s + max_s
     if issuer is not None and end_s > issuer.not_after_s:
         end_s = _cap_at_issuer_expiry(end_s, issuer, asked=bool(ttl_s or until))
@@ -97,6 +95,24 @@ def validity(
             + (": the issuer has" if issuer is not None and end_s == issuer.not_after_s else "")
         )
     return Validity(start_s, end_s, warnings)
+
+
+def shortened_warning(wanted_s: int, max_s: int) -> str:
+    """Returns the warning for a lifetime that a limit has shortened, in the words of Vault."""
+    return (
+        f'TTL "{fields.show_duration(wanted_s)}" is longer than permitted maxTTL '
+        f'"{fields.show_duration(max_s)}", so maxTTL is being used'
+    )
+
+
+def role_warnings(ttl_s: int, max_ttl_s: int, tuning: Tuning) -> list[str]:
+    """Returns a warning if the mount's limit shortens the `ttl` of a role, which mkdir(1) could not show."""
+    limit_s = tuning.bound_s or max_ttl_s or tuning.max_s
+    if ttl_s <= limit_s:
+        return []
+    remedy = "raise the engine's max_lease_ttl" if tuning.bound_s else "set the role's max_ttl too"
+    wanted, limit = fields.show_duration(ttl_s), fields.show_duration(limit_s)
+    return [f"ttl is {wanted}, but the engine limits certificates to {limit}: {remedy}"]
 
 
 def _cap_at_issuer_expiry(end_s: int, issuer: IssuerLifetime, *, asked: bool) -> int:

@@ -4,8 +4,7 @@ from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.request import DONE, SecretsRequest, SecretsResponse
 from aspenfs.access.core.schema import unused
-from aspenfs.features.secrets.core.pki import roles
-from aspenfs.features.secrets.core.pki.authority import PkiAuthority
+from aspenfs.features.secrets.core.pki import lifetime, roles
 from aspenfs.features.secrets.core.pki.issuers import is_name
 from aspenfs.features.secrets.core.pki.mount import PkiMount, retry_on_conflict
 from aspenfs.features.secrets.core.pki.roles import PkiRole
@@ -33,7 +32,7 @@ async def write_role(mount: PkiMount, request: SecretsRequest, name: str) -> Sec
         raise errors.InvalidArgument(f"{name!r:.80} can not be the name of a role")
     role = roles.read(request.data, PkiRole())
     await mount.storage.commit({f"role/{name}": roles.packed(role)})
-    return SecretsResponse(data=role.shown(), warnings=_warnings(request, role, await mount.authority()))
+    return SecretsResponse(data=role.shown(), warnings=await _warnings(mount, request, role))
 
 
 async def patch_role(mount: PkiMount, request: SecretsRequest, name: str) -> SecretsResponse:
@@ -49,12 +48,14 @@ async def patch_role(mount: PkiMount, request: SecretsRequest, name: str) -> Sec
         return role
 
     role = await retry_on_conflict(attempt)
-    return SecretsResponse(data=role.shown(), warnings=_warnings(request, role, await mount.authority()))
+    return SecretsResponse(data=role.shown(), warnings=await _warnings(mount, request, role))
 
 
-def _warnings(request: SecretsRequest, role: PkiRole, authority: PkiAuthority) -> list[str]:
-    """Returns warnings about ignored fields and an `issuer_ref` that matches no issuer."""
+async def _warnings(mount: PkiMount, request: SecretsRequest, role: PkiRole) -> list[str]:
+    """Returns warnings about ignored fields, a shortened `ttl` and an `issuer_ref` that matches no issuer."""
+    authority = await mount.authority()
     warnings = unused(request.data, "backend", "the path names the mount")
+    warnings += lifetime.role_warnings(role.ttl, role.max_ttl, mount.tuned())
     if fields.boolean(request.data, "generate_lease") and role.no_store:
         warnings.append("generate_lease was ignored, since no_store is set")
     try:

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.access.core import fields
-from aspenfs.access.core.mounts import Tuning
+from aspenfs.access.core.mounts import Tuning, capped_warning
 from aspenfs.access.core.policies import rules
 from aspenfs.access.core.request import JSON, CallerIdentity
 from aspenfs.access.core.schema import listed
@@ -252,6 +252,8 @@ class CertificateRequest:
         asked_s = fields.duration_s(self._data, "ttl")
         if asked_s > max_s:
             raise errors.InvalidArgument(f"ttl is larger than maximum allowed {max_s}")
+        if not asked_s and self._role.ttl > max_s:
+            self.warnings.append(capped_warning("TTL", self._role.ttl, max_s))
         return asked_s or min(self._role.ttl or tuning.default_s, max_s)
 
     def _checked_options(self) -> Mapping[str, str]:

@@ -37,4 +37,30 @@ async def test_no_certificate_outlives_the_limit_of_its_mount() -> None:
         ("root/sign-self-issued", {"certificate": root["certificate"]}),
         ("root/generate/internal", {**issuer, "ttl": "1000h"}),
     ):
-        assert hours(await write(path, **data)) == 100, path
+        answer = await secrets("update", f"pki/{path}", data)
+        assert hours(answer.data) == 100, path
+        assert any("longer than permitted" in warning for warning in answer.warnings), path
+
+
+@in_trio
+async def test_a_role_whose_lifetime_the_mount_shortens_warns_when_written_and_used() -> None:
+    secrets = await Secrets().init()
+
+    async def warnings(path: str, **data: object) -> str:
+        return " ".join((await secrets("update", path, data)).warnings)
+
+    await warnings("pki/root/generate/internal", common_name="R", key_type="ec", ttl="87600h")
+    role = {"allow_any_name": True, "key_type": "ec", "ttl": "8760h"}
+    assert "to 768h0m0s: set the role's max_ttl" in await warnings("pki/roles/year", **role)
+    assert '"8760h0m0s" is longer than permitted' in await warnings("pki/issue/year", common_name="a")
+    assert not await warnings("pki/roles/year", **role, max_ttl="8760h")
+    assert not await warnings("pki/issue/year", common_name="a")
+    await warnings("sys/mounts/pki/tune", max_lease_ttl="100h")
+    assert "to 100h0m0s: raise the engine's" in await warnings("pki/roles/year", **role, max_ttl="8760h")
+
+    await warnings("sys/mounts/ssh", type="ssh")
+    await warnings("ssh/config/ca", key_type="ed25519")
+    await warnings(
+        "ssh/roles/year", key_type="ca", allow_user_certificates=True, allowed_users="*", ttl="8760h"
+    )
+    assert '"768h0m0s"' in await warnings("ssh/issue/year", key_type="ed25519", valid_principals="ann")
