@@ -1,8 +1,9 @@
 """Schedules the renewals of the certificates in the FUSE mount, and warns of those that will expire.
 
 Every unsealed node does this, leader or not. The node that has signed a certificate renews it after half of
-its lifetime, and the others stand in a little later, one after the other. There is no polling: the task
-sleeps until a certificate is due, the node is unsealed, or a row changes on which renewals depend.
+its lifetime, and the others stand in a little later, one after the other. A certificate whose chain is
+revoked is due at once, on all nodes. There is no polling: the task sleeps until a certificate is due, the
+node is unsealed, or a row changes on which renewals depend.
 """
 
 import hashlib
@@ -42,6 +43,8 @@ _LOG_AGAIN_S: Final = 86_400  # since the log is rotated
 _DENIED: Final = "its owner may not issue it"
 _REFUSED: Final = "it is revoked, or its role or issuer cannot renew it"
 _OVERDUE: Final = "no node has renewed it in time"
+_REVOKED_CHAIN: Final = "a CA of its chain is revoked"
+_NO_SOUND_ISSUER: Final = "its role's issuer has a revoked chain too: give the role another issuer"
 _ADVICE: Final = (
     "daemon.log has the path and the cause of each: fix that, or have the owner request it again; "
     "`aspen secrets delete PATH` revokes and removes one that is no longer needed"
@@ -152,12 +155,19 @@ class CertificateRenewer:
             attempt_s += window_s * (nodes.index(store.node_id) + 1) / len(nodes)
         warnings = [(overdue_s, _OVERDUE)]
         refusal = ""
+        has_revoked_chain = await renewal.has_revoked_chain()
         try:
-            issuer = (await renewal.check()).issuer
+            successor = await renewal.check()
+            issuer = successor.issuer
             start_s = issuer.not_valid_before_utc.timestamp()
             end_s = expiry_s(issuer)
             notice_s = min((end_s - start_s) / 3, ISSUER_NOTICE_S_MAX)
             warnings.append((end_s - notice_s, f"its issuer expires at {rfc3339(end_s)}"))
+            if has_revoked_chain and await renewal.has_revoked_chain(successor):
+                # It is still renewed at the usual time, for the clients that check no revocations.
+                warnings = [(0, _NO_SOUND_ISSUER)]
+            elif has_revoked_chain:
+                attempt_s = 0
         except (errors.AccessDenied, errors.InvalidArgument) as error:
             refusal = str(error)
             if is_first or isinstance(error, errors.InvalidArgument):  # the right may be for other hosts only
@@ -166,6 +176,8 @@ class CertificateRenewer:
             has_attempted = last and last.revision == renewal.revision and last.attempt_s == math.inf
             if not is_first or has_attempted:
                 attempt_s = math.inf
+        if has_revoked_chain:
+            warnings = [(0, f"{_REVOKED_CHAIN}, and {warnings[0][1]}")]
         if renewal.is_newly_revoked:
             attempt_s = 0
         digest = hashlib.sha256(f"{owned.certificate.strip()}\n".encode()).hexdigest()

@@ -1,8 +1,9 @@
 """A PKI mount as files.
 
-    <mount>/ca.pem chain.pem crl.pem crl.der    readable by everybody
+    <mount>/ca.pem chain.pem crl.pem crl.der    readable by everybody: those of the default issuer
+    <mount>/roots.pem crls.pem                  likewise, for all issuers (`core/pki/hierarchy.py`)
     <mount>/roles/<role>/www.example.com/       mkdir(1) issues, touch(1) renews, rmdir(1) revokes:
-        cert.pem key.pem chain.pem full.pem combined.pem expires
+        cert.pem key.pem key.pkcs8.pem chain.pem full.pem combined.pem expires
     <mount>/roles/<role>/csr/NAME.csr           a CSR written to this file is signed into NAME.pem
     <mount>/files/<uid>/<role>/<name>/          for administrators: everybody's, without the key
 
@@ -17,12 +18,17 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.request import SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.access.core.router import Authorizer
-from aspenfs.features.secrets.core.pki import owned
+from aspenfs.crypto import pem
+from aspenfs.features.secrets.core.pki import directory_names, keys, owned
+from aspenfs.features.secrets.core.pki.directory_names import NameFields
 from aspenfs.features.secrets.core.pki.engine import PkiEngine
+from aspenfs.features.secrets.core.pki.hierarchy import Hierarchy
 from aspenfs.features.secrets.core.pki.mount import retry_on_conflict
 from aspenfs.features.secrets.core.pki.owned import SIGNED, ExportOwner, OwnedCertificate, OwnedName
 from aspenfs.features.secrets.core.pki.renewal import Renewal, owned_by
@@ -36,15 +42,24 @@ from aspenfs.features.secrets.tree.engine_view import (
     public_file,
 )
 from aspenfs.features.secrets.tree.request_files import SubmissionFile
-from aspenfs.state_machine import slots
+from aspenfs.state_machine import levels, slots
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.tree import OpenFile
 
 ISSUED: Final = owned.ROWS
-PUBLIC: Final = {"ca.pem": "ca/pem", "chain.pem": "ca_chain", "crl.der": "crl", "crl.pem": "crl/pem"}
+# The public files, each with the path of the request that reads it and stands in its audit record.
+PUBLIC: Final = {
+    "ca.pem": "ca/pem",
+    "chain.pem": "ca_chain",
+    "crl.der": "crl",
+    "crl.pem": "crl/pem",
+    "crls.pem": "crls.pem",
+    "roots.pem": "roots.pem",
+}
+_BUNDLES: Final = {"crls.pem": Hierarchy.crls, "roots.pem": Hierarchy.roots}  # these have no request
 REQUESTS: Final = "csr"
 _WITHOUT_KEY: Final = ("cert.pem", "chain.pem", "expires", "full.pem")
-_FILES: Final = (*_WITHOUT_KEY, "combined.pem", "key.pem")
+_FILES: Final = (*_WITHOUT_KEY, "combined.pem", "key.pem", "key.pkcs8.pem")
 
 
 class PkiView(EngineView):
@@ -79,8 +94,7 @@ class PkiView(EngineView):
             case [""]:
                 return directory(listed=True)
             case [name] if name in PUBLIC:
-                shown = await self._engine.handle(SecretsRequest(SecretsOperation.READ, PUBLIC[name]))
-                return public_file(_public(name, shown))
+                return public_file(await self._public_content(name))
             case ["roles"]:
                 return directory(listed=who.may(SecretsOperation.LIST, f"{self._mount}/roles/"))
             case ["roles", role] if self._may_use(who, role) and self._is_shown(who, role):
@@ -104,6 +118,12 @@ class PkiView(EngineView):
                 content, time_ns = await self._file_of_any_owner(path)
                 return ViewStat(stat.S_IFREG | 0o400, len(content), time_ns)
         raise errors.NotFound(path)
+
+    async def _public_content(self, name: str) -> bytes:
+        if name in _BUNDLES:
+            assert self._core is not None
+            return await _BUNDLES[name](await Hierarchy.of(self._core, self._pki))
+        return _public(name, await self._engine.handle(SecretsRequest(SecretsOperation.READ, PUBLIC[name])))
 
     def _may_see_all(self, who: Authorizer) -> bool:
         operations = SecretsOperation.READ, SecretsOperation.LIST
@@ -171,16 +191,37 @@ class PkiView(EngineView):
                 row = self._row(who, role, name)
                 if self._storage.stat(row) is not None or name == REQUESTS:
                     raise errors.AlreadyExists(path)
-                issued = await self._ask(who, SecretsOperation.UPDATE, f"issue/{role}", {"common_name": name})
+                names = await self._further_names(who, role, name)
+                request = names or directory_names.plain_request(name)
+                issued = await self._ask(who, SecretsOperation.UPDATE, f"issue/{role}", request)
                 try:
                     with slots.completing():
-                        await self._storage.commit({row: self._packed(who, issued)}, {row: 0})
+                        await self._storage.commit({row: self._packed(who, issued, names=names)}, {row: 0})
                 except errors.Conflict:  # a program may have read the key of the other mkdir(1) already
                     raise errors.AlreadyExists(path) from None
             case _:
                 raise errors.AccessDenied(path)
 
-    def _packed(self, who: Authorizer, response: SecretsResponse, csr: str = "") -> bytes:
+    async def _further_names(self, who: Authorizer, role: str, name: str) -> NameFields | None:
+        """Returns the request for a directory's name, or None if that is only a common name.
+
+        Raises UpgradeNeeded while a member could not renew such a certificate.
+        """
+        if self._core is None or not who.may(SecretsOperation.UPDATE, f"{self._mount}/issue/{role}"):
+            return None
+        store = self._core.store
+        is_below_level = store.level < levels.CERTIFICATE_NAMES
+        names = await directory_names.request_for(
+            self._pki, role, name, who.identity, prefers_plain=is_below_level
+        )
+        if names == directory_names.plain_request(name):
+            return None
+        await store.require_level(levels.CERTIFICATE_NAMES)
+        return names
+
+    def _packed(
+        self, who: Authorizer, response: SecretsResponse, csr: str = "", names: NameFields | None = None
+    ) -> bytes:
         data = response.data or {}
         issued = OwnedCertificate(
             certificate=data["certificate"],
@@ -190,6 +231,7 @@ class PkiView(EngineView):
             time_ns=self._clock.time_ns(),
             csr=csr,
             policy=self._policy,
+            names=names,
         )
         return (owned_by(self._core, who.identity, issued) if self._core else issued).packed()
 
@@ -235,6 +277,9 @@ class PkiView(EngineView):
         if flags & os.O_ACCMODE != os.O_RDONLY:
             return await self.create(who, path, flags)
         match path.split("/"):
+            case [name] if name in _BUNDLES:
+                with who.record(SecretsOperation.READ, f"{self._mount}/{name}"):
+                    return FrozenFile(await self._public_content(name))
             case [name] if name in PUBLIC:
                 response = await self._ask(who, SecretsOperation.READ, PUBLIC[name], {})
                 return FrozenFile(_public(name, response))
@@ -300,6 +345,8 @@ def _public(name: str, response: SecretsResponse) -> bytes:
 
 
 def _file(issued: OwnedCertificate, name: str) -> bytes:
+    if name == "key.pkcs8.pem":
+        return _pkcs8(issued.key)
     chain = "".join(f"{part.strip()}\n" for part in issued.chain if part.strip())
     certificate = issued.certificate.strip() + "\n"
     key = issued.key.strip() + "\n"
@@ -312,3 +359,10 @@ def _file(issued: OwnedCertificate, name: str) -> bytes:
         "key.pem": key,
     }
     return texts[name].encode()
+
+
+def _pkcs8(stored: str) -> bytes:
+    """Converts a private key in PEM to PKCS #8, the only form that Java reads."""
+    key = load_pem_private_key(stored.encode(), None, unsafe_skip_rsa_key_validation=True)  # we have made it
+    assert isinstance(key, keys.PrivateKey)
+    return f"{pem.pem('PRIVATE KEY', keys.to_pkcs8(key))}\n".encode()

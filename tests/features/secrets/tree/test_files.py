@@ -385,7 +385,16 @@ def test_a_signature_is_valid_for_the_signed_bytes_only() -> None:
 
 def test_certificates_are_listed_for_their_owner_only() -> None:
     async def main(root: User) -> None:
-        assert await root.names("pki") == ["ca.pem", "chain.pem", "crl.der", "crl.pem", "files", "roles"]
+        assert await root.names("pki") == [
+            "ca.pem",
+            "chain.pem",
+            "crl.der",
+            "crl.pem",
+            "crls.pem",
+            "files",
+            "roles",
+            "roots.pem",
+        ]
         assert await root.names("pki/roles") == []
         await fill(root)
         assert await root.names("pki/roles") == ["web"]

@@ -145,9 +145,7 @@ class PkiAuthority:
         return extensions
 
     def urls(self, issuer: Issuer | None) -> IssuerUrls:
-        """Returns the issuer's URLs, or else the mount's, with templates expanded. Pass None for a root being
-        generated.
-        """
+        """Returns the issuer's URLs, or else the mount's, with templates expanded."""
         urls = issuer.urls if issuer is not None and issuer.urls else self.state.urls
         if not urls.templating:
             return urls

@@ -135,7 +135,9 @@ async def _generate_root(
     ca_extensions = issuer_extensions(data, length)
     lasting = validity(mount.now_s(), data, LifetimeLimits.of_issuer(mount.tuned(), _back_s(data)), None)
     ca_key = await _key(mount, data, exported)
-    urls = (await mount.authority()).urls(None)
+    issuer_id = mount.new_id()
+    # With its own CRL's address, a root satisfies verifiers that fetch a CRL for each link of a chain.
+    urls = (await mount.authority()).urls(Issuer(id=issuer_id, der=b""))
     identifier = x509.SubjectKeyIdentifier.from_public_key(ca_key.private.public_key()).digest
     signer = CertificateSigner(
         own_name,
@@ -152,7 +154,7 @@ async def _generate_root(
         signer, own_name, ca_key.private.public_key(), mount.new_serial(), lasting, extensions
     )
     der = certificate.public_bytes(Encoding.DER)
-    issuer = Issuer(id=mount.new_id(), name=name, key_id=ca_key.key.id, der=der)
+    issuer = Issuer(id=issuer_id, name=name, key_id=ca_key.key.id, der=der)
 
     def decide(present: PkiAuthority) -> tuple[PkiState, None]:
         return state.with_issuer(state.with_key(present.state, ca_key.key), issuer), None

@@ -9,7 +9,7 @@ A row is a JSON object. Release 0.3.0 writes its first five fields and ignores t
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Final, NamedTuple
 
@@ -71,6 +71,7 @@ class OwnedCertificate:
     gid: int | None = None  # of the owner's process
     is_member: bool = False  # whether the account was a member of that group
     policy: str = ""  # of the export that owns it, in place of a user
+    names: Mapping[str, str] | None = None  # the request of mkdir(1), unless it had only the common name
 
     def packed(self) -> bytes:
         return json.dumps(asdict(self)).encode()

@@ -18,6 +18,8 @@ from aspenfs.access.core.request import JSON, CallerIdentity, SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.features.secrets.core.pki import issue, tidy
 from aspenfs.features.secrets.core.pki.authority import expiry_s
+from aspenfs.features.secrets.core.pki.directory_names import plain_request
+from aspenfs.features.secrets.core.pki.hierarchy import Hierarchy
 from aspenfs.features.secrets.core.pki.mount import PkiMount, certificate_rows, serial_path
 from aspenfs.features.secrets.core.pki.owned import ExportOwner, OwnedCertificate, OwnedName, load
 
@@ -54,7 +56,7 @@ class Renewal:
         self.revision = revision
         self._certificates = owned.certificates()
         self._request_path = f"{path}/{'issue' if owned.key else 'sign'}/{name.role}"
-        self._data: JSON = {"common_name": name.name} if owned.key else {"csr": owned.csr}
+        self._data: JSON = (owned.names or plain_request(name.name)) if owned.key else {"csr": owned.csr}
 
     @classmethod
     async def of(cls, core: AccessCore, path: str, mount: PkiMount, name: OwnedName) -> "Renewal":
@@ -86,6 +88,15 @@ class Renewal:
         if sum(expiry_s(issued) >= self._mount.now_s() for issued in self._certificates) > FORMER_MAX:
             raise errors.Busy(f"{FORMER_MAX} former certificates are still valid: wait until one expires")
         await self._renew(who, who.subject, owned_by(self._core, who.identity, self.owned), "requested")
+
+    async def has_revoked_chain(self, successor: issue.Reissue | None = None) -> bool:
+        """Whether a CA above the certificate is revoked, or with `successor` a CA above that one."""
+        if successor is None:
+            chain = [x509.load_pem_x509_certificate(text.encode()) for text in self.owned.chain]
+        else:
+            authority = successor.place.authority
+            chain = [authority.certificate(link) for link in authority.chain(successor.place.issuer)]
+        return await (await Hierarchy.of(self._core, self._mount)).has_revoked_link(chain)
 
     @property
     def is_newly_revoked(self) -> bool:
