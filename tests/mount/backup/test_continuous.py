@@ -308,7 +308,7 @@ def test_rights_to_list_read_and_add_suffice(node, target):
 
 @long_only
 @pytest.mark.needs("history")
-def test_members_of_the_last_release_are_named_until_they_are_upgraded(target):
+def test_members_of_release_0_8_0_are_named_until_they_are_upgraded(target):
     with closing(Release("0.8.0")) as release, Cluster(2, network=ProxyNetwork(2)) as cluster:
         old, new = cluster
         release.used_by(old)

@@ -1,4 +1,4 @@
-"""What the releases from 0.2.0 on have stored in every tree opens whole, from their states and backups.
+"""What the releases from 0.2.0 on have stored in every tree opens whole, from states, backups and points.
 
 The manifests are `tests/compat/state-COMMIT.txt`. Each function that looks at a mount returns its findings
 under the manifest's names.
@@ -19,6 +19,7 @@ from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -28,6 +29,7 @@ from tests.support.mount.calls import as_user, error
 from tests.support.mount.forking import forked
 from tests.support.mount.mounting import Mount
 from tests.support.mount.networks import free_port
+from tests.support.object_store.servers import Rclone
 from tests.support.sizes import cases
 from tests.support.waiting import DEADLINE_S, wait_for
 from tools.stress_runs.life_episodes.world import git
@@ -39,6 +41,8 @@ FIFTH = "4e879c6"
 SIXTH = "ef9b8d2"
 SEVENTH = "cb9e7b6"
 EIGHTH = "9560ed6"
+NINTH = "205510e"
+COMMITS = [SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH]
 # The stored tokens, certificates and trash begin to expire after nine years.
 IS_UNEXPIRED = time.gmtime().tm_year < 2035
 LISTINGS = {
@@ -102,6 +106,9 @@ class FrozenNode(Mount):
         super().__init__(f"acl,listen={self.address},advertise={self.address},http={self.http},hooks=,etcd=")
         self.commit, self.facts, self.expected = commit, manifest(commit, "fact"), manifest(commit, "expect")
 
+    def is_at_least(self, commit: str) -> bool:
+        return COMMITS.index(self.commit) >= COMMITS.index(commit)
+
     def open_state(self) -> None:
         releases.unpack_state(self.state, self.commit)
         self.start(spec=self.facts["cluster"])
@@ -116,8 +123,25 @@ class FrozenNode(Mount):
         backup = releases.COMPAT / f"state-{self.commit}.backup.zst.age"
         self._restore("--identity", self.saved("backup.key", self.facts["backup_key"]), str(backup))
 
+    def open_points(self) -> None:
+        """Verifies the release's continuous backups, and restores their newest point."""
+        arguments = "--identity", self.saved("backup.key", self.facts["backup_key"]), "s3://reference/solo"
+        with Rclone() as store, patch.dict(self.environment, store.environment):
+            bucket = store.directory / "data/reference"
+            store.stop()  # it caches listings
+            bucket.mkdir()
+            points = releases.COMPAT / f"points-{self.commit}.tar.xz"
+            subprocess.run(["tar", "-xJf", points, "--strip-components=1", "-C", bucket], check=True)
+            store.start()
+            self.aspen("backup", "--verify", *arguments)
+            self.aspen("restore", *arguments)
+        self._start_restored()
+
     def _restore(self, *arguments: str) -> None:
         self.aspen("restore", *arguments)
+        self._start_restored()
+
+    def _start_restored(self) -> None:
         opener = self.saved("opener.key", self.facts["opener_key"])
         self.start(f"{self.options},unseal={opener}", self.facts["cluster"])
         assert wait_for(lambda: not self.request("v1/sys/seal-status")["sealed"], 60)
@@ -498,17 +522,19 @@ def check_what_level_9_stores(node: FrozenNode, *, is_restored: bool) -> None:
 @pytest.mark.parametrize(
     ("commit", "source"),
     cases(
-        (EIGHTH, "state"),
-        (EIGHTH, "encrypted_backup"),
+        (NINTH, "state"),
+        (NINTH, "encrypted_backup"),
+        (NINTH, "points"),
         (THIRD, "state"),
         (SECOND, "state"),
         long=[
+            (EIGHTH, "state"),
             (SEVENTH, "state"),
             (SIXTH, "state"),
             (FIFTH, "state"),
             (FOURTH, "state"),
-            *((commit, "encrypted_backup") for commit in (SEVENTH, SIXTH, FIFTH, FOURTH, THIRD)),
-            *((commit, "backup") for commit in (EIGHTH, SEVENTH, SIXTH, FIFTH, FOURTH, THIRD, SECOND)),
+            *((commit, "encrypted_backup") for commit in (EIGHTH, SEVENTH, SIXTH, FIFTH, FOURTH, THIRD)),
+            *((commit, "backup") for commit in COMMITS),
         ],
     ),
 )
@@ -528,16 +554,18 @@ def test_what_a_release_has_stored_opens_whole(commit: str, source: str) -> None
             node.check(access_of_identities(node))
             if source == "state":  # a restored cluster has another CA
                 check_saved_client_mounts(node)
-        if commit in (FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH):
+        if node.is_at_least(FOURTH):
             check_what_level_5_stores(node, is_restored=source != "state")
-        if commit in (FIFTH, SIXTH, SEVENTH, EIGHTH):
+        if node.is_at_least(FIFTH):
             check_what_level_6_stores(node)
-        if commit in (SIXTH, SEVENTH, EIGHTH):
+        if node.is_at_least(SIXTH):
             check_what_level_7_stores(node)
-        if commit in (SEVENTH, EIGHTH):
+        if node.is_at_least(SEVENTH):
             check_what_level_8_stores(node)
-        if commit == EIGHTH:
+        if node.is_at_least(EIGHTH):
             check_what_level_9_stores(node, is_restored=source != "state")
+        if node.is_at_least(NINTH):
+            node.check({"the retention of keys": node.listing("kv retention")[0]["retention_s"]})
         check_work_goes_on(node)
         if commit != SECOND and IS_UNEXPIRED and source == "state":
             check_rights_follow_their_owners(node)
@@ -546,8 +574,8 @@ def test_what_a_release_has_stored_opens_whole(commit: str, source: str) -> None
 
 
 def test_the_released_metrics_paths_and_json_fields_are_there() -> None:
-    """The rest of `surface-0.8.0.txt` needs no mount (`tests/test_surface.py`)."""
-    with closing(FrozenNode(EIGHTH)) as node:
+    """The rest of `surface-0.9.0.txt` needs no mount (`tests/test_surface.py`)."""
+    with closing(FrozenNode(NINTH)) as node:
         node.open_state()
         file = node.mountpoint / "cluster/metrics"
         assert wait_for(lambda: "_hook_active" in file.read_text())  # hooks are loaded after the mount
@@ -560,5 +588,6 @@ def test_the_released_metrics_paths_and_json_fields_are_there() -> None:
         for command, fields in (item.split(": ") for item in releases.surface("json")):
             if command in UNLISTED:
                 printed = node.aspen(*f"{command} {UNLISTED[command]} --json".split(), check=False).decode()
-                wanted = re.findall(r"\w+", re.sub(r"(clocks|states_compared)\[.*?]", "", fields))  # of peers
+                # These lists are empty, since the node has no peers.
+                wanted = re.findall(r"\w+", re.sub(r"(clocks|states_compared|events)\[.*?]", "", fields))
                 assert set(wanted) <= set(re.findall(r'"(\w+)":', printed)), command
