@@ -238,15 +238,18 @@ class Topic:
         self.name = name
 
     def publish(
-        self, *payloads: Data, key: Data = b"", headers: Mapping[str, Data] | None = None
+        self, *payloads: Data, key: Data = b"", headers: Mapping[str, Data] | None = None, delay_s: float = 0
     ) -> list[tuple[int, int]]:
-        """Publishes each payload as a message, all or none, and returns their (partition, offset)."""
+        """Publishes each payload as a message, all or none, and returns their (partition, offset). Only a
+        queue takes `delay_s`, after which it delivers them.
+        """
         encoded = {name: to_bytes(value) for name, value in (headers or {}).items()}
         messages = [
             {"payload": to_bytes(payload), "key": to_bytes(key), "headers": encoded} for payload in payloads
         ]
         with self._pool.writing() as connection:
-            answer = self._link(connection).publish(messages, *connection.number_messages(len(messages)))
+            numbering = connection.number_messages(len(messages))
+            answer = self._link(connection).publish(messages, *numbering, delay_ms=round(delay_s * 1000))
         return [(partition, offset) for partition, offset in answer["places"]]
 
     def read(self, *, follow: bool = False, from_end: bool = False) -> Generator[Message, None, None]:
@@ -264,7 +267,7 @@ class Topic:
 
     def consume(self, group: str) -> Generator[Message, None, None]:
         """Yields this consumer's share of the messages of a group, one at a time, through any outage. A
-        missing group is created, if the user may do that.
+        missing group is created, if the user may do that; in a queue, only the first group is.
 
         A thread keeps the message reserved until the loop continues. Call `ack` or `nack` before that, or the
         message is delivered again.
@@ -304,9 +307,13 @@ class Topic:
         """Marks a message as handled. Returns False if that was refused, so it may be delivered again."""
         return self._decide("ack", message)
 
-    def nack(self, message: Message, *, delay_s: float = 0) -> bool:
-        """Rejects a message: it comes again after the delay, or becomes a dead letter. Returns as `ack`."""
-        return self._decide("nack", message, delay_ms=round(delay_s * 1000))
+    def nack(self, message: Message, *, delay_s: float = 0, reason: str = "") -> bool:
+        """Rejects a message: it comes again after the delay, or becomes a dead letter. Returns as `ack`.
+
+        Without a delay, a queue applies its backoff. The job keeps the first 256 bytes of `reason`.
+        """
+        given = {"reason": reason} if reason else {}  # release 0.9.0 refuses the field
+        return self._decide("nack", message, delay_ms=round(delay_s * 1000), **given)
 
     def _decide(self, verdict: str, message: Message, **params: Any) -> bool:
         if not message.group:

@@ -52,12 +52,15 @@ class TopicClient:
             on_outage=lambda error: self.note(f"{error}; trying again"),
         )
 
-    def publish(self, messages: Iterable[Mapping[str, Any]], producer: bytes, sequence: int) -> Any:
+    def publish(
+        self, messages: Iterable[Mapping[str, Any]], producer: bytes, sequence: int, delay_ms: int = 0
+    ) -> Any:
         """Publishes messages in one request, after uploading the large payloads. The topic recognises a
         repetition by `producer` and `sequence`.
         """
         wire = list(map(self._uploaded, messages))
-        return self.call("publish", messages=wire, producer=producer, sequence=sequence).result
+        delay = {"delay_ms": delay_ms} if delay_ms else {}  # release 0.9.0 refuses the field
+        return self.call("publish", messages=wire, producer=producer, sequence=sequence, **delay).result
 
     def _uploaded(self, message: Mapping[str, Any]) -> Mapping[str, Any]:
         payload = message["payload"]
@@ -118,8 +121,17 @@ class TopicClient:
         self.note(f"partition {partition}: retention removed {first} to {end - 1}")
 
     def open_group(self, group: str) -> dict[str, Any]:
-        """Returns the description of a group, which it creates if it is missing."""
-        if group not in self.call("show").result["groups"]:
+        """Returns the description of a group, which it creates if it is missing.
+
+        In a queue it creates only the first group: a mistyped name would run all jobs again, and keep them.
+        """
+        topic = self.call("show").result
+        if group not in topic["groups"]:
+            if topic.get("queue") and topic["groups"]:
+                raise errors.NotFound(
+                    f"the queue {self.topic} has no group {group!r}, only {', '.join(topic['groups'])}: "
+                    f"`aspen topic group create {self.topic} {shlex.quote(group)}` adds one"
+                )
             try:
                 with suppress(errors.AlreadyExists):
                     self.call("create_group", group=group)

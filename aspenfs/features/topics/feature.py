@@ -31,7 +31,8 @@ def _make(resources: Resources) -> TopicsTree:
     from aspenfs.host.system import SystemEntropy
 
     chunks = resources.chunks
-    topics = Topics(resources.store, chunks, resources.clock, SystemEntropy(), DaemonTopicHost(resources))
+    host = DaemonTopicHost(resources)
+    topics = Topics(resources.store, chunks, resources.clock, SystemEntropy(), host, host.is_disk_full)
     if resources.peers is not None:
         resources.peers.handle_at_once(ENVELOPE, lambda _, fields, done: topics.sequencer.post(fields, done))
         resources.peers.handle(WAITERS, topics.sequencer.waitlist.replace)
@@ -47,11 +48,12 @@ def _chunks_of(key: bytes, record: Record) -> Iterable[bytes]:
 def _essential() -> Sequence[bytes]:
     """Returns the key prefixes that stay writable on a nearly full disk.
 
-    Consumers must be able to drain a topic, and an operator to lower its retention limits.
+    Consumers must be able to drain a topic, and an operator to lower its retention limits. The rows of
+    parked jobs are among them, because a verdict may change some; the sequencer parks no further jobs then.
     """
     from aspenfs.features.topics.core import rows
 
-    return rows.CLOCK, rows.NODE, rows.TOPIC, rows.GROUP, rows.NOTES
+    return rows.CLOCK, rows.NODE, rows.TOPIC, rows.GROUP, rows.NOTES, *rows.SMALL_JOB_ROWS
 
 
 def _control(resources: Resources, tree: TopicsTree) -> Mapping[str, Command]:
@@ -82,6 +84,7 @@ async def _run(resources: Resources, tree: TopicsTree) -> None:
     import trio
 
     from aspenfs.features.topics.core.maintenance import TopicMaintenance
+    from aspenfs.features.topics.service.host import DaemonTopicHost
     from aspenfs.host import recurring
 
     def failed(error: Exception) -> None:
@@ -89,7 +92,7 @@ async def _run(resources: Resources, tree: TopicsTree) -> None:
         recurring.TOPICS.failed(error, "retention")
 
     log = logging.getLogger(__name__)
-    maintenance = TopicMaintenance(tree.topics, failed)
+    maintenance = TopicMaintenance(tree.topics, failed, DaemonTopicHost(resources).is_short_of_space)
     while True:
         try:
             await maintenance.run(lambda: recurring.TOPICS.succeeded("retention"))

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, cast
 
 from aspenfs import errors
+from aspenfs.chunks.core.backends import NoHeadroom
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.maintenance import TopicMaintenance
@@ -56,6 +57,7 @@ class SimTopicNode(ProcessStore):
     """
 
     alone = False
+    headroom = NoHeadroom()
     level = levels.KNOWN
 
     def __init__(self, nodes: SimTopicNodes, process: SimProcess) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import trio
 
+from aspenfs.chunks.core.backends import NoHeadroom
 from aspenfs.features.forge.core.ports import ROOT_USER
 from aspenfs.features.forge.core.repositories import Forge
 from aspenfs.features.forge.core.repository import Repository
@@ -22,6 +23,7 @@ class ChunksHere:
     def __init__(self, store: MemoryStore) -> None:
         self._store, self.held = store, dict[bytes, bytes]()
         self.counts: dict[bytes, int] = {}
+        self.headroom = NoHeadroom()
 
     def put(self, data: bytes) -> bytes:
         digest = sha256(data).digest()

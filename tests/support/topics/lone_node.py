@@ -24,8 +24,13 @@ class Node:
         self.nursery, self.clock = nursery, FakeClock()
         self.store = MemoryStore(self.clock, FakeEntropy(), trio.Event)
         self.chunks: Any = ChunksHere(self.store)
-        self.topics = Topics(self.store, self.chunks, self.clock, FakeEntropy(), self)
-        self.maintenance = TopicMaintenance(self.topics, lambda error: pytest.fail(str(error)))
+        self.is_disk_full = self.is_short_of_space = False
+        self.topics = Topics(
+            self.store, self.chunks, self.clock, FakeEntropy(), self, lambda: self.is_disk_full
+        )
+        self.maintenance = TopicMaintenance(
+            self.topics, lambda error: pytest.fail(str(error)), lambda: self.is_short_of_space
+        )
 
     def event(self) -> Signal:
         return trio.Event()
@@ -66,6 +71,8 @@ class Node:
     async def after(self, ms: int) -> None:
         """Time passes, and upkeep comes to rest."""
         self.clock.advance_ms(ms)
+        while await self.maintenance.turn():
+            pass
         for _ in range(20):
             revision = self.store.revision
             await self.maintenance.turn()

@@ -111,6 +111,13 @@ of_group: Final = _all(
     json_option,
     click.pass_obj,
 )
+of_jobs: Final = _all(
+    click.argument("name", metavar="TOPIC", type=TopicName()),
+    click.argument("group"),
+    click.argument("job_names", metavar="JOB...", nargs=-1, required=True),
+    json_option,
+    click.pass_obj,
+)
 topic_settings: Final = _all(
     click.option(
         "--max-age",
@@ -148,7 +155,7 @@ group_settings: Final = _all(
         "--max-deliveries",
         type=NUMBER,
         metavar="N",
-        help="Failed deliveries that make a dead letter. 0: no limit.  [new groups: 5]",
+        help="Failed deliveries that make a dead letter. 0: no limit.  [new groups: 5; in a queue: 0]",
     ),
 )
 forms: Final = _all(

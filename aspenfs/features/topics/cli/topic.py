@@ -4,9 +4,10 @@
 group, and `options.py` has the shared options.
 """
 
+import math
 import os
 from collections.abc import Iterable, Sequence
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
 
@@ -27,9 +28,13 @@ from aspenfs.features.topics.cli.input import InputRecord
 from aspenfs.features.topics.cli.options import TopicName
 from aspenfs.features.topics.core import model
 from aspenfs.host import user_files
+from aspenfs.text import json_bytes
 
 if TYPE_CHECKING:
     from aspenfs.console.options import GlobalOptions
+
+_JOBS_SHOWN: Final = 100
+_KEY_SHOWN_MAX: Final = 40  # characters
 
 
 @declare(Property.FOR_USERS)
@@ -84,11 +89,22 @@ def _table(records: Sequence[dict[str, Any]], columns: str, as_json: bool, empty
     metavar="N",
     help="This many members of a partitioned group can work at once. Default: 1.",
 )
+@click.option(
+    "--queue",
+    is_flag=True,
+    default=None,
+    help="Make a job queue: it retries failed jobs without end, and removes only finished ones.",
+)
 @options.topic_settings
 @if_missing(Reason.TOPIC_EXISTS)
 @options.of_topic
 def create(settings: "GlobalOptions", name: str, as_json: bool, **chosen: Any) -> None:
-    """Make a topic. Without a limit it keeps every message."""
+    """Make a topic. Without a limit it keeps every message.
+
+    A queue takes no limit. It keeps a job until all groups have finished it, and for a day after that unless
+    space is short. A failed job waits for a second, and twice as long after each further failure, up to an
+    hour. Later jobs with its key wait for it.
+    """
     _change(settings, as_json, "create", topic=name, **chosen)
 
 
@@ -153,6 +169,10 @@ def show(settings: "GlobalOptions", name: str, as_json: bool) -> None:
         ("max age", exact_time(topic["max_age_ms"]) if topic["max_age_ms"] else "no limit"),
         ("max messages", str(topic["max_messages"] or "no limit")),
         ("max bytes", exact_size(topic["max_bytes"]) if topic["max_bytes"] else "no limit"),
+    ]
+    if topic.get("queue"):
+        facts = [("queue", "keeps each job until a day after all groups have finished it")]
+    facts += [
         ("publishers", options.shown_users(topic["publishers"])),
         ("consumers", options.shown_users(topic["consumers"])),
         ("groups", ", ".join(topic["groups"]) or "none"),
@@ -380,7 +400,10 @@ def _no_groups(name: str) -> str:
 def groups(settings: "GlobalOptions", name: str, as_json: bool) -> None:
     """Show the groups of a topic."""
     descriptions = _call(settings, "groups", topic=name).items
-    _table(descriptions, "group mode timeout_ms members leased lag dead skipped", as_json, _no_groups(name))
+    columns = "group mode timeout_ms members leased lag dead skipped"
+    if any(description.get("queue") for description in descriptions):
+        columns += " waiting failing"
+    _table(descriptions, columns, as_json, _no_groups(name))
 
 
 @topic.command()
@@ -425,6 +448,88 @@ def redrive(settings: "GlobalOptions", name: str, group: str, as_json: bool) -> 
     click.echo(output.to_json({"redriven": count}) if as_json else f"redriven: {count}")
 
 
+# --- single jobs ---
+
+
+@topic.command()
+@click.option("--failing", is_flag=True, help="Only the jobs that have failed.")
+@click.option(
+    "--limit", type=options.NUMBER, metavar="N", help="Show N jobs. 0: all.  [100; with --json: all]"
+)
+@options.of_group
+def jobs(
+    settings: "GlobalOptions", name: str, group: str, as_json: bool, failing: bool, limit: int | None
+) -> None:
+    """Show the unfinished jobs of a group, and why they have failed.
+
+    A job is named by its partition and offset. It is running, ready for a worker, due after a delay, behind
+    an earlier job with its key, or still unread.
+    """
+    if limit is None:
+        limit = 0 if as_json else _JOBS_SHOWN
+    answer = _call(settings, "jobs", topic=name, group=group, limit=limit, failing=failing)
+    if as_json:
+        for job in answer.items:
+            key = job.pop("key")
+            print_json(job | json_bytes("key", key))
+    else:
+        empty = "no failing jobs" if failing else "no unfinished jobs"
+        print_table(
+            ["JOB", "KEY", "STATE", "ATTEMPTS", "REASON"], list(map(_job_row, answer.items)), empty=empty
+        )
+    if answer.result["more"]:
+        messages.note(f"there are more than {limit} jobs: --limit 0 shows all")
+
+
+def _job_row(job: dict[str, Any]) -> list[str]:
+    state = job["state"]
+    if state == "behind":
+        state = f"behind {job['behind']}"
+    elif state == "delayed":
+        state = f"due in {output.format_duration(math.ceil(job['due_in_ms'] / 1000))}"
+    key = output.escape_bytes(job["key"], limit=_KEY_SHOWN_MAX) or "-"
+    return [job["job"], key, state, str(job["attempts"]), output.escape_bytes(job["reason"].encode()) or "-"]
+
+
+def _for_each_job(
+    settings: "GlobalOptions", method: str, name: str, group: str, job_names: Sequence[str], as_json: bool
+) -> None:
+    with failures(), settings.client() as client:
+        for job in job_names:
+            model.parse_job_name(job)  # a mistyped name is reported before the first change
+        for job in dict.fromkeys(job_names):
+            client.call(f"topic.{method}", topic=name, group=group, job=job)
+            if as_json:
+                print_json({"topic": name, "group": group, "job": job})
+
+
+@topic.command()
+@options.of_jobs
+def retry(
+    settings: "GlobalOptions", name: str, group: str, job_names: tuple[str, ...], as_json: bool
+) -> None:
+    """End the delay of jobs, such as 0/17.
+
+    A job still waits for the earlier jobs with its key. `aspen topic jobs` shows the names.
+    """
+    _for_each_job(settings, "retry", name, group, job_names, as_json)
+
+
+@declare(Property.DESTRUCTIVE)
+@topic.command()
+@options.of_jobs
+def drop(settings: "GlobalOptions", name: str, group: str, job_names: tuple[str, ...], as_json: bool) -> None:
+    """Make dead letters of jobs, such as 0/17.
+
+    The next job with the same key then has its turn. A worker that is running the job is not stopped.
+    `aspen topic jobs` shows the names, and `aspen topic redrive` brings dead letters back.
+    """
+    _for_each_job(settings, "drop", name, group, job_names, as_json)
+
+
+# --- one group ---
+
+
 @topic.group("group")
 def group_() -> None:
     """One group of consumers: create, set, seek, delete."""
@@ -461,6 +566,9 @@ def set_group(settings: "GlobalOptions", name: str, group: str, as_json: bool, *
 @click.option("--to-end", is_flag=True, help="Past the newest message.")
 @click.option("--offset", type=options.NUMBER, metavar="N", help="The offset of the next message to deliver.")
 @click.option("--partition", type=options.NUMBER, metavar="N", help="Only this partition. Default: all.")
+@click.option(
+    "--replay", is_flag=True, help="In a queue: run the jobs from --offset on again, and skip none."
+)
 @options.of_group
 def seek_group(
     settings: "GlobalOptions",
@@ -471,12 +579,17 @@ def seek_group(
     to_end: bool,
     offset: int | None,
     partition: int | None,
+    replay: bool,
 ) -> None:
     """Move a group's offset, to skip messages or to get them again.
 
     Consumers may keep running. What they hold of a moved partition can no longer be acknowledged.
-    `aspen topic lag` shows the offsets.
+    `aspen topic lag` shows the offsets. To skip a single job, use `aspen topic drop`.
+
+    In a queue, a move forward gives up the jobs below the offset, and finished jobs stay finished. A move
+    back, --to-start and --replay run the jobs from the offset on again, and keep unfinished earlier ones.
     """
+    _needs("--offset or --to-start", not to_end, {"--replay": replay})
     if to_start + to_end + (offset is not None) != 1:
         raise click.UsageError("give one of --to-start, --to-end and --offset")
     to: int | str | None = offset
@@ -484,13 +597,20 @@ def seek_group(
         to = model.START
     elif to_end:
         to = model.END
-    moves = _call(settings, "seek", topic=name, group=group, to=to, **options.given({"partition": partition}))
-    _table(moves.result, "partition from to", as_json)
+    chosen = options.given({"partition": partition, "replay": replay or None})
+    moves = _call(settings, "seek", topic=name, group=group, to=to, **chosen).result
+    _table(moves, "partition from to", as_json)
+    if repeated := sum(move.get("repeated", 0) for move in moves):
+        messages.note(
+            f"finished messages from offset {offset} on will be delivered again ({repeated}); "
+            f"`aspen topic drop {name} {group} JOB` skips a job without that"
+        )
 
 
 @declare(Property.DESTRUCTIVE)
 @group_.command("delete")
+@click.option("--force", is_flag=True, help="In a queue: delete it although it has unfinished jobs.")
 @options.of_group
-def delete_group(settings: "GlobalOptions", name: str, group: str, as_json: bool) -> None:
+def delete_group(settings: "GlobalOptions", name: str, group: str, as_json: bool, force: bool) -> None:
     """Delete a group and its offsets. Its dead-letter topic stays."""
-    _change(settings, as_json, "delete_group", topic=name, group=group)
+    _change(settings, as_json, "delete_group", topic=name, group=group, force=force or None)

@@ -8,6 +8,7 @@ call returns. Access is checked by the tree (`TopicSettings.allows`); the effect
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
+from itertools import islice
 from typing import Any, Final
 
 from aspenfs import errors
@@ -16,10 +17,12 @@ from aspenfs.features.topics.core import model, rows
 from aspenfs.features.topics.core.batching_client import BatchingClient
 from aspenfs.features.topics.core.catalog import TopicCatalog, page
 from aspenfs.features.topics.core.group import ConsumerGroup, Receipt
+from aspenfs.features.topics.core.job_rows import JobRows, StoredValues
 from aspenfs.features.topics.core.long_poll import LongPolls
 from aspenfs.features.topics.core.model import (
     GroupSettings,
     MessageDelivery,
+    Published,
     StoredMessage,
     TopicMessage,
     TopicSettings,
@@ -38,6 +41,9 @@ LEVEL: Final = 2  # release 0.1.0 has no sequencer, and does not know that these
 _UPLOAD_MS: Final = 3_600_000  # an upload that no message names is kept for so long
 _PRODUCER_BYTES_MAX: Final = 256
 _RECEIPT_BYTES: Final = 24  # what one receipt adds to the size of a request
+_COUNTED_AT_ONCE: Final = 2_000  # parked jobs, between two turns of the event loop
+# A call of `receive` goes on for so long after its deadline, while it passes the jobs of busy keys.
+_PASSING_NS_MAX: Final = 2_000_000_000
 _ID: Final = re.compile("([0-9]{1,3})-([0-9]{1,18})-([0-9]{1,18})")  # of a delivery: lane, offset and token
 
 
@@ -45,13 +51,19 @@ class Topics(TopicCatalog):
     """Changes topics and groups, publishes and consumes. The reading methods are those of `TopicCatalog`."""
 
     def __init__(
-        self, store: Store, chunks: RefcountedChunks, clock: Clock, entropy: Entropy, host: TopicHost
+        self,
+        store: Store,
+        chunks: RefcountedChunks,
+        clock: Clock,
+        entropy: Entropy,
+        host: TopicHost,
+        is_disk_full: Callable[[], bool] = lambda: False,
     ) -> None:
         super().__init__(store, host)
         self._chunks = chunks
         self._clock = clock
         self._entropy = entropy
-        self.sequencer = Sequencer(store, chunks, clock, host)
+        self.sequencer = Sequencer(store, chunks, clock, host, is_disk_full)
         self.batching_client = BatchingClient(store.node_id, self.sequencer, clock, entropy, host)
         self._consumers = LongPolls(self, self.batching_client, self.sequencer.waitlist, clock)
         self._idle_producers: list[tuple[bytes, int]] = []  # returned ones, each with its next number
@@ -70,13 +82,30 @@ class Topics(TopicCatalog):
         await self._require(topic)
         return await self.batching_client.ask(request, topic, *arguments, size=size)
 
+    def _if_understood(self, argument: object) -> tuple[object, ...]:
+        """Returns a request's last argument, or none if it is empty or a leader could run release 0.9.0."""
+        return (argument,) if argument and self.store.level >= levels.QUEUES else ()
+
     async def _ask_group(self, request: str, topic: str, group: str, *arguments: Any, size: int = 0) -> Any:
         model.check_name("group", group)
         return await self._ask(request, topic, group, *arguments, size=size)
 
+    async def _ask_until_done(self, request: str, topic: str, group: str, *arguments: Any) -> Any:
+        """Repeats a request that works in steps until it has a result, and waits until local reads see it."""
+        result = None
+        while result is None:
+            result = await self._ask_group(request, topic, group, *arguments)
+        await self.store.barrier()
+        return result
+
+    def now_ms(self) -> int:
+        """Returns the log time, in which the deadlines and delays of groups are given."""
+        return self.sequencer.time.now_ms(leads=self.host.leader() == self.store.node_id)
+
     # --- topics and groups; local reads see these changes when the call returns ---
 
-    async def create(self, topic: str, partitions: int = 1, **settings: Any) -> None:
+    async def create(self, topic: str, partitions: int = 1, queue: bool = False, **settings: Any) -> None:
+        _check_flag("queue", queue)
         model.check_name("topic", topic)
         if topic.endswith(model.DEAD_SUFFIX):
             raise errors.InvalidArgument(
@@ -84,8 +113,12 @@ class Topics(TopicCatalog):
             )
         check_number("partitions", partitions, 1, model.PARTITIONS_MAX)
         model.check_settings(settings, TopicSettings._fields)
-        await self.store.require_level(LEVEL)
-        await self.batching_client.ask("create", topic, partitions, settings)
+        if queue:
+            await self.store.require_level(levels.QUEUES)
+            await self.batching_client.ask("create", topic, partitions, settings, True)
+        else:
+            await self.store.require_level(LEVEL)
+            await self.batching_client.ask("create", topic, partitions, settings)
         await self.store.barrier()
 
     async def configure(self, topic: str, **settings: Any) -> None:
@@ -109,22 +142,52 @@ class Topics(TopicCatalog):
         await self._ask_group("configure_group", topic, group, settings)
         await self.store.barrier()
 
-    async def delete_group(self, topic: str, group: str) -> None:
-        await self._ask_group("delete_group", topic, group)
+    async def delete_group(self, topic: str, group: str, force: bool = False) -> None:
+        """Deletes a group. That of a queue must have no unfinished jobs, unless `force` is set."""
+        _check_flag("force", force)
+        await self._ask_group("delete_group", topic, group, *self._if_understood(force))
         await self.store.barrier()
 
-    async def seek(self, topic: str, group: str, to: int | str, partition: int | None = None) -> Any:
+    async def seek(
+        self, topic: str, group: str, to: int | str, partition: int | None = None, replay: bool = False
+    ) -> Any:
         """Moves a group to an offset, START or END, in one partition or in all. Running deliveries end.
 
-        Returns {partition, from, to} for each partition that was moved.
+        In a queue, a move past the oldest unfinished job ends the jobs below `to` and leaves the others.
+        Any other move, and one with `replay`, begins the jobs from `to` on again and leaves the earlier ones.
+
+        Returns {partition, from, to} for each partition that was moved. If a forward move in another topic
+        repeats finished messages, their number is in `repeated`.
         """
         if to not in (model.START, model.END):
             check_number(f"a position other than {model.START} and {model.END}", to)
         if partition is not None:
             check_number("partition", partition)
-        moves = await self._ask_group("seek", topic, group, to, partition)
+        _check_flag("replay", replay)
+        model.check_name("group", group)
+        repeated = (
+            await self._repeated_by_seek(topic, group, partition or 0, to) if isinstance(to, int) else 0
+        )
+        moves = await self._ask_until_done("seek", topic, group, to, partition, *self._if_understood(replay))
+        further = {"repeated": repeated} if repeated else {}
+        return [dict(zip(("partition", "from", "to"), move, strict=True)) | further for move in moves]
+
+    async def _repeated_by_seek(self, topic: str, group: str, lane: int, offset: int) -> int:
+        """Counts the finished messages that a forward seek to `offset` would deliver again."""
         await self.store.barrier()
-        return [dict(zip(("partition", "from", "to"), move, strict=True)) for move in moves]
+        state, spans = self.group(topic, group)
+        if state.is_queue or lane >= len(spans) - 1 or offset <= state.committed()[lane]:
+            return 0
+        end = state.lanes[lane].next
+        count = max(0, end - offset)
+        while True:
+            jobs = JobRows(StoredValues(self.store), spans[0].topic_id, state)
+            unfinished = list(islice(jobs.unfinished_offsets(lane, offset, end), _COUNTED_AT_ONCE))
+            count -= len(unfinished)
+            if len(unfinished) < _COUNTED_AT_ONCE:
+                return count
+            offset = unfinished[-1] + 1
+            await self.host.wait(self.host.event(), 0)
 
     # --- publishing ---
 
@@ -148,19 +211,38 @@ class Topics(TopicCatalog):
         producer: bytes,
         sequence: int,
         caller: bytes | None = None,
-    ) -> tuple[Sequence[tuple[int, int] | None], int]:
+        *,
+        delay_ms: int = 0,
+    ) -> Published:
         """Publishes like `publish`, and also returns how many of the first messages were duplicates.
 
         A producer that a user has named needs `caller`, a short id of the sender. Then a duplicate's number
-        must have been stored, by that caller or with the same content. Raises Stale otherwise.
+        must have been stored, by that caller or with the same content. In a queue, only the content counts.
+        Raises Stale otherwise.
+
+        A queue delivers the messages after `delay_ms`. Other topics refuse a delay.
         """
         size = _check_batch(messages, producer, sequence)
         await self._chunks.headroom.admit()
+        check_number("delay_ms", delay_ms, 0, model.DELAY_MS_MAX)
+        if delay_ms:
+            messages = await self._delayed(topic, messages, delay_ms)
         if size > model.INLINE_BYTES_MAX:
             messages = [await self._by_chunk(topic, message) for message in messages]
         numbering = self._numbering(producer, sequence, caller)
-        places, repeated = await self._ask("publish", topic, messages, *numbering, size=size)
-        return places, repeated
+        return Published(*await self._ask("publish", topic, messages, *numbering, size=size))
+
+    async def _delayed(
+        self, topic: str, messages: Sequence[TopicMessage], delay_ms: int
+    ) -> list[TopicMessage]:
+        await self._require(topic)
+        if not self.topic(topic).is_queue:
+            raise errors.InvalidArgument(
+                f"topic {topic} is not a queue, so it cannot delay a message: "
+                "`aspen topic create NAME --queue` makes one"
+            )
+        header = {model.DELAY_HEADER: b"%d" % delay_ms}
+        return [message._replace(headers={**message.headers, **header}) for message in messages]
 
     def start_publish(
         self,
@@ -414,20 +496,22 @@ class Topics(TopicCatalog):
             if state.is_partitioned:
                 return None
             if leased := state.in_flight_for(waiter.id):
-                return self._read_in_flight(leased, lanes) or None
+                return self._read_in_flight(state, leased, lanes) or None
             if state.can_deliver([lane.end for lane in lanes]):
                 await self._ask("lease", topic, group, limit, waiter.id)
                 # The lease is committed, but this node may not have applied it yet.
                 if not self.group(topic, group)[0].in_flight_for(waiter.id):
                     await self.store.barrier()
-                if self.group(topic, group)[0] != state:
+                changed = self.group(topic, group)[0]
+                is_overdue = self._clock.monotonic_ns() > deadline_ns + _PASSING_NS_MAX
+                if changed != state and (not is_overdue or changed.in_flight_for(waiter.id)):
                     continue  # the lease, or another change, may have brought messages
             self._consumers.enlist(waiter, deadline_ns)
             if not await self._wait(topic, group, deadline_ns):
                 return []
 
     def _read_in_flight(
-        self, leased: Sequence[tuple[Receipt, int]], spans: Sequence[rows.MessageSpan]
+        self, state: ConsumerGroup, leased: Sequence[tuple[Receipt, int]], spans: Sequence[rows.MessageSpan]
     ) -> list[MessageDelivery]:
         """Reads the leased messages, except those that retention has removed."""
         deliveries = []
@@ -441,6 +525,8 @@ class Topics(TopicCatalog):
                     raise rows.damaged(f"offset {offset} of partition {spans[lane].partition} is missing")
                 deliveries.append(_delivery(receipt, attempt, message))
                 readers[lane, offset + 1] = reader
+            elif copy := JobRows(StoredValues(self.store), spans[0].topic_id, state).copy((lane, offset)):
+                deliveries.append(_delivery(receipt, attempt, copy))
         return deliveries
 
     async def ack(self, topic: str, group: str, ids: Sequence[str]) -> list[str]:
@@ -450,26 +536,30 @@ class Topics(TopicCatalog):
         """
         return await self._decide(topic, group, "ack", ids, 0)
 
-    async def nack(self, topic: str, group: str, ids: Sequence[str], delay_ms: int = 0) -> list[str]:
+    async def nack(
+        self, topic: str, group: str, ids: Sequence[str], delay_ms: int = 0, reason: str = ""
+    ) -> list[str]:
         """Rejects messages, and returns the ids that were refused.
 
-        The messages are delivered again after the delay, or become dead letters.
+        The messages are delivered again after the delay, or become dead letters. Without a delay, a queue
+        applies its backoff. The beginning of `reason` is kept with them, from feature level 11 on.
         """
         check_number("delay_ms", delay_ms, 0, model.DELAY_MS_MAX)
-        return await self._decide(topic, group, "nack", ids, delay_ms)
+        return await self._decide(topic, group, "nack", ids, delay_ms, model.bounded_reason(reason))
 
     async def extend(self, topic: str, group: str, ids: Sequence[str]) -> list[str]:
         """Restarts the ack deadline of messages, or their owner's session. Returns the refused ids."""
         return await self._decide(topic, group, "extend", ids, 0)
 
     async def _decide(
-        self, topic: str, group: str, verdict: str, ids: Sequence[str], delay_ms: int
+        self, topic: str, group: str, verdict: str, ids: Sequence[str], delay_ms: int, reason: str = ""
     ) -> list[str]:
         if not isinstance(ids, list | tuple) or len(ids) > model.BATCH_MESSAGES_MAX:
             raise errors.InvalidArgument(f"ids is a list of at most {model.BATCH_MESSAGES_MAX}")
         receipts = list(map(_receipt, ids))
         size = _RECEIPT_BYTES * len(ids)
-        validity = await self._ask_group("decide", topic, group, verdict, receipts, delay_ms, size=size)
+        arguments = verdict, receipts, delay_ms, *self._if_understood(reason)
+        validity = await self._ask_group("decide", topic, group, *arguments, size=size)
         return [text for text, is_valid in zip(ids, validity, strict=True) if not is_valid]
 
     async def report_gap(self, topic: str, group: str) -> int:
@@ -487,6 +577,21 @@ class Topics(TopicCatalog):
     async def redrive(self, topic: str, group: str) -> int:
         """Delivers a group's dead letters again, to that group only. Returns their number."""
         return int(await self._ask_group("redrive", topic, group))
+
+    # --- single jobs, by the names that `job_list.py` gives them ---
+
+    async def retry(self, topic: str, group: str, job: str) -> None:
+        """Ends the delay of a job. It does not overtake the earlier jobs of its key."""
+        await self._ask_until_done("retry", topic, group, *model.parse_job_name(job))
+
+    async def drop(self, topic: str, group: str, job: str) -> None:
+        """Makes a dead letter of a job. A worker that has it now is not stopped."""
+        await self._ask_until_done("drop", topic, group, *model.parse_job_name(job))
+
+
+def _check_flag(name: str, value: object) -> None:
+    if type(value) is not bool:
+        raise errors.InvalidArgument(f"{name} must be true or false, not {value!r:.40}")
 
 
 def _check_batch(messages: Sequence[TopicMessage], producer: bytes, sequence: int) -> int:

@@ -13,6 +13,7 @@ from typing import Any, Final
 from aspenfs import errors
 from aspenfs.features.topics.core import model, rows
 from aspenfs.features.topics.core.group import ConsumerGroup, withdrawn
+from aspenfs.features.topics.core.job_rows import JobRows, StoredValues
 from aspenfs.features.topics.core.model import StoredMessage, TopicState
 from aspenfs.features.topics.core.ports import TopicHost
 from aspenfs.state_machine.store import Store
@@ -99,25 +100,46 @@ class TopicCatalog:
             raise errors.NotFound(f"topic {topic} has the partitions 0 to {len(spans) - 1}")
         return page(rows.messages(self.store, spans[partition], offset), limit)
 
+    def oldest_failure_ms(self, topic: str, group: str) -> int | None:
+        """Returns the log time of the earliest first failure among a queue's unfinished jobs, or None."""
+        state, spans = self.group(topic, group)
+        jobs = JobRows(StoredValues(self.store), spans[0].topic_id, state)
+        times = [message.failed_ms for message in state.pending.values() if message.has_failed]
+        times += [failed_ms for failed_ms, _ in islice(jobs.by_time(rows.FAILED), 1)]
+        return min(times, default=None)
+
+    def oldest_due_ms(self, topic: str, group: str) -> int | None:
+        """Returns the log time at which the first of a group's parked jobs is or was due, or None."""
+        state, spans = self.group(topic, group)
+        jobs = JobRows(StoredValues(self.store), spans[0].topic_id, state)
+        return next((due_ms for due_ms, _ in jobs.by_time(rows.DUE)), None)
+
     def describe(self, topic: str) -> dict[str, Any]:
+        """Returns a topic's settings and size as plain data. A queue's size includes its groups' copies."""
         state = self.topic(topic)
+        group_names = self.group_names(topic)
+        groups = [self.group(topic, name)[0] for name in group_names] if state.is_queue else []
+        messages = sum(partition.end - partition.first for partition in state.partitions)
+        size = sum(partition.size for partition in state.partitions)
         return {
             "topic": topic,
             "id": state.id,
-            "messages": sum(partition.end - partition.first for partition in state.partitions),
-            "bytes": sum(partition.size for partition in state.partitions),
+            "messages": messages + sum(group.copies for group in groups),
+            "bytes": size + sum(group.copied_bytes for group in groups),
             **state.settings._asdict(),
             "partitions": [
                 {"first": partition.first, "end": partition.end, "bytes": partition.size}
                 for partition in state.partitions
             ],
-            "groups": self.group_names(topic),
+            "groups": group_names,
+            "queue": state.is_queue,
         }
 
     def describe_group(self, topic: str, group: str) -> dict[str, Any]:
         """Returns a group's settings and progress as plain data.
 
         `lag` counts the messages that are neither acknowledged nor dead letters, including redriven ones.
+        Of those, `waiting` have been read and are not running, and `failing` have failed at least once.
         """
         state, spans = self.group(topic, group)
         pending = Counter(lane for lane, _ in state.pending)
@@ -127,9 +149,11 @@ class TopicCatalog:
             span = spans[index]
             unread = span.end - max(lane.next, span.first)
             owner = state.members[lane.owner].name if lane.owner in state.members else ""
-            lanes.append(
-                {"committed": committed, "end": span.end, "lag": unread + pending[index], "owner": owner}
-            )
+            lag = unread + pending[index] + lane.parked
+            lanes.append({"committed": committed, "end": span.end, "lag": lag, "owner": owner})
+        leased = sum(bool(message.token) for message in state.pending.values())
+        failing = state.parked_failing + sum(message.has_failed for message in state.pending.values())
+        failing += sum(bool(lane.failures) for lane in state.lanes)  # in a partitioned group
 
         # The dead letters from `dead_from` on wait for a redrive, except those that are withdrawn.
         dead_from = state.redriven
@@ -149,7 +173,7 @@ class TopicCatalog:
             "group": group,
             **state.settings._asdict(),
             "lag": sum(lane["lag"] for lane in lanes),
-            "leased": sum(bool(message.token) for message in state.pending.values()),
+            "leased": leased,
             "dead": dead_count,
             "dead_from": dead_from,
             "dead_withdrawn": dead_withdrawn,
@@ -159,6 +183,9 @@ class TopicCatalog:
             "rebalancing": any(lane.owner != lane.target for lane in state.lanes),
             "members": [member.name for member in state.members.values()],
             "partitions": lanes[:-1],
+            "queue": state.is_queue,
+            "waiting": state.parked + len(state.pending) - leased,
+            "failing": failing,
         }
 
     def figures(self) -> dict[str, int]:

@@ -25,6 +25,9 @@ PARTITIONS_MAX: Final = 100  # one transaction can write to all of them
 GROUPS_MAX: Final = 256  # of one topic
 MEMBERS_MAX: Final = 256  # of one group, which is one row
 PENDING_MAX: Final = 1_000  # unacknowledged messages that the row of a group tracks
+REASON_BYTES_MAX: Final = 256  # of the reason of a failure; a group's row may hold one for each message
+BACKOFF_MS_MIN: Final = 1_000  # in a queue, after a job's first failure; it doubles with each further one
+BACKOFF_MS_MAX: Final = 3_600_000  # so the jobs of a long outage run within an hour of its end
 USERS_MAX: Final = 64  # entries in a list of publishers or consumers
 KEY_BYTES_MAX: Final = 1 * KIB
 HEADERS_MAX: Final = 32
@@ -38,6 +41,7 @@ DELAY_MS_MAX: Final = 7 * 86_400_000  # of timeouts and delays
 WAIT_MS_MAX: Final = 60_000  # of one request for messages
 NUMBER_MAX: Final = (1 << 62) - 1
 DEAD_SUFFIX: Final = ".dead"
+DELAY_HEADER: Final = "aspen-delay-ms"  # a queue delivers the job so long after it was published
 COMPETING = "competing"
 PARTITIONED = "partitioned"
 # A group can be moved to these places, or to an offset.
@@ -109,6 +113,14 @@ class MessageDelivery(NamedTuple):
         }
 
 
+class Published(NamedTuple):
+    """The result of publishing a batch."""
+
+    places: Sequence[tuple[int, int] | None]  # (partition, offset) of each message; None if that is forgotten
+    repeated: int  # how many of the first messages were skipped, because their numbers had been used
+    different: int = 0  # how many of those differ from the message that was stored under their number
+
+
 class TopicSettings(NamedTuple):
     """The retention limits and access lists of a topic.
 
@@ -158,10 +170,42 @@ class TopicState:
     settings: TopicSettings
     partitions: list[Partition]
     turn: int = 0  # the partition of the next message without a key
+    is_queue: bool = False
 
 
 def dead_topic(topic: str, group: str) -> str:
     return f"{topic}.{group}{DEAD_SUFFIX}"
+
+
+def job_name(partition: int | None, offset: int) -> str:
+    """Returns a job's name, such as 0/17. A redriven job has no partition, and is named like dead/3."""
+    return f"{'dead' if partition is None else partition}/{offset}"
+
+
+def parse_job_name(name: object) -> tuple[int | None, int]:
+    matched = re.fullmatch("(dead|[0-9]{1,3})/([0-9]{1,18})", name) if isinstance(name, str) else None
+    if matched is None:
+        raise errors.InvalidArgument(f"{name!r:.60} is not the name of a job, which looks like 0/17")
+    return None if matched[1] == "dead" else int(matched[1]), int(matched[2])
+
+
+def delay_ms(headers: Mapping[str, bytes]) -> int:
+    """Returns the delay with which a job was published, or 0. Any publisher can set that header."""
+    text = headers.get(DELAY_HEADER, b"")
+    return min(int(text[:18]), DELAY_MS_MAX) if text.isdigit() else 0
+
+
+def backoff_ms(failures: int) -> int:
+    """Returns how long a job of a queue waits after so many failures."""
+    doublings = min(failures - 1, BACKOFF_MS_MAX.bit_length())
+    return min(BACKOFF_MS_MIN << doublings, BACKOFF_MS_MAX)
+
+
+def bounded_reason(reason: object) -> str:
+    """Returns the beginning of a reason. A long one is not refused, because the verdict would be lost."""
+    if not isinstance(reason, str):
+        raise errors.InvalidArgument("the reason of a failure must be text")
+    return reason.encode(errors="replace")[:REASON_BYTES_MAX].decode(errors="ignore")
 
 
 def weight(message: TopicMessage | StoredMessage) -> int:

@@ -5,14 +5,16 @@ partition share rows, and only their keys can be read before the commit. Nothing
 built.
 """
 
+import heapq
 from collections import defaultdict
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.group import ConsumerGroup
-from aspenfs.features.topics.core.model import SEGMENT_BYTES, TopicMessage, TopicState, weight
+from aspenfs.features.topics.core.model import SEGMENT_BYTES, TopicMessage, TopicState, delay_ms, weight
+from aspenfs.limits import TXN_OPS_MAX
 from aspenfs.state_machine.types import (
     EQUAL,
     Compare,
@@ -24,16 +26,32 @@ from aspenfs.state_machine.types import (
     put,
 )
 
+# Work that proceeds in steps stops at so many changes. The rest of a transaction is for the rows that every
+# request may write: the clock, the results, the group, and the dead letters.
+_CHANGES_MAX: Final = TXN_OPS_MAX - 28
+_STEP_CHANGES_MAX: Final = 12  # by one step: parking a job whose former rows and copy are still there
+
 
 class PendingTxn:
     def __init__(
-        self, state: RowReader, now_ms: int, time_ns: int, no_space: str = "", *, notes_overdue: bool = False
+        self,
+        state: RowReader,
+        now_ms: int,
+        time_ns: int,
+        no_space: str = "",
+        *,
+        notes_overdue: bool = False,
+        knows_queues: bool = False,
+        may_park: bool = False,
     ) -> None:
         """Begins an empty transaction on `state`.
 
         `now_ms` is log time and `time_ns` the wall clock. `no_space` is the store's error message if the disk
-        is full. `notes_overdue` means that all members know withdrawn dead letters.
+        is full. `notes_overdue` means that all members know withdrawn dead letters, and `knows_queues` that
+        they know the rows of jobs. `may_park` means that the disk has room for those, too.
         """
+        self.knows_queues = knows_queues
+        self.may_park = may_park and not no_space
         self.notes_overdue = notes_overdue
         self.state = state
         self._time_ns = time_ns
@@ -48,6 +66,7 @@ class PendingTxn:
         self._relied_on = {rows.CLOCK: clock.mod_revision if clock else 0}  # the revisions to compare, by key
         self._read: dict[bytes, bytes | None] = {}  # the stored value of each row that was touched
         self._rows: dict[bytes, bytes | TopicState | ConsumerGroup | None] = {}  # their values now
+        self._changed_keys: set[bytes] = set()  # that `set` was called with
         self._skipped_before: dict[bytes, int] = {}  # the stored counter of each group that was read, by key
         self._ranges: list[Operation] = []  # deletions of ranges
         # By topic id and partition: the offset, the weight and the stored fields of each new message.
@@ -103,6 +122,25 @@ class PendingTxn:
         if isinstance(self._row(key), ConsumerGroup):
             self._note_tokens()
         self._rows[key] = value
+        self._changed_keys.add(key)
+
+    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yields the keys and values of the plain rows in [start, end), with this transaction's changes.
+
+        A row that is added after the first step may be left out.
+        """
+        found: Iterator[tuple[bytes, Any]] = ((key, row.value) for key, row in self.state.scan(start, end))
+        if changed := {key for key in self._changed_keys if start <= key < end}:
+            unchanged = (row for row in found if row[0] not in changed)
+            found = heapq.merge(unchanged, [(key, None) for key in sorted(changed)])
+        for key, stored in found:
+            value = self._rows.get(key, stored)
+            if isinstance(value, bytes):
+                yield key, value
+
+    def has_room(self) -> bool:
+        """Whether another step of parking, settling or trimming fits into the transaction."""
+        return len(self._changed_keys) + len(self._ranges) + _STEP_CHANGES_MAX <= _CHANGES_MAX
 
     def drop(self, start: bytes, end: bytes) -> None:
         """Deletes a range of rows, after all other changes. No later request may read that range."""
@@ -113,16 +151,18 @@ class PendingTxn:
         if self._no_space:
             raise errors.NoSpace(self._no_space)
 
-    def message_keys(self, span: rows.MessageSpan, offset: int) -> Iterator[tuple[bytes, int]]:
-        """Yields the key and weight of each message of `span` from `offset` on, also of new ones."""
+    def message_keys(self, span: rows.MessageSpan, offset: int) -> Iterator[tuple[bytes, int, int]]:
+        """Yields the key, the weight and the end of the delay (0 if it has none) of each message of `span`
+        from `offset` on, also of new ones.
+        """
         appended = self._appended.get(span[:2], [])
         stored_end = min(appended[0][0], span.end) if appended else span.end
         for message in rows.messages(self.state, span._replace(end=stored_end), offset):
             offset += 1
-            yield message.key, weight(message)
+            yield message.key, weight(message), _delayed_until(message.log_ms, message.headers)
         if offset >= stored_end:  # otherwise a row is missing
-            for _, size, (_, key, *_) in appended[offset - stored_end : span.end - stored_end]:
-                yield key, size
+            for _, size, (_, key, headers, *_) in appended[offset - stored_end : span.end - stored_end]:
+                yield key, size, _delayed_until(self.now_ms, headers)
 
     def append(self, topic: TopicState, index: int, message: TopicMessage) -> int:
         """Appends a message to the partition `index`. Returns its offset."""
@@ -192,3 +232,8 @@ class PendingTxn:
                     entries = []
                     size = 0
         return operations
+
+
+def _delayed_until(published_ms: int, headers: Mapping[str, bytes]) -> int:
+    delay = delay_ms(headers) if headers else 0
+    return published_ms + delay if delay else 0

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from aspenfs import errors
 from aspenfs.features.topics.core import rows
+from aspenfs.features.topics.core.model import DELAY_HEADER
 from aspenfs.features.topics.core.pending_txn import PendingTxn
 from aspenfs.state_machine.keys import pack_u64
 
@@ -40,8 +41,12 @@ class _Run(NamedTuple):
 class Producer:
     """One producer of one topic, during one request. Without a `caller` it keeps no fingerprints."""
 
-    def __init__(self, draft: PendingTxn, topic_id: int, name: bytes, caller: bytes | None) -> None:
+    def __init__(
+        self, draft: PendingTxn, topic_id: int, name: bytes, caller: bytes | None, *, is_queue: bool = False
+    ) -> None:
+        self.different = 0  # how many messages `repeated` has passed, although another was stored
         self._draft = draft
+        self._is_queue = is_queue
         self._id = pack_u64(topic_id) + name
         self._caller = caller
         # Its last batch had the numbers from `_begin` up to `_end`.
@@ -60,28 +65,38 @@ class Producer:
         repetition.
         """
         numbers = range(sequence, min(self._end, sequence + len(messages)))
-        run = self._run
         if self._caller is not None:
-            # The numbers that this caller has stored without a gap need no check.
-            doubtful_end = min(numbers.stop, run.first) if run.caller == self._caller else numbers.stop
-            doubtful = range(max(sequence, run.unchecked_end), doubtful_end)
-            for block, block_numbers in groupby(doubtful, self._block):
+            fingerprinted = range(max(sequence, self._run.unchecked_end), numbers.stop)
+            for block, block_numbers in groupby(fingerprinted, self._block):
                 known = {slot: hashes for slot, *hashes in self._get(block)}
                 for number in block_numbers:
                     self._check(number, messages[number - sequence], *known.get(number % _BLOCK, ()))
         return [self._places[number - self._begin] if number >= self._begin else None for number in numbers]
 
     def _check(self, number: int, message: Any, caller: bytes | None = None, content: bytes = b"") -> None:
+        """Checks a message against the fingerprint of its number, which has no `caller` if it is missing."""
         if caller is None:
+            # This caller has stored all numbers of its run. Only a queue insists on comparing the content.
+            is_in_run = self._run.caller == self._caller and number >= self._run.first
+            if is_in_run and not self._is_queue:
+                return
             raise errors.Stale(
                 f"this producer is at number {self._end - 1}, and number {number} was not stored in the last "
                 f"24 hours; to publish the message, give it a number from {self._end} on"
             )
-        if caller != self._caller and content != self._content(message):
+        if content == self._content(message):
+            return
+        if caller != self._caller:
             raise errors.Stale(
                 f"another caller has stored a different message as number {number} of this producer: "
                 "give each producer a name of its own"
             )
+        if self._is_queue:
+            raise errors.Stale(
+                f"this producer has stored a different job as number {number}, so nothing was published: "
+                f"continue at number {self._end}, or use a new UUID as the producer of each job"
+            )
+        self.different += 1
 
     def record(self, sequence: int, messages: Sequence[Any], places: Sequence[Any]) -> None:
         """Records a batch that ends in new messages."""
@@ -102,6 +117,8 @@ class Producer:
 
     def _content(self, message: Any) -> bytes:
         payload, key, headers, upload = message
+        # A producer may compute the delay anew for each attempt.
+        headers = {name: value for name, value in headers.items() if name != DELAY_HEADER}
         # Each attempt uploads a large payload under a new id.
         chunks = rows.digests(self._draft.get(rows.UPLOAD + upload) or b"") if upload else []
         return short_hash(payload, key, sorted(headers.items()), chunks)

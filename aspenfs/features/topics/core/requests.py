@@ -2,7 +2,8 @@
 
 A request is the name of one of these functions, and its arguments. `api.py` describes each, and has already
 checked the arguments. A function that raises does so before its first change, so the transaction stays
-consistent. Results are plain data, because they are stored and sent to other nodes.
+consistent. Results are plain data, because they are stored and sent to other nodes. Where a result may be
+None, that means that the request has only made a step toward its work, and must be sent again.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -12,21 +13,25 @@ from zlib import crc32
 
 from aspenfs import errors
 from aspenfs.errors import Reason
-from aspenfs.features.topics.core import model, retention, rows
-from aspenfs.features.topics.core.group import ConsumerGroup, Lane, Receipt
+from aspenfs.features.topics.core import model, queue_retention, retention, rows
+from aspenfs.features.topics.core.group import ConsumerGroup, Keys, Lane, Place, Receipt, key_hash
+from aspenfs.features.topics.core.job_rows import JobRows, owner_of
 from aspenfs.features.topics.core.model import (
     GroupSettings,
     Partition,
+    StoredMessage,
     TopicMessage,
     TopicSettings,
     TopicState,
 )
+from aspenfs.features.topics.core.parking import Parking
 from aspenfs.features.topics.core.pending_txn import PendingTxn
 from aspenfs.features.topics.core.producers import Producer
 from aspenfs.state_machine.keys import pack_u64
 from aspenfs.state_machine.types import prefix_end
 
 _BURIED_MAX: Final = 100  # dead letters that one request copies
+_DROPPED_REASON: Final = "dropped"  # of a job that has never failed
 
 
 def _topic(draft: PendingTxn, name: str) -> TopicState:
@@ -36,7 +41,11 @@ def _topic(draft: PendingTxn, name: str) -> TopicState:
     return topic
 
 
-def create(draft: PendingTxn, name: str, partitions: int, settings: Mapping[str, Any]) -> None:
+def create(
+    draft: PendingTxn, name: str, partitions: int, settings: Mapping[str, Any], is_queue: bool = False
+) -> None:
+    if is_queue:
+        _refuse_retention(settings)
     if draft.topic(rows.topic_key(name)):
         raise errors.AlreadyExists(f"topic {name} exists: `aspen topic set` changes its settings").because(
             Reason.TOPIC_EXISTS
@@ -45,11 +54,22 @@ def create(draft: PendingTxn, name: str, partitions: int, settings: Mapping[str,
     if len(topic_keys) >= model.TOPICS_MAX:  # those of dead letters do not count
         raise errors.TooLarge(f"a cluster has at most {model.TOPICS_MAX} topics: delete one")
     topic = TopicState(draft.new_token(), TopicSettings(**settings), [Partition() for _ in range(partitions)])
+    topic.is_queue = is_queue
     draft.set(rows.topic_key(name), topic)
+
+
+def _refuse_retention(settings: Mapping[str, Any]) -> None:
+    if any(settings.get(limit) for limit in ("max_age_ms", "max_messages", "max_bytes")):
+        raise errors.InvalidArgument(
+            "a queue takes no retention limit: it removes a job a day after all groups have finished it, "
+            "and never before"
+        )
 
 
 def configure(draft: PendingTxn, name: str, settings: Mapping[str, Any]) -> None:
     topic = _topic(draft, name)
+    if topic.is_queue:
+        _refuse_retention(settings)
     topic.settings = topic.settings._replace(**settings)
 
 
@@ -60,6 +80,8 @@ def delete(draft: PendingTxn, name: str) -> None:
     draft.set(rows.DELETED + pack_u64(topic.id), topic)
     for prefix in (rows.group_key(topic.id), rows.notes_key(rows.group_key(topic.id))):
         draft.drop(prefix, prefix_end(prefix))
+    if draft.knows_queues:
+        draft.set(rows.DISCARDED + pack_u64(topic.id), b"")
 
 
 def publish(
@@ -69,18 +91,20 @@ def publish(
     producer: bytes,
     sequence: int,
     caller: bytes | None = None,
-) -> tuple[list[Any], int]:
-    """Appends the messages that are new. Returns the places of all, and how many were repeated."""
+) -> tuple[Any, ...]:
+    """Appends the messages that are new. Returns the fields of `Published`."""
     topic = _topic(draft, name)
     draft.published.add(name)
     if not producer:
         return _append(draft, topic, messages), 0
-    known = Producer(draft, topic.id, producer, caller)
+    known = Producer(draft, topic.id, producer, caller, is_queue=topic.is_queue)
     places = known.repeated(sequence, messages)
     repeated = len(places)
     if repeated < len(messages):
         places += _append(draft, topic, messages[repeated:])
         known.record(sequence, messages, places)
+    if known.different and draft.knows_queues:  # older members accept only two fields
+        return places, repeated, known.different
     return places, repeated
 
 
@@ -114,12 +138,25 @@ def create_group(
         ).because(Reason.GROUP_EXISTS)
     if len(draft.keys(rows.group_key(state.id))) >= model.GROUPS_MAX:
         raise errors.TooLarge(f"a topic has at most {model.GROUPS_MAX} groups: delete one")
+    if state.is_queue:
+        if settings.get("mode") == model.PARTITIONED:
+            raise errors.InvalidArgument(
+                f"{topic} is a queue, whose groups cannot be partitioned: give jobs a key to keep their order"
+            )
+        settings = {"max_deliveries": 0, **settings}
     dead = _dead(draft, topic, name)  # of a former group of that name
     redriven = dead.partitions[0].end if dead else 0
     lanes = [Lane(partition.end if from_end else partition.first) for partition in state.partitions]
     lanes.append(Lane(redriven))
     group = ConsumerGroup(GroupSettings(**settings), lanes, draft.new_token(), redriven=redriven)
     draft.set(rows.group_key(state.id, name), group)
+    if state.is_queue:
+        group.is_queue = True
+        group.id = draft.new_token()
+        if from_end:  # the jobs that it leaves out count as finished, or the queue could never remove them
+            for span in rows.spans(state):
+                group.note_finished(span.partition, span.first, span.end)
+            queue_retention.record_finished(draft, group, rows.lanes(state, group, dead))
 
 
 def _dead(draft: PendingTxn, topic: str, name: str) -> TopicState | None:
@@ -132,6 +169,8 @@ def _group(draft: PendingTxn, topic: str, name: str) -> tuple[ConsumerGroup, Seq
     group = draft.group(rows.group_key(state.id, name))
     if group is None:
         raise rows.no_group(topic, name)
+    if draft.knows_queues and not group.id:
+        group.id = draft.new_token()
     lanes = rows.lanes(state, group, _dead(draft, topic, name))
     group.advance(draft.now_ms, [lane.first for lane in lanes])
     return group, lanes
@@ -144,9 +183,19 @@ def configure_group(draft: PendingTxn, topic: str, name: str, settings: Mapping[
     group.settings = group.settings._replace(**settings)
 
 
-def delete_group(draft: PendingTxn, topic: str, name: str) -> None:
-    _group(draft, topic, name)  # raises NotFound
-    draft.set(rows.group_key(_topic(draft, topic).id, name), None)
+def delete_group(draft: PendingTxn, topic: str, name: str, force: bool = False) -> None:
+    group, lanes = _group(draft, topic, name)
+    if group.is_queue and not force:
+        unread = sum(span.end - lane.next for lane, span in zip(group.lanes, lanes, strict=True))
+        if unfinished := unread + len(group.pending) + group.parked:
+            raise errors.NotPermitted(
+                f"group {name} of the queue {topic} has unfinished jobs ({unfinished}): "
+                f"`aspen topic jobs {topic} {name}` lists them, and --force gives them up"
+            )
+    topic_id = lanes[0].topic_id
+    draft.set(rows.group_key(topic_id, name), None)
+    if group.is_queue or group.parked or group.unsettled:
+        draft.set(rows.DISCARDED + owner_of(topic_id, group), b"")
 
 
 def join(draft: PendingTxn, topic: str, name: str, member: str) -> int:
@@ -185,16 +234,32 @@ def lease_ahead(draft: PendingTxn, topic: str, name: str, limit: int, waiter: in
 def _lease(
     draft: PendingTxn, group: ConsumerGroup, lanes: Sequence[rows.MessageSpan], limit: int, waiter: int
 ) -> bool:
-    def keys(lane: int, offset: int) -> Iterator[tuple[int, int]]:
-        for key, size in draft.message_keys(lanes[lane], offset):
-            yield (crc32(key) + 1 if key else 0), size
-
     if group.is_partitioned:
         return False
-    has_messages = group.in_flight_for(waiter) or group.lease(limit, draft.now_ms, keys, waiter)
+    parking = Parking(draft, group, lanes)
+
+    keys = _keys(draft, group, lanes, parking)
+    if group.unsettled:
+        parking.settle()  # which may give jobs their turn
+    has_messages = group.in_flight_for(waiter) or group.lease(limit, draft.now_ms, keys, waiter, parking)
+    parking.settle()
     if has_messages:
         draft.served.add(waiter)
     return bool(has_messages)
+
+
+def _keys(
+    draft: PendingTxn, group: ConsumerGroup, lanes: Sequence[rows.MessageSpan], parking: Parking
+) -> Keys:
+    def keys(lane: int, offset: int) -> Iterator[tuple[int, ...]]:
+        while offset < lanes[lane].first and (copy := parking.rows.copy((lane, offset))):
+            yield key_hash(copy.key), model.weight(copy)
+            offset += 1
+        has_delays = group.is_queue and lane < len(lanes) - 1  # a redriven job has had its delay
+        for key, size, due_ms in draft.message_keys(lanes[lane], offset):
+            yield (key_hash(key), size, due_ms) if due_ms and has_delays else (key_hash(key), size)
+
+    return keys
 
 
 def give_back(draft: PendingTxn, topic: str, name: str, waiters: Sequence[int]) -> None:
@@ -204,50 +269,177 @@ def give_back(draft: PendingTxn, topic: str, name: str, waiters: Sequence[int]) 
 
 
 def decide(
-    draft: PendingTxn, topic: str, name: str, verdict: str, receipts: Sequence[Any], delay_ms: int
+    draft: PendingTxn,
+    topic: str,
+    name: str,
+    verdict: str,
+    receipts: Sequence[Any],
+    delay_ms: int,
+    reason: str = "",
 ) -> list[bool]:
     """Applies a verdict (ack, nack or extend) to each receipt. Returns for each whether it was valid."""
     group, lanes = _group(draft, topic, name)
+    parking = Parking(draft, group, lanes)
 
     def apply_verdict(receipt: Receipt) -> bool:
         if receipt.lane >= len(lanes) or receipt.offset >= lanes[receipt.lane].end:
             return False
-        if (pending := group.pending.get(receipt[:2])) and pending.token:
+        pending = group.pending.get(receipt[:2])
+        if pending is None:
+            parking.fetch_for_late_verdict(receipt)
+        elif pending.token:
             draft.served.add(pending.waiter)  # a former leader may have made the delivery
         if verdict == "nack":
             due_ms = draft.now_ms + delay_ms if delay_ms else 0
-            return group.nack(receipt, due_ms)
+            return group.nack(receipt, due_ms, reason, draft.now_ms)
         return group.ack(receipt) if verdict == "ack" else group.extend(receipt, draft.now_ms)
 
     validity = [apply_verdict(Receipt(*fields)) for fields in receipts]
     if verdict == "nack":
         with suppress(errors.NoSpace):  # maintenance makes the dead letters when there is room
-            tend(draft, topic, name)
+            _bury_exhausted(draft, topic, name, group, lanes)
+    parking.settle()
     return validity
 
 
-def tend(draft: PendingTxn, topic: str, name: str) -> None:
-    """Expires a group's deadlines and sessions, and makes dead letters of some exhausted messages."""
+def tend(draft: PendingTxn, topic: str, name: str) -> bool:
+    """Expires a group's deadlines and sessions, makes some dead letters, and makes a step of parking.
+
+    Returns whether a further step is due.
+    """
     group, lanes = _group(draft, topic, name)
+    parking = Parking(draft, group, lanes)
+    try:
+        _bury_exhausted(draft, topic, name, group, lanes)
+    finally:  # a full disk stops only the dead letters
+        parking.settle()
+    return parking.has_work_left()
+
+
+def _bury_exhausted(
+    draft: PendingTxn, topic: str, name: str, group: ConsumerGroup, lanes: Sequence[rows.MessageSpan]
+) -> None:
+    """Makes dead letters of some of the messages that have no attempts left."""
+    jobs = JobRows(draft, lanes[0].topic_id, group)
     size = 0
-    for lane, offset in group.exhausted()[:_BURIED_MAX]:
-        message = next(rows.messages(draft.state, lanes[lane], offset), None)
+    for place in group.exhausted()[:_BURIED_MAX]:
+        message = jobs.message(draft.state, lanes, place)
         if message is None or size > model.INLINE_BYTES_MAX:
             return
         draft.require_space()
         size += model.weight(message)
-        dead = _dead(draft, topic, name)
-        if dead is None:
-            # Its offsets continue after those of a deleted one, so the group's last lane never goes back.
-            dead = TopicState(draft.new_token(), TopicSettings(), [Partition(group.redriven, group.redriven)])
-            draft.set(rows.topic_key(model.dead_topic(topic, name)), dead)
-        if draft.notes_overdue:
-            group.note_dead_letter((lane, offset), dead.partitions[0].end)
-        deliveries = group.take_dead_letter((lane, offset))
-        headers = {**message.headers, "aspen-deliveries": b"%d" % deliveries}
-        if lane < len(lanes) - 1:  # a redriven message, in the last lane, has its origin already
-            headers["aspen-origin"] = f"{topic}/{lane}/{offset}".encode()
-        draft.append(dead, 0, TopicMessage(message.inline, message.key, headers, message.upload))
+        _bury(draft, topic, name, group, place, message)
+
+
+def _bury(
+    draft: PendingTxn, topic: str, name: str, group: ConsumerGroup, place: Place, message: StoredMessage
+) -> None:
+    """Moves a pending message to the group's dead-letter topic."""
+    lane, offset = place
+    dead = _dead(draft, topic, name)
+    if dead is None:
+        # Its offsets continue after those of a deleted one, so the group's last lane never goes back.
+        dead = TopicState(draft.new_token(), TopicSettings(), [Partition(group.redriven, group.redriven)])
+        draft.set(rows.topic_key(model.dead_topic(topic, name)), dead)
+    if draft.notes_overdue:
+        group.note_dead_letter(place, dead.partitions[0].end)
+    reason = group.pending[place].reason
+    headers = {**message.headers, "aspen-deliveries": b"%d" % group.take_dead_letter(place)}
+    if lane < len(group.lanes) - 1:  # a redriven message, in the last lane, has its origin already
+        headers["aspen-origin"] = f"{topic}/{lane}/{offset}".encode()
+    headers.pop("aspen-reason", None)  # of its former death
+    if reason:
+        headers["aspen-reason"] = reason.encode()
+    draft.append(dead, 0, TopicMessage(message.inline, message.key, headers, message.upload))
+
+
+# --- single jobs; `partition` is None for a redriven one ---
+
+
+def retry(draft: PendingTxn, topic: str, name: str, partition: int | None, offset: int) -> bool | None:
+    """Ends the delay of a job. It stays behind the earlier jobs of its key."""
+    group, lanes = _group(draft, topic, name)
+    parking = Parking(draft, group, lanes)
+    place = _place_of_job(topic, name, group, lanes, partition, offset)
+    if place in group.pending and group.pending[place].token:
+        raise errors.Busy(f"job {model.job_name(partition, offset)} is running now")
+    is_parked = place not in group.pending
+    if not _make_pending(draft, topic, name, parking, place):
+        return None
+    group.pending[place] = group.pending[place]._replace(due_ms=0)
+    if is_parked:
+        parking.park(place)
+    parking.settle()
+    return True
+
+
+def drop(draft: PendingTxn, topic: str, name: str, partition: int | None, offset: int) -> bool | None:
+    """Makes a dead letter of a job, even of a running one."""
+    group, lanes = _group(draft, topic, name)
+    parking = Parking(draft, group, lanes)
+    place = _place_of_job(topic, name, group, lanes, partition, offset)
+    draft.require_space()
+    message = parking.rows.message(draft.state, lanes, place)
+    if message is None:
+        raise _no_job(topic, name, partition, offset)
+    if not _make_pending(draft, topic, name, parking, place):
+        return None
+    job = group.pending[place]
+    group.pending[place] = job._replace(reason=job.reason or _DROPPED_REASON)
+    _bury(draft, topic, name, group, place, message)
+    parking.settle()
+    return True
+
+
+def _place_of_job(
+    topic: str,
+    name: str,
+    group: ConsumerGroup,
+    lanes: Sequence[rows.MessageSpan],
+    partition: int | None,
+    offset: int,
+) -> Place:
+    if group.is_partitioned:
+        raise rows.has_no_jobs(topic, name)
+    redriven_lane = len(lanes) - 1
+    lane = redriven_lane if partition is None else partition
+    has_lane = partition is None or partition < redriven_lane
+    if not has_lane or offset >= lanes[lane].end:
+        raise _no_job(topic, name, partition, offset)
+    return lane, offset
+
+
+def _no_job(topic: str, name: str, partition: int | None, offset: int) -> errors.NotFound:
+    return errors.NotFound(
+        f"group {name} has no unfinished job {model.job_name(partition, offset)}: "
+        f"`aspen topic jobs {topic} {name}` lists them"
+    )
+
+
+def _make_pending(draft: PendingTxn, topic: str, name: str, parking: Parking, place: Place) -> bool:
+    """Brings an unfinished job into the group's row. Returns False if it has only made a step toward that."""
+    group, lanes = _group(draft, topic, name)
+    lane, offset = place
+    partition = lane if lane < len(lanes) - 1 else None
+    if place in group.pending:
+        return True
+    if parking.find(place) is not None:
+        parking.fetch(place)
+        return True
+    if offset < group.lanes[lane].next:
+        raise _no_job(topic, name, partition, offset)
+    if not parking.may_park():
+        raise errors.Busy(
+            f"no worker has read job {model.job_name(partition, offset)} yet, and this cannot be done for it "
+            "on a full disk or before all members are upgraded"
+        )
+    parking.settle()
+    group.read_ahead(place, _keys(draft, group, lanes, parking), parking)
+    parking.settle()
+    return False
+
+
+# --- all jobs of a group ---
 
 
 def redrive(draft: PendingTxn, topic: str, name: str) -> int:
@@ -256,23 +448,32 @@ def redrive(draft: PendingTxn, topic: str, name: str) -> int:
     return group.redrive(dead.partitions[0].first, dead.partitions[0].end) if dead else 0
 
 
-def seek(draft: PendingTxn, topic: str, name: str, to: int | str, partition: int | None) -> list[Any]:
-    """Moves a group. Returns each moved partition, with its committed offset before and after."""
+def seek(
+    draft: PendingTxn, topic: str, name: str, to: int | str, partition: int | None, replay: bool = False
+) -> list[Any] | None:
+    """Moves a group. Returns each moved partition, with its committed offset before and its new offset."""
     group, lanes = _group(draft, topic, name)
     spans = lanes[:-1]  # without the lane of redriven dead letters
     if partition is not None:
         if partition >= len(spans):
             raise errors.NotFound(f"topic {topic} has the partitions 0 to {len(spans) - 1}")
         spans = [spans[partition]]
+    parking = Parking(draft, group, lanes)
+    if any(lane.void_end for lane in group.lanes):  # the jobs that an earlier seek has ended must go first
+        parking.settle()
+        return None
+    former = group.committed()
     if isinstance(to, int):
         if len(spans) > 1:
             raise errors.InvalidArgument(f"each partition of {topic} has its own offsets: name a partition")
-        if not spans[0].first <= to <= spans[0].end:
+        span = spans[0]
+        # In a queue, the job to be skipped may lie below the partition's beginning, as a copy.
+        skips = group.is_queue and not replay and to > former[span.partition]
+        if to > span.end or (to < span.first and not skips):
             raise errors.InvalidArgument(
-                f"partition {spans[0].partition} of {topic} begins at offset {spans[0].first} "
-                f"and ends at {spans[0].end}: name an offset in that range"
+                f"partition {span.partition} of {topic} begins at offset {span.first} "
+                f"and ends at {span.end}: name an offset in that range"
             )
-    former = group.committed()
     moves = []
     for span in spans:
         if isinstance(to, int):
@@ -281,8 +482,15 @@ def seek(draft: PendingTxn, topic: str, name: str, to: int | str, partition: int
             offset = span.first
         else:
             offset = span.end
-        group.seek(span.partition, offset)
+        if not group.is_queue:
+            group.seek(span.partition, offset)
+        elif replay or to == model.START or offset <= former[span.partition]:
+            offset = min(offset, group.lanes[span.partition].next)  # a replay skips nothing
+            group.replay_from(span.partition, offset)
+        else:
+            group.skip_to(span.partition, offset)
         moves.append((span.partition, former[span.partition], offset))
+    parking.settle()
     return moves
 
 
@@ -296,5 +504,6 @@ def report_gap(draft: PendingTxn, topic: str, name: str) -> int:
 _ALL: Final[Sequence[Callable[..., Any]]] = (
     create, configure, delete, publish, create_group, configure_group, delete_group, join, heartbeat, release,
     hold, leave, lease, give_back, decide, tend, redrive, seek, report_gap, retention.trim, retention.sweep,
+    retry, drop, queue_retention.trim_queue, queue_retention.discard_jobs,
 )  # fmt: skip
 BY_NAME: Final = {function.__name__: function for function in _ALL}

@@ -30,15 +30,25 @@ DELETED: Final = b"q/x"  # topic id: a deleted topic whose messages are still to
 GROUP: Final = b"q/g"  # topic id, name
 NOTES: Final = b"q/s"  # topic id, name: the fields of a group that release 0.2.0 would not accept in its row
 SEGMENT: Final = b"q/m"  # topic id, partition, offset of the last message
+# The rows of a group's jobs (`job_rows.py`). Each prefix is followed by the ids of the topic and the group.
+JOB: Final = b"q/j"  # lane, offset: a parked job
+DUE: Final = b"q/d"  # log time, lane, offset: a parked job that is not behind its key
+CHAIN: Final = b"q/k"  # hash of the key, lane, offset: a parked job with a key
+FAILED: Final = b"q/f"  # log time of the first failure, lane, offset: a parked job of a queue that has failed
+COPY: Final = b"q/o"  # lane, offset: the message of an unfinished job that has left its partition
+FINISHED: Final = b"q/h"  # hour of log time: the offsets between which jobs of a queue were finished
+DISCARDED: Final = b"q/y"  # those ids, or the topic's alone: deleted, and such rows are still to be removed
 PRODUCER: Final = b"q/p"  # day of log time, topic id, name; `producers.py` has further rows here
 NODE: Final = b"q/n"  # node id: the results of its last batch of requests
 UPLOAD: Final = b"q/b"  # upload id: UPLOAD_HEAD, then the digests of the chunks
 UNUSED: Final = b"q/u"  # upload id: no message names it; the log time at which it is removed
+SMALL_JOB_ROWS: Final = JOB, DUE, CHAIN, FAILED, FINISHED  # those that hold no message
 
 FORMAT: Final = 1
 UPLOAD_HEAD: Final = Struct("<qq")  # messages that name it, bytes
 DAY_MS: Final = 86_400_000
 _DIGEST_BYTES: Final = 32
+_OLD_PENDING_FIELDS: Final = 5  # of a `PendingMessage`, below feature level 11
 _SEGMENT_HEAD_BYTES: Final = 11  # the array's header, FORMAT and time_ns
 
 _Value = TypeVar("_Value")
@@ -104,7 +114,7 @@ def _decoded(value: bytes, make: Callable[..., _Value]) -> _Value:
         if form != FORMAT:
             raise ValueError(f"format {form!r:.20}")
         return make(*fields)
-    except (ValueError, TypeError, msgpack.UnpackException) as error:
+    except (ValueError, TypeError, IndexError, msgpack.UnpackException) as error:
         raise damaged(f"a row cannot be decoded ({error})") from None
 
 
@@ -121,13 +131,15 @@ _unpack_segment = lru_cache(2)(unpack)
 
 
 def pack_topic(topic: TopicState) -> bytes:
-    return pack(topic.id, topic.settings, [(p.first, p.end, p.size) for p in topic.partitions], topic.turn)
+    partitions = [(partition.first, partition.end, partition.size) for partition in topic.partitions]
+    fields = topic.id, topic.settings, partitions, topic.turn
+    return pack(*fields, True) if topic.is_queue else pack(*fields)  # 0.9.0 accepts no further field
 
 
 def unpack_topic(value: bytes) -> TopicState:
-    def make(topic_id: int, settings: Any, partitions: Any, turn: int) -> TopicState:
+    def make(topic_id: int, settings: Any, partitions: Any, turn: int, is_queue: bool = False) -> TopicState:
         return TopicState(
-            topic_id, TopicSettings(*settings), [Partition(*fields) for fields in partitions], turn
+            topic_id, TopicSettings(*settings), [Partition(*fields) for fields in partitions], turn, is_queue
         )
 
     return _decoded(value, make)
@@ -138,20 +150,62 @@ def pack_group(group: ConsumerGroup) -> bytes:
         (lane.next, lane.owner, lane.target, lane.token, lane.failures, lane.due_ms) for lane in group.lanes
     ]
     counters = group.token, group.generation, group.redriven, group.skipped, group.turn
-    return pack(group.settings, lanes, counters, list(group.members.items()), list(group.pending.items()))
+    fields = group.settings, lanes, counters, list(group.members.items())
+    if not group.id:  # the form that releases up to 0.9.0 can read
+        return pack(
+            *fields, [(place, message[:_OLD_PENDING_FIELDS]) for place, message in group.pending.items()]
+        )
+    parked_lanes = [
+        (number, lane.parked, lane.parked_from, lane.void_from, lane.void_end)
+        for number, lane in enumerate(group.lanes)
+        if lane.parked or lane.void_end
+    ]
+    jobs = (
+        group.id,
+        group.is_queue,
+        group.is_retry_turn,
+        group.parked_failing,
+        group.next_due_ms,
+        group.copies,
+        group.copied_bytes,
+    )
+    return pack(*fields, list(group.pending.items()), jobs, parked_lanes, list(group.unsettled.items()))
 
 
 def unpack_group(value: bytes) -> ConsumerGroup:
     def make(
-        settings: Any, lanes: Any, counters: tuple[int, int, int, int, int], members: Any, pending: Any
+        settings: Any,
+        lanes: Any,
+        counters: tuple[int, int, int, int, int],
+        members: Any,
+        pending: Any,
+        jobs: Any = (),
+        parked_lanes: Any = (),
+        unsettled: Any = (),
     ) -> ConsumerGroup:
-        return ConsumerGroup(
+        group = ConsumerGroup(
             GroupSettings(*settings),
             [Lane(*lane) for lane in lanes],
             *counters,
             {token: GroupMember._make(member) for token, member in members},
-            {place: PendingMessage._make(fields) for place, fields in pending},
+            {place: PendingMessage(*fields) for place, fields in pending},
+            unsettled=dict(unsettled),
         )
+        if jobs:
+            (
+                group.id,
+                group.is_queue,
+                group.is_retry_turn,
+                group.parked_failing,
+                group.next_due_ms,
+                group.copies,
+                group.copied_bytes,
+            ) = jobs
+        for number, *fields in parked_lanes:
+            lane = group.lanes[number]
+            lane.parked, lane.parked_from, lane.void_from, lane.void_end = fields
+            group.parked += lane.parked
+        return group
 
     return _decoded(value, make)
 
@@ -241,6 +295,13 @@ def published_ns(state: RowReader, span: MessageSpan, offset: int) -> int | None
 def no_topic(name: str) -> errors.NotFound:
     return errors.NotFound(
         f"no topic {name!r:.260}: `aspen topic list` shows all, `aspen topic create` makes one"
+    )
+
+
+def has_no_jobs(topic: str, name: str) -> errors.InvalidArgument:
+    return errors.InvalidArgument(
+        f"group {name} is partitioned, and tracks no single jobs: `aspen topic lag {topic} {name}` shows its "
+        "offsets, and `aspen topic group seek` moves them"
     )
 
 

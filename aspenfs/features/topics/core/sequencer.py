@@ -5,7 +5,7 @@ only: each transaction compares the clock row, so two sequencers at once are saf
 stored with its changes, and a repeated batch gets the stored results (docs/dev/design/events.md).
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
@@ -44,7 +44,7 @@ class BatchReply(NamedTuple):
     """The sequencer's reply to a batch. `serial` is the number for the node's next batch.
 
     `results` has ("", value) or (error name, message) for the first requests, perhaps for none. The remaining
-    requests have not waiting effect.
+    requests have had no effect.
     """
 
     serial: int
@@ -116,7 +116,15 @@ class LogTime:
 class Sequencer:
     """Evaluates the batches that reach this node, and commits their changes."""
 
-    def __init__(self, store: Store, chunks: RefcountedChunks, clock: Clock, host: TopicHost) -> None:
+    def __init__(
+        self,
+        store: Store,
+        chunks: RefcountedChunks,
+        clock: Clock,
+        host: TopicHost,
+        is_disk_full: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._is_disk_full = is_disk_full
         self._store = store
         self._chunks = chunks
         self._clock = clock
@@ -129,6 +137,13 @@ class Sequencer:
         self._expected: set[int] = set()  # busy nodes that have their reply and have sent nothing since
         self._gathered = host.event()
         self.transactions = self.conflicts = 0
+
+    def may_park(self) -> bool:
+        """Whether waiting jobs may get rows of their own.
+
+        A full disk admits any transaction that deletes a row, so its refusals alone would not stop parking.
+        """
+        return self._store.level >= levels.QUEUES and not self._is_disk_full()
 
     async def submit(self, fields: Sequence[Any]) -> BatchReply:
         """Evaluates a batch, and returns the reply after the commit. Repeat it after a ClusterError."""
@@ -258,11 +273,17 @@ class Sequencer:
         """Evaluates the first `limit` requests of the batches. Returns the transaction and the replies."""
         notes_overdue = self._store.level >= levels.LATE_ACKS or self._store.is_only_member
         draft = PendingTxn(
-            self._store, self.time.now_ms(), self._clock.time_ns(), no_space, notes_overdue=notes_overdue
+            self._store,
+            self.time.now_ms(),
+            self._clock.time_ns(),
+            no_space,
+            notes_overdue=notes_overdue,
+            knows_queues=self._store.level >= levels.QUEUES,
+            may_park=self.may_park(),
         )
         replies = []
         for envelope in envelopes:
-            if limit > 0:
+            if limit > 0 and draft.has_room():
                 replies.append(_evaluate_batch(draft, envelope, limit))
                 limit -= len(envelope.requests)
         if leases_ahead:
@@ -287,7 +308,11 @@ def _evaluate_batch(draft: PendingTxn, envelope: RequestBatch, limit: int) -> Ba
         # A repeated batch gets its stored results. Any other, as after the node's restart, gets only the
         # right serial, with which its requests are sent again.
         return BatchReply(serial, results if envelope.id == last_id else ())
-    results = [_evaluate(draft, *request) for request in envelope.requests[:limit]]
+    results = []
+    for request in envelope.requests[:limit]:
+        results.append(_evaluate(draft, *request))
+        if not draft.has_room():
+            break  # the next transaction has room for a step of the next request
     draft.set(key, rows.pack(serial + 1, envelope.id, results))
     return BatchReply(serial + 1, results)
 

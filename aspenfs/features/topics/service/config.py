@@ -27,6 +27,10 @@ def _of_topic(topics: Topics, name: str) -> list[Setting]:
     settings.append(
         Setting(f"{place}.partitions", len(topic.partitions), CLUSTER, "fixed by aspen topic create")
     )
+    group_defaults = GroupSettings()
+    if topic.is_queue:
+        settings.append(Setting(f"{place}.queue", True, CLUSTER, "fixed by aspen topic create"))
+        group_defaults = GroupSettings(max_deliveries=0)
     for group in topics.group_names(name):
         values = topics.group(name, group)[0].settings._asdict()
         below = f"{place}.group.{group}"
@@ -34,5 +38,5 @@ def _of_topic(topics: Topics, name: str) -> list[Setting]:
             Setting(f"{below}.mode", values.pop("mode"), CLUSTER, "fixed by aspen topic group create")
         )
         command = f"aspen topic group set {name} {group} OPTIONS"
-        settings += settings_of(below, values, command, defaults=GroupSettings()._asdict())
+        settings += settings_of(below, values, command, defaults=group_defaults._asdict())
     return settings

@@ -24,6 +24,15 @@ class DaemonTopicHost:
         self._store = resources.store
         self._tasks = resources.tasks
         self._peers = resources.peers
+        self._chunks = resources.chunks
+
+    def is_disk_full(self) -> bool:
+        return isinstance(self._store, NodeStore) and self._store.space.is_full
+
+    def is_short_of_space(self) -> bool:
+        """Whether publishing is refused, or will be after as many further bytes as the headroom has."""
+        headroom = self._chunks.headroom
+        return self.is_disk_full() or headroom.room_bytes() < headroom.size_bytes
 
     def event(self) -> Signal:
         return trio.Event()

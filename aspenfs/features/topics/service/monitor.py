@@ -1,4 +1,4 @@
-"""Warns of dead letters and of messages lost to retention, and reports metrics by topic and group."""
+"""Warns of dead letters, lost messages and stuck jobs, and reports metrics by topic and group."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -6,17 +6,21 @@ from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.topics.core import rows
-from aspenfs.features.topics.core.catalog import TopicCatalog
-from aspenfs.features.topics.core.model import dead_topic
-from aspenfs.features.warnings import RecentLosses, format_counts, ranked_names
+from aspenfs.features.topics.core.api import Topics
+from aspenfs.features.topics.core.job_rows import JobRows, StoredValues
+from aspenfs.features.topics.core.model import PENDING_MAX, dead_topic
+from aspenfs.features.warnings import RecentLosses, first_few, format_counts, ranked_names
 from aspenfs.host import conditions
 from aspenfs.seams import Clock
+from aspenfs.state_machine import levels
 
 _UNREADABLE: Final = errors.Corrupt, errors.Diverged  # a damaged topic must not hide the others
+_FAILING_MS_MAX: Final = 3_600_000  # a shorter outage of a worker's database needs nobody
+_UNREAD_S_MAX: Final = 86_400  # so workers that run once a night raise no warning
 
 
 class TopicsMonitor:
-    def __init__(self, catalog: TopicCatalog, clock: Clock) -> None:
+    def __init__(self, catalog: Topics, clock: Clock) -> None:
         self._catalog = catalog
         self._clock = clock
         self._recent = RecentLosses(clock)
@@ -51,7 +55,74 @@ class TopicsMonitor:
                     subject=conditions.HOST,
                 )
             )
-        return findings
+        return findings + self._failing(groups) + self._unread(groups) + self._blocked(groups)
+
+    def _failing(self, groups: dict[str, dict[str, Any]]) -> list[conditions.Finding]:
+        failing = {}
+        for name, group in groups.items():
+            if group["queue"] and group["failing"]:
+                with suppress(*_UNREADABLE):
+                    failed_ms = self._catalog.oldest_failure_ms(group["topic"], group["group"])
+                    if failed_ms is not None and self._catalog.now_ms() - failed_ms >= _FAILING_MS_MAX:
+                        failing[name] = group["failing"]
+        if not failing:
+            return []
+        words = ranked_names(failing)[0].replace("/", " ")
+        text = f"jobs have been failing for more than an hour in: {format_counts(failing)}"
+        advice = (
+            f"`aspen topic jobs {words} --failing` shows why; they are retried until they succeed, or until "
+            f"`aspen topic drop {words} JOB` makes a dead letter of one"
+        )
+        return [conditions.QUEUE_JOB_FAILING(text, advice, subject=conditions.HOST)]
+
+    def _unread(self, groups: dict[str, dict[str, Any]]) -> list[conditions.Finding]:
+        names = []
+        for name, group in groups.items():
+            with suppress(*_UNREADABLE):
+                if group["queue"] and self._untaken_s(group["topic"], group["group"]) >= _UNREAD_S_MAX:
+                    names.append(name)
+        topics_with_groups = {group["topic"] for group in groups.values()}
+        for name in self._names():
+            with suppress(*_UNREADABLE):
+                topic = self._catalog.topic(name)
+                oldest = [(span, span.first) for span in rows.spans(topic)]
+                if topic.is_queue and name not in topics_with_groups and self._age_s(oldest) >= _UNREAD_S_MAX:
+                    names.append(name)
+        if not names:
+            return []
+        topic_name, _, group_name = names[0].partition("/")
+        advice = f"start a worker: `aspen topic consume {topic_name} --group {group_name or 'NAME'} --exec …`"
+        if group_name:
+            advice += f"; `aspen topic group delete {topic_name} {group_name} --force` gives the jobs up"
+        text = f"no worker has taken jobs that are more than a day old in: {first_few(names)}"
+        return [conditions.QUEUE_UNREAD(text, advice, subject=conditions.HOST)]
+
+    def _untaken_s(self, topic: str, group: str) -> float:
+        """Returns for how long a job has been unread or due, without a worker that takes it."""
+        state, spans = self._catalog.group(topic, group)
+        unread = [(span, lane.next) for span, lane in zip(spans[:-1], state.lanes, strict=False)]
+        due_ms = self._catalog.oldest_due_ms(topic, group)
+        due_s = 0 if due_ms is None else (self._catalog.now_ms() - due_ms) / 1000
+        return max(due_s, self._age_s(unread))
+
+    def _blocked(self, groups: dict[str, dict[str, Any]]) -> list[conditions.Finding]:
+        names = []
+        for name, group in groups.items():
+            if group["waiting"]:
+                with suppress(*_UNREADABLE):
+                    state, spans = self._catalog.group(group["topic"], group["group"])
+                    if state.is_blocked([span.end for span in spans]):
+                        names.append(name)
+        if not names:
+            return []
+        text = f"{PENDING_MAX:,} waiting or running messages hold up all later ones in: {first_few(names)}"
+        if self._catalog.store.level < levels.QUEUES:
+            advice = (
+                f"upgrade all members: from feature level {levels.QUEUES} on, a message holds up only its key"
+            )
+        else:
+            advice = "free some space on the leader's disk, which needs it to set waiting messages aside"
+        return [conditions.TOPIC_GROUP_BLOCKED(text, advice, subject=conditions.HOST)]
 
     def _recently_skipped(self, groups: dict[str, dict[str, Any]]) -> dict[str, int]:
         times_ns = {}
@@ -75,18 +146,26 @@ class TopicsMonitor:
 
     def _of_topic(self, name: str) -> Iterator[tuple[str, float]]:
         topic = self._catalog.topic(name)
-        yield "messages", sum(partition.end - partition.first for partition in topic.partitions)
-        yield "bytes", sum(partition.size for partition in topic.partitions)
+        description = self._catalog.describe(name)
+        yield "messages", description["messages"]
+        yield "bytes", description["bytes"]
         yield "published_total", sum(partition.end for partition in topic.partitions)
         yield "oldest_message_age_seconds", self._age_s((span, span.first) for span in rows.spans(topic))
 
     def _of_group(self, group: dict[str, Any]) -> Iterator[tuple[str, float]]:
         yield "lag", group["lag"]
         yield "leased", group["leased"]
+        yield "waiting", group["waiting"]
+        yield "failing", group["failing"]
         yield "dead_letters", group["dead"]
         yield "skipped_total", group["skipped"]
         state, spans = self._catalog.group(group["topic"], group["group"])
-        yield "oldest_message_age_seconds", self._age_s(zip(spans, state.committed(), strict=True))
+        age_s = self._age_s(zip(spans, state.committed(), strict=True))
+        jobs = JobRows(StoredValues(self._catalog.store), spans[0].topic_id, state)
+        for place in enumerate(state.committed()):
+            if copy := jobs.copy(place):  # a queue has removed the job's neighbours from its partition
+                age_s = max(age_s, round((self._clock.time_ns() - copy.time_ns) / 1e9, 3))
+        yield "oldest_message_age_seconds", age_s
 
     def _age_s(self, places: Iterable[tuple[rows.MessageSpan, int]]) -> float:
         """Returns the age of the oldest message at or after one of these offsets, or 0 if there is none."""

@@ -9,16 +9,16 @@ further request until it is answered, so publishes keep their order. A `producer
 refused batch gets `Stale` if it is sent again after a later one.
 
     topic.create, topic.configure
-        params  partitions (create only), max_age_ms, max_messages, max_bytes, publishers, consumers (lists of
-                `uid:N`, `gid:N`, `all`)
+        params  partitions and queue (create only), max_age_ms, max_messages, max_bytes, publishers, consumers
+                (lists of `uid:N`, `gid:N`, `all`)
     topic.delete
     topic.show, topic.list, topic.groups
         params  group (optional, for groups)
         answer  what the commands print with `--json`; as items for the last two
     topic.publish
-        params  messages: [{payload, key, headers, upload}], producer, sequence
+        params  messages: [{payload, key, headers, upload}], producer, sequence, delay_ms (queues only)
         answer  {places: [partition, offset] for each, or nil if an older batch had it; repeated: how many
-                were skipped}
+                were skipped; different: how many of those differ from the stored message, if any do}
     topic.upload
         params  data (1 MiB, the last part less), upload, offset
         answer  the upload's id, for a message with an empty payload
@@ -31,11 +31,16 @@ refused batch gets `Stale` if it is sent again after a later one.
     topic.create_group, topic.configure_group
         params  group, timeout_ms, max_deliveries; mode and from_end (create only)
     topic.delete_group, topic.redrive
-        params  group
+        params  group; force (delete only)
         answer  nil; the number of messages
     topic.seek
-        params  group, to (an offset, `start` or `end`), partition (optional)
-        answer  [{partition, from, to}]
+        params  group, to (an offset, `start` or `end`), partition (optional), replay
+        answer  [{partition, from, to, repeated (only if a forward move repeats finished messages)}]
+    topic.jobs
+        params  group, limit (0: all), failing
+        answer  items: {job, key, state, attempts, due_in_ms, behind, reason, time_ns}; then {more}
+    topic.retry, topic.drop
+        params  group, job
     topic.report_gap
         params  group
         answer  the number of messages that retention took from the group since the last report
@@ -50,7 +55,7 @@ refused batch gets `Stale` if it is sent again after a later one.
         answer  items: messages, with id, attempt and token; then {gap} if `topic.report_gap` has one, else
                 nil
     topic.ack, topic.nack, topic.extend
-        params  group, ids; delay_ms (nack only)
+        params  group, ids; delay_ms and reason (nack only)
         answer  the ids that were refused
 """
 
@@ -69,6 +74,8 @@ from aspenfs.errors import Reason
 from aspenfs.features.topics.core import model, rows
 from aspenfs.features.topics.core.api import Topics
 from aspenfs.features.topics.core.catalog import page
+from aspenfs.features.topics.core.group import Place
+from aspenfs.features.topics.core.job_list import job_page
 from aspenfs.features.topics.core.model import TopicMessage, check_number
 
 
@@ -122,25 +129,50 @@ class _Methods:
         for description in [self._topics.describe_group(topic, name) for name in names]:
             await call.item(description)
 
+    async def jobs(self, call: Call, topic: str, group: str, limit: int = 0, failing: bool = False) -> Any:
+        check_number("limit", limit)
+        await self._store.barrier()
+        count = 0
+        start: Place | None = 0, 0
+        while start is not None:
+            now_ms = self._topics.now_ms()
+            jobs, start = job_page(self._topics, topic, group, start, now_ms, only_failing=bool(failing))
+            for job in jobs:
+                if limit and count == limit:
+                    return {"more": True}
+                await call.item(job)
+                count += 1
+            await trio.lowlevel.checkpoint()
+        return {"more": False}
+
     async def publish(
-        self, call: Call, topic: str, messages: Any, producer: bytes = b"", sequence: int = 0
+        self,
+        call: Call,
+        topic: str,
+        messages: Any,
+        producer: bytes = b"",
+        sequence: int = 0,
+        delay_ms: int = 0,
     ) -> Any:
         try:
             batch = [TopicMessage(**fields) for fields in messages]
         except TypeError:
             raise errors.InvalidArgument("messages is a list of {payload, key, headers, upload}") from None
         caller = _caller(producer, call.client) if producer else None
-        return _published(await self._topics.publish_counted(topic, batch, producer, sequence, caller))
+        result = await self._topics.publish_counted(
+            topic, batch, producer, sequence, caller, delay_ms=delay_ms
+        )
+        return _published(result)
 
     def start_publish(self, params: Mapping[str, Any], client: bytes, done: Callable[[Any], None]) -> bool:
         """Starts a publish without a task. False leaves the request to `publish`, which reports errors."""
 
         def answer(outcome: Any) -> None:
-            done(outcome if isinstance(outcome, Exception) else _published(outcome))
+            done(outcome if isinstance(outcome, Exception) else _published(model.Published(*outcome)))
 
         try:
             batch = [TopicMessage(**fields) for fields in params["messages"]]
-            if type(params["topic"]) is not str:
+            if type(params["topic"]) is not str or "delay_ms" in params:
                 return False
             caller = _caller(params.get("producer"), client)
             return self._topics.start_publish(answer, caller=caller, **{**params, "messages": batch})
@@ -205,9 +237,9 @@ def _caller(producer: object, client: bytes) -> bytes | None:
     return None if isinstance(producer, bytes) and producer.endswith(client) else b""
 
 
-def _published(result: tuple[Any, int]) -> dict[str, Any]:
-    places, repeated = result
-    return {"places": places, "repeated": repeated}
+def _published(result: model.Published) -> dict[str, Any]:
+    answer = {"places": result.places, "repeated": result.repeated}
+    return {**answer, "different": result.different} if result.different else answer
 
 
 def _wire(message: model.StoredMessage) -> dict[str, Any]:
@@ -235,6 +267,9 @@ def topic_commands(topics: Topics) -> Mapping[str, Command]:
         "topic.extend": _command(topics.extend),
         "topic.redrive": _command(topics.redrive, slow=True, audited=True),
         "topic.seek": _command(topics.seek, slow=True, audited=True),
+        "topic.retry": _command(topics.retry, slow=True, audited=True),
+        "topic.drop": _command(topics.drop, slow=True, audited=True),
+        "topic.jobs": _command(methods.jobs, slow=True),
         "topic.list": _command(methods.all, slow=True),
         "topic.show": _command(methods.show),
         "topic.groups": _command(methods.groups, slow=True),

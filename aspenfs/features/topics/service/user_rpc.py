@@ -18,7 +18,7 @@ _FILES: Final = {
     **dict.fromkeys(("show", "groups"), TopicPathKind.INFO),
     **dict.fromkeys(("publish", "upload"), TopicPathKind.PUBLISH),
     "read": TopicPathKind.STREAM,
-    **dict.fromkeys(("receive", "report_gap"), TopicPathKind.RECEIVE),
+    **dict.fromkeys(("receive", "report_gap", "jobs"), TopicPathKind.RECEIVE),
     **dict.fromkeys(("ack", "join", "heartbeat", "leave"), TopicPathKind.ACK),
     "nack": TopicPathKind.NACK,
     "extend": TopicPathKind.EXTEND,

@@ -22,7 +22,7 @@ from aspenfs.vfs.last_lines import LineWriter
 from aspenfs.vfs.tree import OpenFile
 
 LINE_BYTES_MAX: Final = 1 * MIB
-_VERDICT: Final = re.compile(rb"([0-9-]{1,64})(?:[ \t]+([0-9]{1,9}(?:\.[0-9]{1,9})?)s?)?")
+_VERDICT: Final = re.compile(rb"([0-9-]{1,64})(?:[ \t]+([0-9]{1,9}(?:\.[0-9]{1,9})?)s?(?:[ \t]+(.+))?)?")
 
 
 class LineFile(LineWriter):
@@ -171,23 +171,26 @@ class LineFile(LineWriter):
         refused = []
         for start in range(0, len(lines), model.BATCH_MESSAGES_MAX):
             verdicts = [self._verdict(line) for line in lines[start : start + model.BATCH_MESSAGES_MAX]]
-            for delay_ms, alike in groupby(verdicts, key=lambda verdict: verdict[1]):
-                ids = [delivery for delivery, _ in alike]
+            for (delay_ms, reason), alike in groupby(verdicts, key=lambda verdict: verdict[1:]):
+                ids = [delivery for delivery, _, _ in alike]
                 place.find(topics)
                 if place.kind is TopicPathKind.NACK:
-                    refused += await topics.nack(place.topic, place.group, ids, delay_ms)
+                    refused += await topics.nack(place.topic, place.group, ids, delay_ms, reason)
                 else:
                     decide = topics.ack if place.kind is TopicPathKind.ACK else topics.extend
                     refused += await decide(place.topic, place.group, ids)
         if refused:
             raise errors.Stale(f"the message of {refused[0]} was handed out again, or has had its verdict")
 
-    def _verdict(self, line: bytes) -> tuple[str, int]:
-        """Returns a line's delivery id, and its delay in ms."""
+    def _verdict(self, line: bytes) -> tuple[str, int, str]:
+        """Returns a line's delivery id, its delay in ms, and its reason."""
         matched = _VERDICT.fullmatch(line.removeprefix(codecs.BOM_UTF8).strip())
         if matched is None or (matched[2] and self._place.kind is not TopicPathKind.NACK):
-            raise errors.InvalidArgument("each line is the id of a delivery; nack takes seconds after it")
-        return matched[1].decode(), round(float(matched[2] or 0) * 1000)
+            raise errors.InvalidArgument(
+                "each line is the id of a delivery; nack takes seconds and a reason after it"
+            )
+        reason = (matched[3] or b"").decode(errors="replace")
+        return matched[1].decode(), round(float(matched[2] or 0) * 1000), reason
 
     async def sync(self, data_only: bool) -> None:
         """Raises the error by which the beginning of a line was lost, if there was one."""

@@ -75,7 +75,7 @@ async def _publish(topics: Topics, topic: str, fields: JSON, identity: CallerIde
         raise errors.InvalidArgument("producer and sequence go together: give both or neither")
     # A token inherits the entity of its maker, so two services may differ in their policies only.
     caller = short_hash(identity.entity or identity.token or identity.shown, sorted(identity.policies))
-    places, repeated = await topics.publish_counted(
+    places, repeated, _ = await topics.publish_counted(
         topic, list(map(_message, messages)), producer, fields.get("sequence", 0), caller
     )
     return {
