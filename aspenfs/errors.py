@@ -91,6 +91,7 @@ class Reason:
     NO_EXPORT: Final = "no_export"
     FAST_FORWARD_ONLY: Final = "fast_forward_only"
     EMPTY_VALUE: Final = "empty_value"
+    ERASED_VALUE: Final = "erased_value"
     CUT_LINE: Final = "cut_line"
     ALREADY_INITIALIZED: Final = "already_initialized"
     USER_EXISTS: Final = "user_exists"
@@ -303,8 +304,8 @@ class Compacted(StoreError):
 
     errno = _errno.ESTALE
 
-    def __init__(self, oldest: int) -> None:
-        super().__init__(f"compacted: the oldest revision left is {oldest}")
+    def __init__(self, oldest: int, message: str = "") -> None:
+        super().__init__(message or f"compacted: the oldest revision left is {oldest}")
         self.oldest = oldest
 
 

@@ -99,7 +99,7 @@ def _warning(tree: str, name: str, meant: Place) -> list[str]:
                 f"warning: the key {wrong} is not encrypted, and others may read it. If you meant a secret:",
                 f"store it with `aspen secrets put {right} NAME=VALUE`",
                 f"remove the key with `aspen kv delete {wrong}`",
-                f"erase its values, as root on a member, with `aspen kv history {wrong} --erase`",
+                f"erase its values, as root on a member, with `aspen kv forget {wrong}`",
             ]
         case "kv", "kv":
             return [

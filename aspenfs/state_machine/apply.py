@@ -11,6 +11,7 @@ from aspenfs import errors
 from aspenfs.limits import LEASE_TTL_MS_MAX
 from aspenfs.state_machine import commands, dedup, keys, leases, levels, records, rows, spared, txn
 from aspenfs.state_machine.commands import TXN, Command
+from aspenfs.state_machine.forgetting import forgetting
 from aspenfs.state_machine.leases import Lease
 from aspenfs.state_machine.overlay import Overlay
 from aspenfs.state_machine.speculative import writers
@@ -56,6 +57,8 @@ def evaluate(state: State, index: int, command: Command) -> Outcome:
             return Outcome(*spared.sparing(state, index, time_ns, *body), ())
         if kind == commands.ERASE:
             return Outcome(*spared.erasure(state, index, *body), ())
+        if kind == commands.FORGET:
+            return Outcome(None, forgetting(state, index, body), ())
         if kind == commands.LEVEL:
             return Outcome(None, levels.raised(state, index, body[0], time_ns), ())
     except errors.StorageError:

@@ -31,6 +31,7 @@ EPOCH = 10  # from feature level 3 on
 GROUP = 11  # from feature level 3 on
 SPARE = 12  # from feature level 6 on
 ERASE = 13  # from feature level 6 on
+FORGET = 14  # from feature level 11 on
 CLIENT_BYTES = 16
 
 _HISTORY_KEY_BYTES_MAX = KEY_BYTES_MAX + 2
@@ -60,6 +61,7 @@ class Command(NamedTuple):
         GROUP                          (node, lease, after, last, fences, operations)
         SPARE                          (revision, bytes_max, age_s, steps, busy keys)
         ERASE                          (start, end)
+        FORGET                         any number of (key, revision, number, moved_to)
 
     `by` is the stamp for the users' keys that it changes, from feature level 8 on (`attribution.py`).
     """
@@ -213,7 +215,14 @@ def _check(command: Command, encoded_len: int) -> None:
     elif kind == ERASE:
         start, end = body
         _check_all_bytes((start, end))
-    elif kind > ERASE:
+    elif kind == FORGET:
+        for key, revision, number, moved_to in body:
+            _check_all_bytes((key, moved_to))
+            check_natural(revision)
+            check_natural(number)
+            if not key.startswith(keys.KEYS) or max(len(key), len(moved_to)) > _HISTORY_KEY_BYTES_MAX:
+                raise errors.InvalidArgument("only versions of users' keys can be erased")
+    elif kind > FORGET:
         raise _Newer(f"a command of kind {kind}")
     elif kind not in (NOOP, CHECKPOINT) or body:
         raise errors.InvalidArgument(f"unknown kind of command: {kind}")

@@ -51,7 +51,12 @@ def first_result(state: State, index: int, client: bytes, sequence: int) -> TxnR
     if operations:
         if revision < history.compacted(state):
             raise errors.Stale(f"the transaction ran at revision {revision}, but what it read is compacted")
-        result = txn.run(_Before(state, revision), revision, (), operations[0], ()).result
+        try:
+            result = txn.run(_Before(state, revision), revision, (), operations[0], ()).result
+        except errors.Compacted:
+            raise errors.Stale(
+                f"the transaction ran at revision {revision}, but read an erased value"
+            ) from None
         assert isinstance(result, TxnResult)
         read = result.responses
     return TxnResult(revision, succeeded, [*read, *map(_loaded, responses)])

@@ -8,7 +8,7 @@ What is kept of a change, and its encoding, are part of the log's format: changi
 level. `events/core/` interprets the changes. See docs/dev/design/events.md.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -28,6 +28,7 @@ NOTICE: Final = b"j/n"  # what the leader logs about the cluster
 HEAD_FIELDS: Final = Struct("<qq")  # the first revision after those trimmed; bytes of all rows
 FLOOR_AT = 0
 BYTES_AT = 8
+KEY_VALUE_BYTES: Final = 1024  # that are kept of each value of a user's key
 _ROW_OVERHEAD_BYTES: Final = 64  # key, record header and checksum, about
 _PART_CHANGES: Final = 128  # so a row stays below the limit of a value
 
@@ -42,7 +43,7 @@ class _Rule(NamedTuple):
 
 
 _RULES: Final[Mapping[bytes, _Rule]] = {
-    keys.KEYS: _Rule(1024),
+    keys.KEYS: _Rule(KEY_VALUE_BYTES),
     b"f/d": _Rule(9, 9),  # directory entry
     b"f/i": _Rule(68, 68),  # inode
     b"f/e": _Rule(key_bytes=11),  # the extents of one inode
@@ -127,6 +128,34 @@ def recorded(state: State, index: int, command: Command, outcome: Outcome) -> Ou
         return Outcome(outcome.result, [*effects, (HEAD, grown)], outcome.events)
     # A lease without keys has expired. Readers of the journal are woken only by an event, so add one.
     return Outcome(outcome.result, [(HEAD, grown), *effects], [Event(HEAD, grown, head)])
+
+
+def without_values(state: State, index: int, writes: Collection[tuple[bytes, int]]) -> list[Effect]:
+    """Returns the effects that erase the values of these keys and revisions.
+
+    Their events then lack a value, like those of large values.
+    """
+    head = state.get(HEAD)
+    effects: list[Effect] = []
+    freed_bytes = 0
+    for revision in sorted({revision for _, revision in writes}):
+        for key, row in state.items(row_key(revision), row_key(revision + 1)):
+            _, kind, time_ns, changes = unpack(row)
+            cleared = [
+                change._replace(new=b"") if change.new and (change.key, revision) in writes else change
+                for change in changes
+            ]
+            if cleared == changes:
+                continue
+            value = msgpack.packb((kind, time_ns, cleared))
+            effects.append((key, row._replace(value=value)))
+            if head is not None and revision > head.create_revision:  # else a stopped journal has left it
+                freed_bytes += len(row.value) - len(value)
+    if head is not None and freed_bytes:
+        floor, size = HEAD_FIELDS.unpack(head.value)
+        value = HEAD_FIELDS.pack(floor, size - freed_bytes)
+        effects.append((HEAD, head._replace(value=value, mod_revision=index, version=head.version + 1)))
+    return effects
 
 
 def _change(rule: _Rule, key: bytes, record: Record | None, previous: Record | None) -> Change:

@@ -12,8 +12,9 @@ from aspenfs.state_machine import commands
 from aspenfs.state_machine.attribution import Writer
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.forgetting import Forgotten
 from aspenfs.state_machine.history_size import HISTORY_BYTES_MAX
-from aspenfs.state_machine.levels import SPARED_VALUES, was_in_force
+from aspenfs.state_machine.levels import ERASED_VERSIONS, SPARED_VALUES, was_in_force
 from aspenfs.state_machine.memory_state import MemoryState
 from aspenfs.state_machine.schema import PLAIN_ROWS
 from aspenfs.state_machine.speculative.group_queue import ProposalPort
@@ -152,6 +153,10 @@ class MemoryStore:
         for _ in range(2):  # the values that the newest revision has replaced can only go after another
             self._repeat(self.engine.spare_command(self.revision, HISTORY_BYTES_MAX))
         self._repeat(self.engine.erase_command(start, end))
+
+    async def forget(self, versions: Sequence[Forgotten]) -> None:
+        await self.require_level(ERASED_VERSIONS)
+        self._run_command(self.engine.forget_command(versions))
 
     @property
     def abandoned_total(self) -> int:

@@ -54,15 +54,36 @@ class PastValue(NamedTuple):
         return stamp_of(record)
 
     @property
+    def is_erased(self) -> bool:
+        """Whether its record has only a placeholder, which must be neither shown nor written."""
+        return history.is_erased(self.record)
+
+    @property
     def ended(self) -> int:
         """The revision that has replaced or deleted it, or 0."""
         return self.ending.revision if self.ending else 0
 
 
 def past_values(
-    state: State, key: bytes, *, whole: bool = False, versions_max: int | None = None
+    state: State,
+    key: bytes,
+    *,
+    whole: bool = False,
+    with_erased: bool = False,
+    versions_max: int | None = None,
 ) -> list[PastValue]:
-    """Implements `Store.past_values`. With `versions_max` it reads no more old versions than that.
+    """Implements `Store.past_values`. With `versions_max` it reads no more old versions than that."""
+    values = _all_values(state, key, whole, versions_max)
+    if with_erased:
+        return values
+    if values and values[0].is_erased:
+        # Callers take the first value for the key's last one, whose mode decides who sees the others.
+        return []
+    return [value for value in values if not value.is_erased]
+
+
+def _all_values(state: State, key: bytes, whole: bool, versions_max: int | None) -> list[PastValue]:
+    """Returns the values of a key, with the erased ones.
 
     It walks from the newest version to the oldest. A version with the bytes of the value found last is merged
     into that. Another one with an ending is the next older value. Any other is no value, and is noted only if
@@ -132,7 +153,9 @@ def _is_removal(state: State, key: bytes, ending: Ending) -> bool:
 
 
 def _has_other_rights(backup: Record | None, record: Record) -> bool:
-    if backup is None or backup.value != record.value:
+    if backup is None:
+        return False
+    if backup.value != record.value and not history.is_erased(record):  # an erased value may be the same
         return False
     return any(backup.attributes.get(name) != record.attributes.get(name) for name in _PERMISSIONS)
 
@@ -150,8 +173,7 @@ def _versions(state: State, key: bytes, successor: Record | None) -> Iterator[tu
     for stored in _stored_versions(state, key):
         version = stored
         if successor is not None and stored.version:
-            if not history.has_own_value(stored):
-                version = stored._replace(value=successor.value)
+            version = history.with_shared_value(stored, successor)
             is_same = successor.version != 0 and successor.value == version.value
             if not is_same:
                 change_count += 1

@@ -52,8 +52,13 @@ def items_at(
 def names_at(
     state: Listable, start: bytes, end: bytes, revision: int, *, keys_only: bool, reverse: bool = False
 ) -> Names:
-    """Iterates like `history.names_at`, without loading the versions that it skips."""
+    """Iterates like `history.names_at`, without loading the versions that it skips.
+
+    Unless `keys_only`, it raises Compacted at an erased version.
+    """
     for key, record in history.names_at(_Heads(state), start, end, revision, reverse=reverse):
+        if not keys_only:
+            history.check_value(record)
         is_wanted = not keys_only and record is not None and type(record.value) is Unloaded
         yield key, (is_wanted and history.get_at(state, key, revision)) or record
 
@@ -139,7 +144,7 @@ async def _count_swap_files(
     total = 0
     for key in candidates:
         history.check_readable(state, revision, await pause())
-        record = history.get_at(state, key, revision)
+        record = history.version_as_of(state, key, revision)
         if record is not None and is_swap_file(key, record.attributes):
             total += 1
     return total

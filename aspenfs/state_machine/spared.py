@@ -255,6 +255,29 @@ class _Changes:
         return effects
 
 
+class Replacements(_Changes):
+    """Collects the spared values that FORGET replaces. Each keeps its place in its queue."""
+
+    def find(self, key: bytes, revision: int) -> Iterator[tuple[bytes, Record]]:
+        """Yields the place and record of the value that a revision has written, unless it is erased."""
+        for place, _, _ in _entries(self._state, key):
+            if _Place._make(_PLACE.unpack(place)).ended <= revision:
+                continue
+            value = self._state.get(keys.SPARED + place + key)
+            if value is not None and value.mod_revision == revision and not history.is_erased(value):
+                yield place, value
+            return
+
+    def replace(self, key: bytes, place: bytes, value: Record) -> None:
+        entries = self._of(key)
+        at = [entry.place for entry in entries].index(place)
+        size = _size(key, value)
+        self._added_bytes[place[0]] += size - entries[at].size
+        # The former digest would let a password be guessed.
+        entries[at] = _Entry(place, size, blake3(value.value).digest(16))
+        self._values[keys.SPARED + place + key] = value
+
+
 def excess(state: State, time_ns: int, bytes_max: int, age_s: int) -> Iterator[tuple[bytes, Record]]:
     """Yields the rows of the spared values that exceed these bounds.
 
@@ -376,6 +399,13 @@ def deleted_ns(row: Record) -> int:
     if not is_deletion:
         return 0
     return time_in(stamp_of(row, _DELETED_BY)) or int(time_ns)
+
+
+def rename_of(row_key: bytes, row: Record) -> tuple[int, bytes] | None:
+    """Returns the revision at which the value in a row of SPARED has moved, and its target; or None."""
+    note = row.attributes.get(_ENDING)
+    target = note[_NOTE.size :] if isinstance(note, bytes) else b""
+    return (_place(row_key).ended, target) if target else None
 
 
 def spared_ns(row_key: bytes) -> int:

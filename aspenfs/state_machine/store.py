@@ -17,6 +17,7 @@ from aspenfs.state_machine.attribution import Writer
 from aspenfs.state_machine.endings import Ending
 from aspenfs.state_machine.engine import Dedup as Dedup
 from aspenfs.state_machine.engine import Observer as Observer
+from aspenfs.state_machine.forgetting import Forgotten
 from aspenfs.state_machine.past_values import PastValue
 from aspenfs.state_machine.ranges import RangePage
 from aspenfs.state_machine.spared import KeyValue
@@ -197,9 +198,11 @@ class Store(Protocol):
     def last_values(self, key: bytes) -> list[KeyValue]:
         """Returns the current value of a user's key and up to ten earlier ones, the newest first."""
 
-    def past_values(self, key: bytes, *, whole: bool = False) -> list[PastValue]:
+    def past_values(self, key: bytes, *, whole: bool = False, with_erased: bool = False) -> list[PastValue]:
         """Like `last_values`, with the times and the ending of each value. `whole` adds all further values
         that are not compacted yet.
+
+        Without `with_erased` it leaves out erased values, and returns none at all if the last one is erased.
         """
 
     def departure(self, key: bytes, revision: int) -> tuple[Record, Ending] | None:
@@ -214,6 +217,9 @@ class Store(Protocol):
         """Drops the earlier values of the keys in [start, end). That compacts the whole history, but spares
         the last values of other keys. Raises UpgradeNeeded.
         """
+
+    async def forget(self, versions: Sequence[Forgotten]) -> None:
+        """Erases a bounded number of earlier versions of users' keys. Raises UpgradeNeeded."""
 
     @property
     def abandoned_total(self) -> int:

@@ -146,6 +146,7 @@ class WatchHub:
         self._ring: deque[tuple[Batch, int]] = deque()  # each with its size in bytes, oldest first
         self._ring_bytes = 0
         self._ring_from = committed + 1  # the ring has every batch from here on
+        self._erased_at = 0  # the ring's batches up to here may have values that were erased since
         self._readers: dict[_Cursor, None] = {}  # all, in the order of their coming
         self._idle = _IdleCursors()
         # Caches the last large batch from the history, by range and revision. A subscription reads it again
@@ -177,6 +178,17 @@ class WatchHub:
             if reader.heeds_compaction:
                 reader.heeds_compaction = False
                 reader.wake()
+
+    def report_erasure(self, index: int) -> None:
+        """Makes watchers read the batches before the entry `index` from the history, which it has changed."""
+        self._erased_at = index
+        self._replayed.clear()
+
+    def _first_in_ring(self, reader: _Cursor) -> int:
+        """Returns the revision from which on `reader` may take its batches from the ring."""
+        if self._erased_at < self._ring_from or not keys.keyspace_with_history(reader.start, reader.end):
+            return self._ring_from
+        return min(self._erased_at, self.committed + 1)
 
     def rebase(self, committed: int) -> None:
         """Skips to `committed` after the state was replaced. Live watchers that missed batches get Lagged."""
@@ -226,7 +238,7 @@ class WatchHub:
         """
         if reader.error is not None:
             raise reader.error
-        if reader.next_revision < self._ring_from and not reader.idle:
+        if not reader.idle and reader.next_revision < self._first_in_ring(reader):
             return self._replay(reader)
         if reader.replaying:
             self._check_compacted(reader.next_revision)
@@ -260,7 +272,7 @@ class WatchHub:
             reader.next_revision = revision + 1
             return batch
         reader.next_revision, batch = history.next_batch(
-            self._state, reader.start, reader.end, revision, self._ring_from - 1
+            self._state, reader.start, reader.end, revision, self._first_in_ring(reader) - 1
         )
         if batch is not None and len(batch.events) > CONTROL_PAGE_KEYS:
             self._replayed = {(reader.start, reader.end, batch.revision): batch}

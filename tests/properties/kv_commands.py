@@ -80,6 +80,7 @@ _times = st.integers(0, 50).map(lambda seconds: seconds * 1_000_000_000)
 _ids = st.integers(1, 3)
 _clients = st.tuples(st.sampled_from([b"c" * 16, b"o" * 16]), st.integers(1, 6))
 _sparings = st.tuples(st.integers(0, 30), st.integers(0, 1_000), st.integers(0, 50), _ids, st.just(()))
+_forgotten = st.tuples(st.sampled_from([b"k/a", b"k/b"]), st.integers(0, 30), _ids, st.just(b""))
 log_commands = st.one_of(
     *[st.builds(Command, st.just(commands.TXN), _times, st.one_of(st.none(), _clients), transactions)] * 4,
     st.builds(
@@ -91,6 +92,7 @@ log_commands = st.one_of(
     st.builds(Command, st.just(commands.COMPACT), _times, st.none(), st.tuples(st.integers(0, 30))),
     st.builds(Command, st.just(commands.SPARE), _times, st.none(), _sparings),
     st.builds(Command, st.just(commands.ERASE), _times, st.none(), st.just((b"k/", b"k0"))),
+    st.builds(Command, st.just(commands.FORGET), _times, st.none(), st.lists(_forgotten).map(tuple)),
     st.builds(Command, st.sampled_from((commands.NOOP, commands.CHECKPOINT)), _times, st.none(), st.just(())),
     st.builds(Command, st.just(commands.LEVEL), _times, st.none(), st.just((levels.KNOWN,))),
 )

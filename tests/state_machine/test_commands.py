@@ -58,6 +58,7 @@ ALL = [
     Command(commands.LEVEL, 1, None, (levels.KNOWN,)),
     Command(commands.SPARE, 1, None, (1_000, 2, 3, 4, (b"k/a",))),
     Command(commands.ERASE, 1, None, (b"k/", b"k0")),
+    Command(commands.FORGET, 1, None, ((b"k/a", 7, 1, b"k/b"),)),
 ]
 
 
@@ -148,7 +149,7 @@ def test_hostile_bytes_are_an_invalid_argument(data: bytes) -> None:
     "data",
     [
         _packed(commands.FORMAT + 1, {"any": "thing"}),
-        _packed(1, commands.ERASE + 1, 1, None, ()),
+        _packed(1, commands.FORGET + 1, 1, None, ()),
         _packed(1, commands.LEVEL, 1, None, (levels.KNOWN + 1,)),
         _packed(1, 99, 1, None, (b"x",)),
         _packed(1, commands.TXN, 1, None, ((), ((8, b"k/a", b"", 0, {}),), ())),

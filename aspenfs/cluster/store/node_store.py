@@ -41,8 +41,9 @@ from aspenfs.state_machine.attribution import Writer
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.endings import Ending
 from aspenfs.state_machine.engine import Engine
+from aspenfs.state_machine.forgetting import Forgotten
 from aspenfs.state_machine.keys import USER_START
-from aspenfs.state_machine.levels import SPARED_VALUES, VALUE_ENDINGS, was_in_force
+from aspenfs.state_machine.levels import ERASED_VERSIONS, SPARED_VALUES, VALUE_ENDINGS, was_in_force
 from aspenfs.state_machine.past_values import PastValue
 from aspenfs.state_machine.ranges import RangePage
 from aspenfs.state_machine.schema import PLAIN_ROWS, RowSchema
@@ -373,9 +374,9 @@ class NodeStore:
         self.health.check_sound()
         return self.engine.last_values(key)
 
-    def past_values(self, key: bytes, *, whole: bool = False) -> list[PastValue]:
+    def past_values(self, key: bytes, *, whole: bool = False, with_erased: bool = False) -> list[PastValue]:
         self.health.check_sound()
-        return self.engine.past_values(key, whole=whole)
+        return self.engine.past_values(key, whole=whole, with_erased=with_erased)
 
     def departure(self, key: bytes, revision: int) -> tuple[Record, Ending] | None:
         self.health.check_sound()
@@ -388,6 +389,10 @@ class NodeStore:
     async def erase_history(self, start: bytes, end: bytes) -> None:
         await self.require_level(VALUE_ENDINGS if self.is_only_member else SPARED_VALUES)
         await self.maintenance.compaction.erase(start, end)
+
+    async def forget(self, versions: Sequence[Forgotten]) -> None:
+        await self.require_level(ERASED_VERSIONS)
+        await self._writer.execute(self.engine.forget_command(versions))
 
     async def committed(self, revision: int | None = None) -> int:
         if revision is None and self.ahead.lease:

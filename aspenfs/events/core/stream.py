@@ -76,7 +76,7 @@ class EventStream:
         self._renewed_ns: int | None = None
         self._read_ns = clock.monotonic_ns()
         # By revision: followers share the work.
-        self._decoded = Lru[int, list[StreamEvent]](_CACHED_EVENTS_MAX)
+        self._decoded = Lru[int, tuple[JournalEntry, list[StreamEvent]]](_CACHED_EVENTS_MAX)
 
     # --- reading ---
 
@@ -131,8 +131,9 @@ class EventStream:
 
     async def _events(self, entry: JournalEntry) -> list[StreamEvent]:
         """Decodes and caches an entry. It uses all decoders, so that no selection changes the ordinals."""
-        if (cached := self._decoded.get(entry.revision)) is not None:
-            return cached
+        cached_entry, cached_events = self._decoded.get(entry.revision) or (None, [])
+        if cached_entry == entry:  # it differs once a key's value is erased
+            return cached_events
         decoded: list[StreamEvent] = []
         for decoder in self._decoders:
             if changes := [change for change in entry.changes if change.key.startswith(decoder.rows)]:
@@ -149,7 +150,8 @@ class EventStream:
             for ordinal, event in enumerate(decoded)
         ]
         # A revision with more events than the cache holds is read in many pages, so it is kept all the same.
-        return self._decoded.keep(entry.revision, events, min(len(events) or 1, _CACHED_EVENTS_MAX))
+        self._decoded.keep(entry.revision, (entry, events), min(len(events) or 1, _CACHED_EVENTS_MAX))
+        return events
 
     async def wait(self, position: StreamPosition) -> None:
         """Waits until `read` would advance beyond `position`, or would find that position trimmed."""

@@ -219,6 +219,27 @@ def test_spared_values_are_compacted_for_clients_and_their_compaction_erases_the
     assert len(os.listdir(values)) == 1
 
 
+def test_an_erased_value_is_compacted_for_clients_and_other_keys_are_not(etcd):
+    etcd.put("kept", "1")
+    pasted = etcd.put("pasted", "hunter2")
+    replaced = etcd.put("pasted", "clean")
+    etcd.put("kept", "2")
+    etcd.mount.aspen("kv", "forget", "pasted")
+    assert etcd("kv/range", key="pasted", revision=pasted)["code"] == 11
+    assert etcd("kv/range", key="p", range_end="q", revision=pasted)["code"] == 11
+    assert etcd("kv/range", key="kept", revision=pasted)["kvs"][0]["value"] == "1"
+    for first in (pasted, replaced):
+        create = {"key": "pasted", "prev_kv": True, "start_revision": first}
+        with etcd.stream("watch", {"create_request": create}) as responses:
+            ended = next(response for response in responses if not response.get("created"))
+        assert (ended["canceled"], "events" in ended) == (True, False)
+    revision = etcd.put("pasted", "later")
+    create = {"key": "pasted", "start_revision": ended["compact_revision"]}
+    with etcd.stream("watch", {"create_request": create}) as responses:
+        (event,) = next(response for response in responses if "events" in response)["events"]
+    assert int(event["kv"]["mod_revision"]) == revision
+
+
 def test_the_end_of_a_lease_reaches_a_watch_with_the_previous_value(etcd):
     lease = etcd("lease/grant", TTL=600)["ID"]
     revision = etcd.put("leased", "last", lease=lease)

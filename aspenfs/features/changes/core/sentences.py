@@ -36,6 +36,7 @@ _ACTS: Final = {
     "forge.create": "created the repository {name}",
     "forge.rename": "renamed the repository {name} to {new_name}",
     "forge.delete": "deleted the repository {name}",
+    "kv.forget": "erased the earlier values of the key {name}",
     "topic.create": "created the topic {topic}",
     "topic.delete": "deleted the topic {topic}",
     "snapshot.create": "took the snapshot {name}",

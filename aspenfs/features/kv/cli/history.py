@@ -20,6 +20,7 @@ from aspenfs.console.output import (
 from aspenfs.console.properties import Property, declare
 from aspenfs.control.key_record import WIRE_KEY, record_from_wire, record_json
 from aspenfs.features.kv.cli.completion import KeyParam
+from aspenfs.features.kv.cli.forget import advising_owners
 from aspenfs.features.kv.cli.kv import (
     base64_option,
     history_items,
@@ -44,7 +45,7 @@ Examples:
   aspen kv get app/port --revision 1207                          print one of its values
   cp /mnt/aspen/.kv-history/app/port/1207 /mnt/aspen/kv/app/port   bring that value back
   aspen kv history --prefix app/                                 with the deleted keys
-  aspen kv history --erase app/token
+  aspen kv history --erase --prefix app/                         ends the exact undo of all keys
 """
 )
 @click.argument("key", type=KeyParam())
@@ -60,6 +61,7 @@ def history(
 
     Each value is also the file .kv-history/KEY/REVISION in a member's mount. After --erase, reads and
     watches from an older revision fail for all keys, but other keys keep their earlier values.
+    `aspen kv forget` erases one key's values without that.
     """
     start = key_bytes(key, key_base64)
     end = prefix_end(start) if prefix else start + b"\0"
@@ -69,7 +71,8 @@ def history(
             node = member_only(client, "--erase", "run it as root on a member of the cluster")
             if not any(last_values(node, start, end)):  # a typo must not look like success
                 raise _not_found(start, prefix=prefix)
-            node.call("kv.erase", start=start, end=end)
+            with advising_owners(start):
+                node.call("kv.erase", start=start, end=end)
             if as_json:
                 print_json({"erased": True})
             note_end_of_undo(node)

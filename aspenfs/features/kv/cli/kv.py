@@ -83,12 +83,17 @@ COMMANDS = {
     "ls": (_HERE, "ls", "List keys."),
     "history": ("aspenfs.features.kv.cli.history", "history", "List or erase the earlier values of a key."),
     "rollback": ("aspenfs.features.kv.cli.rollback", "rollback", "Undo a write or a removal."),
+    "forget": (
+        "aspenfs.features.kv.cli.forget",
+        "forget",
+        "Erase one key's earlier values, such as a password.",
+    ),
     "retention": (
         "aspenfs.features.kv.cli.retention",
         "retention",
         "Show or set how far the history reaches.",
     ),
-    "compact": (_HERE, "compact", "Forget replaced and deleted values now."),
+    "compact": (_HERE, "compact", "Erase the history of all keys now."),
     "txn": ("aspenfs.features.kv.cli.txn", "txn", "Several compares and changes as one, from a small text."),
     "watch": ("aspenfs.features.kv.cli.watch", "watch", "Print changes as they happen."),
     "lease": ("aspenfs.features.kv.cli.lease", "lease", "Keys that go away by themselves."),

@@ -11,7 +11,7 @@ from aspenfs.console.output import Failure, escape_bytes, failures, flush, print
 from aspenfs.console.path_types import Use
 from aspenfs.console.watch_client import require_leader_option, watching_client
 from aspenfs.control.key_record import record_json
-from aspenfs.errors import Compacted
+from aspenfs.errors import Compacted, Reason
 from aspenfs.features.kv.cli.completion import KeyParam
 from aspenfs.features.kv.cli.kv import NATURAL, base64_option, key_bytes
 from aspenfs.state_machine.types import prefix_end
@@ -79,9 +79,12 @@ def watch(
                 seen = revision
                 flush()
         except Compacted as error:
+            cause = "is compacted, or was cut off by a restore"
+            if error.reason == Reason.ERASED_VALUE:
+                cause = "includes a value that was erased"
             raise Failure(
-                f"what changed after revision {max(seen, 0)} is compacted, or was cut off by a "
-                f"restore; a watch can begin at revision {error.oldest}",
+                f"what changed after revision {max(seen, 0)} {cause}; a watch can begin at revision "
+                f"{error.oldest}",
                 advice="list the keys (`aspen kv ls`) and watch again: changes may have been missed",
                 name="Compacted",
             ) from None

@@ -84,6 +84,7 @@ class KeyHistories:
     def values_of(self, change: Change) -> tuple[bytes, bytes] | None:
         """Returns a key's value before and after a change; None unless the caller may read both."""
         values = self._readable(change.name, self._values(change.name))
+        values = [value for value in values if not value.is_erased]
         before = [value.record.value for value in values if value.ended == change.first]
         after = [value.record.value for value in values if value.record.mod_revision == change.last]
         if change.action == CREATED:
@@ -95,7 +96,8 @@ class KeyHistories:
     def _values(self, key: bytes) -> list[PastValue]:
         """Returns a key's values, the newest first. One that has returned after a deletion comes twice."""
         values = []
-        for value in past_values(self._store.all_rows(), KEYS + key, whole=True, versions_max=VERSIONS_MAX):
+        state = self._store.all_rows()
+        for value in past_values(state, KEYS + key, whole=True, with_erased=True, versions_max=VERSIONS_MAX):
             values.append(value)
             has_left = value.has_left
             for record, ending in value.earlier:
@@ -112,7 +114,7 @@ class KeyHistories:
         former: PastValue | None = None
         for value in reversed(values):
             if value.record.mod_revision in shown:
-                write = _write(key, value, former)
+                write = _with_erasures(_write(key, value, former), value, former)
                 if former is not None and changes and _is_save(changes[-1], write, former):
                     _join_save(changes, write, is_same=former.record.value == value.record.value)
                 else:
@@ -122,7 +124,10 @@ class KeyHistories:
                         created_ns = write.time_ns
                 changes += self._permissions(write, value)
                 if value.ending is not None and value.ending.is_deletion:
-                    changes.append(self._deletion(write, value.ending)._replace(created_ns=created_ns))
+                    deletion = self._deletion(write, value.ending)
+                    # The undo of a rename needs no earlier value.
+                    is_withheld = value.is_erased and deletion.action == DELETED
+                    changes.append(deletion._replace(created_ns=created_ns, is_undo_withheld=is_withheld))
             former = value
         return changes
 
@@ -175,7 +180,7 @@ class KeyHistories:
     def _deletion(self, write: Change, ending: Ending) -> Change:
         """Returns the deletion or rename of a written value. It hides an unreadable target."""
         target = (ending.moved_to or KEYS)[len(KEYS) :]
-        if target and not self._readable(target, self._store.past_values(KEYS + target)):
+        if target and not self._readable(target, self._store.past_values(KEYS + target, with_erased=True)):
             target = b""
         return write._replace(
             action=RENAMED if ending.moved_to else DELETED,
@@ -207,6 +212,15 @@ def _write(key: bytes, value: PastValue, former: PastValue | None) -> Change:
         # `aspen kv compact` spares none, so this is not certain enough for a command that deletes.
         return write._replace(action=CREATED, first=record.create_revision, is_undo_withheld=True)
     return write._replace(detail="earlier changes are not listed")
+
+
+def _with_erasures(write: Change, value: PastValue, former: PastValue | None) -> Change:
+    """Marks a write whose value is erased, and one whose undo would need an erased value."""
+    if value.is_erased:
+        write = write._replace(detail="the value was erased later")
+    if former is not None and former.is_erased:
+        write = write._replace(is_undo_withheld=True)
+    return write
 
 
 def _as_arrival(write: Change) -> Change:

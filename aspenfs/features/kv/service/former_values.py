@@ -16,6 +16,7 @@ from aspenfs.state_machine.store import Store
 from aspenfs.stored.rollback import TOO_OLD
 
 UNFINISHED: Final = "it was being written at that time"
+ERASED: Final = "that value was erased by `aspen kv forget`"
 _UNKNOWN: Final = "its value of that time is unknown"
 
 Former = PastValue | str | None
@@ -49,7 +50,9 @@ def at_revision(store: Store, key: bytes, values: list[PastValue], revision: int
     lasting = [value for value in values if not value.ended or value.ended > revision]
     try:
         record = store.get(KEYS + key, revision=revision)
-    except errors.Compacted:
+    except errors.Compacted as error:
+        if error.reason == errors.Reason.ERASED_VALUE:
+            return ERASED
         return _among_spared(lasting[-1], values[len(lasting) :], revision) if lasting else None
     if record is None:
         return None

@@ -20,6 +20,7 @@ from aspenfs.features.kv.tree.key_space import KeySpace
 from aspenfs.features.kv.tree.rights import directories_of
 from aspenfs.state_machine.attribution import Writer, label_of
 from aspenfs.state_machine.endings import ELSEWHERE
+from aspenfs.state_machine.history import is_erased
 from aspenfs.state_machine.keys import FOLDERS, KEYS
 from aspenfs.state_machine.types import Record
 from aspenfs.vfs.values.paths import place_of
@@ -82,6 +83,10 @@ class RewindPlan:
                 await self._plan_folders_of(reset)
                 if self._was_withdrawn(reset, reset.then):
                     self.objections[reset.row] = "its value was moved to a place that may have fewer readers"
+
+    def erased_rows(self) -> list[bytes]:
+        """Returns the keys that would get back an erased value. With any, the plan must not be written."""
+        return sorted(row for row, reset in self.resets.items() if reset.then and is_erased(reset.then))
 
     async def _plan_row(self, row: bytes) -> None:
         """Decides whether a changed row is reset or stays, and objects if a later change would be lost."""

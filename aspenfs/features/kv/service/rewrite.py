@@ -203,7 +203,7 @@ class Rewriter:
         store = self._space.store
         replaced_at = value.ended  # the revision at which the next file got this name
         if value.ending.is_deletion:
-            records = [past.record for past in store.past_values(KEYS + key, whole=True)]
+            records = [past.record for past in store.past_values(KEYS + key, whole=True, with_erased=True)]
             replaced_at = min(later.create_revision for later in records if later.mod_revision > value.ended)
         successor: Record | None = record
         if record.mod_revision != replaced_at:
@@ -299,7 +299,7 @@ class Rewriter:
 
     def _limit_after_rename(self, key: bytes, value: PastValue) -> Ownership | None:
         """Returns who may read the file to which a value was renamed, or None if no rename is known."""
-        oldest_first = reversed(self._space.store.past_values(KEYS + key, whole=True))
+        oldest_first = reversed(self._space.store.past_values(KEYS + key, whole=True, with_erased=True))
         endings = [past.ending for past in oldest_first if past.ended >= value.ended]
         moves = [(ending.moved_to, ending.revision) for ending in endings if ending and ending.moved_to]
         if not moves:
@@ -322,7 +322,7 @@ class Rewriter:
 
     def _last_readers(self, target: bytes, key: bytes, moved_at: int) -> Ownership:
         """Does `_readers_at` for a target that is gone, by the mode with which that file was deleted."""
-        for value in self._space.store.past_values(target, whole=True):
+        for value in self._space.store.past_values(target, whole=True, with_erased=True):
             is_that_file = value.record.create_revision <= moved_at < value.ended
             ending = value.ending
             was_unlinked = ending is not None and ending.is_deletion and ending.moved_to == b""

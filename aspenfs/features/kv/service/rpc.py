@@ -36,6 +36,7 @@ from aspenfs.limits import (
 )
 from aspenfs.seams import Clock
 from aspenfs.state_machine import types
+from aspenfs.state_machine.history import check_value
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.levels import LARGE_TXNS
 from aspenfs.state_machine.store import REVISION, Dedup, Store
@@ -260,7 +261,8 @@ class KeyMethods:
                 wire_record(key[_PREFIX_BYTES:], record, keys_only=omits_values) for key, record, _ in rows
             ]
             if sizes_only and not keys_only:
-                for wire, (_, _, size) in zip(page, rows, strict=True):
+                for wire, (_, record, size) in zip(page, rows, strict=True):
+                    check_value(record)  # the size of an erased value is gone too
                     wire[WIRE_SIZE] = size
             if page:  # it is empty if all its keys were absent at that revision
                 await call.item({"revision": revision, "records": page})

@@ -179,7 +179,7 @@ class Timeline:
         return steps[at] if at < len(steps) else None
 
     def before(self, row: bytes, revision: int) -> Record | None:
-        """Returns a row's state just before a revision."""
+        """Returns a row's state just before a revision. That may be an erased version."""
         step = self.next_step(row, revision)
         if step is None:
             return self.store.get(row)
