@@ -2,6 +2,7 @@
 
 import errno
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from datetime import datetime
@@ -108,6 +109,18 @@ def test_links_lead_to_moments_which_have_only_files_and_are_never_listed(node: 
     assert ask(node, "snapshot", "list")["snapshots"] == []
     node.call("files.keep", keep_s=0)
     assert error_of(host.mountpoint / ".snapshots/~latest") == errno.EOPNOTSUPP
+
+
+def test_rsync_copies_from_a_moment(node: Node, host: Node) -> None:
+    node.sh("mkdir -p files/site/doc; echo plan > files/site/doc/plan")
+    moment = take_moment(node)
+    node.sh("rm -r files/site")
+    host.sh(f"rsync -a .snapshots/{moment}/files/site/ files/site/")
+    assert host.sh("cat files/site/doc/plan") == "plan\n"
+    # Newer releases of rsync walk like this, so the kernel cannot repeat the path after an ESTALE.
+    walk = "import os; print(*os.listdir(os.open('.', os.O_RDONLY, dir_fd=os.open('doc', os.O_PATH))))"
+    script = f'cd .snapshots/{moment}/files/site; {sys.executable} -Sc "{walk}"'
+    assert [host.sh(script) for _ in range(3)] == ["plan\n"] * 3
 
 
 def test_reading_files_and_changing_keys_takes_no_moment(node: Node) -> None:

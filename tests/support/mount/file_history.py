@@ -1,4 +1,9 @@
-"""Gives the history of files a moment without waiting for the end of the minute."""
+"""Gives the history of files a moment without waiting for the end of the minute, and lets days pass."""
+
+import struct
+import time
+from collections.abc import Iterable
+from pathlib import Path
 
 from aspenfs.features.snapshots.core.history import KEEP_S_MAX
 
@@ -9,3 +14,27 @@ def take_moment(member) -> str:
     Two moments never share a second, so after quick calls the name is a little ahead of the clock.
     """
     return member.call("files.keep", keep_s=KEEP_S_MAX)["newest"]
+
+
+class ShiftedClock:
+    """The wall clock of some daemons, which a test moves. Make it before they start.
+
+    Commands keep the real clock, so give them absolute times.
+    """
+
+    def __init__(self, nodes: Iterable, directory: Path) -> None:
+        self._path = directory / "clock-shift"
+        self._path.write_bytes(bytes(8))
+        self._shift_s = 0
+        for node in nodes:
+            node.environment["PYTHONPATH"] += f":{Path(__file__).with_name('shifted_clock')}"
+            node.extra["ASPEN_CLOCK_SHIFT"] = str(self._path)
+
+    def now_s(self) -> int:
+        return int(time.time()) + self._shift_s
+
+    def jump(self, seconds: int) -> None:
+        """Moves the clock. If it enters another minute, a moment and the expiry follow within a second."""
+        self._shift_s += seconds
+        with self._path.open("r+b") as file:
+            file.write(struct.pack("q", self._shift_s))
