@@ -33,6 +33,7 @@ from aspenfs.limits import WAL_SEGMENT_BYTES
 from aspenfs.seams import Clock, Entropy
 from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
 from aspenfs.state_machine.rows import Row
+from aspenfs.state_machine.snapshots import MOMENTS
 from aspenfs.state_machine.types import prefix_end, put
 
 # What may lie in a directory that counts as empty: files of the command itself, and of mkfs.
@@ -209,8 +210,8 @@ def _complete(
 
 
 def _pause_pruning(entries: new_cluster.OfflineApplier) -> None:
-    """Keeps the snapshots and the trash beyond their time, since they may be the reason for the restore."""
-    prefixes = snapshots.SCHEDULE_KEY, *files.ROWS_OF_TRASH
+    """Keeps snapshots, trash and history beyond their time, since they may be the reason for the restore."""
+    prefixes = snapshots.SCHEDULE_KEY, MOMENTS, *files.ROWS_OF_TRASH
     if any(entries.engine.range(prefix, prefix_end(prefix), limit=1) for prefix in prefixes):
         entries.change([put(PRUNING_PAUSED_KEY, b"")])
 

@@ -257,7 +257,9 @@ def _print_result(made: RestoreResult, path: Path, chunks: str | None, pause_hoo
     click.echo(f"  {_REVIVED}")
     click.echo("  repeat each revocation once it is unsealed, such as: aspen identity revoke NAME")
     if made.is_pruning_paused:
-        click.echo("  it deletes no old snapshots and no expired trash until you run: aspen pruning resume")
+        click.echo(
+            "  it deletes no old snapshots, trash or versions of files until you run: aspen pruning resume"
+        )
     if made.had_continuous_backups:
         click.echo("  it takes no backups until you run: aspen backup continuous s3://BUCKET/NEW-PREFIX")
     if (hooks := ", ".join(made.hooks)) and pause_hooks:

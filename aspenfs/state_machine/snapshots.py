@@ -15,6 +15,7 @@ A *moment* is an unlisted snapshot of files/ alone. The moments make up the hist
     v/d first last             like the above, for the deleted moments from one revision to another
     v/f                        the keys of v/k that were last *forgotten*: dropped although moments have them
     v/h                        the settings of the history, which is off without this row
+    v/l                        what the history has last lost to its budget or to a disk
 
 Evaluation writes v/k and v/q, and drops some of them whenever a transaction changes a row of v/d, or v/f.
 These rules are part of the log's format. `as_of.py` reads the rows; see docs/dev/design/backup.md and
@@ -42,6 +43,7 @@ MOMENTS: Final = b"v/m"
 MOMENT_MARK: Final = "~"  # begins the name of each moment, and of no snapshot
 FORGOTTEN: Final = b"v/f"
 HISTORY_SETTINGS: Final = b"v/h"
+HISTORY_CUT: Final = b"v/l"
 # Followed by an inode's number, this is the key of a row that is only ever kept, and never live. Its value is
 # msgpack of the inode's last row and its last ACL, which decide who may read the versions of a deleted file.
 LAST_RIGHTS: Final = b"f/R"

@@ -64,6 +64,10 @@ class ObjectTier(Protocol):
     """The operations that writers need from the cluster's object stores (docs/dev/design/chunks.md)."""
 
     @property
+    def takes_chunks(self) -> bool:
+        """Whether new chunks go to an object store, so that the disk has only a cache of them."""
+
+    @property
     def writes_through(self) -> bool:
         """Whether a file counts as written only when its chunks are in the object store."""
 

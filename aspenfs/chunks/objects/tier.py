@@ -229,6 +229,10 @@ class BucketTier:
         return await self.uploader.secure(digests)
 
     @property
+    def takes_chunks(self) -> bool:
+        return self.catalog.can_upload
+
+    @property
     def writes_through(self) -> bool:
         return self.catalog.buckets.settings.upload == "through" and self.catalog.can_upload
 

@@ -1,13 +1,17 @@
 """What files/ offers to other features: its stored states, its exports, and the locks of this mount."""
 
-from collections.abc import Awaitable
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection
 from typing import Final
 
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core import units as units
+from aspenfs.features.files.core.directory_paths import is_within
+from aspenfs.features.files.core.trash.manager import TrashListing
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.service import maintenance
 from aspenfs.features.files.stored.diff import FilesDiff
+from aspenfs.features.files.stored.former_files import FormerFiles as FormerFiles
 from aspenfs.features.files.stored.reader import KIND, FilesReader, OldFiles
 from aspenfs.features.files.stored.restore import FilesRestore
 from aspenfs.features.files.stored.versions import Versions
@@ -98,6 +102,38 @@ async def settle(resources: Resources) -> None:
     tree = resources.part(FilesTree)
     await tree.gate.sync()
     await tree.volume.delegations.ask_all()
+
+
+def give_way_before_trash(resources: Resources, yielding_bytes: Callable[[], int]) -> None:
+    """Has the trash's early expiry leave out the space that `yielding_bytes()` promises."""
+    resources.part(FilesTree).trash_space.count_on(yielding_bytes)
+
+
+async def trash_items(resources: Resources, path: bytes, inodes: Collection[int]) -> dict[bytes, int]:
+    """Counts the files in the trash that lie at or below `path`, or are one of `inodes`, by their paths."""
+    counts = Counter[bytes]()
+
+    async def visit(listing: TrashListing) -> None:
+        for item_path, item in listing:
+            if not item.directory_row and (item.ino in inodes or is_within(item_path, path)):
+                counts[item_path] += 1
+
+    await resources.part(FilesTree).trash.search(b"", visit)
+    return counts
+
+
+def is_removed(resources: Resources, ino: int) -> bool:
+    """Whether a file has lost its last name, and is deleted as soon as no host has it open."""
+    store = resources.store
+    if store.get(layout.orphan_key(ino)) is None:
+        return False
+    row = store.get(layout.inode_key(ino))
+    return row is not None and not layout.unpack_inode(row.value).flags & layout.IN_TRASH
+
+
+def forgettable_prefixes(ino: int) -> list[bytes]:
+    """Returns the prefixes of a file's contents and of its users' attributes. Its ACLs guard its versions."""
+    return [layout.EXTENT_PREFIX + ino.to_bytes(8, "big"), layout.xattr_key(ino, b"user.")]
 
 
 def has_lost_change(file: OpenFile) -> bool:

@@ -38,9 +38,10 @@ def _monitor(resources: Resources, tree: SnapshotsTree) -> SnapshotsMonitor:
 
 
 def _essential() -> Sequence[bytes]:
-    from aspenfs.state_machine.snapshots import DELETED, FORGOTTEN, HISTORY_SETTINGS
+    from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
+    from aspenfs.state_machine.snapshots import DELETED, FORGOTTEN, HISTORY_CUT, HISTORY_SETTINGS
 
-    return DELETED, FORGOTTEN, HISTORY_SETTINGS
+    return DELETED, FORGOTTEN, HISTORY_CUT, HISTORY_SETTINGS, PRUNING_PAUSED_KEY
 
 
 def _chunks_of(key: bytes, record: Record) -> Iterable[bytes]:
@@ -71,7 +72,7 @@ FEATURE: Final = Feature(
         "pruning": (
             "aspenfs.features.snapshots.cli.pruning",
             "pruning",
-            "Let a restored cluster delete old data: resume.",
+            "Stop and restart the deletion of old data: pause, resume.",
         ),
         "snapshot": (
             "aspenfs.features.snapshots.cli.snapshot",

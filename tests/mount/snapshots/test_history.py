@@ -193,6 +193,44 @@ def test_the_rights_on_a_version_outlast_a_takeover(node: Node) -> None:
     assert node.sh(script, check=False) == "old\n"
 
 
+def test_forgetting_ends_each_way_to_a_former_content(node: Node, host: Node) -> None:
+    node.sh("mkdir files/app; echo hunter2 > files/app/env; echo kept > files/other")
+    node.sh("setfattr -n user.note -v hunter2 files/app/env; setfacl -m u:1002:- files/app/env")
+    first = take_moment(node)
+    node.sh("(echo hunter3; head -c 2M /dev/urandom) > files/app/new; mv files/app/new files/app/env")
+    second = take_moment(node)
+    node.sh("echo fixed > files/app/env; echo changed > files/other")
+    third = take_moment(node)
+    paths = [host.mountpoint / f".snapshots/{moment}/files/app/env" for moment in (first, second, third)]
+    with open(paths[1], "rb", buffering=0) as opened_before:
+        assert opened_before.read(7) == b"hunter3"
+        assert paths[0].read_bytes() == os.getxattr(paths[0], "user.note") + b"\n"
+        assert node.call("files.forget", path=b"files/app/env")["files"] == 2
+
+        def cannot_read() -> bool:
+            try:
+                assert os.pread(opened_before.fileno(), 7, 0) == b"hunter3"  # and never zeros
+            except OSError as error:
+                return error.errno == errno.ENODATA
+            return False
+
+        assert wait_for(cannot_read, DEADLINE_S)
+    assert [error_of(path) for path in paths[:2]] == [errno.ENODATA] * 2
+    assert os.listxattr(paths[0]) == ["system.posix_acl_access"]
+    assert paths[2].read_text() == "fixed\n"
+    assert host.sh(f"cat .snapshots/{first}/files/other") == "kept\n"
+    assert aspen(node, "check").endswith(b"clean\n")
+
+
+def test_forgetting_a_deleted_directory_covers_what_was_moved_out_of_it(node: Node) -> None:
+    node.sh("mkdir -p files/app/deep; echo 1 > files/app/deep/a; echo 2 > files/app/b")
+    top = node.mountpoint / ".snapshots" / take_moment(node) / "files/app"
+    node.sh("mv files/app/b files; echo 3 > files/b; rm -r files/app")
+    assert node.call("files.forget", path=b"files/app")["files"] == 2
+    assert [error_of(top / name) for name in ("deep/a", "b")] == [errno.ENODATA] * 2
+    assert node.sh("cat files/b") == "3\n"
+
+
 def test_an_export_shows_its_paths_in_the_moments_since_it_was_made(node: Node) -> None:
     node.sh("mkdir -p files/home/ada files/other; chmod 700 files/home; echo secret > files/home/ada/f")
     older = take_moment(node)

@@ -39,6 +39,8 @@ _ACTS: Final = {
     "kv.forget": "erased the earlier values of the key {name}",
     "topic.create": "created the topic {topic}",
     "topic.delete": "deleted the topic {topic}",
+    "files.forget": "erased the former contents of {path} from the history",
+    "pruning.pause": "paused pruning",
     "snapshot.create": "took the snapshot {name}",
     "snapshot.delete": "deleted the snapshot {name}",
     "snapshot.restore": "restored {path} from the snapshot {name}",

@@ -62,7 +62,7 @@ def _in_cluster(client: ControlClient, method: str, given: str) -> bytes:
         given,
         _IN_CLUSTER,
         is_in_trash=is_in_trash,
-        destroys=method in ("trash.empty", "trash.exempt"),
+        destroys=method in ("trash.empty", "trash.exempt", "files.forget"),
     )
     if not _IN_CLUSTER.match(path):
         raise Failure(f"{given!r} is not in files/", advice=PATHS_HELP, name="InvalidArgument")

@@ -13,6 +13,7 @@ import msgpack
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout
+from aspenfs.features.files.stored.former_files import has_lived_on
 from aspenfs.host.local_user import LocalUser, MountView, Ownership
 from aspenfs.state_machine.as_of import AsOf
 from aspenfs.state_machine.snapshots import LAST_RIGHTS, kept_span, split_kept_key
@@ -114,10 +115,7 @@ class VersionRights:
             return False
         for stored, _ in self._now.range(*kept_span(layout.dirent_key(*name), self._then.revision), limit=1):
             _, unlinked_at = split_kept_key(stored)
-            key = layout.inode_key(ino)
-            later_rows = self._now.range(*kept_span(key, unlinked_at), limit=1)
-            row = later_rows[0][1] if later_rows else self._now.get(key)
-            return row is not None and layout.unpack_inode(row.value).nlink > 0
+            return has_lived_on(self._now, ino, unlinked_at)
         return True  # a speculative write has taken the name, and has kept no row yet
 
     def _may_read_successor(self, user: _User, name: Name) -> bool:

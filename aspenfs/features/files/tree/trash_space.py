@@ -60,11 +60,18 @@ class TrashSpace:
         self._awaited_bytes = 0
         self._awaited_until_ns = 0
         self._last_lacking_bytes = 0
+        self._yielding_bytes: Callable[[], int] = lambda: 0
+
+    def count_on(self, yielding_bytes: Callable[[], int]) -> None:
+        """Lets the history of files give way first: `yielding_bytes` returns the space that it will free."""
+        self._yielding_bytes = yielding_bytes
 
     async def relieve(self) -> None:
         """Expires as many versions as the disk needs, if the settings allow it."""
         lacking = self._lacking_bytes()
         self._note_returned(lacking)
+        if lacking:
+            lacking -= self._yielding_bytes()
         if lacking <= self._awaited_bytes:
             self._held_bytes = 0
             return

@@ -350,7 +350,7 @@ def schedule(settings: GlobalOptions, periods: tuple[str, ...], as_json: bool) -
     empty = "there is no schedule: `aspen snapshot schedule hourly=24,daily=7` sets one"
     print_table(("PERIOD", "KEEPS", "HAS", "NEXT"), rows, empty=empty)
     if result.get("pruning_paused"):
-        click.echo("this cluster was restored, and deletes none until you run `aspen pruning resume`")
+        click.echo("pruning is paused, so none is deleted until you run `aspen pruning resume`")
     if unscheduled := len(result["no_longer_expiring"]):
         click.echo(
             f"no longer expiring: {_count(unscheduled, 'snapshot')} of periods that the schedule has lost"

@@ -7,7 +7,7 @@ A moment is an unlisted snapshot of files/ (`state_machine/snapshots.py`), named
     v/h                        msgpack of `Settings`, or nothing for the defaults; absent if it is off
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
@@ -18,11 +18,20 @@ from aspenfs.features.snapshots.core.catalog import Catalog, unpack
 from aspenfs.host.times import parse_time_ns
 from aspenfs.limits import MIB
 from aspenfs.state_machine.as_of import Snapshot
-from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY, pack_u64
 from aspenfs.state_machine.levels import FILE_HISTORY
-from aspenfs.state_machine.snapshots import DELETED, HISTORY_SETTINGS, MOMENT_MARK, MOMENTS, list_key, row_key
+from aspenfs.state_machine.snapshots import (
+    DELETED,
+    HISTORY_CUT,
+    HISTORY_SETTINGS,
+    MOMENT_MARK,
+    MOMENTS,
+    list_key,
+    row_key,
+)
 from aspenfs.state_machine.types import (
     EQUAL,
+    RowLookup,
     compare_create_revision,
     delete,
     exists,
@@ -32,7 +41,6 @@ from aspenfs.state_machine.types import (
 )
 
 KEEP_S_MAX: Final = 7 * 86_400  # also the default
-BUDGET_BYTES: Final = 4096 * MIB  # the default
 REQUEST_PERIOD_NS: Final = 10 * 10**9  # all callers share one extra moment in this time
 LATEST: Final = "~latest"
 _OLDEST: Final = "~oldest"
@@ -48,7 +56,14 @@ _NS: Final = 10**9
 
 class Settings(NamedTuple):
     keep_s: int = KEEP_S_MAX  # 0: the history is off
-    budget_bytes: int = BUDGET_BYTES
+    budget_bytes: int = 0  # 0: it follows the free space (`history_space.py`)
+
+
+def read_settings(rows: RowLookup) -> Settings:
+    row = rows.get(HISTORY_SETTINGS)
+    if row is None:
+        return Settings(keep_s=0)
+    return Settings(*msgpack.unpackb(row.value)[:2]) if row.value else Settings()
 
 
 def name_at(time_s: int) -> str:
@@ -68,7 +83,13 @@ def _key_at(time_s: int) -> bytes:
 class FileHistory:
     """The moments of a store. `has_changed` returns whether files have changed since a moment's revision."""
 
-    def __init__(self, catalog: Catalog, has_changed: Callable[[int], bool]) -> None:
+    def __init__(
+        self,
+        catalog: Catalog,
+        has_changed: Callable[[int], bool],
+        is_disk_full: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._is_disk_full = is_disk_full
         self.catalog = catalog
         self.store = catalog.store
         self._has_changed = has_changed
@@ -76,14 +97,15 @@ class FileHistory:
     # --- settings ---
 
     def settings(self) -> Settings:
-        row = self.store.get(HISTORY_SETTINGS)
-        if row is None:
-            return Settings(keep_s=0)
-        return Settings(*msgpack.unpackb(row.value)[:2]) if row.value else Settings()
+        return read_settings(self.store)
 
     @property
     def is_on(self) -> bool:
         return self.store.level >= FILE_HISTORY and self.settings().keep_s > 0
+
+    @property
+    def is_paused(self) -> bool:
+        return self.store.get(PRUNING_PAUSED_KEY) is not None
 
     async def change_settings(self, settings: Settings) -> None:
         """Raises InvalidArgument, or UpgradeNeeded if a member is too old for the history."""
@@ -92,13 +114,16 @@ class FileHistory:
                 f"the history of files lasts at most {KEEP_S_MAX // 86_400}d. To go further back, keep "
                 "snapshots: `aspen snapshot schedule`"
             )
-        if settings.budget_bytes < MIB:
-            raise errors.InvalidArgument(
-                "the budget must be at least 1M. `aspen files keep off` ends the history"
-            )
+        if settings.budget_bytes and settings.budget_bytes < MIB:
+            raise errors.InvalidArgument("the budget must be at least 1M, or 0 for the default")
         if settings.keep_s:
             await self.store.require_level(FILE_HISTORY)
-        result = await self.store.txn([], [put(HISTORY_SETTINGS, msgpack.packb(settings))])
+        if settings == self.settings():
+            return
+        operations = [put(HISTORY_SETTINGS, msgpack.packb(settings))]
+        if not settings.keep_s:
+            operations.append(delete(HISTORY_CUT))
+        result = await self.store.txn([], operations)
         await self.store.committed(result.revision)
 
     # --- finding ---
@@ -165,8 +190,11 @@ class FileHistory:
     async def _next(self, known_name: str, after: int) -> Snapshot:
         """Returns a moment with all that was committed when the caller found `known_name` to be the newest.
 
-        Raises WouldBlock if that needs a new moment, and the last requested one is too recent.
+        Raises WouldBlock if that needs a new moment, and the last requested one is too recent. Raises NoSpace
+        on a full disk, where the versions that the caller is about to replace would be lost at once.
         """
+        if self._is_disk_full():
+            raise errors.NoSpace("the disk is too full for the history of files to keep the present state")
         newest = self.newest()
         if newest is not None and newest.name > known_name and newest.revision > after:
             return newest  # it came after the caller's first look
@@ -192,7 +220,7 @@ class FileHistory:
         return newest
 
     async def take_if_changed(self) -> None:
-        if self.is_on and self._up_to_date() is None:
+        if self.is_on and not self._is_disk_full() and self._up_to_date() is None:
             await self.catalog.settle()
             await self._take("")
 
@@ -213,6 +241,12 @@ class FileHistory:
 
     # --- deleting ---
 
+    async def expire(self, pause: Callable[[], Awaitable[None]]) -> None:
+        """Deletes the moments that are too old, unless pruning is paused. If the history is off, all go."""
+        while (not self.is_paused or not self.settings().keep_s) and (expired := self.expired()):
+            await self.delete(expired)
+            await pause()
+
     def expired(self) -> list[Snapshot]:
         """Returns some of the moments that are too old; if the history is off, of all.
 
@@ -224,7 +258,9 @@ class FileHistory:
         first_needed = self.at(self.now_s() - keep_s)
         if first_needed is None:
             return []
-        return self._between(MOMENTS, row_key(first_needed.name.encode()), _DELETIONS_MAX)
+        older = self._between(MOMENTS, row_key(first_needed.name.encode()), _DELETIONS_MAX)
+        misdated = self._between(_key_at(self.now_s() + _SKEW_S_MAX), prefix_end(MOMENTS), _DELETIONS_MAX)
+        return older or [moment for moment in misdated if moment.revision < first_needed.revision]
 
     async def delete(self, moments: Sequence[Snapshot]) -> None:
         """Deletes moments, unless another node has done so. `Catalog.drop_some` then frees their space."""

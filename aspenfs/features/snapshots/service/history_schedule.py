@@ -6,7 +6,6 @@ from aspenfs import errors
 from aspenfs.features.files import api as files
 from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.core.history import FileHistory
-from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
 
 TURN_S: Final = 1.0
 # A moment is due so long before the full minute. It is then the one for "before 14:30" even if it is a little
@@ -32,7 +31,7 @@ class HistorySchedule:
             return
         if files.runs_maintenance(self._resources):
             await self._take(minute)
-            await self._expire()
+            await self._history.expire(self._resources.chunks.yield_to_loop)
         self._done_minute = minute
 
     async def _take(self, minute: int) -> None:
@@ -43,9 +42,3 @@ class HistorySchedule:
             await self._history.take_if_changed()
         except errors.NoSpace:
             return  # the status reports the full disk, and expiry must go on
-
-    async def _expire(self) -> None:
-        history = self._history
-        while history.store.get(PRUNING_PAUSED_KEY) is None and (expired := history.expired()):
-            await history.delete(expired)
-            await self._resources.chunks.yield_to_loop()

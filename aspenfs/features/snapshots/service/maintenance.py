@@ -13,22 +13,27 @@ from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.core import schedule
 from aspenfs.features.snapshots.core.catalog import SNAPSHOTS_MAX
 from aspenfs.features.snapshots.service.history_schedule import TURN_S, HistorySchedule
+from aspenfs.features.snapshots.service.history_status import HistoryStatus
 from aspenfs.features.snapshots.tree.tree import SnapshotsTree
 from aspenfs.host import conditions, recurring
 from aspenfs.host.disk import is_nearly_full
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
 from aspenfs.state_machine.snapshots import KEYSPACE
-from aspenfs.state_machine.types import Event
+from aspenfs.state_machine.types import Event, Record
 
 SCHEDULE_S: Final = 2.0
 DROP_S: Final = 1.0
 DROP_AGAIN_S: Final = 0.01  # between two steps of a deletion, which leaves half the time to users
 _UNREADABLE: Final = errors.Corrupt, errors.Diverged  # the status reports those
-_PAUSED: Final = conditions.PRUNING_PAUSED(
-    "pruning is paused, since this cluster was restored from a backup: old snapshots and expired trash stay",
-    "take what you need from them, and then run `aspen pruning resume`",
-)
+
+
+def _paused(row: Record) -> conditions.Finding:
+    reason = "by `aspen pruning pause`" if row.value else "since this cluster was restored from a backup"
+    return conditions.PRUNING_PAUSED(
+        f"pruning is paused, {reason}: old snapshots, expired trash and old versions of files stay",
+        "take what you need from them, and then run `aspen pruning resume`",
+    )
 
 
 class SnapshotsMonitor:
@@ -37,15 +42,22 @@ class SnapshotsMonitor:
     def __init__(self, resources: Resources, tree: SnapshotsTree) -> None:
         self._resources = resources
         self._catalog = tree.catalog
-        self._history = tree.history
+        assert tree.history_space is not None
+        self._history_space = tree.history_space
+        self._history_status = HistoryStatus(tree.history_space)
 
     async def run(self) -> None:
         self._resources.store.observe(self._note_garbage, (KEYSPACE,))
+        space = self._history_space
+        self._resources.chunks.headroom.wait_while(space.can_free)
+        files.give_way_before_trash(self._resources, space.yielding_bytes)
+        self._resources.status_figures.append(self._history_status.figures)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(recurring.SNAPSHOTS.repeat, SCHEDULE_S, self._run_schedule)
             nursery.start_soon(recurring.SNAPSHOTS.repeat, DROP_S, self._drop)
-            schedule_of_history = HistorySchedule(self._resources, self._history)
+            schedule_of_history = HistorySchedule(self._resources, space.history)
             nursery.start_soon(recurring.FILE_HISTORY.repeat, TURN_S, schedule_of_history.take_turn)
+            nursery.start_soon(recurring.FILE_HISTORY.repeat, TURN_S, space.take_turn)
 
     def _note_garbage(self, revision: int, events: Sequence[Event], origin: object) -> None:
         """Reports to the chunk store the chunks that these events leave without a reference."""
@@ -74,10 +86,12 @@ class SnapshotsMonitor:
             count = len(self._catalog.all())
             now_s = self._catalog.clock.time_ns() // 10**9
             missed = sorted(schedule.read(self._catalog.store).missed(now_s), key=lambda overdue: overdue[1])
-            is_paused = self._catalog.store.get(PRUNING_PAUSED_KEY) is not None
+            pause_row = self._catalog.store.get(PRUNING_PAUSED_KEY)
+            findings = self._history_status.warnings()
         except _UNREADABLE:
             return ()
-        findings = [_PAUSED] if is_paused else []
+        if pause_row is not None:
+            findings.append(_paused(pause_row))
         if missed:
             period, due_s = missed[0]
             advice = "it needs a quorum, free disk space and correct clocks; try `aspen snapshot create`"

@@ -1,4 +1,4 @@
-"""The methods `snapshot.*` and `pruning.resume` of the control socket (docs/dev/design/control-socket.md).
+"""The methods `snapshot.*` and `pruning.*` of the control socket (docs/dev/design/control-socket.md).
 
 snapshot.create
     params  name: optional
@@ -21,6 +21,8 @@ snapshot.restore
 snapshot.schedule
     params  schedule: as the command takes it, nil = unchanged
     result  {periods, no_longer_expiring, pruning_paused}
+pruning.pause
+    result  {paused: whether it was running}
 pruning.resume
     result  {resumed: whether it was paused}
 """
@@ -38,7 +40,7 @@ from aspenfs.features.snapshots.service.parts import supported
 from aspenfs.features.snapshots.tree.tree import SnapshotsTree
 from aspenfs.state_machine.as_of import Snapshot
 from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
-from aspenfs.state_machine.types import delete, exists
+from aspenfs.state_machine.types import absent, delete, exists, put
 from aspenfs.stored.actions import OF_RESTORES, SKIPPED, UNCHANGED
 from aspenfs.stored.job import Diff, PresentRows, Report, Restore, shown
 
@@ -47,7 +49,7 @@ _RESTORE_FLAGS: Final = "overwrite", "delete", "dry_run", "verbose"
 _NO_SECRETS: Final = "no snapshot has secrets: `aspen secrets get --version` reads an earlier version of one"
 
 
-def _param(call: Call, name: str, kind: type[T], *, is_optional: bool = True) -> T | None:
+def param(call: Call, name: str, kind: type[T], *, is_optional: bool = True) -> T | None:
     value = call.params.get(name)
     if (value is None and is_optional) or type(value) is kind:
         return value
@@ -95,15 +97,16 @@ class SnapshotControl:
                 self._restore, "name", "path", "to", *_RESTORE_FLAGS, slow=True, audited=True
             ),
             "snapshot.schedule": command(self._schedule, "schedule", audited=when_given("schedule")),
+            "pruning.pause": command(self._pause_pruning, audited=True),
             "pruning.resume": command(self._resume_pruning, audited=True),
         }
 
     def _find(self, call: Call, name: str = "name") -> Snapshot:
-        return self._catalog.find(_param(call, name, str, is_optional=False) or "")
+        return self._catalog.find(param(call, name, str, is_optional=False) or "")
 
     def _path(self, call: Call, name: str) -> tuple[bytes, Sequence[bytes]]:
         """Returns the tree of a path, and the names below it."""
-        path = _param(call, name, bytes, is_optional=False) or b""
+        path = param(call, name, bytes, is_optional=False) or b""
         tree, *names = path.split(b"/")
         if tree == b"secrets":
             raise errors.InvalidArgument(_NO_SECRETS)
@@ -114,12 +117,12 @@ class SnapshotControl:
         return tree, names
 
     async def _create(self, call: Call) -> Any:
-        return _described(await self._catalog.create(_param(call, "name", str)))
+        return _described(await self._catalog.create(param(call, "name", str)))
 
     async def _list(self, call: Call) -> Any:
         await self._tree.catch_up()
         snapshots = self._catalog.all()
-        if not _param(call, "space", bool):
+        if not param(call, "space", bool):
             return {"snapshots": list(map(_described, snapshots))}
         await files.wait_reaped(self._resources)
         used = await self._measure(snapshots, Report(call))
@@ -135,11 +138,11 @@ class SnapshotControl:
 
     async def _delete(self, call: Call) -> Any:
         await self._store.barrier()
-        names = _param(call, "names", list) or ()
+        names = param(call, "names", list) or ()
         report = Report(call)
         if not all(type(name) is str and not name.startswith("@") for name in names):
             raise errors.InvalidArgument("name the snapshots to delete: @TIME might lead to another one")
-        chosen = self._catalog.all() if _param(call, "all", bool) else map(self._catalog.find, names)
+        chosen = self._catalog.all() if param(call, "all", bool) else map(self._catalog.find, names)
         snapshots = sorted(set(chosen))
         for snapshot in snapshots:
             await self._catalog.delete(snapshot)
@@ -177,7 +180,7 @@ class SnapshotControl:
     async def _restore(self, call: Call) -> Any:
         tree, names = self._path(call, "path")
         overwrites, deletes, is_dry_run, is_verbose = (
-            bool(_param(call, name, bool)) for name in _RESTORE_FLAGS
+            bool(param(call, name, bool)) for name in _RESTORE_FLAGS
         )
         to_tree, to = (tree, names) if call.params.get("to") is None else self._path(call, "to")
         if to_tree != tree:
@@ -210,7 +213,7 @@ class SnapshotControl:
 
     async def _schedule(self, call: Call) -> Any:
         await self._store.barrier()
-        if (text := _param(call, "schedule", str)) is not None:
+        if (text := param(call, "schedule", str)) is not None:
             await schedule.change(self._catalog, schedule.parse(text))
             await schedule.run(self._catalog)
         timetable = schedule.read(self._store)
@@ -231,6 +234,11 @@ class SnapshotControl:
         ]
         is_paused = self._store.get(PRUNING_PAUSED_KEY) is not None
         return {"periods": periods, "no_longer_expiring": unscheduled, "pruning_paused": is_paused}
+
+    async def _pause_pruning(self, call: Call) -> Any:
+        result = await self._store.txn([absent(PRUNING_PAUSED_KEY)], [put(PRUNING_PAUSED_KEY, b"root")])
+        await self._store.committed()
+        return {"paused": result.succeeded}
 
     async def _resume_pruning(self, call: Call) -> Any:
         result = await self._store.txn([exists(PRUNING_PAUSED_KEY)], [delete(PRUNING_PAUSED_KEY)])

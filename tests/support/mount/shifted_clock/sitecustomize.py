@@ -1,4 +1,4 @@
-"""Adds the seconds in the file that ASPEN_CLOCK_SHIFT names to a daemon's wall clock (`../file_history.py`)."""
+"""Adds the seconds in the file that ASPEN_CLOCK_SHIFT names to a daemon's wall clock."""
 
 import mmap
 import os

@@ -1,0 +1,249 @@
+"""Counts the bytes that only the history of files keeps, and chooses what it loses when they are too many.
+
+Both read the lists of kept rows once or twice, in short steps, and change nothing. When to do so, and how
+many bytes are too many, is decided in `history_space.py`.
+"""
+
+import heapq
+import math
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from contextlib import suppress
+from itertools import accumulate
+from typing import Final, NamedTuple
+
+from aspenfs import errors
+from aspenfs.chunks.core.locations import location_in
+from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
+from aspenfs.chunks.core.references import count_in
+from aspenfs.chunks.core.rows import CHUNK_PREFIX, EXTENT_PREFIX
+from aspenfs.features.snapshots.core.space import kept_between
+from aspenfs.state_machine.snapshots import Kept, is_held, is_in_moments
+from aspenfs.state_machine.types import Record
+
+_ENTRIES_A_STEP: Final = 256
+_CANDIDATES_MAX: Final = 30_000  # versions of one user; sorting them takes some 20 ms
+_NAMES: Final = -1  # in place of a uid: holds the rows that go only with their moments, such as names
+
+
+class HistorySize(NamedTuple):
+    """The bytes that only moments keep. The two *counted* figures leave out the moment that keeps most."""
+
+    total_bytes: int = 0
+    counted_bytes: int = 0
+    counted_row_bytes: int = 0  # the part that lies in the state database, and not in chunks
+
+
+class Version(NamedTuple):
+    """The extents of a file that were replaced between two moments. Without them, the moments with the
+    indexes in [first, end) cannot read that file.
+    """
+
+    rank: float  # the highest goes first
+    ino: int
+    first: int
+    end: int
+    size: int
+    owner: int
+
+
+class Choice(NamedTuple):
+    """What the history is to lose. `versions` are not those of exempt directories."""
+
+    exempt_versions: list[Version]
+    versions: list[Version]
+    moment_count: int  # of the oldest
+
+
+class _Row(NamedTuple):
+    """A kept row that the moments with the indexes in [first, end) have, and no snapshot."""
+
+    entry: Kept
+    death: int
+    first: int
+    end: int
+
+
+def chunk_length(chunks: RefcountedChunks, digest: bytes, row: Record | None) -> int:
+    if (location := location_in(row)) is not None:
+        return location.length
+    with suppress(errors.NotFound, errors.Corrupt):  # this node has yet to fetch it
+        return chunks.local.length(digest)
+    return 0
+
+
+class HistorySurvey:
+    """Looks at the history as it is at `revision`. Call `measure` first.
+
+    `moments` and `snapshots` are ascending revisions.
+    """
+
+    def __init__(
+        self, chunks: RefcountedChunks, revision: int, moments: Sequence[int], snapshots: Sequence[int]
+    ) -> None:
+        self._chunks = chunks
+        self._store = chunks.store
+        self.revision = revision
+        self.moments = moments
+        self._snapshots = snapshots
+        # Maps each chunk with several references to the number of those that only moments keep.
+        self._references = Counter[bytes]()
+        self._largest = 0  # the index of the moment that keeps most
+
+    async def measure(self) -> HistorySize:
+        async for row in self._rows():
+            for digest in row.entry.digests:
+                if count_in(self._store.get(CHUNK_PREFIX + digest)) > 1:
+                    self._references[digest] += 1
+        total_bytes = 0
+        row_bytes = 0
+        # How many more bytes each moment keeps than the one before it.
+        steps = [0] * (len(self.moments) + 1)
+        row_steps = steps.copy()
+        async for row in self._rows():
+            size = self._size_of(row.entry)
+            total_bytes += size
+            steps[row.first] += size
+            steps[row.end] -= size
+            row_bytes += row.entry.size
+            row_steps[row.first] += row.entry.size
+            row_steps[row.end] -= row.entry.size
+        largest_bytes, self._largest = max((size, index) for index, size in enumerate(accumulate(steps)))
+        largest_row_bytes = sum(row_steps[: self._largest + 1])
+        return HistorySize(total_bytes, total_bytes - largest_bytes, row_bytes - largest_row_bytes)
+
+    async def _rows(self) -> AsyncIterator[_Row]:
+        """Yields the rows in the order of their deaths."""
+        moments = self.moments
+        pause = self._chunks.yield_to_loop
+        count = 0
+        async for death, entries in kept_between(
+            self._store, moments[0] if moments else self.revision, self.revision, pause
+        ):
+            end = bisect_left(moments, death)
+            for entry in entries:
+                is_in_snapshot = is_held(self._snapshots, entry.birth, death)
+                if not is_in_snapshot and is_in_moments(entry.key, moments, entry.birth, death):
+                    yield _Row(entry, death, bisect_left(moments, entry.birth), end)
+            count += len(entries)
+            if count >= _ENTRIES_A_STEP:
+                count = 0
+                await pause()
+
+    def _size_of(self, entry: Kept) -> int:
+        """Returns the bytes of a row, with its share of each chunk that no live row and no snapshot names."""
+        size = entry.size
+        for digest in entry.digests:
+            row = self._store.get(CHUNK_PREFIX + digest)
+            references = self._references.get(digest, 1)
+            if references >= count_in(row):
+                size += chunk_length(self._chunks, digest, row) // references
+        return size
+
+    # --- choosing ---
+
+    async def choose(
+        self,
+        wanted_bytes: int,
+        exempt_inodes: Collection[int],
+        owner_at: Callable[[int, int], int],
+        *,
+        spares_largest: bool,
+        counts_only_rows: bool,
+    ) -> Choice:
+        """Returns what frees about so many bytes. `owner_at` gives an inode's owner before a revision.
+
+        The versions of exempt directories go first. Then the user who holds most loses a version, again and
+        again. The names and attributes of all users count as one more holder, which loses the oldest moment.
+        """
+        candidates = _Candidates(len(self.moments))
+        pending: dict[int, Version] = {}  # by inode: the versions that end at the same moment as this row
+        end = 0
+        async for row in self._rows():
+            if spares_largest and row.first <= self._largest < row.end:
+                continue
+            if row.end != end:
+                await self._add_all(candidates, pending, exempt_inodes)
+                end = row.end
+            size = row.entry.size if counts_only_rows else self._size_of(row.entry)
+            candidates.ending_bytes[end] += size
+            if not row.entry.key.startswith(EXTENT_PREFIX):
+                candidates.ending_name_bytes[end] += size
+                candidates.held_bytes[_NAMES] += size
+                continue
+            ino = int.from_bytes(row.entry.key[3:11], "big")
+            version = pending.get(ino) or Version(0, ino, row.first, end, 0, owner_at(ino, row.death))
+            pending[ino] = version._replace(first=min(version.first, row.first), size=version.size + size)
+        await self._add_all(candidates, pending, exempt_inodes)
+        # The last moment that is left is the largest.
+        moment_count_max = len(self.moments) - 1 if spares_largest else len(self.moments)
+        return await self._take(candidates, wanted_bytes, moment_count_max)
+
+    async def _add_all(
+        self, candidates: "_Candidates", pending: dict[int, Version], exempt_inodes: Collection[int]
+    ) -> None:
+        while pending:
+            ino, version = pending.popitem()
+            candidates.add(version, is_exempt=ino in exempt_inodes)
+            if pending and not len(pending) % _ENTRIES_A_STEP:
+                await self._chunks.yield_to_loop()
+
+    async def _take(self, candidates: "_Candidates", wanted_bytes: int, moment_count_max: int) -> Choice:
+        exempt_versions = []
+        for version in sorted(candidates.exempt, reverse=True):
+            if wanted_bytes > 0:
+                exempt_versions.append(version)
+                wanted_bytes -= version.size
+        if len(exempt_versions) == _CANDIDATES_MAX:
+            return Choice(exempt_versions, [], 0)  # there may be more of them, for the next survey
+        for heap in candidates.by_owner.values():
+            heap.sort()
+            await self._chunks.yield_to_loop()
+        versions = list[Version]()
+        moment_count = 0
+        held_bytes = candidates.held_bytes
+        while wanted_bytes > 0 and held_bytes:
+            holder = max(held_bytes, key=held_bytes.__getitem__)
+            if holder == _NAMES and moment_count < moment_count_max and held_bytes[holder] > 0:
+                moment_count += 1
+                held_bytes[holder] -= candidates.ending_name_bytes[moment_count]
+                wanted_bytes -= candidates.ending_bytes[moment_count]
+            elif candidates.by_owner[holder]:
+                version = candidates.by_owner[holder].pop()
+                versions.append(version)
+                held_bytes[holder] -= version.size
+                wanted_bytes -= version.size
+            else:
+                break  # the holder's other versions are left to the next survey
+            if not (len(versions) + moment_count) % _ENTRIES_A_STEP:
+                await self._chunks.yield_to_loop()
+        return Choice(exempt_versions, versions, moment_count)
+
+
+class _Candidates:
+    """What a survey may choose from."""
+
+    def __init__(self, moment_count: int) -> None:
+        self._moment_count = moment_count
+        self.held_bytes = Counter[int]()  # by uid, or _NAMES
+        self.by_owner = defaultdict[int, list[Version]](list)  # heaps of the highest ranks
+        self.exempt = list[Version]()  # likewise
+        # At index n: the bytes that go with the n-th oldest moment, and the part of them that is no extent.
+        self.ending_bytes = [0] * (moment_count + 1)
+        self.ending_name_bytes = [0] * (moment_count + 1)
+
+    def add(self, version: Version, *, is_exempt: bool) -> None:
+        """Ranks a version by its bytes for each moment that it serves, so a dump goes before a document.
+
+        The age counts less than the size: a document of last week outlasts a dump of the last minute.
+        """
+        age = self._moment_count - version.end + 1
+        ranked = version._replace(rank=version.size / (version.end - version.first) * math.sqrt(age))
+        heap = self.exempt if is_exempt else self.by_owner[version.owner]
+        if len(heap) < _CANDIDATES_MAX:
+            heapq.heappush(heap, ranked)
+        else:
+            heapq.heappushpop(heap, ranked)
+        if not is_exempt:
+            self.held_bytes[version.owner] += version.size

@@ -1,0 +1,62 @@
+"""Reports the size and the reach of the history of files, for the status and the metrics."""
+
+from contextlib import suppress
+from typing import Final
+
+from aspenfs import errors
+from aspenfs.features.snapshots.core.history import second_of
+from aspenfs.features.snapshots.core.history_space import Cause, HistorySpace
+from aspenfs.host import conditions
+from aspenfs.host.display import utc
+from aspenfs.limits import MIB
+from aspenfs.state_machine.snapshots import HISTORY_SETTINGS
+
+_REACH_S_MIN: Final = 86_400
+
+
+class HistoryStatus:
+    def __init__(self, space: HistorySpace) -> None:
+        self._space = space
+        self._history = space.history
+
+    def reach(self) -> tuple[int, int] | None:
+        """Returns the time of the oldest moment, and that from which no version was lost to a limit."""
+        oldest = self._history.oldest()
+        if oldest is None:
+            return None
+        return second_of(oldest), max(second_of(oldest), self._space.last_cut().until_s)
+
+    def figures(self) -> dict[str, float]:
+        figures: dict[str, float] = {}
+        with suppress(errors.Corrupt, errors.Diverged):  # the status reports those
+            if not self._history.is_on:
+                return figures
+            figures["files_history_budget_bytes"] = self._space.budget_bytes()
+            if (size := self._space.size) is not None:
+                figures["files_history_bytes"] = size.total_bytes
+                figures["files_history_counted_bytes"] = size.counted_bytes
+            if (reach := self.reach()) is not None:
+                oldest_s, complete_s = reach
+                figures["files_history_oldest_timestamp_seconds"] = oldest_s
+                figures["files_history_complete_timestamp_seconds"] = complete_s
+        return figures
+
+    def warnings(self) -> list[conditions.Finding]:
+        history = self._history
+        cut = self._space.last_cut()
+        settings_row = history.store.get(HISTORY_SETTINGS)
+        is_answered = settings_row is None or settings_row.mod_revision > cut.revision  # by other settings
+        if is_answered or history.now_s() - cut.until_s >= min(_REACH_S_MIN, history.settings().keep_s):
+            return []
+        lost = "its oldest states" if cut.owner is None else f"versions, most of them of uid {cut.owner}"
+        if cut.cause == Cause.BUDGET:
+            reason = f"to stay within its budget of {self._space.budget_bytes() // MIB:,} MiB"
+            remedy = "raise the budget with `aspen files keep --budget SIZE`"
+        else:
+            reason = "to a member's disk, which has under a quarter free"
+            remedy = "free space on that disk, or enlarge it"
+        cause = (
+            f"the history of files is complete only since {utc(cut.until_s * 10**9)[:19]}Z: it lost {lost}"
+        )
+        advice = f"{remedy}; `aspen trash exempt DIR` lets a directory of caches or dumps give way first"
+        return [conditions.FILE_HISTORY_SHORT(f"{cause}, {reason}", advice, subject=conditions.HOST)]
