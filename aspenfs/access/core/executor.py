@@ -1,11 +1,12 @@
 """Lets engines run slow computations without blocking the node's event loop.
 
 Generating a 4096-bit RSA key takes seconds, and an election starts after less than one. Engines are pure and
-use no threads themselves; the daemon passes them `trio.to_thread.run_sync` as their `Executor`.
+use no threads themselves; the daemon passes them `service/engine_work.py` as their `Executor`.
 """
 
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from dataclasses import dataclass
+from typing import Generic, Protocol, TypeVar
 
 T = TypeVar("T")
 
@@ -13,6 +14,16 @@ T = TypeVar("T")
 class Executor(Protocol):
     async def __call__(self, function: Callable[[], T], /) -> T:
         """Runs `function`, possibly in another thread, and returns its result or raises its error."""
+
+
+@dataclass(frozen=True, slots=True)
+class KeyGeneration(Generic[T]):
+    """Marks a function that generates a key, which an `Executor` may run at a low priority."""
+
+    generate: Callable[[], T]
+
+    def __call__(self) -> T:
+        return self.generate()
 
 
 async def run_inline(function: Callable[[], T], /) -> T:

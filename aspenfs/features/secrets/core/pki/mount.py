@@ -26,7 +26,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from aspenfs import errors
-from aspenfs.access.core.executor import Executor
+from aspenfs.access.core.executor import Executor, KeyGeneration
 from aspenfs.access.core.mounts import Tuning
 from aspenfs.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.pki import keys, roles, state
@@ -107,7 +107,7 @@ class PkiMount:
 
     async def make_key(self, wanted: KeyKind) -> PrivateKey:
         if wanted.type == "rsa":
-            return await self.work(lambda: keys.new_key(wanted))
+            return await self.work(KeyGeneration(lambda: keys.new_key(wanted)))
         return keys.new_key(wanted)
 
     async def signing(self, key: PrivateKey, sign: Callable[[], T]) -> T:

@@ -15,7 +15,7 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.engine_types import SpecialPaths
-from aspenfs.access.core.executor import Executor
+from aspenfs.access.core.executor import Executor, KeyGeneration
 from aspenfs.access.core.mounts import Tuning
 from aspenfs.access.core.request import DONE, JSON, SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable, no_route, unused
@@ -153,7 +153,7 @@ class SshEngine(SpecialPaths):
             kind = keys.kind(
                 fields.text(data, "key_type", "") or "rsa", fields.integer(data, "key_bits"), 4096
             )
-            key = await self._work(partial(new_key, kind))
+            key = await self._work(KeyGeneration(partial(new_key, kind)))
             answer = SecretsResponse(data={"public_key": keys.public_text(key.public_key())})
         try:
             await self._storage.commit({AUTHORITY: to_pkcs8(key)}, {AUTHORITY: 0})
@@ -176,7 +176,7 @@ class SshEngine(SpecialPaths):
                 fields.text(data, "key_type", "") or "rsa", fields.integer(data, "key_bits"), 4096
             )
             checked.check_key(kind)
-            private = await self._work(partial(new_key, kind))
+            private = await self._work(KeyGeneration(partial(new_key, kind)))
             key = keys.SubjectKey(private.public_key())
             shown = {"private_key": keys.private_text(private), "private_key_type": kind_of(key.plain).type}
         else:

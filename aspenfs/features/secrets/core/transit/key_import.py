@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import load_der_private_key
 
 from aspenfs import errors
 from aspenfs.access.core import fields
-from aspenfs.access.core.executor import Executor
+from aspenfs.access.core.executor import Executor, KeyGeneration
 from aspenfs.access.core.request import JSON
 from aspenfs.features.secrets.core.transit.asymmetric import RsaMaterial, ed25519_secret, to_der
 from aspenfs.features.secrets.core.transit.key_management import read_new
@@ -65,7 +65,8 @@ class KeyImportHandlers:
         entry = await storage.get(WRAPPING_KEY)
         if entry is not None:
             return entry.value
-        generated = await self._work(lambda: to_der(rsa.generate_private_key(65537, 8 * WRAPPED_BYTES)))
+        generate = KeyGeneration(lambda: to_der(rsa.generate_private_key(65537, 8 * WRAPPED_BYTES)))
+        generated = await self._work(generate)
         try:
             await storage.commit({WRAPPING_KEY: generated}, {WRAPPING_KEY: 0})
         except errors.Conflict:

@@ -10,7 +10,7 @@ from itertools import islice, takewhile
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.access.core.executor import Executor
+from aspenfs.access.core.executor import Executor, KeyGeneration
 from aspenfs.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.transit.keys import (
     ID_BYTES,
@@ -310,7 +310,7 @@ class KeyStore:
         if size:
             return self._entropy.random_bytes(size)
         if key_type.generation_us > GENERATION_US_MAX:
-            return await self._work(lambda: key_type.generate(self._entropy))
+            return await self._work(KeyGeneration(lambda: key_type.generate(self._entropy)))
         return key_type.generate(self._entropy)
 
 
