@@ -60,6 +60,8 @@ _LEAVING_SECONDS = 1  # clients tend to leave together
 _SO_PEERGROUPS = 59
 _GROUPS_MAX = 65_536  # NGROUPS_MAX
 _DRAIN_SECONDS = 3  # programs wait meanwhile
+# These read no key and no secret, so they need not wait for closed files. A late renewal loses a lease.
+_METHODS_WITHOUT_VALUES = frozenset({"status", "lease.keepalive", "etcd.keepalive"})
 
 
 class ControlServer:
@@ -607,7 +609,9 @@ class _Connection:
 
     def _must_wait(self, request: protocol.ControlRequest) -> bool:
         """Whether a request first waits for the writes of files that were closed before it (`LateWrites`)."""
-        return bool(self._late_writes and self._late_writes.may_be_late()) and request.method != "status"
+        if self._late_writes is None or request.method in _METHODS_WITHOUT_VALUES:
+            return False
+        return self._late_writes.may_be_late()
 
     def _new_request(self, message: protocol.Message) -> protocol.ControlRequest:
         request = protocol.read_request(message)
