@@ -443,6 +443,8 @@ class _TimedRequests:
 
     def begin(self, request: protocol.ControlRequest) -> None:
         command = self._commands.get(request.method)
+        if (shares := self._entrances.shares) is not None:  # also for the requests of etcd's API
+            shares.note_request(self._requester)
         if command is None or not command.internal:
             key = ("control", request.method if command else "other", "")
             lasts = bool(command and command.lasting)

@@ -17,7 +17,7 @@ from aspenfs.host import polling
 SPIN_US: Final = 50  # by default, the spin before a blocking wait takes at most this long
 TAP_SPIN_FACTOR: Final = 2  # a burst of `tap.c`, which polls without the interpreter lock, spins longer
 
-_SLICE_S: Final = 0.000_25  # requests are served this long between visits while trio has something to run
+_SLICE_S: Final = 0.000_25  # requests are served at least this long between visits while trio has work
 _VISIT_S: Final = 0.004  # trio is visited at least this often while requests keep coming
 _BLOCK_S_MAX: Final = 5.0  # a wait ends after this time, should anything have escaped the checks below
 _SPIN_BACKOFF_MAX: Final = 255  # after a row of spins in vain, at most this many waits skip theirs
@@ -71,13 +71,28 @@ class IdleWaiter:
         self._epoll.register(self.loop_fd, select.EPOLLIN)
         self._poll = self._epoll.poll
         self.visited_s = monotonic()
+        self._slice_s = _SLICE_S
+
+    def note_visit(self, began_s: float) -> None:
+        """Notes the end of a visit. Requests are then served for as long as it has taken, within bounds.
+
+        With a fixed slice, tasks whose steps take milliseconds would leave the mount one request for each.
+        """
+        self.visited_s = monotonic()
+        self._slice_s = min(max(self.visited_s - began_s, _SLICE_S), _VISIT_S)
 
     def close(self) -> None:
         self._epoll.close()
 
     def idle_s(self) -> float:
         """Returns for how long trio needs no visit, unless `loop_fd` becomes readable."""
-        return 0.0 if self._runnable else max(0.0, min(self._sleep_s(), _VISIT_S))
+        if self._runnable or self._poller.idle_task is not None:
+            return 0.0
+        return max(0.0, min(self._sleep_s(), _VISIT_S))
+
+    def is_idle(self) -> bool:
+        """Whether the loop has nothing to do but the current request, and no task waits for that state."""
+        return not (self._runnable or self._poller.idle_task is not None or self._poll(0, 2))
 
     def readable(self, task: Any, *, settling: bool = False) -> bool:
         """Returns True if a request can be read now, False if the caller must yield to trio and then call
@@ -88,12 +103,12 @@ class IdleWaiter:
         blocks or spins.
 
         A trip through trio's scheduler for each request is costly, but other tasks must not starve. While
-        any is runnable, requests are served for `_SLICE_S` after each visit, and this never blocks. Otherwise
+        any is runnable, requests are served for `_slice_s` after each visit, and this never blocks. Otherwise
         it spins, and then blocks until a request, an event of the loop, or trio's next deadline.
         """
         now_s = monotonic()
         if self._runnable or settling:
-            if now_s - self.visited_s > _SLICE_S:
+            if now_s - self.visited_s > self._slice_s:
                 return False
             ready = self._poll(0, 2)
             # `ready` has at most two pairs of a descriptor and its events, so this tests them all.
@@ -104,6 +119,11 @@ class IdleWaiter:
             if sleep_s <= 0.0 or now_s - self.visited_s > _VISIT_S:
                 break  # a deadline of trio or its regular visit is due
             ready = self._spin(now_s) if self._spin_s and not self._no_spin() else []
+            if not ready and self._poller.idle_task is not None:
+                ready = self._poll(0, 2)
+                if not ready:
+                    self._poller.wake_idle_task()
+                    break
             if not ready:
                 ready = self._poll(min(sleep_s, _BLOCK_S_MAX), 2)
                 woken_s = monotonic()
@@ -120,7 +140,7 @@ class IdleWaiter:
             now_s = monotonic()
             if fuse_ready or trio_ready:
                 # If both have work, the request goes first only within the slice.
-                return fuse_ready and (not trio_ready or now_s - self.visited_s <= _SLICE_S)
+                return fuse_ready and (not trio_ready or now_s - self.visited_s <= self._slice_s)
         return False
 
     def _spin(self, now_s: float) -> list[tuple[int, int]]:

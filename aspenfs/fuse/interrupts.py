@@ -60,6 +60,7 @@ class Interrupts:
     def __init__(self, operations: Operations, notifier: Notifier) -> None:
         self._operations = operations
         self._notifier = notifier
+        self._shares = operations.admission.shares
         # Maps the id of a waiting request to the time at which it was first seen with a signal, or with all
         # workers busy. Each look rebuilds it.
         self._since_s: dict[int, float] = {}
@@ -72,10 +73,15 @@ class Interrupts:
                 if trio.current_time() < hurries_until_s:
                     await trio.sleep(_EXITING_S)
                 else:
-                    await poll(_LOOK_S, _may_have_signals)
+                    await poll(_LOOK_S, self._needs_look)
+                if not tap.is_connected():  # after `umount -f` the session ends only with its last handler
+                    self._shares.stop()
                 for task, request in self._due():
                     self._abandon(task, request, nursery)
                     hurries_until_s = trio.current_time() + _LOOK_S
+
+    def _needs_look(self) -> bool:
+        return _may_have_signals() or self._shares.is_anybody_waiting()
 
     def _due(self) -> list[tuple[trio.lowlevel.Task, Request]]:
         """Returns the waiting requests that must get EINTR now, each with the task of its handler."""

@@ -87,11 +87,13 @@ class RawCalls:
         # Maps a request's id to the scope that an INTERRUPT cancels, from its arrival until its handler ends.
         self._under_way: dict[int, trio.CancelScope] = {}
         self._nursery: trio.Nursery | None = None
+        self._on_signal: Callable[[int], None] = lambda _: None
 
-    def start(self, nursery: trio.Nursery) -> None:
+    def start(self, nursery: trio.Nursery, on_signal: Callable[[int], None] = lambda _: None) -> None:
         """Starts intercepting requests; call it before `pyfuse3.main`. Cancelling `nursery` ends the requests
-        in flight without a reply.
+        in flight without a reply. `on_signal` gets the id of each request whose caller has got a signal.
         """
+        self._on_signal = on_signal
         self._nursery = nursery
         self.endless.start(nursery)
         tap.take({*self._handlers, INIT, INTERRUPT}, self._take)
@@ -105,6 +107,7 @@ class RawCalls:
             if opcode == INTERRUPT:
                 (interrupted,) = _INTERRUPTED.unpack_from(arguments)
                 waiting.signalled.add(interrupted)
+                self._on_signal(interrupted)
                 scope = self._under_way.get(interrupted)
                 if scope is None:
                     return self.endless.interrupt(interrupted)

@@ -204,6 +204,11 @@ class WorkerTurns:
             return -1
         return 0 if self._settling else int(self._waiter.idle_s() * 1e9)
 
+    def is_idle(self) -> bool:
+        """Whether the loop certainly has nothing to do but the request that it serves."""
+        knows_runnable = self._watching and not self._settling
+        return knows_runnable and self._waiter is not None and self._waiter.is_idle()
+
     def wait_readable(self, fd: int) -> Awaitable[None]:
         if self._fd != fd:
             self._adopt(fd)
@@ -246,8 +251,9 @@ class WorkerTurns:
         doze_at_s = monotonic() + self.doze_s
         while True:
             self.visits += 1
+            began_s = monotonic()
             await trio.lowlevel.checkpoint()
-            waiter.visited_s = monotonic()
+            waiter.note_visit(began_s)
             if self._closing:
                 raise trio.ClosedResourceError("the FUSE session is closing")
             if self._settling:

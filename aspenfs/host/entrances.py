@@ -5,9 +5,9 @@ together with the requests of FUSE and HTTP.
 """
 
 import errno
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from aspenfs.histogram import new_timings
 
@@ -41,11 +41,21 @@ class EntranceRequest:
     entry: int = 0  # the inode of the mount that the answer gives for the name
 
 
+class Shares(Protocol):
+    """The part of `fair_shares.FairShares` that an entrance uses. Trees import this module, and no loop."""
+
+    def note_request(self, caller: Hashable) -> None: ...
+    def try_begin(self, caller: Hashable, cost_s: float) -> bool: ...
+    def charge(self, caller: Hashable, cost_s: float) -> None: ...
+    async def wait(self, caller: Hashable, cost_s: float) -> None: ...
+
+
 class Entrances:
     """`observer` gets each answered request, its result, whether it has failed, and its nanoseconds."""
 
-    def __init__(self, monotonic_ns: Callable[[], int] = lambda: 0) -> None:
-        """Without a clock it only counts."""
+    def __init__(self, monotonic_ns: Callable[[], int] = lambda: 0, shares: Shares | None = None) -> None:
+        """Without a clock it only counts. Without `shares` no busy caller gives way."""
+        self.shares = shares
         self._now_ns = monotonic_ns
         self.timings = new_timings()
         self.unanswered: set[EntranceRequest] = set()

@@ -35,6 +35,18 @@ async def serve(fd: int, callback: Callback) -> None:
             return
 
 
+async def wait_idle() -> None:
+    """Waits until the loop would sleep: no task is runnable, no deadline is due, and nothing can be read.
+
+    Only one task may wait at a time. Without a poller it lets the other tasks run once.
+    """
+    poller = current_poller()
+    if poller is None:
+        await trio.lowlevel.checkpoint()
+    else:
+        await poller.wait_idle()
+
+
 def current_poller() -> "Poller | None":
     """Returns the running loop's poller, which the first call installs.
 
@@ -74,6 +86,7 @@ class Poller:
         self._epoll.register(self._inner_fd, select.EPOLLIN)
         self._readers: dict[int, _Reader] = {}  # by descriptor, while `serve` waits
         self._runner = runner
+        self.idle_task: trio.lowlevel.Task | None = None  # it waits in `wait_idle`
         self.on_wait: Callable[[float, float], None] = lambda from_s, until_s: None  # after each poll
         self.fileno = self._epoll.fileno
         self.register = self._inner.register
@@ -98,6 +111,23 @@ class Poller:
         finally:
             if reader.errors:  # even if the callback has cancelled its own task before it raised
                 raise reader.errors.pop()
+
+    async def wait_idle(self) -> None:
+        assert self.idle_task is None, "another task waits for an idle loop"
+        self.idle_task = trio.lowlevel.current_task()
+
+        def abort(_: object) -> trio.lowlevel.Abort:
+            self.idle_task = None
+            return trio.lowlevel.Abort.SUCCEEDED
+
+        await trio.lowlevel.wait_task_rescheduled(abort)
+
+    def wake_idle_task(self) -> None:
+        """Ends `wait_idle`. Whoever would sleep in the loop's place calls this instead."""
+        task = self.idle_task
+        assert task is not None
+        self.idle_task = None
+        trio.lowlevel.reschedule(task)
 
     def _remove(self, fd: int) -> None:
         del self._readers[fd]
@@ -141,9 +171,12 @@ class Poller:
         has made a task runnable or set an earlier deadline.
         """
         end_s = monotonic() + timeout_s
-        while not self.dispatch(timeout_s):
+        while not self.dispatch(timeout_s if self.idle_task is None else 0):
             # `runq` has trio's runnable tasks.
             if self._runner.runq or (timeout_s := min(end_s - monotonic(), self.sleep_s())) <= 0:
+                return []
+            if self.idle_task is not None:
+                self.wake_idle_task()
                 return []
         return self._inner.poll(0, events_max)
 

@@ -22,6 +22,7 @@ from aspenfs.control import server as control
 from aspenfs.control.protocol import SOCKET_PATH_BYTES_MAX
 from aspenfs.errors import Busy
 from aspenfs.host import conditions, descriptors
+from aspenfs.host.fair_shares import FairShares
 from aspenfs.host.listeners import Listeners
 from aspenfs.host.ports import Ports
 from aspenfs.limits import HTTP_CONNECTIONS_MAX
@@ -58,7 +59,9 @@ class HttpServer:
         observer: HttpObserver | None = None,
         trusted_proxies: Sequence[str] = (),
         deleted_keys: DeletedKeys | None = None,
+        shares: FairShares | None = None,
     ) -> None:
+        self._shares = shares
         self._observer = observer
         self._trusted_proxies = trusted_proxies
         self._wants_certificates = wants_certificates
@@ -228,7 +231,12 @@ class HttpServer:
                 module = await trio.to_thread.run_sync(importlib.import_module, f"{__package__}.worker")
                 routes = await trio.to_thread.run_sync(self._routes)
                 self._worker = module.Worker(
-                    routes, self._late_writes, self._observer, self._trusted_proxies, self._deleted_keys
+                    routes,
+                    self._late_writes,
+                    self._observer,
+                    self._trusted_proxies,
+                    self._deleted_keys,
+                    self._shares,
                 )
             return self._worker
 

@@ -13,6 +13,10 @@ def test_all_promises_are_kept_while_the_runs_reach_each_part() -> None:
         assert part in counts
 
 
+def test_all_promises_are_kept_while_callers_give_way() -> None:
+    assert "waits of busy callers" in model("--seeds", "3000000001-3000000015")
+
+
 def test_the_same_seed_gives_the_same_run() -> None:
     assert model("--seed", "56") == model("--seed", "56")
 

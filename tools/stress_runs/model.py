@@ -39,7 +39,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def parse_seeds(text: str) -> range:
     first, is_range, last = text.partition("-")
-    start = int(first) if is_range else random.SystemRandom().randrange(runs.RELATIVE_SEEDS.stop)
+    chance = random.SystemRandom()
+    kind = chance.choice([range(runs.RELATIVE_SEEDS.start), runs.RELATIVE_SEEDS, runs.WAITING_SEEDS])
+    start = int(first) if is_range else chance.choice(kind)
     return range(start, int(last) + 1 if is_range else start + int(first))
 
 

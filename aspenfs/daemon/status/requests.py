@@ -32,6 +32,7 @@ from aspenfs.fuse.slots import names_in
 from aspenfs.histogram import Histogram, Timings
 from aspenfs.host.callers import CALLERS
 from aspenfs.host.entrances import EntranceRequest, Entrances, Requester
+from aspenfs.host.fair_shares import FairShares
 from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
 from aspenfs.vfs.kernel.names import Name
 from aspenfs.web.connection import HttpPeer
@@ -121,10 +122,11 @@ def _api_of(path: str) -> str:
 
 
 class RequestMonitor:
-    """Has the timings of a daemon's requests. Other parts add theirs to `timings`."""
+    """Has the timings of a daemon's requests, and their callers' shares. Other parts add to `timings`."""
 
     def __init__(self, inodes: MountInodes) -> None:
-        self.entrances = Entrances(time.monotonic_ns)
+        self.shares = FairShares()
+        self.entrances = Entrances(time.monotonic_ns, self.shares)
         self.timings = self.entrances.timings
         self._inodes = inodes
         self._counts: RequestCounts | None = None
@@ -137,6 +139,7 @@ class RequestMonitor:
 
     def begin(self) -> None:
         """Begins to count the requests of the mount, if there is one, when that has its trees and root."""
+        self.shares.start()
         self._counts = RequestCounts(self._inodes)
         if self._observers:
             self._counts.observe(self._on_request, self._on_reply)

@@ -30,6 +30,7 @@ from aspenfs.features.client_mounts.core.credentials import ClientCredentials, f
 from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.api import SnapshotsTree
 from aspenfs.fuse import slots
+from aspenfs.host.entrances import Entrances
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.system import SystemEntropy
 from aspenfs.vfs.ledger import WORDS_BYTES
@@ -37,6 +38,7 @@ from aspenfs.vfs.tree import Usage
 from tests.support.coherence.hosts import Hosts, HostStore
 from tests.support.model.network import Stream
 from tests.support.model.processes import Host
+from tests.support.model.shares import ModelShares
 from tests.support.model.tap import FIRST_SLOT_AT, SLOT_BYTES, SLOTS, Tap
 from tests.support.model.world import World
 from tests.support.secrets.cores import KeysHere
@@ -339,7 +341,9 @@ class Member(Daemon):
             value_host=node.value_host(tasks, str(_NOWHERE), stop, store, sees_locks=True),
         )
         notifier.track(filesystem.all_inodes, filesystem.inodes.knows)
+        shares = ModelShares(world)
         resources = Resources(
+            entrances=Entrances(shares=shares),
             store=store,
             volume=volume,
             chunks=chunks,
@@ -367,7 +371,7 @@ class Member(Daemon):
         nursery.start_soon(node.CacheExpiry(filesystem, notifier).run)
         nursery.start_soon(takeover.listen, stop.set, None)
         takeover.begin_serving()
-        operations = node.Operations(filesystem, node.AttributeOverrides())
+        operations = node.Operations(filesystem, node.AttributeOverrides(), shares=shares)
         calls = {**node.ExtraRequests(operations).handlers(), **node.lock_calls(filesystem)}
         await node.serve(
             operations,

@@ -23,6 +23,7 @@ import pyfuse3
 import trio
 
 from aspenfs.daemon import client, node, trees, value_host
+from aspenfs.daemon.status import requests
 from aspenfs.features.client_mounts.service import channel, credentials_file, dial, link
 from aspenfs.features.client_mounts.service.client_cache import ClientCache
 from aspenfs.fuse import handshake, listing_ages, loop, mounts, notifier, session, tap
@@ -33,6 +34,7 @@ from tests.support.model.caches import TAKEN_S, Caches
 from tests.support.model.daemons import AUTHORITY, CURRENT
 from tests.support.model.device import error
 from tests.support.model.processes import ModelCallers
+from tests.support.model.shares import ModelShares
 from tests.support.model.tap import readdir_reply
 
 
@@ -230,6 +232,7 @@ def installed(seed: int) -> Iterator[None]:
         listing_ages: {"monotonic": trio.current_time},
         session: {"_announce": _announce, "Interrupts": lambda *_: SimpleNamespace(run=_idle)},
         node: {"Notifier": _Notifier},
+        requests: {"FairShares": lambda: ModelShares(CURRENT.get().world)},
         trees: {"records": lambda: CURRENT.get().features()},
         client: {
             "Notifier": _Notifier,

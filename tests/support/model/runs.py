@@ -60,6 +60,7 @@ WORKLOADS = {
 _WEIGHTS = 4, 2, 3, 2, 2, 1, 1, 5, 1, 0
 RELATIVE_SEEDS = range(10**9, 2 * 10**9)  # which have working directories
 DEPLOY_SEEDS = range(2 * 10**9, 3 * 10**9)  # apart, so that the seeds of found faults keep their runs
+WAITING_SEEDS = range(3 * 10**9, 4 * 10**9)  # in which callers give way
 _RUN_S_MAX = 120  # of virtual time
 
 
@@ -218,7 +219,10 @@ async def _main(world: World, work: Callable[[Cluster], Awaitable[None]]) -> Non
 def run(seed: int, excused: Collection[str] = KNOWN_FAULTS, *, wants_transcript: bool = False) -> Result:
     """The result has a transcript if it is wanted or the run has failed."""
     random = Random(seed)
-    world = World(replace(choose_plan(seed, random), changes_directory=seed in RELATIVE_SEEDS), random)
+    plan = replace(
+        choose_plan(seed, random), changes_directory=seed in RELATIVE_SEEDS, gives_way=seed in WAITING_SEEDS
+    )
+    world = World(plan, random)
     return play(seed, world, partial(_run_workload, excused), wants_transcript=wants_transcript)
 
 

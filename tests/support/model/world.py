@@ -28,6 +28,7 @@ class Plan:
     network_s: float
     notifier_s: float
     changes_directory: bool = False  # most processes use paths from a working directory
+    gives_way: bool = False  # requests that begin new work wait now and then, as those of a busy caller do
 
 
 class Broken(Exception):

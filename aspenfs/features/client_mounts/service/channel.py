@@ -22,7 +22,7 @@ from aspenfs.cluster.peers.tls_stream import TlsStream
 from aspenfs.features.client_mounts.core import protocol
 from aspenfs.features.client_mounts.core.export import FILES, SECRETS
 from aspenfs.features.client_mounts.core.protocol import Attach, Goodbye, Notice, WireCall
-from aspenfs.features.client_mounts.service import observing
+from aspenfs.features.client_mounts.service import admission, observing
 from aspenfs.features.client_mounts.service.backlog import WriteBacklog
 from aspenfs.features.client_mounts.service.calls import ChangedSteps, ClientCall, Cursors
 from aspenfs.features.client_mounts.service.client_cache import ClientCache
@@ -366,6 +366,8 @@ class ClientChannel(PeerChannel):
         token = CURRENT.set(slot)
         try:
             with scope, WritingAs(self.session.writer_of(wire)):
+                _, tree, _ = request.key
+                await admission.admit(self.session, wire, tree)
                 running = dispatch.run(call)
                 result = await (running if wire.name in _DATA_CALLS else self._throttle.run(running))
                 outcome = frames.encode_answer(wire.number, "", (result, call.wire_entries()))
