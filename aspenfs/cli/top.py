@@ -97,12 +97,14 @@ Examples:
 
 BUSY is the time for which a caller's requests were under way, as a share of the interval. P99 is a bound
 that 99% of the requests have kept. Processes that have ended count for their parent, shown as `script > cat`.
+A token is shown by its display name and the start of its accessor, and a client mount as NAME@ADDRESS.
 
 \b
 With --json: {{"seconds", "requests", "callers", "waiting"}} for each interval.
   requests  {{"kind", "group", "detail", "count", "errors", "seconds", "p99_seconds"}}
-  callers   {{"pid", "uid", "command", "children", "address", "count", "errors", "seconds", "groups"}}
-  waiting   {{"pid", "uid", "command", "address", "group", "operation", "seconds"}}
+  callers   {{"pid", "uid", "command", "children", "address", "token_name", "count", "errors", "seconds",
+            "groups"}}
+  waiting   {{"pid", "uid", "command", "address", "token_name", "group", "operation", "seconds"}}
 A kind is fuse, client, control, http, ssh, etcd, commit or sync. Its group is a tree, an API or a method.
 
 {EXIT_CODES_HELP}"""
@@ -182,6 +184,9 @@ def _caller(row: Mapping[str, Any]) -> Row:
     name = row["address"] or row["command"] or ("?" if row["pid"] else "(kernel, or another container)")
     if row["address"] and row["command"] and not row["pid"]:  # a client mount, or a person over SSH
         name = f"{row['command']}@{name}"
+    if token_name := row.get("token_name"):  # an earlier release's daemon sends none
+        place = row["address"] or row["command"]
+        name = f"token {token_name}@{place}" if place else f"token {token_name}"
     if children := row.get("children"):
         name += " > " + ",".join(children)
     return str(row["pid"] or "-"), _user(row["uid"]), escape_bytes(name.encode())
@@ -210,8 +215,8 @@ the result and the duration. A file that was looked up before the log began may 
 `find -inum` finds. No value is shown, and paths only for mounts.
 
 \b
-With --json: {{"time_ns", "pid", "uid", "command", "address", "kind", "group", "operation", "paths",
-"bytes", "result", "seconds"}} for each request.
+With --json: {{"time_ns", "pid", "uid", "command", "address", "token_name", "kind", "group", "operation",
+"paths", "bytes", "result", "seconds"}} for each request.
 
 {EXIT_CODES_HELP}"""
 )
@@ -243,7 +248,7 @@ def _line(row: Mapping[str, Any]) -> str:
     """Formats one request for `aspen requests`."""
     seconds, rest_ns = divmod(row["time_ns"], 10**9)
     words = [f"{time.strftime('%H:%M:%S', time.localtime(seconds))}.{rest_ns // 1000:06}"]
-    if row["pid"] or row["address"]:
+    if row["pid"] or row["address"] or row.get("token_name"):
         words += _caller(row)
     else:
         words += "-", _user(row["uid"]), "-"

@@ -23,6 +23,7 @@ class Requester(NamedTuple):
     pid: int = 0
     address: str = ""
     name: str = ""
+    token_name: str = ""
 
 
 @dataclass(slots=True, eq=False)

@@ -19,6 +19,7 @@ JSON = Mapping[str, Any]
 NO_DATA: Final[JSON] = {}
 # A lineage keeps tokens' accessors only among this many marks of makers. It would grow without end otherwise,
 # since a server may replace its own secret ID for ever.
+_ACCESSOR_CHARS_SHOWN: Final = 8  # enough to find it in a list of tokens
 _MAKERS_MAX: Final = 32
 
 
@@ -99,6 +100,14 @@ class CallerIdentity:
     made_by: str = ""
     user_agent: str = ""  # see `CallerCredentials`
     has_chosen_metadata: bool = False  # its token's maker has chosen `metadata`, so that proves nothing
+
+    @property
+    def token_name(self) -> str:
+        """Its token in words for an operator: the display name and the accessor's start. It is no secret."""
+        if not self.shown:
+            return ""
+        name = self.display_name or self.entity
+        return f"{name} ({self.token[:_ACCESSOR_CHARS_SHOWN]})" if self.token else name
 
     @property
     def marks(self) -> list[str]:

@@ -33,6 +33,7 @@ from aspenfs.histogram import Histogram, Timings
 from aspenfs.host.callers import CALLERS
 from aspenfs.host.entrances import EntranceRequest, Entrances, Requester
 from aspenfs.host.fair_shares import FairShares
+from aspenfs.host.token_name import TOKEN_NAME
 from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
 from aspenfs.vfs.kernel.names import Name
 from aspenfs.web.connection import HttpPeer
@@ -60,9 +61,16 @@ class _Program(NamedTuple):
     command: str = ""
     parent: int = 0
     address: str = ""
+    token_name: str = ""  # see `CallerIdentity`
 
     def fields(self) -> dict[str, Any]:
-        return {"uid": self.uid, "pid": self.pid, "command": self.command, "address": self.address}
+        return {
+            "uid": self.uid,
+            "pid": self.pid,
+            "command": self.command,
+            "address": self.address,
+            "token_name": self.token_name,
+        }
 
 
 class _Answered(NamedTuple):
@@ -167,7 +175,9 @@ class RequestMonitor:
         has_failed = status >= 500
         self.timings["http", api, str(status)].note(duration_ns, has_failed)
         if self._observers:
-            program = _program(peer.pid or 0, peer.uid)._replace(address=peer.remote)
+            program = _program(peer.pid or 0, peer.uid)._replace(
+                address=peer.remote, token_name=TOKEN_NAME.get()
+            )
             key = "http", api, method[:16]
             self._publish(_Answered(key, program, str(status), has_failed, duration_ns, time.time_ns()))
 
@@ -192,7 +202,9 @@ class RequestMonitor:
 
     def _program_of(self, requester: Requester) -> _Program:
         if requester.address:
-            return _Program(None, command=requester.name, address=requester.address)
+            return _Program(
+                None, command=requester.name, address=requester.address, token_name=requester.token_name
+            )
         if (now_ns := time.monotonic_ns()) > self._programs_end_ns:
             self._programs = {}
             self._programs_end_ns = now_ns + _CALLER_NS
@@ -383,7 +395,9 @@ async def _caller_rows(loads: dict[_Program, _Load]) -> list[dict[str, Any]]:
             await trio.lowlevel.checkpoint()
         counted_for = program
         process = CALLERS.process(program.pid)
-        if process is not None and not process.is_exiting:
+        if program.token_name:  # many processes may share it
+            counted_for = _Program(None, address=program.address, token_name=program.token_name)
+        elif process is not None and not process.is_exiting:
             counted_for = _program(program.pid, program.uid)  # it may have run another program since
         elif (parent := _program(program.parent, program.uid)).command:
             counted_for = parent

@@ -63,7 +63,7 @@ def _control(resources: Resources, supervisor: EtcdSupervisor | None) -> Mapping
     from aspenfs.features.etcd.service.writers import EtcdWriters
 
     writers = EtcdWriters()
-    commands = etcd_commands(resources) | permit_commands(resources, writers)
+    commands = etcd_commands(resources, writers) | permit_commands(resources, writers)
     for method in WRITING_METHODS:
         commands[method] = writers.attributed(commands[method])
     for method, checked in CHECKED_METHODS.items():

@@ -214,6 +214,34 @@ def test_both_sockets_and_etcd_are_observed_with_their_callers(mount, ports):
     assert 'method="etcd.' not in str(new)
 
 
+def test_top_and_the_log_name_each_token_and_never_show_it(mount, ports):
+    tokens = {}
+    for name in ("billing", "reports"):
+        made = mount.aspen("secrets", "write", "auth/token/create", f"display_name={name}", "--json")
+        tokens[name] = json.loads(made)
+    with closing(HTTPConnection("127.0.0.1", ports["http"], timeout=DEADLINE_S)) as connection:
+
+        def ask_with(token):
+            connection.request("GET", "/v1/auth/token/lookup-self", headers={"X-Vault-Token": token})
+            connection.getresponse().read()
+
+        names = {name: f"token-{name} ({auth['accessor'][:8]})" for name, auth in tokens.items()}
+        expected = [("200", name) for name in names.values()]
+        with expecting(mount, ("result", "token_name"), *expected, ("403", "")):
+            for auth in tokens.values():
+                ask_with(auth["client_token"])
+            ask_with("hunter2")
+
+        with aspen(mount, "top", "--interval", "200ms") as top:
+            wanted = {f"token {name}@127.0.0.1" for name in names.values()}
+            while wanted:
+                for auth in tokens.values():
+                    ask_with(auth["client_token"])
+                line = next(top.stdout)
+                assert not any(auth["client_token"] in line for auth in tokens.values())
+                wanted = {one for one in wanted if one not in line}
+
+
 def test_a_request_keeps_the_name_of_a_file_that_is_renamed_right_after_it(mount):
     names = [f"files/draft-{number}" for number in range(5)]
     with expecting(mount, ("operation",), *(("write", name.encode()) for name in names)):

@@ -145,7 +145,9 @@ class EtcdApi:
 
     def _note(self, method: str, caller: EtcdCaller, began_ns: int, code: str) -> None:
         """Records a call for the metrics. `code` names its error's status, and is empty for a success."""
-        self._link.note_call(method, began_ns, has_failed=bool(code), remote=caller.remote, code=code)
+        self._link.note_call(
+            method, began_ns, has_failed=bool(code), remote=caller.remote, code=code, token=caller.last_token
+        )
 
     async def call(self, method: str, request: Any, caller: EtcdCaller) -> Any:
         """Runs a method that has one response and no stream, and returns that. Raises EtcdError."""

@@ -26,6 +26,7 @@ _WATCH_CONNECTIONS_MAX: Final = 512  # likewise; the rest of the daemon's connec
 _RECHECKS_MAX: Final = 32  # of streams at a time, so that a round leaves room for other calls
 _VIEW_S: Final = 1.0  # between two requests for the view
 _REPORT_S: Final = 0.1  # for which the timings of calls are collected
+_REPORT_TOKEN_CHARS_MAX: Final = 512  # bounds a report; a longer token stays without its name
 _REPORT_CALLS_MAX: Final = 4096  # single calls in a report; far more than the process answers in that time
 
 Receiver = Callable[[protocol.Message], object]  # gets each {item}, and at last a {result} or an {error}
@@ -132,18 +133,28 @@ class DaemonLink:
         self._recheck: asyncio.Task[Any] | None = None
         self._recheck_turns = asyncio.Semaphore(_RECHECKS_MAX)
         self._timings = defaultdict[str, Histogram](Histogram)
-        self._answered: list[tuple[str, str, str, int]] = []  # the calls behind `_timings`
+        self._answered: list[tuple[str, str, str, int, str]] = []  # the calls behind `_timings`
 
     def note_call(
-        self, method: str, began_ns: int, *, has_failed: bool, remote: str = "", code: str = ""
+        self,
+        method: str,
+        began_ns: int,
+        *,
+        has_failed: bool,
+        remote: str = "",
+        code: str = "",
+        token: str = "",
     ) -> None:
-        """Counts a call of the API that has just ended, for the daemon. `code` is that of its failure."""
+        """Counts a call of the API that has just ended, for the daemon. `code` is that of its failure.
+
+        The daemon looks up the name of `token`, for `aspen top`.
+        """
         if not self._timings:  # the first call since the last report
             asyncio.get_running_loop().call_later(_REPORT_S, self._report)
         duration_ns = time.monotonic_ns() - began_ns
         self._timings[method].note(duration_ns, has_failed)
         if len(self._answered) < _REPORT_CALLS_MAX:
-            self._answered.append((method, remote, code, duration_ns))
+            self._answered.append((method, remote, code, duration_ns, token[:_REPORT_TOKEN_CHARS_MAX]))
 
     def _report(self) -> None:
         """Sends the collected timings, and then the single calls if the daemon answers that it wants them."""

@@ -14,6 +14,7 @@ from aspenfs import errors
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.control.command import Call, Command, Cursor, ItemSubscription
 from aspenfs.features.etcd.service import client_urls
+from aspenfs.features.etcd.service.writers import EtcdWriters
 from aspenfs.features.kv.api import KeyChanges, key_range, kv_commands
 from aspenfs.features.resources import Resources
 from aspenfs.histogram import Histogram
@@ -29,8 +30,8 @@ _STEP_KEYS: Final = 128  # that a range reads before other tasks run
 _FAST_BYTES_MAX: Final = 4_096  # of a value on the fast path, whose answers must be small
 
 
-def etcd_commands(resources: Resources) -> dict[str, Command]:
-    methods = _Methods(resources)
+def etcd_commands(resources: Resources, writers: EtcdWriters | None = None) -> dict[str, Command]:
+    methods = _Methods(resources, writers or EtcdWriters())
     mode = 0o600 if resources.options.get("etcd_mode") == "private" else None
     txn = kv_commands(resources.store, resources.clock, mode)["kv.txn"]
     return {
@@ -88,7 +89,8 @@ def _pages(entries: Iterable[Any], measure: Callable[[Any], int] = _row_bytes) -
 
 
 class _Methods:
-    def __init__(self, resources: Resources) -> None:
+    def __init__(self, resources: Resources, writers: EtcdWriters) -> None:
+        self._writers = writers
         assert isinstance(resources.store, NodeStore)
         self._store = resources.store
         self._resources = resources
@@ -278,8 +280,9 @@ class _Methods:
     async def calls(self, call: Call) -> None:
         """Passes the single calls of the last report to `aspen top` and `aspen requests`."""
         if (observer := self._resources.entrances.observer) is not None:
-            for method, remote, failure, duration_ns in call.params["calls"]:
-                request = EntranceRequest(("etcd", method, ""), Requester(address=remote))
+            for method, remote, failure, duration_ns, token in call.params["calls"]:
+                requester = Requester(address=remote, token_name=self._writers.name_of(token))
+                request = EntranceRequest(("etcd", method, ""), requester)
                 observer(request, failure or "ok", bool(failure), duration_ns)
 
     async def _committed(self) -> int:

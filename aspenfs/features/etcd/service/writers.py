@@ -21,10 +21,16 @@ class EtcdWriters:
     def __init__(self) -> None:
         # The writer of each recently checked token, by the token's hash, which this process alone can make.
         self._writers: Lru[int, Writer] = Lru(_TOKENS_KEPT)
+        self._names: Lru[int, str] = Lru(_TOKENS_KEPT)  # this has their names for `aspen top`, likewise
 
     def note(self, identity: CallerIdentity) -> None:
         """Remembers a caller whose token is valid."""
         self._writers.keep(hash(identity.shown), token_writer(identity))
+        self._names.keep(hash(identity.shown), identity.token_name)
+
+    def name_of(self, token: str) -> str:
+        """Returns the name of a token that was valid at a recent check, and "" for any other."""
+        return self._names.get(hash(token)) or ""
 
     def attributed(self, command: Command) -> Command:
         """Returns `command` as one that writes as the holder of its request's token."""
