@@ -74,7 +74,7 @@ for _record in records():
 # The help lists the commands of other people's features after these.
 SECTIONS = {
     "Get started": ("demo", "setup", "init", "ticket", "join", "serve", "status"),
-    "Files": ("snapshot", "trash", "quota", "lock-timeout", "sync"),
+    "Files": ("files", "snapshot", "trash", "quota", "lock-timeout", "sync"),
     "Keys and secrets": ("kv", "lock", "election", "secrets", "run", "changes"),
     "Git": ("forge", "issue", "patch", "review", "git-credential"),
     "Messages and events": ("topic", "watch", "hook"),
@@ -180,7 +180,7 @@ Everyday tasks:
   share secrets     aspen secrets allow ann secret/app/
   deploy a branch   aspen run --watch /mnt/aspen/forge/app/branches/main -- CMD
   undo a change     aspen changes --undo
-  restore a file    aspen trash restore files/report.txt
+  restore a file    aspen files rollback report.txt
   offboard          aspen identity disable ann, then revoke, then exposed
 
 `ls` and `list` are the same command, and so are `rm`, `remove` and `delete`. Only `aspen secrets list` and

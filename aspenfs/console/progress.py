@@ -4,10 +4,13 @@ Stdout is reserved for the command's result.
 """
 
 import sys
+import time
 from collections.abc import Callable
-from typing import Self
+from typing import Final, Self
 
 import click
+
+_LINE_S: Final = 5.0  # between two lines of `count`, without a terminal
 
 
 class ProgressReporter:
@@ -16,6 +19,7 @@ class ProgressReporter:
     def __init__(self, *, quiet: bool) -> None:
         self._quiet = quiet
         self._phase = ""
+        self._next_line_s = time.monotonic() + _LINE_S
         self.bar: Callable[[str, float, float | None], None] | None = None
         self._close: Callable[[], None] = lambda: None
 
@@ -51,3 +55,11 @@ class ProgressReporter:
         elif not self._quiet and text != self._phase:
             click.echo(text, err=True)
         self._phase = text
+
+    def count(self, text: str, detail: str, done: float = 0, total: float | None = None) -> None:
+        """Shows how far the phase `text` has come: on the bar, or else on a line now and then."""
+        if self.bar is not None:
+            self.say(text, done, total, detail)
+        elif time.monotonic() >= self._next_line_s:
+            self._next_line_s = time.monotonic() + _LINE_S
+            self.say(f"{text} {detail}")

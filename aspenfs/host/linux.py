@@ -34,6 +34,11 @@ def pidfd_open(pid: int) -> int:
     return _checked(_libc.syscall(*map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, 0))))
 
 
+def renameat2(directory: int, name: bytes, new_directory: int, new_name: bytes, flags: int) -> None:
+    """Renames with the flags of renameat2(2), which no CPython offers. Raises OSError."""
+    _checked(_libc.renameat2(directory, name, new_directory, new_name, flags))
+
+
 def overwrite_in_place(descriptor: int) -> None:
     """Asks Btrfs to overwrite an empty file's later content in place, which needs no free space (chattr +C).
     Other file systems refuse or ignore that.

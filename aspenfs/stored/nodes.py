@@ -46,6 +46,10 @@ class Node:
     def xattrs(self) -> Mapping[bytes, bytes]:
         return {}
 
+    def xattr(self, name: bytes) -> bytes | None:
+        """Returns one extended attribute, which need not be among the listed ones."""
+        return self.xattrs().get(name)
+
 
 class Part(Protocol):
     """What one snapshot has of one tree. The kind of its nodes is the tree's name."""

@@ -18,6 +18,7 @@ from aspenfs.features.files.tree.inode_stats import to_attr
 from aspenfs.features.files.tree.open_files import OpenInode
 from aspenfs.state_machine.as_of import PAGE_ROWS, AsOf, Span
 from aspenfs.state_machine.types import prefix_end
+from aspenfs.stored.hidden_attributes import HIDDEN_XATTR, HiddenAttributes
 from aspenfs.stored.nodes import Node
 from aspenfs.stored.reader import Entry
 from aspenfs.vfs.permissions import SET_IDS
@@ -157,6 +158,13 @@ class FileNode(Node):
         xattrs = self.files.xattrs(self.ino, self.inode)
         xattrs.pop(CAPABILITY, None)
         return xattrs
+
+    def xattr(self, name: bytes) -> bytes | None:
+        if name != HIDDEN_XATTR:
+            return super().xattr(name)
+        capability = self.files.xattrs(self.ino, self.inode).get(CAPABILITY, b"")
+        hidden = HiddenAttributes(self.inode.mode, self.inode.rdev, capability)
+        return None if hidden == (self.attr.mode, 0, b"") else hidden.packed
 
 
 class OldFile(OpenFile):

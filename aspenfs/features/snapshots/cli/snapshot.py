@@ -38,7 +38,6 @@ _NAMES_HELP: Final = (
 )
 _TREES: Final = re.compile("(files|kv|forge|secrets)(/|$)")
 _PATH: Final = click.Path(readable=False)
-_PROGRESS_S: Final = 5.0  # between two lines of progress, without a terminal
 _MARKS: Final = {ADDED: "+", REMOVED: "-", MODIFIED: "M", RENAMED: "R"}
 _SCHEDULES: Final = ("hourly=24,daily=7", "hourly=24,daily=7,weekly=4,monthly=12", "daily=7", "off")
 
@@ -281,9 +280,8 @@ def restore(settings: GlobalOptions, /, deletes: bool, as_json: bool, **params: 
                     click.echo(f"aspen: skipped {escape_bytes(entry['path'])}: {entry['reason']}", err=True)
                 else:
                     click.echo(f"{would_be}{entry['action']} {escape_bytes(entry['path'])}")
-            show(f"{_count(item['done'], 'path')}, {format_size(item['bytes'])}")
+            progress.count("restoring:", f"{_count(item['done'], 'path')}, {format_size(item['bytes'])}")
 
-        show = _progress_of(progress)
         result = _request(settings, "restore", receive, delete=deletes, **params | paths)
     counts = result["counts"]
     if as_json:
@@ -304,21 +302,6 @@ def _counts_in_words(counts: Mapping[str, int]) -> str:
     words = {LEASED: "left alone for their lease"}
     parts = [f"{count:,} {words.get(action, action)}" for action, count in counts.items() if count]
     return ", ".join(parts) or "nothing"
-
-
-def _progress_of(progress: ProgressReporter) -> Callable[[str], None]:
-    """Returns a function that shows what is done: on the bar, or else on a line now and then."""
-    next_s = time.monotonic() + _PROGRESS_S
-
-    def show(done: str) -> None:
-        nonlocal next_s
-        if progress.bar is not None:
-            progress.say("restoring:", detail=done)
-        elif time.monotonic() >= next_s:
-            next_s = time.monotonic() + _PROGRESS_S
-            progress.say(f"restoring: {done}")
-
-    return show
 
 
 @snapshot.command(

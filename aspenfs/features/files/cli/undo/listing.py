@@ -1,0 +1,135 @@
+"""Finds the moments between which a path, or anything below it, has changed.
+
+A week has 10,000 moments, so it bisects them. Each half examines only the names that differ between its ends,
+and those that a changed directory had in between.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from aspenfs.features.files.cli.undo.moments import History
+from aspenfs.features.files.cli.undo.trees import Names, Signature, Stat, Tree, is_directory
+
+
+class Change(NamedTuple):
+    path: Names
+    before: Stat | None
+    after: Stat | None
+
+
+class Turn(NamedTuple):
+    """The changes between a moment and the next one, or the present."""
+
+    moment: int
+    changes: list[Change]
+
+
+class _Mark(NamedTuple):
+    """The state of one path. If two have the same `stamp`, the path has not changed between them."""
+
+    info: Stat | None
+    stamp: object
+    names: frozenset[bytes] = frozenset()  # of a directory
+
+
+_State = Mapping[Names, _Mark]
+_ABSENT: Final = _Mark(None, None)
+
+
+class ChangeSearch:
+    """The changes at and below `top`. `on_progress` is called after each directory that was read."""
+
+    def __init__(self, history: History, top: Names, on_progress: Callable[[], None] = lambda: None) -> None:
+        self._history = history
+        self._top = top
+        self._on_progress = on_progress
+
+    def turns(self, first: int) -> Iterator[Turn]:
+        """Yields the turns since the moment `first`, the newest first."""
+        newest = self._history.newest()
+        with self._history.live() as tree:
+            now = self._scan(tree, self._top)
+        with self._history.tree(first) as tree:
+            start = self._scan(tree, self._top)
+        # The newest moment is not between two others, and the present has no name to bisect by.
+        yield from self._bisect(first, newest + 1, start, now)
+
+    def _bisect(self, first: int, last: int, start: _State, end: _State) -> Iterator[Turn]:
+        suspects = sorted(
+            path
+            for path in start.keys() | end.keys()
+            if start.get(path, _ABSENT).stamp != end.get(path, _ABSENT).stamp
+        )
+        if not suspects:
+            return
+        start = {path: start.get(path, _ABSENT) for path in suspects}
+        end = {path: end.get(path, _ABSENT) for path in suspects}
+        middle = self._history.between(first, last)
+        if middle is None:
+            changes = [Change(path, start[path].info, end[path].info) for path in suspects]
+            if changes := [change for change in changes if _is_visible(change)]:
+                yield Turn(first, changes)
+            return
+        with self._history.tree(middle) as tree:
+            state = self._state_between(tree, start, end)
+        yield from self._bisect(middle, last, state, end)
+        yield from self._bisect(first, middle, start, state)
+
+    def _state_between(self, tree: Tree, start: _State, end: _State) -> _State:
+        state = dict[Names, _Mark]()
+        for path in start:
+            mark = self._mark(tree, path)
+            known = [other for other in (start[path], end[path]) if other.stamp == mark.stamp]
+            if known:
+                mark = known[0]
+            elif is_directory(mark.info):
+                with suppress(PermissionError):
+                    mark = mark._replace(names=frozenset(tree.names(path)))
+                for name in mark.names - start[path].names - end[path].names:  # it came and went
+                    state |= self._scan(tree, (*path, name))
+            state[path] = mark
+        self._on_progress()
+        return state
+
+    def _scan(self, tree: Tree, top: Names) -> dict[Names, _Mark]:
+        """Returns the marks at and below a path, as far as the user may see them."""
+        state = {top: self._mark(tree, top)}
+        directories = [top] if is_directory(state[top].info) else []
+        while directories:
+            path = directories.pop()
+            with suppress(PermissionError, FileNotFoundError):
+                listing = tree.listing(path)
+                state[path] = state[path]._replace(names=frozenset(listing))
+                for name, info in listing.items():
+                    state[*path, name] = _Mark(info, Signature.of(info))
+                    if is_directory(info):
+                        directories.append((*path, name))
+            self._on_progress()
+        return state
+
+    def _mark(self, tree: Tree, path: Names) -> _Mark:
+        if (info := _stat(tree, path)) is not None:
+            return _Mark(info, Signature.of(info))
+        # While the top is absent, only the nearest directory above it shows that it may have come and gone.
+        for length in reversed(range(len(path))) if path == self._top else ():
+            if (above := _stat(tree, path[:length])) is not None:
+                return _Mark(None, (length, Signature.of(above)))
+        return _ABSENT
+
+
+def _stat(tree: Tree, path: Names) -> Stat | None:
+    with suppress(PermissionError):
+        return tree.stat(path)
+    return None
+
+
+def _is_visible(change: Change) -> bool:
+    """Whether a user would call it a change. A directory's times only follow its names."""
+    _, before, after = change
+    if before is None or after is None:
+        return before is not after
+    if is_directory(before) and is_directory(after):
+        has_same_rights = Signature.of(before).rights == Signature.of(after).rights
+        return not has_same_rights or before.st_mtime_ns == after.st_mtime_ns  # then an attribute has changed
+    return True

@@ -1,0 +1,148 @@
+"""Reads the present files of a mount, or those of one moment, by descriptors.
+
+A colleague can put a symbolic link in place of a directory at any time. So each path is walked name by name
+from the top, and no link is ever followed.
+"""
+
+import errno
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from typing import Final, NamedTuple, Self
+
+Names = tuple[bytes, ...]  # a path from the top of the mount
+Stat = os.stat_result
+
+SET_IDS: Final = stat.S_ISUID | stat.S_ISGID
+_PASS: Final = os.O_PATH | os.O_DIRECTORY
+
+
+class Signature(NamedTuple):
+    """What two inodes have in common only if they are one, and it has not changed."""
+
+    mode: int
+    uid: int
+    gid: int
+    size: int
+    mtime_ns: int
+    ctime_ns: int
+
+    @classmethod
+    def of(cls, info: Stat) -> Self:
+        # A version hides these bits. A change of them shows in the ctime.
+        mode = info.st_mode if is_directory(info) else info.st_mode & ~SET_IDS
+        return cls(mode, info.st_uid, info.st_gid, info.st_size, info.st_mtime_ns, info.st_ctime_ns)
+
+    @property
+    def rights(self) -> tuple[int, int, int]:
+        return self.mode, self.uid, self.gid
+
+
+def is_directory(info: Stat | None) -> bool:
+    return info is not None and stat.S_ISDIR(info.st_mode)
+
+
+def is_file(info: Stat | None) -> bool:
+    return info is not None and stat.S_ISREG(info.st_mode)
+
+
+def is_within(path: Names, top: Names) -> bool:
+    return path[: len(top)] == top
+
+
+def name_of(path: Names) -> bytes:
+    """Returns the last name of a path. The top is its own directory, and has the name "." there."""
+    return path[-1] if path else b"."
+
+
+def path_of(descriptor: int) -> bytes:
+    """Returns a path that leads to an open inode, for the calls that take no descriptor of O_PATH."""
+    return b"/proc/self/fd/%d" % descriptor
+
+
+@contextmanager
+def opened(directory: int, name: bytes, flags: int) -> Iterator[int]:
+    """Yields a descriptor of a name, or of a new file of mode 0600. It does not wait for a FIFO."""
+    descriptor = os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600, dir_fd=directory)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def data_ranges(file: int) -> Iterator[range]:
+    """Yields the parts of a file that are no holes."""
+    end = 0
+    while True:
+        try:
+            start = os.lseek(file, end, os.SEEK_DATA)
+        except OSError as error:
+            if error.errno == errno.ENXIO:
+                return
+            raise
+        end = os.lseek(file, start, os.SEEK_HOLE)
+        yield range(start, end)
+
+
+class Tree:
+    """The names below the directory `top`. It is a context manager, and its methods raise OSError."""
+
+    def __init__(self, top: str, *, is_live: bool) -> None:
+        self.is_live = is_live
+        self._top = os.open(top, _PASS)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        os.close(self._top)
+
+    @contextmanager
+    def directory(self, path: Names) -> Iterator[int]:
+        """Yields a directory's descriptor, of O_PATH."""
+        descriptor = os.dup(self._top)
+        try:
+            for name in path:
+                above = descriptor
+                descriptor = os.open(name, _PASS | os.O_NOFOLLOW, dir_fd=above)
+                os.close(above)
+            yield descriptor
+        finally:
+            os.close(descriptor)
+
+    @contextmanager
+    def open(self, path: Names, flags: int = os.O_RDONLY) -> Iterator[int]:
+        with self.directory(path[:-1]) as parent, opened(parent, name_of(path), flags) as descriptor:
+            yield descriptor
+
+    def pin(self, path: Names) -> AbstractContextManager[int]:
+        """Yields a descriptor of O_PATH, which needs no right on the inode and may stand for a link."""
+        return self.open(path, os.O_PATH)
+
+    def stat(self, path: Names) -> Stat | None:
+        with suppress(FileNotFoundError, NotADirectoryError), self.directory(path[:-1]) as parent:
+            return os.lstat(name_of(path), dir_fd=parent)
+        return None
+
+    def may(self, path: Names, wanted: int) -> bool:
+        """Whether this process has the rights `wanted`, as for access(2)."""
+        with self.pin(path) as inode:
+            return os.access(path_of(inode), wanted)
+
+    def target(self, path: Names) -> bytes:
+        with self.directory(path[:-1]) as parent:
+            return os.readlink(name_of(path), dir_fd=parent)
+
+    def names(self, path: Names) -> list[bytes]:
+        with self.open(path, os.O_RDONLY | os.O_DIRECTORY) as directory:
+            return [os.fsencode(name) for name in os.listdir(directory)]
+
+    def listing(self, path: Names) -> dict[bytes, Stat]:
+        entries = {}
+        with self.open(path, os.O_RDONLY | os.O_DIRECTORY) as directory, os.scandir(directory) as found:
+            # Each is examined as it comes, so that the kernel goes on to fetch attributes with the names.
+            for entry in found:
+                with suppress(FileNotFoundError):
+                    entries[os.fsencode(entry.name)] = entry.stat(follow_symlinks=False)
+        return entries

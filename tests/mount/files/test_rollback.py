@@ -1,0 +1,407 @@
+"""`aspen files rollback` and `aspen files history`, run by ordinary users on a member and on a client."""
+
+import fcntl
+import os
+import signal
+import sqlite3
+import struct
+import subprocess
+from collections.abc import Iterator
+from contextlib import closing
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
+from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.file_history import take_moment
+from tests.support.mount.file_undo import (
+    ANN,
+    BOB,
+    ROOT,
+    TEAM,
+    Result,
+    aspen_files,
+    files_command,
+    sh_as,
+    state_of,
+    time_of,
+)
+from tests.support.waiting import DEADLINE_S, wait_for
+from tools.harness.fixtures import Loopback
+
+pytestmark = pytest.mark.mount
+_NUMBERS = count()
+
+
+@pytest.fixture(scope="module")
+def member() -> Iterator[Node]:
+    with Cluster(1, network=Loopback(1), options="allow_other,acl") as cluster:
+        open_secrets(cluster.start())
+        cluster[1].sh(f"install -d -g {TEAM} -m 2775 files/team")
+        yield cluster[1]
+
+
+@pytest.fixture(scope="module")
+def client(member: Node) -> Iterator[ClientHost]:
+    """It mounts the team's directory, as one would with NFS."""
+    make_export(member, "team", "files/team", "--trust", "users")
+    with closing(ClientHost(1, member.network, "allow_other")) as host:
+        yield host.attach(add_client(member, "team", "desk"), "--subtree", "/files/team")
+
+
+class Folder:
+    """A new directory of the team. Scripts and commands run on `host`, and `state` is root's view."""
+
+    def __init__(self, member: Node, host: Node) -> None:
+        name = f"f{next(_NUMBERS)}"
+        self.member = member
+        self.host = host
+        self.truth = member.mountpoint / "files/team" / name
+        self.path = self.truth if host is member else host.mountpoint / name
+        member.extend()
+        host.extend()
+        member.sh(f"install -d -g {TEAM} -m 2775 {self.truth}")
+
+    def sh(self, uid: int, script: str) -> str:
+        return sh_as(self.host, uid, self.path, script)
+
+    def now(self) -> str:
+        return time_of(take_moment(self.member))
+
+    def state(self, name: str = "."):
+        return state_of(self.truth / name)
+
+    def rollback(self, uid: int, name: str, *words: str, code: int = 0) -> Result:
+        self.now()  # so that it need not wait for its turn
+        return aspen_files(self.host, uid, "rollback", self.path / name, *words, code=code)
+
+    def undo(self, uid: int, result: Result) -> None:
+        self.now()
+        aspen_files(self.host, uid, *result.undo)
+
+
+@pytest.fixture
+def folder(member: Node) -> Folder:
+    return Folder(member, member)
+
+
+@pytest.fixture(params=["member", "client"])
+def anywhere(request, member: Node) -> Folder:
+    return Folder(member, request.getfixturevalue(request.param))
+
+
+_PROJECT = """
+mkdir -p p/doc p/fixed; cd p
+echo report > doc/report; echo plan > doc/plan; echo run > run.sh; chmod 750 run.sh; ln run.sh go.sh
+ln -s doc/report latest; mkfifo pipe; echo key > .env; chmod 600 .env; echo x > fixed/x; chmod 555 fixed
+setfattr -n user.tag -v red doc/report; setfacl -m u:39:r doc/plan; setfacl -d -m u:39:rx doc
+truncate -s 5M image; echo data | dd of=image bs=1M seek=2 conv=notrunc status=none
+echo odd > $'-\\xff\\n'
+"""
+_MISTAKES = {
+    "rm": "rm p/doc/report p/go.sh",
+    "rm-r": "chmod u+w p/fixed; rm -r p",
+    "redirect": "echo oops > p/doc/report; echo oops > p/run.sh; echo y > p/fixed/x",
+    "same-size-and-time": "cp -p p/doc/plan t; echo nalp > p/doc/plan; touch -r t p/doc/plan",
+    "mv": "mv p/doc/plan p/doc/report",
+    "mv-folder": "mkdir p/attic; mv p/doc p/attic/papers; mv p/latest p/newest",
+    "rsync": "mkdir -p o/doc o/fixed; echo old > o/doc/report; echo s > o/stale; rsync -a --delete o/ p/",
+    "chmod": "chmod -R 777 p",
+    "sed": "sed -i s/a/X/g p/doc/plan p/go.sh p/latest",
+    "attributes": "setfattr -x user.tag p/doc/report; setfacl -Rb p; setfattr -n user.new -v 1 p/.env",
+    "holes": "cp -p --sparse=never p/image t; mv t p/image",
+    "types": "cd p; rm -r doc latest .env; echo f > doc; mkdir -p latest/x; ln -s / .env",
+    "links": "cd p; ln -f doc/plan doc/report; cp -p run.sh t; mv t go.sh",
+}
+
+
+def test_a_user_takes_each_mistake_back_exactly_and_can_undo_that(anywhere: Folder) -> None:
+    anywhere.sh(ANN, "".join(f"(mkdir {name}; cd {name}; {_PROJECT})\n" for name in _MISTAKES))
+    good = anywhere.now()
+    before = {name: anywhere.state(f"{name}/p") for name in _MISTAKES}
+    anywhere.sh(ANN, "".join(f"(cd {name}; {script})\n" for name, script in _MISTAKES.items()))
+    for name in _MISTAKES:
+        path = f"{name}/p"
+        wrong = anywhere.state(path)
+        assert wrong != before[name], name
+        result = anywhere.rollback(ANN, path, "--before", good, "--delete")
+        assert anywhere.state(path) == before[name], (name, result)
+        anywhere.undo(ANN, result)
+        assert anywhere.state(path) == wrong, (name, result)
+
+
+def test_a_dry_run_names_what_the_rollback_does_and_newer_names_stay_without_delete(folder: Folder) -> None:
+    folder.sh(ANN, "echo 1 > a; echo 1 > b")
+    good = folder.now()
+    folder.sh(ANN, "echo 2 > a; rm b; mkdir new; touch new/c")
+    wrong = folder.state()
+    planned = folder.rollback(ANN, ".", "--before", good, "--dry-run", "--json").json
+    assert (folder.state(), planned["undo"]) == (wrong, None)
+    done = folder.rollback(ANN, ".", "--before", good, "--json").json
+    assert done["entries"] == planned["entries"]
+    actions = {Path(entry["path"]).name: entry["action"] for entry in done["entries"]}
+    assert actions == {"a": "restored", "b": "restored", "new": "kept"}
+    assert folder.sh(ANN, "cat a b; ls new") == "1\n1\nc\n"
+    assert "to undo" not in folder.rollback(ANN, ".", "--before", good).err
+
+
+def test_without_a_time_a_file_gets_its_previous_version_and_a_folder_its_last(anywhere: Folder) -> None:
+    for text in "one", "two":
+        anywhere.sh(ANN, f"mkdir -p a/b; echo {text} | tee f a/b/g")
+        anywhere.now()
+    anywhere.sh(ANN, "echo three > f; rm -r a")
+    anywhere.rollback(ANN, "f")
+    assert anywhere.sh(ANN, "cat f") == "two\n"
+    anywhere.rollback(ANN, "f")
+    assert anywhere.sh(ANN, "cat f") == "three\n"
+    result = anywhere.rollback(ANN, "a/b")
+    assert anywhere.sh(ANN, "cat a/b/g") == "two\n"
+    assert "needs --before" in anywhere.rollback(ANN, "a", code=2).err
+    anywhere.undo(ANN, result)
+    assert anywhere.sh(ANN, "ls") == "f\n"
+    assert "no earlier version" in anywhere.rollback(ANN, "typo", code=1).err
+
+
+def test_the_history_lists_versions_and_also_names_that_came_and_went(anywhere: Folder) -> None:
+    times = []
+    scripts = "echo 1 > f", "mkdir d; echo 1 > d/brief", "echo 22 > f", "rm -r d", "chmod 600 f"
+    for script in scripts:
+        times.append(anywhere.now())
+        anywhere.sh(ANN, script)
+
+    def history(uid: int, name: str, *words: str):
+        return aspen_files(anywhere.host, uid, "history", anywhere.path / name, "--json", *words).json
+
+    turns = history(ANN, ".", "--limit", "5")["changes"]
+    assert [[(one["action"], Path(one["path"]).name) for one in turn["entries"]] for turn in turns] == [
+        [("modified", "f")],
+        [("removed", "d"), ("removed", "brief")],
+        [("modified", "f")],
+        [("added", "d"), ("added", "brief")],
+        [("added", "f")],
+    ]
+    versions = history(ANN, "f")["versions"]
+    assert [(one["state"], one["size"]) for one in versions] == [
+        ("current", 3),
+        ("replaced", 3),
+        ("replaced", 2),
+    ]
+    assert anywhere.sh(ANN, f"cat {versions[2]['path']}") == "1\n"
+    assert [one["contents"] for one in history(BOB, "f")["versions"][1:]] == ["closed", "closed"]
+    (brief,) = history(ANN, "d/brief")["versions"]
+    anywhere.rollback(ANN, "d/brief", "--before", brief["before"])
+    assert anywhere.sh(ANN, "cat d/brief") == "1\n"
+    table = aspen_files(anywhere.host, ANN, "history", anywhere.path, "--limit", "3")
+    assert table.out.splitlines()[3].endswith("  -d/")
+    assert "--limit 0" in table.err
+
+
+def test_a_colleagues_file_keeps_its_owner_unless_forced(anywhere: Folder) -> None:
+    anywhere.sh(ANN, "echo old | tee shared removed private edited; chmod 644 private; mkdir d; echo 1 > d/f")
+    good = anywhere.now()
+    before = anywhere.state()
+    anywhere.sh(BOB, "echo oops > shared; rm -f removed private; sed -i s/o/O/ edited; mv d e")
+    anywhere.sh(ANN, "echo work > newer")
+    result = anywhere.rollback(BOB, ".", "--before", good, "--delete", "--json", code=1).json
+    notes = {Path(one["path"]).name: one["note"] for one in result["entries"] if one["action"] == "skipped"}
+    assert notes.keys() == {"removed", "private", "edited", "newer"}
+    assert "--force" in notes["removed"]
+    assert "may not read" in notes["private"]
+    after = anywhere.state()
+    assert after["shared"]._replace(mtime_ns=0) == before["shared"]._replace(mtime_ns=0)
+    assert after["d/f"] == before["d/f"]
+    assert "you could not bring back" in anywhere.rollback(ANN, "edited", "--before", good, code=1).err
+    forced = anywhere.rollback(BOB, ".", "--before", good, "--delete", "--force", code=1)
+    assert "removed: it is yours now" in forced.out
+    assert anywhere.state()["removed"] == before["removed"]._replace(uid=BOB)
+    assert anywhere.sh(BOB, "ls; cat edited").split() == ["d", "edited", "newer", "removed", "shared", "old"]
+
+
+def test_root_restores_owners_and_set_id_bits_and_a_forced_copy_loses_those(folder: Folder) -> None:
+    folder.sh(ANN, "mkdir d; echo 1 > d/tool; chmod 4777 d/tool; ln -s tool d/link")
+    folder.sh(ROOT, "setfattr -n trusted.note -v 1 d/tool; mknod d/null c 1 3")
+    os.setxattr(folder.truth / "d/tool", "security.capability", struct.pack("<5I", 2 << 24, 1 << 13, 0, 0, 0))
+    good = folder.now()
+    before = folder.state()
+    for mistake in "rm -r d", f"chown -Rh {BOB}:{BOB} d":
+        folder.sh(ROOT, mistake)
+        folder.rollback(ROOT, "d", "--before", good)
+        assert folder.state() == before
+    folder.sh(BOB, "rm d/tool")
+    folder.rollback(BOB, "d/tool", "--before", good, "--force")
+    assert folder.sh(BOB, "stat -c '%a %u' d/tool") == f"777 {BOB}\n"
+
+
+def test_a_client_without_trust_rolls_back_as_the_exports_user(member: Node) -> None:
+    folder = Folder(member, member)
+    folder.sh(ANN, "mkdir p p2; echo old | tee p/anns p2/f")
+    folder.sh(BOB, "echo old > p/bobs")
+    exported = f"files/team/{folder.path.name}/p"
+    make_export(member, "plain", exported, "--user", f"{ANN}:{TEAM}")
+    good = folder.now()
+    before = folder.state()
+    folder.sh(BOB, "rm p/anns; echo new | tee p/bobs p/newer")
+    with closing(ClientHost(2, member.network)) as host:
+        folder.host = host.attach(add_client(member, "plain", "ci"))
+        folder.path = host.mountpoint / exported
+        errors = folder.rollback(ROOT, "..", "--before", good, "--delete", code=1).err
+        # A path that the export has gained since is hidden at that time, and must not count as newer.
+        make_export(member, "plain", exported, f"{exported}2", "--user", f"{ANN}:{TEAM}", "--replace")
+        assert wait_for(Path(f"{folder.path}2").exists, DEADLINE_S)
+        for name in "..", "../p2":
+            assert "does not show" in folder.rollback(ROOT, name, "--before", good, "--delete", code=1).err
+    assert [line.split()[2] for line in errors.splitlines() if "skipped" in line] == [f"{folder.path}/newer:"]
+    after = folder.state()
+    assert after["p/anns"] == before["p/anns"]
+    assert after["p/bobs"]._replace(mtime_ns=0) == before["p/bobs"]._replace(mtime_ns=0)
+
+
+def test_directories_that_a_chmod_has_closed_are_opened_first(folder: Folder) -> None:
+    folder.sh(ANN, "mkdir -p p/a/b; echo 1 > p/a/b/f; setfattr -n user.tag -v 1 p/a/b/f")
+    good = folder.now()
+    before = folder.state()
+    folder.sh(ANN, "find p -depth -exec chmod 0 {} +")
+    assert "opened" in folder.rollback(ANN, "p", "--before", good).out
+    assert folder.state() == before
+
+
+@pytest.mark.parametrize("lock", [fcntl.flock, fcntl.lockf])
+def test_a_file_that_another_host_has_locked_is_skipped(member: Node, client: Node, lock) -> None:
+    folder = Folder(member, client)
+    folder.sh(ANN, "echo old | tee locked free")
+    good = folder.now()
+    folder.sh(ANN, "echo new | tee locked free")
+    with open(folder.truth / "locked") as file:
+        lock(file, fcntl.LOCK_SH)
+        assert "locked: it is locked" in folder.rollback(ANN, ".", "--before", good, code=1).err
+    assert folder.sh(ANN, "cat locked free") == "new\nold\n"
+
+
+def _started(folder: Folder, uid: int, *words: object) -> subprocess.Popen:
+    command = files_command(uid, "rollback", *words)
+    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+
+
+def _stopped_after_first_change(folder: Folder, uid: int, good: str) -> subprocess.Popen:
+    """The folder's first name is `0`, and is followed by enough work for the signal to come in time."""
+    folder.now()
+    process = _started(folder, uid, folder.path, "--before", good, "--delete")
+    assert process.stdout.readline().endswith("/0\n")
+    process.send_signal(signal.SIGSTOP)
+    return process
+
+
+_MANY = "for n in $(seq 0 300); do echo $n > $n; done"
+
+
+def test_what_changes_during_a_rollback_is_skipped_and_no_link_is_followed(folder: Folder) -> None:
+    folder.sh(ANN, f"mkdir -p p/y p/z outside; echo old | tee p/y/f p/z/f p/zz; cd p; {_MANY}")
+    good = folder.now()
+    folder.sh(ANN, "cd p; rm [0-9]* y/f z/f; echo new | tee zz zzz")
+    folder.path /= "p"
+    process = _stopped_after_first_change(folder, ROOT, good)
+    folder.sh(BOB, "rmdir y z; ln -s ../outside z; mkdir y; echo work | tee -a zz zzz")
+    process.send_signal(signal.SIGCONT)
+    errors = process.communicate(timeout=DEADLINE_S)[1]
+    assert process.returncode == 1
+    skipped = [line.split()[2] for line in errors.splitlines() if "during the rollback" in line]
+    assert skipped == [f"{folder.path}/{name}:" for name in ("y/f", "z/f", "zz", "zzz")]
+    assert folder.sh(BOB, "ls y ../outside | grep f || cat zz zzz") == "new\nwork\n" * 2
+
+
+def test_a_killed_rollback_is_finished_by_its_repetition(folder: Folder) -> None:
+    folder.sh(ANN, f"echo 0 > 0; git init -q --template= r; cd r/.git/objects; {_MANY}")
+    good = folder.now()
+    before = folder.state()
+    folder.sh(ANN, "rm -rf 0 r/.git")
+    process = _stopped_after_first_change(folder, ANN, good)
+    process.send_signal(signal.SIGCONT)
+    assert wait_for(lambda: bool(os.listdir(folder.truth / "r")), DEADLINE_S)
+    process.kill()
+    assert "keeps the present state as" in process.communicate()[1]
+    assert ".git" not in os.listdir(folder.truth / "r")
+    folder.rollback(ANN, ".", "--before", good)
+    assert folder.state() == before
+
+
+def test_it_waits_for_a_moment_with_the_present_state(folder: Folder) -> None:
+    folder.sh(ANN, "echo one > f")
+    folder.now()
+    folder.sh(ANN, "echo two > f")
+    first = aspen_files(folder.host, ANN, "rollback", folder.path / "f")
+    aspen_files(folder.host, ANN, *first.undo)
+    assert folder.sh(ANN, "cat f") == "two\n"
+
+
+def test_a_git_directory_returns_whole_or_not_at_all(anywhere: Folder) -> None:
+    commit = "git add .; git -c user.name=a -c user.email=a@b commit -qm"
+    anywhere.sh(ANN, f"git init -q --template= r; cd r; echo 1 > f; {commit} one")
+    good = anywhere.now()
+    before = anywhere.state()
+    anywhere.sh(ANN, f"cd r; echo 2 > f; {commit} two")
+    newer = anywhere.state("r/.git")
+    assert "returns only whole" in anywhere.rollback(ANN, "r/.git/refs", "--before", good, code=1).err
+    assert "returns only whole" in anywhere.rollback(ANN, "r", "--before", good, code=1).err
+    anywhere.sh(BOB, "touch r/.git/objects/bobs")
+    assert "newer work" in anywhere.rollback(ANN, "r", "--before", good, "--delete", code=1).err
+    anywhere.sh(BOB, "rm r/.git/objects/bobs")
+    assert anywhere.state("r/.git") == newer
+    result = anywhere.rollback(ANN, "r", "--before", good, "--delete")
+    assert anywhere.state() == before
+    anywhere.undo(ANN, result)
+    assert anywhere.state("r/.git") == newer
+
+
+def test_a_database_returns_with_its_journals_and_not_while_it_is_open(folder: Folder) -> None:
+    def insert(value: int) -> sqlite3.Connection:
+        database = sqlite3.connect(folder.truth / "app.db", isolation_level=None)
+        database.executescript(f"PRAGMA journal_mode=WAL; CREATE TABLE t{value}(x)")
+        return database
+
+    with closing(insert(1)):  # the table is only in the journal
+        good = folder.now()
+    with closing(insert(2)):
+        assert "is locked" in folder.rollback(ROOT, "app.db", "--before", good, code=1).err
+    assert "returns only whole" in folder.rollback(ROOT, "app.db-wal", "--before", good, code=1).err
+    folder.rollback(ROOT, "app.db", "--before", good)
+    with closing(sqlite3.connect(folder.truth / "app.db")) as database:
+        assert database.execute("SELECT name FROM sqlite_master").fetchall() == [("t1",)]
+
+
+def test_a_unit_keeps_its_quota_and_links_do_not_cross_one(folder: Folder) -> None:
+    folder.sh(ROOT, "git init -q --bare --template= r; mkdir q; echo 1 > a; ln a q/b")
+    good = folder.now()
+    folder.sh(ROOT, "echo x >> r/config; rm a q/b")
+    for name in "r", "q":
+        folder.member.aspen("quota", "set", str(folder.truth / name), "--bytes", "1M")
+    errors = folder.rollback(ROOT, ".", "--before", good, "--delete", code=1).err
+    assert "r/: it has a quota" in errors
+    assert "q/b: it is there as a separate file" in errors
+    assert folder.sh(ROOT, "cat a q/b") == "1\n1\n"
+
+
+def test_a_name_outside_the_path_keeps_its_contents(folder: Folder) -> None:
+    folder.sh(ANN, "mkdir p; echo old > p/f; ln p/f outside")
+    good = folder.now()
+    folder.sh(ANN, "echo new > outside")
+    folder.rollback(ANN, "p", "--before", good)
+    assert folder.sh(ANN, "cat p/f outside") == "old\nnew\n"
+
+
+def test_refusals_say_what_to_do(folder: Folder) -> None:
+    folder.sh(ANN, "mkdir d; ln -s d link")
+    cases = {
+        (folder.member.mountpoint / "kv/a",): "aspen kv rollback",
+        ("/etc/passwd",): "not in a mount",
+        ("",): "empty",
+        (f"{folder.path}/link/",): "ambiguous",
+        (folder.path, "--before", "2020-01-01"): "reaches back only to",
+        (folder.path, "--before", "2999-01-01"): "in the future",
+        (folder.path / "typo", "--before", folder.now()): "did not exist",
+    }
+    for words, expected in cases.items():
+        assert expected in aspen_files(folder.host, ANN, "rollback", *words, code=None).err
+    folder.member.call("files.keep", keep_s=0)
+    assert "aspen files keep 7d" in aspen_files(folder.host, ANN, "history", folder.path, code=1).err
