@@ -3,7 +3,7 @@
 A process that calls `adopt` becomes the parent of its orphaned descendants, so none can escape. Supervisors
 import this file at each start, so it uses only the standard library.
 
-The portable `aspen run` uses it on other systems than Linux too. Those adopt no orphans and send no signal at
+The portable `aspen` uses it on other systems than Linux too. Those adopt no orphans and send no signal at
 a parent's death. There `find` asks ps(1), and recognises an orphan only if an earlier call has seen it.
 """
 
@@ -24,7 +24,9 @@ if sys.platform == "linux":
     import ctypes
 
     _prctl = ctypes.CDLL(None).prctl
+    _CLOCK = time.CLOCK_BOOTTIME
 else:
+    _CLOCK = time.CLOCK_MONOTONIC
 
     def _prctl(*arguments: int) -> None:
         """Does nothing, since only Linux has the call."""
@@ -140,8 +142,8 @@ def send(pids: Iterable[int], number: int) -> None:
 
 def wait(timeout_s: float, living: Callable[[], list[int]]) -> None:
     """Waits until `living` finds no process. A suspended host's time counts, as it does for a lease."""
-    deadline_s = time.clock_gettime(time.CLOCK_BOOTTIME) + timeout_s
-    while living() and (left_s := deadline_s - time.clock_gettime(time.CLOCK_BOOTTIME)) > 0:
+    deadline_s = time.clock_gettime(_CLOCK) + timeout_s
+    while living() and (left_s := deadline_s - time.clock_gettime(_CLOCK)) > 0:
         time.sleep(min(left_s, _LOOK_S))
 
 

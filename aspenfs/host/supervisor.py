@@ -10,6 +10,7 @@ import os
 import select
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
@@ -60,10 +61,12 @@ class Supervisor:
     ) -> Iterator[Exited | Signalled | LineReady]:
         """Yields what happens until the timeout, and reaps orphans. Call it once.
 
-        A signal that a command has sent comes before its exit. A command is reaped only after its event, so
-        its pid and its group can still be signalled.
+        A signal that a command has sent comes before its exit. On Linux a command is reaped only after its
+        event, so its pid and its group can still be signalled.
         """
-        woken, waker = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        woken, waker = os.pipe()
+        os.set_blocking(woken, False)
+        os.set_blocking(waker, False)
         signal.set_wakeup_fd(waker, warn_on_full_buffer=False)
         for number in (caught := {signal.SIGCHLD, *signals}):
             signal.signal(number, lambda *_: None)
@@ -82,7 +85,7 @@ class Supervisor:
                 process.returncode = exited.code
                 yield exited
             if exited:
-                os.waitpid(exited.pid, 0)
+                _reap(exited.pid)
             if self._line in ready:
                 yield LineReady()
             if left_ms == 0:
@@ -93,15 +96,33 @@ class Supervisor:
 
         def living() -> list[int]:
             while (exited := _next_exit()) and exited.pid not in self._running:
-                os.waitpid(exited.pid, 0)
+                _reap(exited.pid)
             return descendants.find()
 
         descendants.end(grace_s, living=living)
 
 
-def _next_exit() -> Exited | None:
-    """Returns a child that has ended, without reaping it, or None."""
-    with suppress(ChildProcessError):
-        if child := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-            return Exited(child.si_pid, child.si_status * (1 if child.si_code == os.CLD_EXITED else -1))
-    return None
+if sys.platform == "linux":
+
+    def _next_exit() -> Exited | None:
+        """Returns a child that has ended, without reaping it, or None."""
+        with suppress(ChildProcessError):
+            if child := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+                return Exited(child.si_pid, child.si_status * (1 if child.si_code == os.CLD_EXITED else -1))
+        return None
+
+    def _reap(pid: int) -> None:
+        os.waitpid(pid, 0)
+
+else:  # for the portable `aspen`; Python has waitid(2) on macOS only from 3.13 on
+
+    def _next_exit() -> Exited | None:
+        """Reaps and returns a child that has ended, or returns None."""
+        with suppress(ChildProcessError):
+            pid, status = os.waitpid(-1, os.WNOHANG)
+            if pid:
+                return Exited(pid, os.waitstatus_to_exitcode(status))
+        return None
+
+    def _reap(pid: int) -> None:
+        """Does nothing, since `_next_exit` has reaped the child."""

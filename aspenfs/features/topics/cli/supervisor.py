@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import BinaryIO, Final, NoReturn
 
-from aspenfs.host import descendants, linux, python_child
+from aspenfs.host import descendants, python_child
 from aspenfs.host.supervisor import GRACE_S, Exited, Signalled, Supervisor
 
 _CANNOT_EXECUTE: Final = 126  # as a shell reports it
@@ -32,7 +32,7 @@ class CommandSupervisor:
         self._stop = stop
         self._inherited = descendants.find()  # a shell may have left children to us
         descendants.adopt()
-        self._line, other_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        self._line, other_end = socket.socketpair()  # each byte carries the files of one command
         with other_end:
             group = os.getpgrp()  # 0: its leader is outside this pid namespace, so it cannot be joined
             child = python_child.prepare_bare(__name__, group, env=None, cwd=None, start_new_session=False)
@@ -84,7 +84,15 @@ class CommandSupervisor:
 
 
 def _in_memory(content: bytes) -> BinaryIO:
-    file = os.fdopen(linux.memfd_create("aspen"), "w+b")
+    """Returns a file without a name that has `content`. Outside Linux it is on a disk."""
+    if sys.platform == "linux":
+        from aspenfs.host import linux
+
+        file = os.fdopen(linux.memfd_create("aspen"), "w+b")
+    else:
+        import tempfile
+
+        file = tempfile.TemporaryFile()  # noqa: SIM115 – the caller closes it
     file.write(content)
     file.seek(0)
     return file
