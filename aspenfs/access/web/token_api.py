@@ -110,7 +110,12 @@ class ApiExchange:
         self.fields = parse(body) if is_post else vault.parse_query(query)
 
     async def permit(
-        self, operation: SecretsOperation, path: str, allows: Callable[[Authorizer], bool]
+        self,
+        operation: SecretsOperation,
+        path: str,
+        allows: Callable[[Authorizer], bool],
+        *,
+        is_counted: bool = False,
     ) -> Permit:
         """Checks and audits the caller, as `AccessCore.permit` does."""
         credentials = self.credentials
@@ -123,7 +128,7 @@ class ApiExchange:
                 known[key] = await permit(is_repeated=True, barrier=False)
             return known[key]
 
-        return Permit(await permit(), check, lambda: rechecks.catch_up(self._secrets))
+        return Permit(await permit(is_counted=is_counted), check, lambda: rechecks.catch_up(self._secrets))
 
     @asynccontextmanager
     async def lasting(self, permit: Permit) -> AsyncIterator[None]:

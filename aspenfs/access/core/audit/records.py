@@ -68,6 +68,8 @@ class AuditRecord(NamedTuple):
     act: str = ""  # see `acts.py`
     details: str = ""  # a JSON object; see `details.py`
     owner_id: str = ""  # the entity that owns the client
+    repeats: int = 0  # how many requests it stands for, from the time `first_ns` on; see `counts.py`
+    first_ns: int = 0
 
     def by(self, caller: CallerIdentity) -> "AuditRecord":
         """Returns this record with the caller's token and entity."""

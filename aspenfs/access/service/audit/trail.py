@@ -95,7 +95,7 @@ class AuditTrail:
         self._uncopied: list[bytes] = []
         self._to_copy, self.batches = trio.open_memory_channel[bytes](_BATCHES_MAX)
         self.copy_problems: dict[str, ClusterProblem] = {}
-        self._second = -1  # the second that `_time` has formatted last, as `_second_text`
+        self._second = -1  # the second that `_format` has formatted last, as `_second_text`
         self._second_text = ""
         self._rate_limit = _RateLimit()
         self._left_out = 0  # records dropped since the last written one; the next one has their number
@@ -196,12 +196,17 @@ class AuditTrail:
             text += f',"act":{quoted(access.act)}'
         if access.details:
             text += f',"details":{access.details}'
+        if access.repeats:
+            text += f',"count":{access.repeats},"first_time":"{self._format(access.first_ns)}"'
         if self._left_out:
             text += f',"left_out":{self._left_out}'
         return text
 
     def _time(self) -> str:
-        second, rest = divmod(self._clock.time_ns(), 1_000_000_000)
+        return self._format(self._clock.time_ns())
+
+    def _format(self, time_ns: int) -> str:
+        second, rest = divmod(time_ns, 1_000_000_000)
         if second != self._second:
             self._second_text = show_time(second * 1_000_000_000)[:-1]  # without the Z
             self._second = second
