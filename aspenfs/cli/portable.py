@@ -14,10 +14,10 @@ from aspenfs.host import installed
 
 COMMANDS: Final = {
     "access", "account", "audit", "changes", "completion", "forge", "git-credential", "help", "identity",
-    "issue", "kv", "login", "logout", "patch", "review", "run", "secrets", "self-update", "status", "version",
-    "whoami",
+    "issue", "kv", "login", "logout", "patch", "review", "run", "secrets", "self-update", "status", "topic",
+    "version", "whoami",
 }  # fmt: skip
-_HELP: Final = """Work with the keys, secrets and git repositories of an aspenfs cluster, after `aspen login`.
+_HELP: Final = """Work with the keys, secrets, git repositories and topics of a cluster, after `aspen login`.
 
 This is the portable `aspen`. The commands for members, mounts and backups need a full installation.
 """

@@ -18,7 +18,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from aspenfs import errors
 from aspenfs.control import protocol
@@ -564,8 +564,17 @@ class ControlClient:
             raise (_Unread if error.errno == errno.ECONNRESET else _Lost) from error
 
 
+class Reconnecting(Protocol):
+    """What `retried` needs of a client. Its next request after `close` opens a new connection."""
+
+    timeout_s: float
+    has_answered: bool
+
+    def close(self) -> None: ...
+
+
 def retried(
-    client: ControlClient,
+    client: Reconnecting,
     request: Callable[[], T],
     passing: tuple[type[errors.AspenError], ...] = PASSING,
     *,

@@ -9,15 +9,23 @@ import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from aspenfs import errors
-from aspenfs.client.connection import ControlClient, ControlResponse, retried
+from aspenfs.client.connection import ControlResponse, Reconnecting, retried
 from aspenfs.limits import CHUNK_BYTES_MAX, TOPIC_BATCH_MESSAGES_MAX, TOPIC_INLINE_BYTES_MAX
 
 Received = dict[str, Any]  # a message as the control socket has it
 _ENDLESS: Final = 1 << 62  # beyond every offset
 _RENEW_S_MAX: Final = 10.0
+
+
+class TopicConnection(Reconnecting, Protocol):
+    """A `ControlClient`, or what stands in for one on a host without a node."""
+
+    def call(self, method: str, **params: Any) -> ControlResponse: ...
+
+    def number_messages(self, count: int) -> tuple[bytes, int]: ...
 
 
 class TopicClient:
@@ -27,9 +35,11 @@ class TopicClient:
     of messages.
     """
 
+    wait_ms_max = 1_000
+
     def __init__(
         self,
-        client: ControlClient,
+        client: TopicConnection,
         topic: str,
         waits: Callable[[], bool] = lambda: False,
         *,
@@ -39,7 +49,7 @@ class TopicClient:
         self.topic = topic
         self._waits = waits
         self.note = note
-        self.wait_ms = int(min(1000, client.timeout_s * 500))  # for messages, in one request
+        self.wait_ms = int(min(self.wait_ms_max, client.timeout_s * 500))  # for messages, in one request
 
     def call(self, method: str, **params: Any) -> ControlResponse:
         return self._call(method, topic=self.topic, **params)
@@ -51,6 +61,10 @@ class TopicClient:
             waits=self._waits,
             on_outage=lambda error: self.note(f"{error}; trying again"),
         )
+
+    def check_exists(self) -> None:
+        """Raises NotFound if there is no such topic."""
+        self.call("show")
 
     def publish(
         self, messages: Iterable[Mapping[str, Any]], producer: bytes, sequence: int, delay_ms: int = 0
@@ -182,6 +196,8 @@ class GroupConsumer:
             return []
         if answer.result:
             self.note_gap(link)
+        elif answer.items:  # by HTTP, the first message has the count
+            self._note_removed(link, answer.items[0].get("gap", 0))
         self.held = [message["id"] for message in answer.items]
         return answer.items
 
@@ -189,14 +205,17 @@ class GroupConsumer:
         self.held = []
 
     def note_gap(self, link: TopicClient) -> None:
-        with suppress(errors.NotSupported):  # by a daemon with release 0.2.0
-            if count := link.call("report_gap", group=self._group).result:
-                link.note(
-                    f"gap: retention removed {count} of the messages of {self._topic} before group "
-                    f"{self._group} had handled them; `aspen topic set` keeps more"
-                )
+        with suppress(errors.NotSupported):  # by a daemon with release 0.2.0, or by a login
+            self._note_removed(link, link.call("report_gap", group=self._group).result)
 
-    def renew(self, client: ControlClient) -> None:
+    def _note_removed(self, link: TopicClient, count: int) -> None:
+        if count:
+            link.note(
+                f"gap: retention removed {count} of the messages of {self._topic} before group "
+                f"{self._group} had handled them; `aspen topic set` keeps more"
+            )
+
+    def renew(self, client: TopicConnection) -> None:
         """Renews the session, or the ack deadlines of the held messages. Another thread calls it."""
         if member := self._member:
             with suppress(errors.Stale):
@@ -204,7 +223,7 @@ class GroupConsumer:
         elif held := self.held:
             client.call("topic.extend", topic=self._topic, group=self._group, ids=held)
 
-    def leave(self, client: ControlClient) -> None:
+    def leave(self, client: TopicConnection) -> None:
         member = self._member
         self._member = 0
         self.held = []

@@ -27,6 +27,11 @@ class ProofSource(NamedTuple):
         names = {"file": self.value, "env": f"${self.value}", "command": "the proof command"}
         return names.get(self.kind, "standard input")
 
+    @property
+    def is_lasting(self) -> bool:
+        """Whether it only says where the proof is, and can be read again later. A pipe cannot."""
+        return os.path.isfile(self.value) if self.kind == "file" else self.kind != "text"
+
     def read(self) -> str:
         """Returns the present proof without its line end. It blocks. Raises InvalidArgument."""
         try:

@@ -37,6 +37,7 @@ class SavedLogin(NamedTuple):
     members: Mapping[str, Sequence[str]] = {}  # their URLs, by node id
     members_due_s: float = 0  # when to request those again
     detour: str = ""  # the URL that serves in place of `address`, until then
+    proof: Sequence[str] = ()  # a machine's `ProofSource`, if that names a file, a variable or a command
 
     def __repr__(self) -> str:
         return f"<login at {self.address}>"

@@ -156,7 +156,7 @@ async def test_a_message_keeps_its_bytes_and_comes_again_until_it_is_acknowledge
         assert got == got | message | {"headers": [{"name": "a", "value": "b"}], "attempt": attempt}
         for action, refused in ("extend", []), (verdict, []), (verdict, [got["id"]]):
             assert await ask(GROUP + action, {"ids": [got["id"]]}) == (200, {"refused": refused})
-    assert await ask(GROUP + "receive", {}) == (200, {"messages": []})
+    assert await ask(GROUP + "receive", {}) == (200, {"messages": [], "timeout_ms": 30_000, "lag": 0})
     large = random.Random(1).randbytes(1_100_000)
     await world.topics.publish("t", [TopicMessage(large), TopicMessage(b"small")])
     first, second = (await ask(GROUP + "receive", {"limit": 2}))[1]["messages"]

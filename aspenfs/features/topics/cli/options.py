@@ -10,6 +10,7 @@ from aspenfs.console.options import json_option
 from aspenfs.console.path_types import PathType
 from aspenfs.console.table import is_for_person
 from aspenfs.features.topics.core.model import NUMBER_MAX
+from aspenfs.host import installed
 from aspenfs.host.accounts import getgrgid, getgrnam, getpwnam, getpwuid
 
 Decorator = Callable[[Callable[..., None]], Callable[..., None]]
@@ -40,7 +41,7 @@ class TopicName(PathType):
     tree = "topics"
 
     def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        if ctx is None or ctx.resilient_parsing or "/" not in value:
+        if ctx is None or ctx.resilient_parsing or "/" not in value or installed.is_portable():
             return value
         from aspenfs.access.cli import addressed  # imported late, to keep the start fast
         from aspenfs.vfs.spellings import place_of

@@ -1,7 +1,7 @@
 """The commands of `aspen topic`, with their help texts and tables.
 
 `input.py` reads standard input, `messages.py` prints messages, `workers.py` consumes in a
-group, and `options.py` has the shared options.
+group, `connections.py` chooses between the node and a login, and `options.py` has the shared options.
 """
 
 import math
@@ -24,6 +24,7 @@ from aspenfs.console.repeatable import if_missing
 from aspenfs.console.table import aligned, print_table
 from aspenfs.errors import Reason
 from aspenfs.features.topics.cli import input, messages, options
+from aspenfs.features.topics.cli.connections import entrance_of
 from aspenfs.features.topics.cli.input import InputRecord
 from aspenfs.features.topics.cli.options import TopicName
 from aspenfs.features.topics.core import model
@@ -185,6 +186,7 @@ def show(settings: "GlobalOptions", name: str, as_json: bool) -> None:
 # --- messages ---
 
 
+@declare(Property.LOGIN_WITHOUT_NODE)
 @topic.command()
 @click.argument("name", metavar="TOPIC", type=TopicName())
 @click.argument("texts", metavar="[MESSAGE]...", nargs=-1)
@@ -246,12 +248,12 @@ def publish(
     done = skipped = 0
     form = input.MessageFormat(os.fsencode(key), os.fsencode(separator), headers)
     try:
-        with failures(), settings.client() as client:
-            link = TopicClient(client, name, note=messages.note)
+        with failures(), (entrance := entrance_of(settings)).connect() as client:
+            link = entrance.client_type(client, name, note=messages.note)
             identity = os.fsencode(producer) if producer else client.number_messages(0)[0]
-            link.call("show")  # a wrong name is reported before any input is read
+            link.check_exists()  # a wrong name is reported before any input is read
             for records in _input(texts, file, null=null, is_text=is_text, has_keys=bool(separator)):
-                for batch in model.batches(form.messages(records)):
+                for batch in entrance.batches(form.messages(records)):
                     for message in batch:
                         model.check_message(message)
                     first_number = (sequence or 0) + done
@@ -302,6 +304,7 @@ def _needs(needed: str, present: object, chosen: dict[str, object]) -> None:
             raise click.UsageError(f"{name} needs {needed}")
 
 
+@declare(Property.LOGIN_WITHOUT_NODE)
 @topic.command()
 @click.option(
     "-g", "--group", metavar="GROUP", help="Share the messages with this group; made if it is missing."
@@ -358,6 +361,9 @@ def consume(
     COMMAND gets the payload on standard input, and ASPEN_TOPIC, ASPEN_GROUP, ASPEN_PARTITION, ASPEN_OFFSET,
     ASPEN_KEY, ASPEN_ATTEMPT, ASPEN_TOKEN and ASPEN_HEADER_<NAME>. SIGTERM lets running commands finish.
     When the consumer exits or is killed, every process that its commands have started is killed too.
+
+    By login it needs a competing group that exists. It turns to another member if one fails, and logs in
+    again when its token ends, if `aspen login` has had a machine's certificate or --proof-file.
     """
     if command is not None and not command.strip():
         raise click.UsageError("--exec is empty, and would acknowledge every message")
@@ -368,15 +374,25 @@ def consume(
     _exclusive({"--group": group, "--partition": partition is not None})
     _exclusive({"--workers": workers > 1, "--count": count})
     print_message = messages.printer(**form)
-    with failures(), settings.client() as client:
+    with failures():
+        entrance = entrance_of(settings)
         if group is not None:
             from aspenfs.features.topics.cli import workers as topic_workers  # slow to import
 
             job = topic_workers.ConsumeJob(
                 name, group, command, print_message, retry_delay, count or 0, follow
             )
-            topic_workers.work(job, workers, member, settings.client)
+            if follow and entrance.will_end:
+                messages.note(
+                    "this worker will stop when its token ends; to have it log in again, use "
+                    "`aspen login --method approle --proof-file FILE`"
+                )
+            topic_workers.work(job, workers, member, entrance.connect, entrance.client_type)
             return
+    if entrance.is_login:
+        advice = "give --group, or run it on a member of the cluster"
+        raise Failure("a login can read a topic only through a group", advice=advice, name="NotSupported")
+    with failures(), settings.client() as client:
         link = TopicClient(client, name, lambda: follow, note=messages.note)
         topic = link.call("show").result
         edge = "end" if from_end else "first"

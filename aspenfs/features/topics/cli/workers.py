@@ -14,10 +14,15 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, suppress
 from typing import Final, NamedTuple
 
+import click
+from click.globals import push_context
+
 from aspenfs import errors
-from aspenfs.client.connection import PASSING, ControlClient
+from aspenfs.client.connection import PASSING
 from aspenfs.client.topics import GroupConsumer, Received, TopicClient, member_name, renewal_period_s
 from aspenfs.console import output
+from aspenfs.console.output import Failure
+from aspenfs.features.topics.cli.connections import Connect
 from aspenfs.features.topics.cli.messages import note, payload_of, place
 from aspenfs.features.topics.cli.supervisor import CommandSupervisor
 from aspenfs.features.topics.core import model
@@ -37,7 +42,13 @@ class ConsumeJob(NamedTuple):
     follow: bool
 
 
-def work(job: ConsumeJob, workers: int, name: str | None, connect: Callable[..., ControlClient]) -> None:
+def work(
+    job: ConsumeJob,
+    workers: int,
+    name: str | None,
+    connect: Connect,
+    client_type: type[TopicClient] = TopicClient,
+) -> None:
     """Runs `workers` threads until the job is done, one of them fails, or SIGTERM or SIGINT arrives. Running
     commands finish.
     """
@@ -49,18 +60,19 @@ def work(job: ConsumeJob, workers: int, name: str | None, connect: Callable[...,
         signal.signal(number, signal.SIG_DFL)  # a second signal ends the process at once
 
     with connect() as client, ExitStack() as stack:
-        group = TopicClient(client, job.topic, lambda: job.follow, note=note).open_group(job.group)
+        group = client_type(client, job.topic, lambda: job.follow, note=note).open_group(job.group)
         names = [f"{name}.{number + 1}" for number in range(workers)] if workers > 1 else [name]
         supervisor = stack.enter_context(closing(CommandSupervisor(stop.set))) if job.command else None
-        threads = stack.enter_context(ThreadPoolExecutor(workers))
+        context = click.get_current_context()  # by which a thread's Failure knows of --json
+        threads = stack.enter_context(ThreadPoolExecutor(workers, "", push_context, (context,)))
         has_members = group["mode"] == model.PARTITIONED
         pool = [_Worker(job, member if has_members else "", stop, supervisor) for member in names]
         signal.signal(signal.SIGTERM, finish)
         signal.signal(signal.SIGINT, finish)
-        runs = [threads.submit(worker.run, connect) for worker in pool]
+        runs = [threads.submit(worker.run, connect, client_type) for worker in pool]
         running = set(runs)
         while running := wait(running, renewal_period_s(group)).not_done:
-            with suppress(errors.AspenError):  # the workers meet it too, and report it
+            with suppress(errors.AspenError, Failure):  # the workers meet it too, and report it
                 for worker in pool:
                     worker.consumer.renew(client)
                 (group,) = client.call("topic.groups", topic=job.topic, group=job.group).items
@@ -80,10 +92,10 @@ class _Worker:
         self._supervisor = supervisor
         self.consumer = GroupConsumer(job.topic, job.group, name)
 
-    def run(self, connect: Callable[..., ControlClient]) -> None:
+    def run(self, connect: Connect, client_type: type[TopicClient]) -> None:
         job = self._job
         with connect(has_answered=True) as client:
-            link = TopicClient(client, job.topic, lambda: job.follow and not self._stop.is_set(), note=note)
+            link = client_type(client, job.topic, lambda: job.follow and not self._stop.is_set(), note=note)
             try:
                 self._consume(link)
             except PASSING:

@@ -27,13 +27,14 @@ _PATH: Final = re.compile(
     r"topics/([\w.-]{1,255})/(?:publish|groups/([\w-]{1,64})/(receive|ack|nack|extend))", re.ASCII
 )
 _FIELDS: Final = {
-    "publish": ("messages", "producer", "sequence"),
+    "publish": ("messages", "producer", "producer_encoding", "sequence"),
     "receive": ("limit", "wait_ms"),
     "ack": ("ids",),
     "nack": ("ids", "delay_ms"),
     "extend": ("ids",),
 }
 _MESSAGE_FIELDS: Final = ("payload", "payload_encoding", "key", "key_encoding", "headers")
+_GROUP_FIELDS: Final = ("timeout_ms", "lag")
 _PIECE_BYTES: Final = 48 * KIB  # of a large payload, encoded at a time; base64 needs a multiple of 3
 
 
@@ -112,10 +113,19 @@ async def _receive(topics: Topics, topic: str, group: str, exchange: ApiExchange
     limit = exchange.fields.get("limit", 1)
     wait_ms = exchange.fields.get("wait_ms", 0)
     check_number("wait_ms", wait_ms, 0, model.WAIT_MS_MAX)
+    check_number("limit", limit, 0, model.BATCH_MESSAGES_MAX)
+    if topics.group(topic, group)[0].is_partitioned:
+        raise errors.InvalidArgument(
+            f"group {group} is partitioned, and so needs `aspen topic consume` on a member of the cluster"
+        )
+    if not limit:
+        await exchange.write(b'{"messages":[' + _end_of_receipt(topics, topic, group))
+        return
     async with exchange.lasting(permit):
         deliveries = await topics.receive(
             topic, group, limit, wait_ms / 1000, confirm=permit.renew if wait_ms else None
         )
+        end = _end_of_receipt(topics, topic, group)
         gap = 0
         with suppress(errors.ClusterError):  # a later delivery reports it
             gap = await topics.report_gap(topic, group) if deliveries else 0
@@ -123,7 +133,13 @@ async def _receive(topics: Topics, topic: str, group: str, exchange: ApiExchange
         for number, delivery in enumerate(deliveries):
             await exchange.write(b"," if number else b"")
             await _write(topics, exchange, delivery, 0 if number else gap)
-        await exchange.write(b"]}\n")
+        await exchange.write(end)
+
+
+def _end_of_receipt(topics: Topics, topic: str, group: str) -> bytes:
+    """Returns the JSON that follows the last message. By it, a worker knows when to extend and to exit."""
+    described = topics.describe_group(topic, group)
+    return b"]," + encode({name: described[name] for name in _GROUP_FIELDS}).removeprefix(b"{") + b"\n"
 
 
 async def _write(topics: Topics, exchange: ApiExchange, delivery: MessageDelivery, gap: int) -> None:

@@ -1,0 +1,147 @@
+"""`aspen topic publish` and `consume` from the portable `aspen`, on a host without a mount."""
+
+import json
+import random
+
+import pytest
+
+from tests.support.mount.clients import open_secrets
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.mounting import alive
+from tests.support.topics.worker_site import WorkerSite
+from tests.support.waiting import DEADLINE_S, wait_for
+from tools.harness.fixtures import Loopback
+
+pytestmark = pytest.mark.mount
+SMALL_LOG = True
+RECORD = """--exec 'echo "$(cat)" >> done'"""
+
+
+@pytest.fixture(scope="module")
+def started_site():
+    with Cluster(3, network=Loopback(3)) as cluster:
+        yield WorkerSite(cluster)
+
+
+@pytest.fixture
+def site(started_site):
+    started_site.cluster.extend()
+    return started_site
+
+
+def make_topic(site, name, group_options=""):
+    site.aspen(f"topic create {name}")
+    site.aspen(f"topic group create {name} g {group_options}")
+
+
+def token_of(host):
+    [login] = json.loads(host.read(".config/aspenfs/logins.json"))["logins"].values()
+    return login["token"]
+
+
+def test_messages_keep_their_bytes_and_a_batch_fits_whatever_they_hold(site, tmp_path):
+    host = site.host(tmp_path)
+    make_topic(site, "bytes")
+    large = random.Random(1).randbytes(1 << 20).replace(b"\0", b"\1")
+    records = [b"\xff\n", large, large, large, *[b"\1" * 900] * 1000]
+    (tmp_path / "records").write_bytes(b"\0".join(records) + b"\0")
+    headers = " ".join(f"--header h{number}=v" for number in range(32))
+    host.says(f"aspen topic publish bytes -0 {headers} < records")
+    host.says("aspen topic consume bytes -g g -0 > received; cmp records received")
+
+    publishing = "aspen topic publish bytes job --key tea --header a=é --producer p"
+    assert json.loads(host.says(f"{publishing} --json")) == {
+        "partition": 0,
+        "offset": 1004,
+        "repeated": False,
+    }
+    assert "skipped 1 of 1" in host.run(publishing).stderr
+    job = "echo $(cat) $ASPEN_KEY $ASPEN_HEADER_A $ASPEN_ATTEMPT; [ $ASPEN_ATTEMPT = 2 ]"
+    consuming = f"aspen topic consume bytes -g g --retry-delay 10ms --exec '{job}'"
+    assert host.says(consuming) == "job tea é 1\njob tea é 2\n"
+
+
+def test_what_a_login_cannot_do_is_refused_with_the_next_step(site, tmp_path):
+    host = site.host(tmp_path)
+    make_topic(site, "refusals", "--mode partitioned")
+    for line, words in [
+        ("aspen topic consume refusals", "give --group"),
+        ("aspen topic consume refusals -g typo", "cannot create topics or groups"),
+        ("aspen topic consume refusals -g g", "is partitioned"),
+        ("aspen topic publish missing job", "no topic"),
+        ("aspen topic publish a/../b job", "cannot name a topic"),
+        ("head -c 1048577 /dev/zero | aspen topic publish refusals --file -", "at most 1 MiB"),
+        ("aspen topic create other", "run it on a member"),
+    ]:
+        assert words in host.refuses(line), line
+    assert site.aspen("topic consume refusals") == ""
+
+
+def test_on_macos_a_long_job_stays_reserved_and_ends_with_its_worker(site, tmp_path):
+    host = site.host(tmp_path)
+    host.simulate_macos()
+    make_topic(site, "long", "--timeout 3s")
+    host.says("aspen topic publish long 7")
+    job = "echo $ASPEN_ATTEMPT $$ >> starts; sleep $(cat)"
+    host.says(f"aspen topic consume long -g g --workers 2 --exec '{job}'")
+    assert [line.split()[0] for line in host.read("starts").splitlines()] == ["1"]
+
+    host.says("rm starts; aspen topic publish long 600")
+    with host.running(f"aspen topic consume long -g g --exec '{job}'") as worker:
+        assert wait_for(lambda: host.read("starts"))
+        worker.kill()
+        assert wait_for(lambda: not alive(int(host.read("starts").split()[1])))
+
+
+def test_a_worker_logs_in_again_when_its_token_ends_until_its_role_is_deleted(site, tmp_path):
+    host = site.host(tmp_path, "token_ttl=4s token_max_ttl=4s")
+    make_topic(site, "tokens")
+    with host.running(f"aspen topic consume tokens -g g --follow --workers 2 {RECORD}") as worker:
+        tokens = set()
+        assert wait_for(lambda: tokens.add(token_of(host)) or len(tokens) == 3, 2 * DEADLINE_S), host.read(
+            "log"
+        )
+        host.says("aspen topic publish tokens late")
+        assert wait_for(lambda: host.read("done") == "late\n")
+        assert host.read("log") == ""
+        assert host.read("secret-id").strip() not in host.read(".config/aspenfs/logins.json")
+        site.aspen(f"secrets delete auth/approle/role/{tmp_path.name}")
+        assert worker.wait(DEADLINE_S) == 1
+    assert "a new login has failed" in host.read("log")
+
+
+@pytest.mark.parametrize("proof", ["--proof-file secret-id", "< secret-id"])
+def test_a_worker_stops_after_a_logout_and_warns_if_it_cannot_log_in_again(site, tmp_path, proof):
+    host = site.host(tmp_path, proof=proof)
+    make_topic(site, name := tmp_path.name)
+    host.says(f"aspen topic publish {name} first")
+    with host.running(f"aspen topic consume {name} -g g --follow {RECORD}") as worker:
+        assert wait_for(lambda: host.read("done"))
+        host.says("aspen logout")
+        assert worker.wait(DEADLINE_S) == 1
+    assert ("will stop when its token ends" in host.read("log")) == proof.startswith("<")
+    assert "run `aspen login" in host.read("log")
+
+
+@pytest.mark.parametrize("fault", ["pause", "kill"])
+def test_a_producer_and_a_worker_go_on_when_their_member_is_lost(site, tmp_path, fault):
+    lost = site.cluster.wait_leader()
+    host = site.host(tmp_path, member=lost.number)
+    make_topic(site, fault, "--timeout 5s")
+    script = "echo 1; until [ -e lost ]; do sleep 0.1; done; seq 2 5"
+    (tmp_path / "produce").write_text(f"({script}) | aspen --timeout 15 topic publish {fault} --key k")
+    with (
+        host.running(f"aspen topic consume {fault} -g g --follow {RECORD}") as worker,
+        host.running("sh produce") as producer,
+    ):
+        assert wait_for(lambda: host.read("done"))
+        getattr(lost, fault)()
+        (tmp_path / "lost").touch()
+        assert producer.wait(2 * DEADLINE_S) == 0, host.read("log")
+        assert wait_for(lambda: "5" in host.read("done"), 2 * DEADLINE_S), host.read("log")
+        worker.terminate()
+        assert worker.wait(DEADLINE_S) == 0
+    assert list(dict.fromkeys(host.read("done").split())) == list("12345")
+    assert site.aspen(f"topic consume {fault}").split() == list("12345")
+    site.cluster.revive()
+    open_secrets(site.cluster)
