@@ -149,14 +149,17 @@ async def test_a_message_keeps_its_bytes_and_comes_again_until_it_is_acknowledge
     for repeated in (0, 1):
         assert await ask(PUBLISH, batch) == (
             200,
-            {"places": [{"partition": 0, "offset": 0}], "repeated": repeated},
+            {"places": [{"partition": 0, "offset": 0}], "repeated": repeated, "different": 0},
         )
     for attempt, verdict in (1, "nack"), (2, "ack"):
         [got] = (await ask(GROUP + "receive", {"limit": 5}))[1]["messages"]
         assert got == got | message | {"headers": [{"name": "a", "value": "b"}], "attempt": attempt}
         for action, refused in ("extend", []), (verdict, []), (verdict, [got["id"]]):
             assert await ask(GROUP + action, {"ids": [got["id"]]}) == (200, {"refused": refused})
-    assert await ask(GROUP + "receive", {}) == (200, {"messages": [], "timeout_ms": 30_000, "lag": 0})
+    assert await ask(GROUP + "receive", {}) == (
+        200,
+        {"messages": [], "timeout_ms": 30_000, "lag": 0, "queue": False},
+    )
     large = random.Random(1).randbytes(1_100_000)
     await world.topics.publish("t", [TopicMessage(large), TopicMessage(b"small")])
     first, second = (await ask(GROUP + "receive", {"limit": 2}))[1]["messages"]
@@ -212,6 +215,61 @@ async def test_each_path_needs_its_own_right_and_is_audited(world):
         assert (record.result, bool(record.token)) == ("ok" if status == 200 else "AccessDenied", bool(token))
     assert (await world.ask(pages, "events"))[0] == 403
     assert world.topics.describe("t")["messages"] == 1
+
+
+@in_world
+async def test_a_queue_takes_delays_and_reasons_and_no_other_job_under_a_used_number(world):
+    await world.topics.create("q", queue=True)
+    await world.topics.create_group("q", "g")
+    ask = partial(world.ask, world.root)
+    await ask("topics/q/publish", {"messages": [{"payload": "later"}], "delay_ms": 60_000})
+    for payload, in_queue, different in ("a", 200, 0), ("a", 200, 0), ("b", 412, 1):
+        batch = {"messages": [{"payload": payload}], "producer": "p", "sequence": 0}
+        assert (await ask("topics/q/publish", batch))[0] == in_queue
+        assert (await ask(PUBLISH, batch))[1]["different"] == different
+    figures = {"timeout_ms": 30_000, "lag": 2, "queue": True}
+    assert await ask("topics/q/groups/g/receive", {"limit": 0}) == (200, {"messages": [], **figures})
+    [job] = (await ask("topics/q/groups/g/receive", {"limit": 2}))[1]["messages"]
+    assert (await ask("topics/q/groups/g/nack", {"ids": [job["id"]], "reason": ["no text"]}))[0] == 400
+    await ask("topics/q/groups/g/nack", {"ids": [job["id"]], "reason": "no such customer"})
+    await world.topics.drop("q", "g", "0/1")
+    [letter] = world.topics.read("q.g.dead", 0, 0)
+    assert (letter.inline, letter.headers["aspen-reason"]) == (b"a", b"no such customer")
+
+
+@in_world
+async def test_a_queues_receipts_are_counted_for_each_token_and_all_else_is_recorded_singly(world):
+    core, receive = world.secrets.core, "topics/q/groups/g/receive"
+    await world.topics.create("q", queue=True)
+    await world.topics.create_group("q", "g")
+    ann, bob = [await world.token(update="topics/*") for _ in range(2)]
+
+    async def records_of(token, path, body=None):
+        world.records.clear()
+        for _ in range(4):
+            await world.ask(token, path, body or {})
+        return [record.result for record in world.records]
+
+    assert await records_of(ann, receive) == await records_of(bob, receive) == ["ok"]
+    assert await records_of(ann, receive) == []
+    assert await records_of(world.worker, receive) == ["AccessDenied"] * 4
+    assert await records_of(ann, "topics/q/publish", {"messages": [{"payload": ""}]}) == ["ok"] * 4
+    assert await records_of(ann, GROUP + "receive") == ["ok"] * 4
+    assert await records_of(ann, "topics/q/groups/typo/receive") == ["ok"] * 4
+
+    def full():
+        raise errors.NoSpace("the trail is full")
+
+    core.audit.check_room = full
+    assert (await world.ask(ann, receive, {}))[0] == 200
+    core.counts.flush()
+    del core.audit.check_room
+    world.records.clear()
+    core.counts.flush()
+    assert [record.repeats for record in world.records] == [8, 3]
+    assert len({record.token for record in world.records}) == 2
+    core.counts.flush()
+    assert await records_of(ann, receive) == ["ok"]
 
 
 @in_world

@@ -2,12 +2,14 @@
 
 import json
 import random
+import re
 
 import pytest
 
 from tests.support.mount.clients import open_secrets
 from tests.support.mount.clusters import Cluster
-from tests.support.mount.mounting import alive
+from tests.support.mount.mounting import ROOT, alive
+from tests.support.mount.networks import free_port
 from tests.support.topics.worker_site import WorkerSite
 from tests.support.waiting import DEADLINE_S, wait_for
 from tools.harness.fixtures import Loopback
@@ -30,7 +32,7 @@ def site(started_site):
 
 
 def make_topic(site, name, group_options=""):
-    site.aspen(f"topic create {name}")
+    site.aspen(f"topic create {name} {'' if 'partitioned' in group_options else '--queue'}")
     site.aspen(f"topic group create {name} g {group_options}")
 
 
@@ -121,6 +123,32 @@ def test_a_worker_stops_after_a_logout_and_warns_if_it_cannot_log_in_again(site,
         assert worker.wait(DEADLINE_S) == 1
     assert ("will stop when its token ends" in host.read("log")) == proof.startswith("<")
     assert "run `aspen login" in host.read("log")
+
+
+def test_the_audit_trail_counts_a_workers_verdicts_also_over_a_restart(site, tmp_path):
+    host = site.host(tmp_path)
+    make_topic(site, "counted")
+    host.says("seq 20 | aspen topic publish counted; aspen topic consume counted -g g --exec true")
+    site.cluster[1].restart()
+    lines = site.aspen("audit search topics/counted/groups/g/ack --json").splitlines()
+    assert sorted(json.loads(line).get("count", 1) for line in lines) == [1, 19]
+    site.aspen("audit verify")
+
+
+def test_the_manuals_worker_outlasts_its_token_and_a_member_that_does_not_answer(site, tmp_path):
+    host = site.host(tmp_path, "token_ttl=5s")
+    site.aspen("topic create mail --queue")
+    site.aspen("topic group create mail send")
+    section = (ROOT / "docs/topics.md").read_text().partition("## Write a worker in plain HTTP")[2]
+    (tmp_path / "worker.py").write_text(re.search("(?s)```python\n(.*?)```", section)[1])
+    role_id = site.aspen(f"secrets read auth/approle/role/{tmp_path.name}/role-id --field role_id")
+    host.environment |= {"ROLE_ID": role_id.strip(), "SECRET_ID": host.read("secret-id").strip()}
+    with host.running(f"python3 worker.py http://127.0.0.1:{free_port()} {site.urls[2]} > done"):
+        assert wait_for(lambda: "403" in host.read("log")), host.read("log")
+        host.says(r"printf '\377\nann\n' | aspen topic publish mail")
+        assert wait_for(lambda: host.read("done") == "sending ann\n")
+        assert wait_for(lambda: site.aspen("topic jobs mail send --json").count("\n") == 1)
+    assert json.loads(site.aspen("topic jobs mail send --json"))["reason"] == "UnicodeDecodeError"
 
 
 @pytest.mark.parametrize("fault", ["pause", "kill"])

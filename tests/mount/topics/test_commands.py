@@ -103,6 +103,41 @@ def test_command_gets_the_message_as_data_and_fails_into_the_dead_letters(desk: 
     assert desk.run("dead t g") == b";id\n"
 
 
+def test_a_failed_command_leaves_its_exit_code_and_in_a_queue_only_a_given_delay(desk: Desk) -> None:
+    def job() -> Any:
+        return json.loads(desk.run("jobs q g --json"))
+
+    desk.run("create q --queue")
+    desk.run("publish q job")
+    failing = "--exec", "echo private >&2; exit 73"
+    for _ in range(8):
+        desk.run("consume q -g g -n 1 --retry-delay 0", *failing)
+    assert (job()["attempts"], job()["reason"]) == (8, "exit code 73")
+    desk.run("consume q -g g -n 1", *failing)
+    assert job()["due_in_ms"] > 128_000  # the worker's own backoff ends at 64 s
+
+
+def test_only_a_queue_delays_a_job(desk: Desk) -> None:
+    assert b"not a queue" in desk.run("publish t later --delay 1h", code=1)
+    desk.run("create q --queue")
+    assert b"at most 7d" in desk.run("publish q later --delay 8d", code=2)
+    desk.run("publish q later --delay 1h")
+    desk.run("publish q now")
+    assert desk.run("consume q -g g -n 1") == b"now\n"
+    assert json.loads(desk.run("jobs q g --json"))["due_in_ms"] > 3_000_000
+
+
+def test_new_input_under_a_used_producer_is_never_dropped_in_silence(desk: Desk) -> None:
+    desk.run("create q --queue")
+    for name in ("t", "q"):
+        desk.run(f"publish {name} a b --producer p")
+    assert b"number 1" in desk.run("publish q a other --producer p", code=1)
+    for payload, is_warned in ("b", False), ("other", True):
+        with desk.start(f"publish t a {payload} --producer p --json", forks=True) as publishing:
+            warning = publishing.communicate(timeout=DEADLINE_S)[1]
+        assert (publishing.returncode, b"were not published (1)" in warning) == (0, is_warned)
+
+
 def test_sigterm_lets_the_running_command_finish(desk: Desk, tmp_path: Path) -> None:
     desk.run("publish t one")
     script = f"cd {tmp_path}; touch began; timeout 60 sh -c 'until test -e go; do sleep 0.02; done'"

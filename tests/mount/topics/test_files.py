@@ -307,6 +307,8 @@ def test_pages_show_the_lag_to_tokens_that_may_read_the_topic(host: Mount, topic
     url, hidden = host.options.replace("=", "://"), topic.with_name("hidden")
     hidden.mkdir()
     (topic / "publish").write_text("x\n" * 3)
+    delivery = (topic / "groups/g/next").read_text().split()[0]
+    (topic / "groups/g/nack").write_text(f"{delivery} 600 private reason\n")
     call(topic, "create_group", group="p", mode="partitioned", timeout_ms=600_000)
     call(topic, "join", group="p", name="worker-1")
     root = {"x-vault-token": re.findall(r"root token: (\S+)", host.aspen("secrets", "init").decode())[0]}
@@ -316,10 +318,12 @@ def test_pages_show_the_lag_to_tokens_that_may_read_the_topic(host: Mount, topic
     visitor.get("/topics", 401)
     visitor.sign_in(made.response.json()["auth"]["client_token"])
     page = visitor.get(visitor.get("/cluster").link("Topics"))
-    assert page.texts("#topics/tr") == [f"{topic.name} 3 0 2 3 3 Bytes"]
+    assert page.texts("#topics/tr") == [f"{topic.name} 3 1 1 0 2 3 3 Bytes"]
     page = visitor.get(page.link(topic.name))
-    assert page.texts("#groups/tr") == ["g 3 0 0 competing 0 leases", "p 3 0 0 partitioned 1 member"]
-    assert visitor.get(page.link("g")).text("#lag") == "3"
+    assert page.texts("#groups/tr") == ["g 3 1 1 0 0 competing 0 leases", "p 3 0 0 0 0 partitioned 1 member"]
+    group_page = visitor.get(page.link("g"))
+    assert [group_page.text(f"#{name}") for name in ("lag", "waiting", "failing")] == ["3", "1", "1"]
+    assert "private" not in group_page.text()
     assert visitor.get(page.link("p")).text("#partitions/tr") == "0 3 0 3 worker-1"
     assert visitor.get("/topics/hidden", 404).text() == visitor.get("/topics/none", 404).text()
     visitor.get(f"/topics/{topic.name}/<script>%ff", 404)

@@ -76,10 +76,10 @@ class LoginTopics(AbstractContextManager["LoginTopics"]):
         raise errors.NotSupported(f"topic.{action} cannot use your login: run it on a member of the cluster")
 
     def _publish(
-        self, topic: str, messages: Iterable[Mapping[str, Any]], producer: bytes, sequence: int
+        self, topic: str, messages: Iterable[Mapping[str, Any]], producer: bytes, **numbers: int
     ) -> ControlResponse:
-        fields = {"messages": list(map(_sent, messages)), **json_bytes("producer", producer)}
-        answer = self.login.post(f"topics/{topic}/publish", {**fields, "sequence": sequence}, self.timeout_s)
+        fields = {"messages": list(map(_sent, messages)), **json_bytes("producer", producer), **numbers}
+        answer = self.login.post(f"topics/{topic}/publish", fields, self.timeout_s)
         places = [place and (place["partition"], place["offset"]) for place in answer["places"]]
         return ControlResponse({**answer, "places": places}, [])
 

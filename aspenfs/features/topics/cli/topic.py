@@ -42,7 +42,7 @@ _KEY_SHOWN_MAX: Final = 40  # characters
 @click.group(
     epilog="""\b
 Try:
-  aspen topic create jobs --max-age 7d
+  aspen topic create jobs --queue
   seq 10 | aspen topic publish jobs
   aspen topic consume jobs --group squares --exec 'n=$(cat); echo $((n * n))'
   aspen topic groups jobs
@@ -214,6 +214,9 @@ def show(settings: "GlobalOptions", name: str, as_json: bool) -> None:
     metavar="N",
     help="The sequence number of the first message. Default: 0.",
 )
+@click.option(
+    "--delay", "delay_ms", type=TIME, help="In a queue: deliver the jobs after this time, up to 7d."
+)
 @json_option
 @click.pass_obj
 def publish(
@@ -229,13 +232,15 @@ def publish(
     sequence: int | None,
     is_text: bool,
     as_json: bool,
+    delay_ms: int | None = None,
 ) -> None:
     """Publish each MESSAGE, a file, or each line of standard input.
 
     A line loses only its newline, unless the input is UTF-16 or --text is given.
 
     The messages are committed when the command exits. With --producer, an interrupted command can be rerun
-    on the same input: no message is published twice.
+    on the same input: no message is published twice. Other input under the same name is refused by a queue,
+    and skipped with a warning by other topics.
     """
     _exclusive({"MESSAGE": texts, "--file": file is not None, "--null": null, "--text": is_text})
     _exclusive({"--key": key, "--key-separator": separator})
@@ -245,6 +250,8 @@ def publish(
     if not all("=" in pair for pair in pairs):
         raise click.UsageError("--header takes NAME=VALUE")
     headers = {pair.partition("=")[0]: os.fsencode(pair.partition("=")[2]) for pair in pairs}
+    if delay_ms and delay_ms > model.DELAY_MS_MAX:
+        raise click.UsageError(f"--delay must be at most {exact_time(model.DELAY_MS_MAX)}")
     done = skipped = 0
     form = input.MessageFormat(os.fsencode(key), os.fsencode(separator), headers)
     try:
@@ -257,7 +264,10 @@ def publish(
                     for message in batch:
                         model.check_message(message)
                     first_number = (sequence or 0) + done
-                    answer = link.publish([message._asdict() for message in batch], identity, first_number)
+                    wire = [message._asdict() for message in batch]
+                    answer = link.publish(wire, identity, first_number, delay_ms or 0)
+                    if different := answer.get("different"):  # at once, since the input may never end
+                        _warn_of_different(different, first_number, first_number + answer["repeated"] - 1)
                     done += len(batch)
                     skipped += answer["repeated"]
                     if as_json:
@@ -269,6 +279,16 @@ def publish(
         raise
     if skipped and producer and not as_json:
         messages.note(f"skipped {skipped} of {done} messages: this producer has used their numbers before")
+
+
+def _warn_of_different(count: int, first_number: int, last_number: int) -> None:
+    numbers = (
+        f"numbers {first_number} to {last_number}" if first_number < last_number else f"number {last_number}"
+    )
+    messages.note(
+        f"warning: new messages were not published ({count}), because this producer has used the {numbers} "
+        "for other ones; give new input a new --producer"
+    )
 
 
 def _print_places(places: Sequence[Sequence[int] | None], repeated: int) -> None:
@@ -307,7 +327,10 @@ def _needs(needed: str, present: object, chosen: dict[str, object]) -> None:
 @declare(Property.LOGIN_WITHOUT_NODE)
 @topic.command()
 @click.option(
-    "-g", "--group", metavar="GROUP", help="Share the messages with this group; made if it is missing."
+    "-g",
+    "--group",
+    metavar="GROUP",
+    help="Share the messages with this group. A missing one is made; in a queue, only the first.",
 )
 @click.option("--exec", "command", metavar="COMMAND", help="Run this shell command for each message.")
 @click.option(
@@ -320,9 +343,8 @@ def _needs(needed: str, present: object, chosen: dict[str, object]) -> None:
 @click.option(
     "--retry-delay",
     type=TIME,
-    default="1s",
-    show_default=True,
-    help="After a failed command; doubles with each failure, six times at most.",
+    help="After a failed command; doubles with each failure, six times at most.  "
+    "[default: 1s; in a queue it doubles up to 1h]",
 )
 @click.option(
     "--name", "member", metavar="NAME", help="In a partitioned group: replace the member of this name."
@@ -340,7 +362,7 @@ def consume(
     group: str | None,
     command: str | None,
     workers: int,
-    retry_delay: int,
+    retry_delay: int | None,
     member: str | None,
     follow: bool,
     count: int | None,
@@ -353,7 +375,8 @@ def consume(
 
     Without --group it reads the topic and changes nothing. With --group a message is acknowledged once it is
     printed, or once COMMAND has exited with 0; without --follow it exits when the group has no lag. Messages
-    that retention removed first are reported on standard error.
+    that retention removed first are reported on standard error. A failed command leaves its exit code as the
+    job's reason, but none of its output.
 
     With --follow it outlasts outages and restarts of the daemon, however long. Without, it gives up when one
     lasts longer than `aspen --timeout`.

@@ -9,10 +9,10 @@ import os
 import re
 import signal
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, suppress
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import click
 from click.globals import push_context
@@ -28,6 +28,7 @@ from aspenfs.features.topics.cli.supervisor import CommandSupervisor
 from aspenfs.features.topics.core import model
 
 _PRINTED_AT_ONCE: Final = 100
+_RETRY_DELAY_MS: Final = 1_000  # outside queues, which have a backoff of their own
 _BACKOFF_MAX: Final = 64  # times the first delay
 _CANNOT_RUN: Final = (126, 127)  # of the shell; every message would fail in the same way
 
@@ -37,7 +38,7 @@ class ConsumeJob(NamedTuple):
     group: str
     command: str | None  # for the shell; None: messages go to `show`
     show: Callable[[TopicClient, Received], None]
-    retry_delay_ms: int
+    retry_delay_ms: int | None  # after the first failure; None: the default
     limit: int  # of messages; 0: none
     follow: bool
 
@@ -66,7 +67,7 @@ def work(
         context = click.get_current_context()  # by which a thread's Failure knows of --json
         threads = stack.enter_context(ThreadPoolExecutor(workers, "", push_context, (context,)))
         has_members = group["mode"] == model.PARTITIONED
-        pool = [_Worker(job, member if has_members else "", stop, supervisor) for member in names]
+        pool = [_Worker(job, member if has_members else "", stop, supervisor, group) for member in names]
         signal.signal(signal.SIGTERM, finish)
         signal.signal(signal.SIGINT, finish)
         runs = [threads.submit(worker.run, connect, client_type) for worker in pool]
@@ -82,14 +83,21 @@ def work(
 
 class _Worker:
     def __init__(
-        self, job: ConsumeJob, name: str, stop: threading.Event, supervisor: CommandSupervisor | None = None
+        self,
+        job: ConsumeJob,
+        name: str,
+        stop: threading.Event,
+        supervisor: CommandSupervisor | None,
+        group: Mapping[str, Any],
     ) -> None:
         """Creates a worker. `name` is its member name in a partitioned group, and empty in a
-        competing one.
+        competing one. `group` is that group's description.
         """
         self._job = job
         self._stop = stop
         self._supervisor = supervisor
+        self._is_queue = bool(group.get("queue"))
+        self._takes_reasons = "queue" in group  # a daemon of release 0.9.0 refuses the field
         self.consumer = GroupConsumer(job.topic, job.group, name)
 
     def run(self, connect: Connect, client_type: type[TopicClient]) -> None:
@@ -139,14 +147,24 @@ class _Worker:
             if link.call("ack", group=job.group, ids=self.consumer.held).result:
                 note(f"{place(link, first)}: the acknowledgement was refused; it may be delivered again")
             return
-        delay_ms = job.retry_delay_ms * min(1 << (first["attempt"] - 1), _BACKOFF_MAX)
-        link.call("nack", group=job.group, ids=self.consumer.held, delay_ms=min(delay_ms, model.DELAY_MS_MAX))
+        ending = f"exit code {status}" if status > 0 else f"signal {-status}"
+        reason = {"reason": ending} if self._takes_reasons else {}
+        delay_ms = self._delay_ms(first["attempt"])
+        link.call("nack", group=job.group, ids=self.consumer.held, delay_ms=delay_ms, **reason)
         if status in _CANNOT_RUN:
             raise errors.InvalidArgument(
                 f"the shell cannot run the command (exit code {status}): check --exec"
             )
-        ending = f"exit code {status}" if status > 0 else f"signal {-status}"
         note(f"{place(link, first)}: delivery {first['attempt']} failed with {ending}")
+
+    def _delay_ms(self, attempt: int) -> int:
+        """Returns the delay after a failed attempt. To a queue, 0 means its own backoff."""
+        first_ms = self._job.retry_delay_ms
+        if first_ms is None:
+            first_ms = 0 if self._is_queue else _RETRY_DELAY_MS
+        elif self._is_queue:
+            first_ms = max(first_ms, 1)
+        return min(first_ms * min(1 << (attempt - 1), _BACKOFF_MAX), model.DELAY_MS_MAX)
 
 
 def _environment(job: ConsumeJob, message: Received) -> dict[bytes, bytes]:

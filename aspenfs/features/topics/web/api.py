@@ -27,14 +27,14 @@ _PATH: Final = re.compile(
     r"topics/([\w.-]{1,255})/(?:publish|groups/([\w-]{1,64})/(receive|ack|nack|extend))", re.ASCII
 )
 _FIELDS: Final = {
-    "publish": ("messages", "producer", "producer_encoding", "sequence"),
+    "publish": ("messages", "producer", "producer_encoding", "sequence", "delay_ms"),
     "receive": ("limit", "wait_ms"),
     "ack": ("ids",),
-    "nack": ("ids", "delay_ms"),
+    "nack": ("ids", "delay_ms", "reason"),
     "extend": ("ids",),
 }
 _MESSAGE_FIELDS: Final = ("payload", "payload_encoding", "key", "key_encoding", "headers")
-_GROUP_FIELDS: Final = ("timeout_ms", "lag")
+_GROUP_FIELDS: Final = ("timeout_ms", "lag", "queue")
 _PIECE_BYTES: Final = 48 * KIB  # of a large payload, encoded at a time; base64 needs a multiple of 3
 
 
@@ -54,7 +54,10 @@ async def _answer(topics: Topics, exchange: ApiExchange) -> None:
     group = matched[2]
     action = matched[3] or "publish"
     check_fields(fields, _FIELDS[action], action)
-    permit = await exchange.permit(update, path, lambda caller: caller.may(update, path, fields))
+    is_counted = action != "publish" and _is_of_queue(topics, topic, group)
+    permit = await exchange.permit(
+        update, path, lambda caller: caller.may(update, path, fields), is_counted=is_counted
+    )
     if action == "receive":
         await _receive(topics, topic, group, exchange, permit)
         return
@@ -63,6 +66,14 @@ async def _answer(topics: Topics, exchange: ApiExchange) -> None:
     else:
         result = {"refused": await getattr(topics, action)(topic, group, **{"ids": None, **fields})}
     await exchange.write(encode(result) + b"\n")
+
+
+def _is_of_queue(topics: Topics, topic: str, group: str) -> bool:
+    """Whether a group exists in a queue, whose endless retries would flood the audit trail."""
+    try:
+        return topics.topic(topic).is_queue and bool(topics.group(topic, group))
+    except errors.AspenError:  # the request reports it, but only to a caller with the right
+        return False
 
 
 async def _publish(topics: Topics, topic: str, fields: JSON, identity: CallerIdentity) -> JSON:
@@ -76,12 +87,14 @@ async def _publish(topics: Topics, topic: str, fields: JSON, identity: CallerIde
         raise errors.InvalidArgument("producer and sequence go together: give both or neither")
     # A token inherits the entity of its maker, so two services may differ in their policies only.
     caller = short_hash(identity.entity or identity.token or identity.shown, sorted(identity.policies))
-    places, repeated, _ = await topics.publish_counted(
-        topic, list(map(_message, messages)), producer, fields.get("sequence", 0), caller
+    batch = list(map(_message, messages))
+    places, repeated, different = await topics.publish_counted(
+        topic, batch, producer, fields.get("sequence", 0), caller, delay_ms=fields.get("delay_ms", 0)
     )
     return {
         "places": [place and {"partition": place[0], "offset": place[1]} for place in places],
         "repeated": repeated,
+        "different": different,
     }
 
 
