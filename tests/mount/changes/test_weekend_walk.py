@@ -17,8 +17,8 @@ import pytest
 from aspenfs.client.connection import ControlClient
 from aspenfs.limits import HISTORY_REVISIONS
 from tests.mount.changes import everyday_acts as acts
-from tests.mount.changes.jumping.sitecustomize import CLOCK
 from tests.support.mount.clusters import Cluster
+from tests.support.mount.jumping.sitecustomize import CLOCK
 from tests.support.mount.mounting import ROOT
 from tests.support.mount.users import aspen_as
 from tests.support.sizes import sized
@@ -150,7 +150,7 @@ def test_the_owner_and_root_get_the_exact_state_of_a_time_days_ago(tmp_path):
     clock.write_bytes(bytes(8))
     with Cluster(3, network=Loopback(3)) as cluster:
         for node in cluster:
-            node.extra |= {CLOCK: str(clock), "PYTHONPATH": f"{ROOT}/tests/mount/changes/jumping:{ROOT}"}
+            node.extra |= {CLOCK: str(clock), "PYTHONPATH": f"{ROOT}/tests/support/mount/jumping:{ROOT}"}
         weekend = Weekend(cluster.start(), clock)
         weekend.live()
         for number, folder in enumerate(weekend.folders()):
