@@ -74,6 +74,10 @@ class GarbageCollection:
         # On a nearly full disk, fuller segments are compacted too, if their live chunks fit into the room.
         fitting = (self._room() - _SPARE_BYTES) / CHUNK_SEGMENT_BYTES
         live_share_max = max(LIVE_SHARE_MAX, min(fitting, TIGHT_LIVE_SHARE_MAX))
+        # Where writers are refused, the growing segment never fills up, and would keep its deleted chunks.
+        if fitting >= 1 and self.chunk_store.finish_sparse_segment(live_share_max):
+            await trio.to_thread.run_sync(self.chunk_store.sync)
+            self._must_compact = True
         if self._must_compact or live_share_max > self._compacted_share:
             await self._compact(live_share_max)
 
