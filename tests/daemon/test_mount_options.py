@@ -125,6 +125,13 @@ def test_values_are_read_in_their_units() -> None:
     assert (options.state_dir, options.fsname) == ("/srv/state", "shop")
 
 
+def test_the_headroom_is_zero_or_a_size() -> None:
+    assert [parse(word).headroom for word in ("ro", "headroom=0", "headroom=2G")] == [None, 0, 2 << 30]
+    for text in "5", "10%", "-1", "off":
+        with pytest.raises(errors.InvalidArgument, match="0, or a size of at least 1M"):
+            parse(f"headroom={text}")
+
+
 def test_addresses_get_their_port_and_each_advertised_one_counts() -> None:
     assert (parse().listen, parse().advertise) == (None, ())
     options = parse("listen=*,advertise=db1.example.net,advertise=[2001:db8::1]:7", "listen=192.0.2.7:0")

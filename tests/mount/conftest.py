@@ -2,9 +2,7 @@
 
 import itertools
 import os
-import subprocess
 import sys
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -12,15 +10,14 @@ from typing import Final
 import pytest
 
 from aspenfs.limits import WAL_FRAME_BYTES_MAX
-from tests.support.machine import require
 from tests.support.mount import forking
 from tests.support.mount.clusters import Cluster, Node
+from tests.support.mount.disks import loop_disk
 from tests.support.mount.fleets import Fleet, exporting_cluster
 from tests.support.mount.mounting import ROOT, Mount
 from tests.support.mount.networks import Network, usable_network
 from tests.support.mount.on_client import ON_CLIENT, is_left_out
 from tests.support.mount.places import Place, ext4_directory
-from tests.support.waiting import DEADLINE_S, wait_for
 
 SMALL_DISK_BYTES: Final = 384 << 20  # 128 MiB are for the log, 48 are kept back
 NODES: Final = 3
@@ -153,23 +150,8 @@ def mkfs() -> list[str]:
 @pytest.fixture
 def disk(mkfs: list[str]) -> Iterator[Path]:
     """A small file system of its own on a loop device, which goes with its mount."""
-    require("loop")
-    base = Path(tempfile.mkdtemp(prefix="aspen-full-"))
-    image, mountpoint = base / "image", base / "disk"
-    mountpoint.mkdir()
-    with image.open("wb") as file:
-        file.truncate(SMALL_DISK_BYTES)
-    subprocess.run([*mkfs, str(image)], check=True, timeout=DEADLINE_S)
-    subprocess.run(["mount", "-o", "loop", str(image), str(mountpoint)], check=True, timeout=30)
-    try:
+    with loop_disk(mkfs, SMALL_DISK_BYTES) as mountpoint:
         yield mountpoint
-    finally:
-        # The threads of a daemon that was killed may hold on to it for a moment.
-        command = ["umount", str(mountpoint)]
-        assert wait_for(lambda: not subprocess.run(command, check=False, timeout=30).returncode, 30)
-        image.unlink()
-        mountpoint.rmdir()
-        base.rmdir()
 
 
 # --- clusters ---

@@ -588,6 +588,6 @@ def test_the_released_metrics_paths_and_json_fields_are_there() -> None:
         for command, fields in (item.split(": ") for item in releases.surface("json")):
             if command in UNLISTED:
                 printed = node.aspen(*f"{command} {UNLISTED[command]} --json".split(), check=False).decode()
-                # These lists are empty, since the node has no peers.
+                # These lists are empty, since the node has no peers, and has only just started.
                 wanted = re.findall(r"\w+", re.sub(r"(clocks|states_compared|events)\[.*?]", "", fields))
                 assert set(wanted) <= set(re.findall(r'"(\w+)":', printed)), command
