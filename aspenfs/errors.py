@@ -105,6 +105,7 @@ class Reason:
     SNAPSHOT_EXISTS: Final = "snapshot_exists"
     TOPIC_EXISTS: Final = "topic_exists"
     GROUP_EXISTS: Final = "group_exists"
+    OBJECT_LOCKED: Final = "object_locked"
 
 
 class AspenError(Exception):

@@ -244,6 +244,5 @@ def _show_point(point: Mapping[str, Any] | None) -> None:
     stored = format_size(point["stored_bytes"])
     click.echo(f"  the newest: revision {point['revision']}, {format_duration(age_s)} ago, {stored} stored")
     if point["lost_chunks"]:
-        click.echo(
-            f"  it is incomplete, by chunks that no member can read ({point['lost_chunks']}): aspen check"
-        )
+        count = point["lost_chunks"]
+        click.echo(f"  it is incomplete: no member can read some chunks ({count}); see aspen status")

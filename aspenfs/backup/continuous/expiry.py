@@ -60,3 +60,9 @@ def count_recent(parts: Iterable[str], point_s: int, period_s: int) -> int:
     """
     since_s = point_s - _RECENT_DAYS * day_s(period_s)
     return sum(covered_times(name, period_s).stop > since_s for name in parts)
+
+
+def count_recent_points(names: Iterable[PointName], point_s: int, period_s: int) -> int:
+    """Counts the points of the 12 days up to `point_s`, for the same purpose as `count_recent`."""
+    since_s = point_s - _RECENT_DAYS * day_s(period_s)
+    return sum(since_s < name.time_s <= point_s for name in names)

@@ -35,7 +35,9 @@ POINTS: Final = "points/"
 PARTS: Final = "parts/"
 NAME_KEY_BYTES: Final = 32
 PART_BYTES_MAX: Final = BACKUP_FRAME_BYTES_MAX  # of a part's content, so that it fits a frame of an archive
+OBJECT_BYTES_MIN: Final = 200  # an age file without content, for one key
 POINT_BYTES_MAX: Final = BUCKET_ANSWER_BYTES_MAX
+LOST_DIGESTS_MAX: Final = 30_000  # that a point names, in 1 MB; a reader finds the other lost chunks missing
 
 _TAG_BYTES: Final = 16
 _STAMP: Final = "%Y%m%dT%H%M%SZ"

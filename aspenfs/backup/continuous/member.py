@@ -159,6 +159,7 @@ class _Run:
         self._pins = AsyncExitStack()
         self._needed_above: bytes | None = None  # chunks with greater digests must stay; None: none must
         self._burst: _Burst | None = None
+        self._failed_places: set[int] = set()  # the chunks' object stores that have failed in this run
         self.is_view_overdue = False
         self.progress = RunProgress()
 
@@ -257,9 +258,29 @@ class _Run:
             content = self._node.chunk_store.read(digest)
         except (errors.NotFound, errors.Corrupt):
             with suppress(errors.Unavailable):
-                content = await self._node.chunks.replicas.fetch(digest, ahead)
+                content = await self._fetch(digest, ahead)
         self._needed_above = digest  # the child reads them in ascending order
         return content
+
+    async def _fetch(self, digest: bytes, ahead: Sequence[bytes]) -> bytes | None:
+        """Fetches a chunk from another node or an object store. Raises Unavailable.
+
+        A store that has failed is not asked again in this run, since each request could take half a minute.
+        """
+        replicas = self._node.chunks.replicas
+        objects = replicas.objects
+        if objects is None:
+            return await replicas.fetch(digest, ahead)
+        if objects.place_of(digest) in self._failed_places:
+            return await objects.fetch_from_nodes(digest)
+        if self._failed_places:
+            ahead = [other for other in ahead if objects.place_of(other) not in self._failed_places]
+        try:
+            return await replicas.fetch(digest, ahead)
+        except errors.BucketError:
+            if (place := objects.place_of(digest)) is not None:
+                self._failed_places.add(place)
+            return None
 
     async def _record(self, changes: dict[str, Any]) -> RunRecord:
         await change_record(self._node.store, self._is_assigned, changes)

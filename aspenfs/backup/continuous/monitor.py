@@ -90,8 +90,9 @@ class BackupMonitor:
         return conditions.CONTINUOUS_BACKUP_INCOMPLETE(
             f"the newest point of the continuous backups lacks chunks that no member can read "
             f"({record.lost_chunks})",
-            "`aspen check` names the files: restore them from a backup, or delete them with their copies in "
-            "snapshots and trash; the last complete point is kept",
+            "if the chunks' object store is away, bring it back; otherwise `aspen check` names the files: "
+            "restore them from a backup, or delete them with their copies in snapshots and trash; the last "
+            "complete point is kept",
         )
 
     def _lost_objects(self, settings: BackupSettings, record: RunRecord) -> Finding | None:
@@ -99,7 +100,7 @@ class BackupMonitor:
             return None
         url = settings.address.url
         return conditions.CONTINUOUS_BACKUP_LOST(
-            f"{url} has lost objects ({record.lost_objects}), so older points may be damaged; what the "
+            f"{url} has lost objects ({record.lost_objects}), so older points may be damaged or gone; what the "
             f"cluster still has is uploaded again",
             f"find out who or which rule deletes there, test points with "
             f"`aspen backup --verify --identity KEY {url}`, and end this warning with "

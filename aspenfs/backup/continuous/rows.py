@@ -54,6 +54,7 @@ class RunRecord(NamedTuple):
     lost_objects: int = 0  # that listings have missed, until an operator or expiry ends the warning
     lost_s: int = 0  # the time of the newest point that may lack them
     may_delete: bool = True  # as far as the last expiry has found
+    recent_points: int = 0  # see `expiry.count_recent_points`; a member with 0.9.0 drops it
 
 
 def read_settings(rows: RowLookup) -> BackupSettings | None:

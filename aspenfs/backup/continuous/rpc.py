@@ -210,7 +210,7 @@ class BackupControl:
             marker = await target.read_marker(bucket)
             if active is not None and _is_present_target(active, address, marker):
                 chosen = active._replace(address=address)
-                await target.add_marker(bucket, target.marker_of(chosen, identity.name))
+                await target.prove_writing(bucket, target.marker_of(chosen, identity.name))
             else:
                 mark = entropy.random_bytes(_MARK_BYTES).hex()
                 wanted = TargetMarker(identity.name, identity.cluster_id.hex(), mark, period_s or PERIOD_S)
@@ -250,9 +250,9 @@ class BackupControl:
         if endpoint and endpoint != settings.address.endpoint:
             login = {**login, logins.ENDPOINT: str(endpoint)}
         with open_bucket(settings.address, login) as bucket:
-            await target.confirm(bucket, settings)
+            marker = await target.confirm(bucket, settings)
             await bucket.list(target.MARKER)
-            await target.add_marker(bucket, target.marker_of(settings, self._store.identity.name))
+            await target.prove_writing(bucket, marker)
         await self._backups.access.save(settings.address, login)
 
     # --- other changes ---

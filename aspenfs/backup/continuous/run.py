@@ -6,6 +6,7 @@ remember from run to run only saves work: a new process lists the bucket and rea
 
 import math
 from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -55,7 +56,10 @@ class ContinuousRuns:
         self._name_key = fmt.name_key(settings.secret, recipients)
         self._day_s = expiry.day_s(settings.period_s)
         self._stored_parts: set[str] = set()
+        self._damaged_parts: set[str] = set()  # that the last listing has shown as too short
+        self._stored_points: set[PointName] = set()
         self._known_blocks = KnownBlocks()
+        self._has_tried_condition = False
         self._listed_s = -math.inf
         self._expired_s = -math.inf
         self._reread_s = -math.inf
@@ -68,7 +72,7 @@ class ContinuousRuns:
         process adds and deletes parts.
         """
         self.writer = None
-        await target.confirm(self._bucket, self._settings)
+        marker = await target.confirm(self._bucket, self._settings)
         if is_requested:
             self._listed_s = -math.inf
             self._expired_s = -math.inf
@@ -76,6 +80,11 @@ class ContinuousRuns:
         points = await self._list_points(after="" if is_listing_due else last.point)
         stored_generation = _greatest_generation(last, points)
         target.check_generation(self._bucket.url, last.generation, stored_generation)
+        if not self._has_tried_condition:
+            # A store without conditional writes then refuses the small marker, and no part is sent twice.
+            with suppress(errors.BucketRefused):
+                await target.add_marker(self._bucket, marker)
+            self._has_tried_condition = True
         if is_listing_due:
             await self._list_parts(member, last, points)
         name = await self._take_point(member, stored_generation, last)
@@ -92,11 +101,19 @@ class ContinuousRuns:
             self._known_blocks.forget(begun.written_keys)
         period_s = self._settings.period_s
         plan = PointPlan(begun.header, begun.level, self._recipients, self._name_key, period_s)
-        self.writer = writer = PointWriter(self._bucket, plan, self._stored_parts, self._known_blocks)
+        self.writer = writer = PointWriter(
+            self._bucket,
+            plan,
+            self._stored_parts,
+            self._known_blocks,
+            damaged_parts=self._damaged_parts,
+            is_conditional=self._bucket.has_conditional_writes,
+        )
         point = await writer.write_parts(member)
         # Raises Stale if another member has taken over: that one may have expired some of these parts.
         await member.record({})
         name = await writer.write_point(point, begun.generation)
+        self._stored_points.add(name)
         await member.record(
             {
                 "point": str(name),
@@ -106,6 +123,7 @@ class ContinuousRuns:
                 "stored_bytes": writer.stored_bytes,
                 "lost_chunks": len(point.lost),
                 "recent_parts": expiry.count_recent(self._stored_parts, name.time_s, period_s),
+                "recent_points": expiry.count_recent_points(self._stored_points, name.time_s, period_s),
             }
         )
         return name
@@ -132,23 +150,34 @@ class ContinuousRuns:
             # A run was interrupted after that point, and its uploads must not make up for a loss.
             counted_until_ns = last_stored_ns + _STORE_CLOCKS_NS
         stored_parts = set()
+        damaged_parts = set()
         counted_parts = []
         async for listed in _listing(self._bucket, fmt.PARTS):
-            if fmt.is_part_name(listed.name):
-                stored_parts.add(listed.name)
-                if listed.modified_ns <= counted_until_ns:
-                    counted_parts.append(listed.name)
-        recent_parts = expiry.count_recent(counted_parts, last.point_s, self._settings.period_s)
-        lost_objects = max(0, last.recent_parts - recent_parts)
-        changes: dict[str, Any] = {"recent_parts": recent_parts}
+            if not fmt.is_part_name(listed.name):
+                continue
+            if listed.size < fmt.OBJECT_BYTES_MIN:
+                damaged_parts.add(listed.name)
+                continue
+            stored_parts.add(listed.name)
+            if listed.modified_ns <= counted_until_ns:
+                counted_parts.append(listed.name)
+        period_s = self._settings.period_s
+        stored_points = {point.name for point in points}
+        recent_parts = expiry.count_recent(counted_parts, last.point_s, period_s)
+        recent_points = expiry.count_recent_points(stored_points, last.point_s, period_s)
+        lost_points = max(0, last.recent_points - recent_points)
+        changes: dict[str, Any] = {"recent_parts": recent_parts, "recent_points": recent_points}
         if last.point and last_stored_ns is None:
-            lost_objects += 1
+            lost_points = max(1, lost_points)
             changes["point"] = ""
+        lost_objects = max(0, last.recent_parts - recent_parts) + lost_points
         if lost_objects:
             changes["lost_objects"] = last.lost_objects + lost_objects
             changes["lost_s"] = last.point_s
             await member.record(changes)
         self._stored_parts = stored_parts
+        self._damaged_parts = damaged_parts
+        self._stored_points = stored_points
         self._listed_s = trio.current_time()
 
     # --- expiry ---
@@ -157,6 +186,7 @@ class ContinuousRuns:
         """Deletes the old points, and then the parts that no remaining point can need.
 
         `former_run_s` is the time of the run before. If its member was cut off, its point may still arrive.
+        An object under a lock like R2's stays until a later expiry, and a point that stays keeps its parts.
         """
         period_s = self._settings.period_s
         points = await self._list_points()
@@ -164,7 +194,7 @@ class ContinuousRuns:
         target.check_generation(self._bucket.url, newest.generation, max(names, default=newest).generation)
         kept_names = expiry.kept_points(points, period_s) | {newest}
         needed_times_s = [former_run_s, *(name.time_s for name in kept_names)]
-        old_parts = expiry.expired_parts(self._stored_parts, needed_times_s, period_s)
+        old_parts = expiry.expired_parts(self._stored_parts | self._damaged_parts, needed_times_s, period_s)
         old_points = sorted(names - kept_names)
         record = await member.record({})
         if record.lost_objects and all(name.time_s > record.lost_s for name in kept_names):
@@ -172,22 +202,36 @@ class ContinuousRuns:
         if not old_points and not old_parts:
             return
         recent_parts = expiry.count_recent(self._stored_parts - old_parts, newest.time_s, period_s)
-        await member.record({"recent_parts": recent_parts})
+        recent_points = expiry.count_recent_points(self._stored_points & kept_names, newest.time_s, period_s)
+        await member.record({"recent_parts": recent_parts, "recent_points": recent_points})
         self._listed_s = -math.inf  # the next run lists anew, however far the deletions get
         try:
-            await self._delete(member, map(str, old_points))
-            await self._delete(member, old_parts)
+            locked_names = await self._delete(member, map(str, old_points))
+            locked_times_s = [name.time_s for name in old_points if str(name) in locked_names]
+            await self._delete(member, expiry.expired_parts(old_parts, locked_times_s, period_s))
         except errors.BucketRefused:  # these credentials may only add, and a rule of the bucket expires
             await member.record({"may_delete": False})
         else:
             await member.record({"may_delete": True})
 
-    async def _delete(self, member: WorkingMember, names: Iterable[str]) -> None:
+    async def _delete(self, member: WorkingMember, names: Iterable[str]) -> set[str]:
+        """Deletes objects, and returns the names of those that a lock has kept."""
+        locked_names = set()
+
+        async def delete(name: str) -> None:
+            try:
+                await self._bucket.delete(name)
+            except errors.BucketRefused as refusal:
+                if refusal.reason != errors.Reason.OBJECT_LOCKED:
+                    raise
+                locked_names.add(name)
+
         async with parallel_requests() as start_request:
             for count, name in enumerate(names, 1):
-                await start_request(partial(self._bucket.delete, name))
+                await start_request(partial(delete, name))
                 if count % _DELETIONS_A_TURN == 0:
                     await member.record({})
+        return locked_names
 
 
 def _greatest_generation(last: RunRecord, points: Iterable[StoredPoint]) -> int:

@@ -3,7 +3,7 @@
     target  ->  JSON {"format", "cluster", "cluster_id", "mark", "period_s"}
 
 The marker of chunks has another name, so neither kind of use accepts the other's prefix. Nothing here deletes
-or replaces an object.
+an object, or changes the content of one.
 
 A copy of the state, such as the snapshot of a disk, has the cluster's id. So each point has a *generation*,
 which is first written to a row and then into the point's name. A state whose row is below a point is a copy.
@@ -87,13 +87,28 @@ async def claim(bucket: Bucket, wanted: TargetMarker) -> TargetMarker:
 
 
 async def add_marker(bucket: Bucket, marker: TargetMarker) -> None:
-    """Stores the marker unless there is one. Either way, that proves the right to add objects."""
+    """Stores the marker unless there is one."""
     with suppress(errors.AlreadyExists):
         await bucket.put(MARKER, marker.encode(), exclusive=True)
 
 
-async def confirm(bucket: Bucket, settings: BackupSettings) -> None:
-    """Checks by the marker that `bucket` is still the target of `settings`. Raises BucketError."""
+async def prove_writing(bucket: Bucket, marker: TargetMarker) -> None:
+    """Raises BucketError unless the credentials may add objects. The prefix must have `marker`, or none.
+
+    A store checks the right before it answers that the name is in use or locked. But one without conditional
+    writes may refuse the condition first, so it gets the same marker once more.
+    """
+    await add_marker(bucket, marker)
+    if not bucket.has_conditional_writes:
+        try:
+            await bucket.put(MARKER, marker.encode())
+        except errors.BucketRefused as refusal:
+            if refusal.reason != errors.Reason.OBJECT_LOCKED:
+                raise
+
+
+async def confirm(bucket: Bucket, settings: BackupSettings) -> TargetMarker:
+    """Checks that `bucket` is still the target of `settings`, and returns its marker. Raises BucketError."""
     marker = await read_marker(bucket)
     if marker is None:
         raise errors.BucketRefused(
@@ -105,6 +120,7 @@ async def confirm(bucket: Bucket, settings: BackupSettings) -> None:
             f"the marker {bucket.url}/{MARKER} is that of other backups, of the cluster {marker.cluster!r}; "
             f"check the endpoint, or run {NEW_PREFIX}"
         )
+    return marker
 
 
 def overlaps(address: BucketAddress, other: BucketAddress) -> bool:

@@ -1,10 +1,10 @@
 """Writes one point into a bucket: first the blocks, chunks and lists that the bucket lacks, then the point.
 
-It needs the right to add objects, and no private key. It never replaces an object. Choosing the member, the
-generation and the time, listing the bucket and expiring old data are its caller's work (`run.py`).
+It needs the right to add objects, and no private key. It replaces only damaged parts. Choosing the member,
+the generation and the time, listing the bucket and expiring old data are its caller's work (`run.py`).
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Final, NamedTuple, Protocol
 
@@ -78,11 +78,23 @@ class PointWriter:
     """Writes one point: call `write_parts`, and then `write_point`. Both raise BucketError."""
 
     def __init__(
-        self, bucket: Bucket, plan: PointPlan, stored_parts: set[str], known_blocks: KnownBlocks
+        self,
+        bucket: Bucket,
+        plan: PointPlan,
+        stored_parts: set[str],
+        known_blocks: KnownBlocks,
+        *,
+        damaged_parts: Collection[str] = (),
+        is_conditional: bool = True,
     ) -> None:
-        """`stored_parts` has the names of the parts in the bucket. It and `known_blocks` are kept current,
-        also by a run that fails, so that the next one continues its work.
+        """`stored_parts` has the names of the sound parts in the bucket. It and `known_blocks` are kept
+        current, also by a run that fails, so that the next one continues its work.
+
+        Equal names have equal content, so parts need no conditional writes. With `is_conditional` they use
+        them all the same, since a bucket's policy may allow no others.
         """
+        self._damaged_parts = damaged_parts
+        self._is_conditional = is_conditional
         self._bucket = bucket
         self._plan = plan
         self._names = plan.names
@@ -109,7 +121,8 @@ class PointWriter:
 
     async def write_point(self, point: Point, generation: int) -> PointName:
         name = PointName(generation, self._names.time_s, is_complete=not point.lost)
-        await self._put(str(name), fmt.pack_point(point))
+        content = fmt.pack_point(point._replace(lost=point.lost[: fmt.LOST_DIGESTS_MAX]))
+        await self._put(str(name), content, exclusive=True)
         return name
 
     async def _write_blocks(self, source: PointSource, start_request: StartRequest) -> list[Block]:
@@ -147,7 +160,10 @@ class PointWriter:
                     cause = f"{digest.hex()} became another one"
                     raise errors.Corrupt("a chunk in memory", 0, cause, "check this host's memory")
                 else:
-                    await self._write_part(digest, content, start_request)
+                    try:
+                        await self._write_part(digest, content, start_request)
+                    except errors.BucketRefused:  # only the replacement of a damaged part raises here
+                        lost.append(digest)
                 self.chunks_done += 1
         return lost
 
@@ -167,16 +183,31 @@ class PointWriter:
         name = self._names.of(digest)
 
         async def upload() -> None:
-            await self._put(name, content)
+            await self._put(name, content, exclusive=self._is_conditional)
             self._stored_parts.add(name)
 
-        if name not in self._stored_parts:
+        if name in self._stored_parts:
+            return
+        if name in self._damaged_parts:
+            await self._replace(name, content)
+        else:
             await start_request(upload)
 
-    async def _put(self, name: str, content: bytes) -> None:
+    async def _replace(self, name: str, content: bytes) -> None:
+        try:
+            await self._put(name, content, exclusive=False)
+        except errors.BucketRefused as refusal:
+            cause = str(refusal).partition("; ")[0]
+            raise errors.BucketRefused(
+                f"the damaged object {name} cannot be replaced, since {cause}; delete it, or replace the "
+                "backups' key, which gives all objects new names"
+            ) from None
+        self._stored_parts.add(name)
+
+    async def _put(self, name: str, content: bytes, *, exclusive: bool) -> None:
         body = fmt.seal(content, self._plan.recipients, SystemEntropy())
         with suppress(errors.AlreadyExists):  # by an attempt whose answer was lost
-            await self._bucket.put(name, body, exclusive=True)
+            await self._bucket.put(name, body, exclusive=exclusive)
         self.stored_objects += 1
         self.stored_bytes += len(body)
 

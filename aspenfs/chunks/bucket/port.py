@@ -85,6 +85,10 @@ class Bucket(Protocol):
     def is_sending(self) -> bool:
         """Whether an upload is under way that has neither stalled nor failed, however slow it is."""
 
+    @property
+    def has_conditional_writes(self) -> bool:
+        """False once the store has refused the condition of an exclusive `put`, as Backblaze B2 does."""
+
     async def put(
         self, name: str, data: bytes | bytearray, *, exclusive: bool = False, rename: Rename | None = None
     ) -> None:
@@ -92,7 +96,7 @@ class Bucket(Protocol):
         again.
 
         With `exclusive` it raises AlreadyExists for a name in use, which is atomic only if the store supports
-        conditional writes.
+        conditional writes. Otherwise it first looks for the object.
 
         `rename` is called with the last attempt's data before each retry, so that an attempt which ends late
         cannot replace the object.
@@ -111,7 +115,7 @@ class Bucket(Protocol):
         """
 
     async def delete(self, name: str) -> None:
-        """Deletes an object. A missing object is no error."""
+        """Deletes an object. A missing object is no error. A locked one has the reason OBJECT_LOCKED."""
 
     async def list(self, prefix: str = "", after: str = "") -> list[ListedObject]:
         """Returns the next page of objects after `after`, the last name of the previous page; [] at the end.

@@ -93,6 +93,7 @@ class S3Bucket:
         self._puts = trio.CapacityLimiter(BUCKET_PUTS_MAX)
         self._others = trio.CapacityLimiter(BUCKET_REQUESTS_MAX)
         self._quiet_until = -math.inf  # Retry-After applies to all requests
+        self.has_conditional_writes = True  # until the store has refused one
 
     @property
     def is_sending(self) -> bool:
@@ -112,7 +113,14 @@ class S3Bucket:
             if is_retry and rename is not None:
                 name, held[0] = rename(held[0])
             is_retry = True
-            s3.put(name, held[0], exclusive, upload.advance)
+            if exclusive and self.has_conditional_writes:
+                try:
+                    return s3.put(name, held[0], True, upload.advance)
+                except errors.NotSupported:
+                    self.has_conditional_writes = False
+            if exclusive:
+                s3.require_absent(name)
+            return s3.put(name, held[0], False, upload.advance)
 
         self._uploads.add(upload)
         try:

@@ -53,6 +53,8 @@ _PASSING: Final = {"SlowDown", "RequestTimeout", "OperationAborted", "Conditiona
                    "TooManyRequests", "InternalError", "ServiceUnavailable",
                    "KMS.ThrottlingException"}  # fmt: skip
 _ABSENT: Final = {"NoSuchKey", "NoSuchVersion"}
+# Cloudflare R2 documents the status 403 for its code, and is seen to send 409. The other code is Google's.
+_LOCKED: Final = {"ObjectLockedByBucketPolicy", "RetentionPolicyNotMet"}
 _EXPIRED: Final = {"ExpiredToken", "TokenRefreshRequired"}
 _PASSING_IN_STS: Final = {"IDPCommunicationError", "ExpiredTokenException"}  # a token's file is renewed
 _SUPPLIER_FAILURES: Final = (
@@ -137,7 +139,10 @@ class S3Requests:
             return self._made.credentials.get_frozen_credentials()
 
     def put(self, name: str, data: bytes | bytearray, exclusive: bool, check: Callable[[], None]) -> None:
-        """Uploads an object. Returns only with proof that it is stored, as the caller may drop its copy."""
+        """Uploads an object. Returns only with proof that it is stored, as the caller may drop its copy.
+
+        With `exclusive` it raises NotSupported if the store has no conditional writes.
+        """
         # With a checksum in a header, botocore does not use trailers, which many stores do not support.
         crc32 = _base64(zlib.crc32(data).to_bytes(4, "big"))
         if self._client.meta.config.request_checksum_calculation == "when_required":
@@ -152,18 +157,18 @@ class S3Requests:
                 answer = self._client.put_object(**self._object(name), Body=body, **more)
         except errors.NotSupported as error:
             if exclusive:
-                return self._put_if_absent(name, data, check)
+                raise
             advice = _OTHER_CHECKSUM if "ChecksumCRC32" in more else "check AWS_ENDPOINT_URL and AWS_REGION"
             raise errors.BucketRefused(f"{error}; {advice}") from None
         if not self._is_stored(name, data, crc32, answer):
             raise self._unavailable("acknowledges an upload that it has not stored", _LOOK_AT_PROXIES)
 
-    def _put_if_absent(self, name: str, data: bytes | bytearray, check: Callable[[], None]) -> None:
-        """Emulates an exclusive put on a store without conditional writes. It is not atomic."""
+    def require_absent(self, name: str) -> None:
+        """Raises AlreadyExists if the name is in use."""
         try:
             self.get(name, 0, None)
         except errors.NotFound:
-            return self.put(name, data, False, check)
+            return
         raise errors.AlreadyExists(f"{self._address.url}/{name} exists already")
 
     def _is_stored(self, name: str, data: bytes | bytearray, crc32: str, answer: Mapping[str, Any]) -> bool:
@@ -377,7 +382,7 @@ class S3Requests:
     ) -> errors.AspenError:
         """Translates a store's error response for the object `name`. The first case that fits decides.
 
-        1. The object is missing, exists or is too short, and the caller has `expected` that status.
+        1. The object is locked. Or it is missing, exists or is too short, and the caller has `expected` that.
         2. The store is full. Later, a 507 would count as a passing failure, and a 403 as a refusal.
         3. A retry may succeed: BucketUnavailable.
         4. The store refuses the request.
@@ -388,7 +393,11 @@ class S3Requests:
         is_expected = status in expected
         if is_expected and code in _ABSENT:  # another 404 may be a proxy's, whose store is down
             return errors.NotFound(f"{path} does not exist")
-        if is_expected and status == 412:
+        if code in _LOCKED and 412 not in expected:
+            advice = "wait until that lock ends"
+            error = errors.BucketRefused(f"{path} is under the bucket's lock ({answer}); {advice}")
+            return error.because(errors.Reason.OBJECT_LOCKED)
+        if code in _LOCKED or (is_expected and status == 412):  # R2 checks its lock before the condition
             return errors.AlreadyExists(f"{path} exists already")
         if is_expected and status == 416:
             return errors.OutOfRange(f"{path} is too short")

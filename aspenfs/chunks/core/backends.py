@@ -100,6 +100,12 @@ class ObjectTier(Protocol):
         cluster uploads nothing.
         """
 
+    def place_of(self, digest: bytes) -> int | None:
+        """Returns the id of the place that has a chunk, or None if it is only on disks."""
+
+    async def fetch_from_nodes(self, digest: bytes) -> bytes:
+        """Fetches a chunk from another node's cache, and asks no store. Raises Unavailable."""
+
 
 class Replicas(Protocol):
     """The chunks on other nodes and in object stores (docs/dev/design/chunks.md)."""

@@ -296,6 +296,15 @@ class BucketTier:
                     self.losses.note([digest] if location else ())
                     raise
 
+    def place_of(self, digest: bytes) -> int | None:
+        location = self.catalog.location(digest)
+        return None if location is None else location.place
+
+    async def fetch_from_nodes(self, digest: bytes) -> bytes:
+        with trio.move_on_after(2 * HEDGE_S):
+            return await self._replicator.fetcher.fetch(digest)
+        raise errors.Unavailable(f"no other node has sent chunk {digest.hex()} in time")
+
     async def _fetch_located(self, digest: bytes, location: Location, ahead: Sequence[bytes]) -> bytes:
         """Tries the object store briefly, then the other nodes' caches, and then waits for the store."""
         data = None
@@ -303,8 +312,8 @@ class BucketTier:
             with trio.move_on_after(HEDGE_S), suppress(errors.BucketError):
                 data = await self.reader.read(digest, location, ahead)
         if data is None:
-            with trio.move_on_after(2 * HEDGE_S), suppress(errors.Unavailable):
-                data = await self._replicator.fetcher.fetch(digest)
+            with suppress(errors.Unavailable):
+                data = await self.fetch_from_nodes(digest)
         data = data or await self.reader.read(digest, location, ())
         if data is None:
             raise errors.Unavailable(

@@ -20,6 +20,7 @@ class MemoryBucket:
         self.failure: errors.BucketError | None = None  # raised by every request
         self.delay_s = 0.0
         self.is_sending = False
+        self.has_conditional_writes = True
         self.unlisted: set[str] = set()
 
     async def _request(self, method: str) -> None:
