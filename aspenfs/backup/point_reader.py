@@ -21,7 +21,7 @@ from aspenfs import errors
 from aspenfs.backup import format as archive
 from aspenfs.backup.continuous import format as fmt
 from aspenfs.backup.format import DIGEST_BYTES, BackupFrameKind, BackupTrailer
-from aspenfs.backup.point_catalog import PointChoice, VersionLister, choose, list_points
+from aspenfs.backup.point_catalog import PointChoice, VersionLister, choose, incompleteness, list_points
 from aspenfs.backup.verification import is_carried
 from aspenfs.chunks.bucket.port import ObjectVersion
 from aspenfs.chunks.bucket.s3_bucket import S3Bucket
@@ -37,6 +37,10 @@ _SEALING_BYTES_MAX: Final = MIB  # what zstd and age add to a content
 _OUTAGE_S_MAX: Final = 600  # a restore of hours does not begin again for a shorter outage of the store
 _OUTAGE_PAUSE_S: Final = 1.0
 _OTHER_POINT: Final = "`aspen backup points` lists the points, and --at or --stored-before chooses another"
+REPAIR: Final = (
+    "if the cluster still runs, delete each damaged object from the bucket, and then run "
+    "`aspen backup continuous --run`, which uploads it again"
+)
 
 
 class _BackgroundLoop:
@@ -77,8 +81,8 @@ def open_point(
 ) -> Iterator["PointReader"]:
     """Provides the reader of the chosen point. `warn` may be called in another thread.
 
-    Raises NotFound if there is no such point, AccessDenied without its key, Unavailable if it is damaged,
-    and BucketError.
+    Raises what `choose` does, AccessDenied without the point's key, Unavailable if it is damaged, and
+    BucketError.
     """
     if not identities:
         raise errors.AccessDenied(f"{bucket.url} is encrypted; name the file of its key with --identity")
@@ -86,13 +90,12 @@ def open_point(
     try:
         lister = VersionLister(bucket, warn)
         points = loop.start(list_points, lister, choice.stored_before_ns).result()
-        chosen = choose(points, choice.at_ns)
-        if chosen is None and choice == PointChoice():
-            raise errors.NotFound(f"{bucket.url} has no backups; check its prefix, and AWS_ENDPOINT_URL")
-        if chosen is None:
-            raise errors.NotFound(f"{bucket.url} has no point that old; `aspen backup points` lists them")
+        chosen = choose(points, choice, bucket.url)
         point = loop.start(_read_point, bucket, chosen.version, identities).result()
-        yield PointReader(point, _PartFetcher(bucket, lister, point.names, identities, warn), loop)
+        fetcher = _PartFetcher(bucket, lister, point.names, identities, warn)
+        yield PointReader(
+            point, fetcher, loop, "" if chosen.name.is_complete else incompleteness(points, chosen)
+        )
     finally:
         loop.close()
 
@@ -102,14 +105,25 @@ async def _read_point(
 ) -> fmt.Point:
     url = f"{bucket.url}/{version.name}"
     try:
-        body = await bucket.get_version(version.name, version.version_id, fmt.POINT_BYTES_MAX)
+        body = await _get_point(bucket, version)
         return fmt.unpack_point(fmt.unseal(body, identities, url, fmt.POINT_BYTES_MAX), url)
     except errors.AccessDenied:
         raise errors.AccessDenied(
             f"{url} is encrypted for none of these identities; use the key of its time. {_OTHER_POINT}"
         ) from None
     except (errors.Corrupt, errors.TooLarge) as error:
-        raise errors.Unavailable(f"{error}. {_OTHER_POINT}") from None
+        advice = "If the cluster still runs, `aspen backup continuous --run` takes a new one"
+        raise errors.Unavailable(f"{error}. {_OTHER_POINT}. {advice}") from None
+
+
+async def _get_point(bucket: S3Bucket, version: ObjectVersion) -> bytes:
+    try:
+        return await bucket.get_version(version.name, version.version_id, fmt.POINT_BYTES_MAX)
+    except errors.BucketRefused:
+        if not version.is_latest or not version.version_id:
+            raise
+    # Credentials may list versions, and yet read only the current one.
+    return await bucket.get_version(version.name, "", fmt.POINT_BYTES_MAX)
 
 
 class _PartFetcher:
@@ -188,8 +202,9 @@ class _PartFetcher:
 class PointReader:
     """One point. `read` returns it as a plain archive, so it is a `Readable`. Methods raise BucketError."""
 
-    def __init__(self, point: fmt.Point, fetcher: _PartFetcher, loop: _BackgroundLoop) -> None:
+    def __init__(self, point: fmt.Point, fetcher: _PartFetcher, loop: _BackgroundLoop, warning: str) -> None:
         self.point = point
+        self.warning = warning  # for an incomplete point, or else ""
         self._fetcher = fetcher
         self._loop = loop
         self._lost = frozenset(point.lost)
@@ -206,8 +221,12 @@ class PointReader:
         for digest, future in requests:
             yield digest, future.result()
 
+    def is_damaged(self, digest: bytes) -> bool:
+        """Whether a chunk that cannot be read was in the bucket when the point was taken."""
+        return digest not in self._lost
+
     def why_lost(self, digest: bytes) -> str:
-        if digest in self._lost:
+        if not self.is_damaged(digest):
             return "no member could read it when the backup was taken"
         return f"{self._fetcher.url_of(digest)} is missing or damaged"
 
@@ -216,7 +235,7 @@ class PointReader:
         for digest, content in self.chunks(entry.digest for entry in entries):
             if content is None:
                 cause = "this part of the rows is missing or damaged"
-                raise errors.Corrupt(self._fetcher.url_of(digest), 0, cause, _OTHER_POINT)
+                raise errors.Corrupt(self._fetcher.url_of(digest), 0, cause, f"{REPAIR}; {_OTHER_POINT}")
             yield content
 
     def list_of(self, entry: fmt.PartEntry) -> list[fmt.PartEntry]:

@@ -82,6 +82,12 @@ stored_before_option = click.option(
     type=Moment(Edge.BEFORE),
     help="In a bucket: ignore what the store has received since this time, as after a theft.",
 )
+series_option = click.option(
+    "--series",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="In a bucket whose prefix was used twice: the series, as `aspen backup points` numbers it.",
+)
 recipient_option = click.option(
     "--encrypt-to",
     "recipients",
@@ -162,6 +168,7 @@ With --json: {{"file", "cluster", "cluster_id", "revision", "created", "rows", "
 @identity_option
 @at_option
 @stored_before_option
+@series_option
 @click.option("--compress", is_flag=True, help="Compress it with zstd.")
 @recipient_option
 @recipient_files_option
@@ -198,6 +205,7 @@ def backup(
     as_json: bool,
     at_ns: int | None = None,
     stored_before_ns: int | None = None,
+    series: int | None = None,
 ) -> None:
     """Write the whole cluster into FILE (- is stdout), while it serves.
 
@@ -206,7 +214,7 @@ def backup(
     is_encrypted = bool(recipients or recipient_files)
     has_writing_option = any((force, stale, skip_damaged, keep_ms, compress, is_encrypted))
     _check_usage(file, identity_files, verify=verify, has_writing_option=has_writing_option)
-    choice = point_choice(file if verify else "", at_ns, stored_before_ns)
+    choice = point_choice(file if verify else "", at_ns, stored_before_ns, series)
     if not verify and _shares_output(file, sys.stderr):
         # As in `aspen backup - > FILE 2>&1`, any message would become a part of the backup.
         quiet = True
@@ -256,14 +264,18 @@ def _check_usage(file: str, identity_files: Sequence[str], *, verify: bool, has_
         )
 
 
-def point_choice(file: str, at_ns: int | None, stored_before_ns: int | None) -> "PointChoice | None":
+def point_choice(
+    file: str, at_ns: int | None, stored_before_ns: int | None, series: int | None = None
+) -> "PointChoice | None":
     """Returns which point to read if `file` is a bucket's URL, or else None. Raises UsageError."""
     if file.startswith("s3://") and not os.path.isfile(file):  # a local directory may be called s3:
         from aspenfs.backup.point_catalog import PointChoice  # the reader of a file needs no bucket
 
-        return PointChoice(at_ns, stored_before_ns)
-    if (at_ns, stored_before_ns) != (None, None):
-        raise click.UsageError("--at and --stored-before choose a point to read from s3://BUCKET/PREFIX")
+        return PointChoice(at_ns, stored_before_ns, series)
+    if (at_ns, stored_before_ns, series) != (None, None, None):
+        raise click.UsageError(
+            "--at, --stored-before and --series choose a point to read from s3://BUCKET/PREFIX"
+        )
     return None
 
 
@@ -374,6 +386,12 @@ def _verify(
     with open_input(file, identities, choice) as source:
         header, end = read(source, file, progress=note)
     assert latest is not None
+    if choice is not None:
+        from aspenfs.backup.point_reader import REPAIR, PointReader
+
+        assert isinstance(source, PointReader)
+        if any(source.is_damaged(digest) for digest, _ in latest.lost):
+            warn(f"{file} has missing or damaged objects; {REPAIR}")
     return header, end, latest.lost
 
 
@@ -495,6 +513,8 @@ def open_input(
             bucket_login.open_bucket(bucket_login.located(file)) as bucket,
             open_point(bucket, identities, choice, warn) as reader,
         ):
+            if reader.warning:
+                warn(reader.warning)
             yield reader
         return
     with contextlib.nullcontext(sys.stdin.buffer) if file == "-" else open(file, "rb") as source:

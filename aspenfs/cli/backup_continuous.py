@@ -5,7 +5,8 @@ The daemons do the work (`backup/continuous/`), so it goes on when this command 
 
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final
 
@@ -111,6 +112,8 @@ def continuous(
             if has_waited:
                 _wait(client, request, quiet=as_json or not os.isatty(2))
             state = client.call("backup.continuous", members=True).result
+            if has_waited and url is not None and not state["failure"]:
+                _read_back(client)
     _show(state, as_json)
     if has_waited and state["failure"]:
         advice = "continuous backups are on, and try again by themselves; --off ends them"
@@ -150,25 +153,52 @@ def _start(client: ControlClient, params: Mapping[str, Any]) -> int:
     started = client.call("backup.continuous.start", **params).result
     if started["has_new_key"]:
         backup_recipients.announce(client, started["recipients"], uploads_all=started["is_same_target"])
-    if "lock" in started and (warning := _lock_warning(started["lock"])):
-        click.echo(f"aspen: warning: {warning}", err=True)
+    if left := started.get("left"):
+        backup.warn(_leaving_warning(left, params["endpoint"]))
+    if "lock" in started:
+        for warning in _lock_warnings(started["lock"]):
+            backup.warn(warning)
     return int(started["request"])
 
 
-def _lock_warning(lock: Mapping[str, Any]) -> str:
+def _leaving_warning(left: Mapping[str, str], endpoint: str) -> str:
+    shell = ""
+    if endpoint and left["endpoint"] != endpoint:
+        shell = f" with the AWS settings for {left['endpoint'] or 'Amazon'}"
+    return (
+        f"the backups have left {left['url']}, which keeps its points but gets no new ones; to return, run"
+        f"{shell}: aspen backup continuous {left['url']}"
+    )
+
+
+def _read_back(client: ControlClient) -> None:
+    """Warns of each request of a restore that fails on the newest point."""
+    # The daemon may still run 0.9.0, or somebody has turned the backups off meanwhile.
+    with suppress(errors.NotSupported, errors.NotFound):
+        for warning in client.call("backup.continuous.read_back").result:
+            backup.warn(warning)
+
+
+def _lock_warnings(lock: Mapping[str, Any]) -> Iterator[str]:
     if lock["unknown"]:
-        return "these credentials cannot tell whether the bucket has Object Lock; check that yourself"
-    if not lock["days"]:
-        return (
+        yield "these credentials cannot tell whether the bucket has Object Lock; check that yourself"
+    elif not lock["days"]:
+        yield (
             "the bucket has no Object Lock, so whoever steals a member's credentials can destroy the "
-            f"backups; give it a default retention of {_LOCK_DAYS} days"
+            f"backups; give it a default retention of {_LOCK_DAYS} days in compliance mode, unless it has "
+            "a lock of the provider's own, which this command cannot see"
         )
-    if lock["days"] < _LOCK_DAYS:
-        return (
+    elif lock["days"] < _LOCK_DAYS:
+        yield (
             f"the bucket's Object Lock lasts {lock['days']} days, but a point needs objects that are up to "
             f"{_LOCK_DAYS} days old; raise its default retention"
         )
-    return ""
+    if lock.get("mode", "").upper() == "GOVERNANCE":  # a daemon of 0.9.0 names no mode
+        yield (
+            "the bucket's Object Lock is in governance mode, so credentials with s3:* or "
+            "s3:BypassGovernanceRetention can still destroy the backups; change its default retention to "
+            "compliance mode"
+        )
 
 
 def _wait(client: ControlClient, request: int, *, quiet: bool) -> None:

@@ -22,8 +22,9 @@ Examples:
 \b
 TAKEN is by the member's clock, and is what `aspen restore --at` takes. STORED is by the store's clock.
 An incomplete point lacks chunks that no member could read. A deleted or overwritten point still restores, as
-long as the bucket keeps the former versions of its objects.
-With --json, for each point: {{"name", "taken", "stored", "complete", "deleted", "overwritten"}}.
+long as the bucket keeps the former versions of its objects. If a prefix was emptied and used again, each
+point names its series, which is what `aspen restore --series` takes.
+With --json, for each point: {{"name", "taken", "stored", "complete", "deleted", "overwritten", "series"}}.
 
 {EXIT_CODES_HELP}"""
 )
@@ -42,7 +43,8 @@ def points(url: str, stored_before_ns: int | None, as_json: bool) -> None:
             for point in stored_points:
                 print_json(_fields(point))
         else:
-            rows = [_row(point) for point in stored_points]
+            has_series = any(point.series > 1 for point in stored_points)
+            rows = [_row(point, has_series=has_series) for point in stored_points]
             print_table(("TAKEN", "STORED", "STATE"), rows, empty=f"{url} has no points")
 
 
@@ -54,13 +56,16 @@ def _fields(point: StoredPoint) -> dict[str, object]:
         "complete": point.name.is_complete,
         "deleted": point.is_deleted,
         "overwritten": point.is_overwritten,
+        "series": point.series,
     }
 
 
-def _row(point: StoredPoint) -> tuple[str, str, str]:
+def _row(point: StoredPoint, *, has_series: bool) -> tuple[str, str, str]:
     states = ["complete" if point.name.is_complete else "incomplete"]
     if point.is_overwritten:
         states.append("overwritten")
     if point.is_deleted:
         states.append("deleted")
+    if has_series:
+        states.append(f"series {point.series}")
     return local_time(point.name.time_s * 10**9), local_time(point.version.modified_ns), ", ".join(states)

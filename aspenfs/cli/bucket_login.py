@@ -20,12 +20,15 @@ from aspenfs.chunks.bucket.s3_bucket import S3Bucket
 from aspenfs.client.connection import ControlClient
 
 
-def located(url: str | None) -> BucketAddress:
-    """Parses `url`, if given, and adds this shell's endpoint and region. Raises InvalidArgument."""
+def located(url: str | None, profile: str | None = None) -> BucketAddress:
+    """Parses `url`, if given, and adds the endpoint and region of this shell, or those of an AWS `profile`.
+
+    Raises InvalidArgument.
+    """
     address = BucketAddress("", "") if url is None else parse_url(url)
     from aspenfs.chunks.bucket.session import locate  # botocore takes 0.1 s
 
-    return locate(address)
+    return locate(address, profile)
 
 
 def access(url: str | None) -> dict[str, Any]:
@@ -37,8 +40,12 @@ def access(url: str | None) -> dict[str, Any]:
     return {"url": url, "endpoint": address.endpoint, "region": address.region, "login": login}
 
 
-def open_bucket(address: BucketAddress) -> "closing[S3Bucket]":
-    return closing(S3Bucket(address, lambda: logins.from_environment(os.environ)))
+def _login(profile: str | None) -> dict[str, str]:
+    return logins.from_environment(os.environ) if profile is None else logins.of_profile(profile, os.environ)
+
+
+def open_bucket(address: BucketAddress, profile: str | None = None) -> "closing[S3Bucket]":
+    return closing(S3Bucket(address, lambda: _login(profile)))
 
 
 def vet(url: str) -> None:
@@ -47,14 +54,14 @@ def vet(url: str) -> None:
         trio.run(ownership.vet, bucket)
 
 
-def save_login(directory: Path, addresses: Iterable[BucketAddress]) -> None:
-    """Saves this shell's credentials for the addresses that use its endpoint. The daemon must not
-    be running.
+def save_login(directory: Path, addresses: Iterable[BucketAddress], profile: str | None = None) -> None:
+    """Saves the credentials of this shell, or of a `profile`, for the addresses that use its endpoint. The
+    daemon must not be running.
     """
     for address in addresses:
         with suppress(errors.InvalidArgument):  # the node's status will ask for `aspen chunks login`
-            if address.endpoint == located(None).endpoint:
-                logins.save(directory, address, logins.from_environment(os.environ))
+            if address.endpoint == located(None, profile).endpoint:
+                logins.save(directory, address, _login(profile))
 
 
 def print_borrowed(addresses: Iterable[BucketAddress]) -> None:

@@ -28,6 +28,7 @@ from aspenfs.cli.backup import (
     print_lost,
     progress_callback,
     read_identities,
+    series_option,
     stored_before_option,
 )
 from aspenfs.cli.bootstrap import StateDirectorySetup
@@ -63,6 +64,7 @@ Examples:
   aspen restore /srv/backups/demo-2026-11-25.aspen --state-dir /var/lib/aspenfs
   ssh vault 'cat demo.aspen.zst.age' | aspen restore - --identity backup.key --name demo2
   aspen restore demo.aspen --chunks s3://storage/demo2
+  aspen restore s3://backups/demo --identity demo-keys.txt --chunks s3://storage/demo2 --chunks-profile store
   aspen restore demo.aspen --list --path files/reports
   aspen restore demo.aspen --path files/reports/2026 --to /tmp/found
   aspen restore demo.aspen --path secrets/secret/app/db --keys demo-keys.txt
@@ -99,10 +101,16 @@ With --json: {{"path", "bytes"}}, which needs --to; with --list, {{"name"}} for 
 )
 @click.option("--name", metavar="NAME", help="What the new cluster is called.  [default: as in the backup]")
 @click.option("--chunks", metavar="s3://BUCKET/PREFIX", help="Put the chunks there, into an empty prefix.")
+@click.option(
+    "--chunks-profile",
+    metavar="NAME",
+    help="Take the endpoint, region and credentials for --chunks from this profile in ~/.aws.",
+)
 @click.option("--pause-hooks", is_flag=True, help="For a spare copy: run no hook until `aspen hook resume`.")
 @identity_option
 @at_option
 @stored_before_option
+@series_option
 @click.option("--path", metavar="PATH", help="Take out only this path of the mount, such as files/reports.")
 @click.option(
     "--to", metavar="DIR", type=click.Path(file_okay=False), help="Where --path puts it.  [default: .]"
@@ -131,6 +139,8 @@ def restore(
     at_ns: int | None = None,
     stored_before_ns: int | None = None,
     keys: Path | None = None,
+    series: int | None = None,
+    chunks_profile: str | None = None,
 ) -> None:
     """Make a new cluster of the backup in FILE (- is stdin), or take one path out of it.
 
@@ -140,7 +150,9 @@ def restore(
     # The command has three modes: --list, --path, and a new cluster. The first two return early.
     has_cluster_option = pause_hooks or (own_state_dir, name, chunks) != (None, None, None)
     _check_mode(path, to, lists=lists, has_cluster_option=has_cluster_option)
-    choice = point_choice(file, at_ns, stored_before_ns)
+    if chunks_profile is not None and chunks is None:
+        raise click.UsageError("--chunks-profile needs --chunks")
+    choice = point_choice(file, at_ns, stored_before_ns, series)
     with failures():
         names = extraction.split_path(path or "")
         if path is not None and not (names or lists):
@@ -164,7 +176,9 @@ def restore(
             if own_state_dir:
                 directory = state_directory(os.environ, os.geteuid(), os.path.abspath(own_state_dir))
             with ProgressReporter(quiet=as_json) as reporter:
-                restored = _restore(source, file, directory, name, chunks, reporter, pause_hooks)
+                restored = _restore(
+                    source, file, directory, name, chunks, chunks_profile, reporter, pause_hooks
+                )
     _report_cluster(restored, directory.path, chunks, pause_hooks, as_json)
 
 
@@ -211,14 +225,16 @@ def _restore(
     directory: StateDirectory,
     name: str | None,
     chunks: str | None,
+    chunks_profile: str | None,
     reporter: ProgressReporter,
     pause_hooks: bool,
 ) -> RestoreResult:
     with ExitStack() as stack:
         destination = None
         if chunks is not None:
-            address = bucket_login.located(chunks)
-            destination = RestoreDestination(address, stack.enter_context(bucket_login.open_bucket(address)))
+            address = bucket_login.located(chunks, chunks_profile)
+            bucket = stack.enter_context(bucket_login.open_bucket(address, chunks_profile))
+            destination = RestoreDestination(address, bucket)
         try:
             making = StateDirectorySetup(directory)
         except errors.Busy as error:
@@ -238,8 +254,11 @@ def _restore(
                 pauses_hooks=pause_hooks,
             )
             making.keep()
-            own_stores = [destination.address] if destination is not None else []
-            bucket_login.save_login(directory.path, [*restored.borrowed, *own_stores])
+            bucket_login.save_login(directory.path, restored.borrowed)
+            if destination is not None:
+                # The old cluster's objects, which a thin backup refers to, may be at the same provider.
+                addresses = [*restored.borrowed, destination.address]
+                bucket_login.save_login(directory.path, addresses, chunks_profile)
     return restored
 
 

@@ -24,6 +24,7 @@ from aspenfs.backup.extraction import open_rows
 from aspenfs.backup.point_catalog import PointChoice
 from aspenfs.backup.point_reader import open_point
 from aspenfs.backup.verification import read
+from aspenfs.chunks.bucket import logins, s3_requests
 from aspenfs.chunks.bucket.s3_bucket import S3Bucket
 from aspenfs.cli.aspen import aspen
 from aspenfs.crypto.age.keys import secret_text
@@ -36,7 +37,9 @@ from tests.support.backup.points import IDENTITY, TIME_S, write_point
 from tests.support.cluster.node_on_disk import Node
 from tests.support.mount.mounting import BIN
 from tests.support.object_store.locked import LOCKED, locked_bucket
-from tests.support.object_store.servers import BUCKET, Rclone, SeaweedFS
+from tests.support.object_store.providers import like_google
+from tests.support.object_store.proxy import Proxy, error, healthy
+from tests.support.object_store.servers import ACCESS_KEY, BUCKET, SECRET_KEY, Rclone, SeaweedFS
 from tests.support.waiting import DEADLINE_S, wait_for
 
 KEYS = 300  # of 2 KiB, which fill about ten blocks
@@ -249,6 +252,8 @@ def test_a_missing_chunk_costs_only_its_file_and_missing_rows_the_point(target, 
         verification = target.verify(code=1)
         assert f"{target.url} is incomplete" in verification.stdout
         assert "no member could read it" in verification.stderr
+        assert "no earlier point is complete" in verification.stderr
+        assert "delete each" not in verification.stderr
         with open_point(target.bucket, [IDENTITY], PointChoice(), pytest.fail) as reader:
             (chunk_of_two,) = map(reader.point.names.of, reader.point.lost)
         assert "LEFT OUT: files/two" in target.restore("--path", "files", code=1).stderr
@@ -259,6 +264,80 @@ def test_a_missing_chunk_costs_only_its_file_and_missing_rows_the_point(target, 
         target.delete(parts_of(history.incomplete))
         assert "missing or damaged" in target.restore("--state-dir", "state", code=1).stderr
         assert not Path("state/cluster.json").exists()
+
+
+def test_an_incomplete_point_first_names_the_last_complete_one(target, history):
+    (point,) = [data for name, data in history.incomplete.items() if name.startswith(fmt.POINTS)]
+    parts = {name: history.incomplete[name] for name in parts_of(history.incomplete)}
+    target.put({**parts, str(fmt.PointName(4, TIME_S + 600, is_complete=False)): point})
+    first_line = target.restore("--state-dir", "state").stderr.splitlines()[0]
+    assert "is incomplete" in first_line
+    assert "incomplete" not in target.verify(*first_line.split()[-2:]).output
+    assert target.app(*first_line.split()[-2:]) == b"3"
+
+
+def test_verifying_names_the_remedy_for_a_damaged_chunk_and_for_damaged_rows(target, store, history):
+    target.url = f"s3://{BUCKET}/damaged"
+    with store.bucket("damaged") as target.bucket:  # which keeps no versions
+        target.put(history.objects)
+        with open_point(target.bucket, [IDENTITY], PointChoice(), pytest.fail) as reader:
+            names = reader.point.names
+            list_name = names.of(reader.point.lists[0].digest)
+        chunk_digest = next(key for key, _ in history.rows if key.startswith(b"f/b"))[3:]
+        for name in names.of(chunk_digest), list_name:
+            target.put({name: bytes(1000)})
+            advice = target.verify(code=1).stderr
+            assert name in advice
+            assert "delete each damaged object" in advice
+
+
+def test_two_series_need_a_choice(target, history):
+    target.delete(history.objects)
+    deleted_s = max(version.modified_ns for version in trio.run(target.bucket.versions, "")) // 10**9
+    assert wait_for(lambda: time.time() > deleted_s + 1.1, DEADLINE_S)
+    first = min(name for name in history.objects if name.startswith(fmt.POINTS))
+    target.put({str(fmt.PointName(0, TIME_S + 900, is_complete=True)): history.objects[first]})
+    for refusal in target.verify(code=1), target.restore("--state-dir", "state", "--at", "0s", code=1):
+        assert "--series 1: stored from" in refusal.stderr
+        assert "--series 2: stored from" in refusal.stderr
+    assert [point["series"] for point in target.points()] == [1, 1, 1, 2]
+    assert (target.app("--series", "1"), target.app("--series", "2")) == (b"3", b"1")
+    assert target.app("--stored-before", str(deleted_s + 1)) == b"3"
+    assert "has no series 3" in target.verify("--series", "3", code=1).stderr
+
+
+def test_googles_generations_are_read_like_versions(target, store, history, monkeypatch):
+    first, second, third = sorted(name for name in history.objects if name.startswith(fmt.POINTS))
+    target.put({third: b"garbage"})
+    with Proxy(store) as proxy:
+        proxy.always = like_google(store)
+        monkeypatch.setenv("AWS_ENDPOINT_URL", proxy.endpoint)
+        with monkeypatch.context() as patch:
+            patch.setattr(s3_requests, "BUCKET_PAGE_NAMES", 2)
+            assert [point["overwritten"] for point in target.points()] == [False, False, True]
+        target.delete([first, second])
+        assert [point["deleted"] for point in target.points()] == [True, True, False]
+        assert (target.app(), target.app("--at", str(TIME_S))) == (b"3", b"1")
+
+
+def test_credentials_that_read_only_current_objects_restore(target, store, monkeypatch):
+    with Proxy(store) as proxy:
+        proxy.always = lambda one: (error(403, "AccessDenied") if "versionId" in one.path else healthy)(one)
+        monkeypatch.setenv("AWS_ENDPOINT_URL", proxy.endpoint)
+        assert target.app() == b"3"
+
+
+def test_the_chunks_go_to_the_store_of_a_profile(target, store, monkeypatch):
+    keys = f"aws_access_key_id={ACCESS_KEY}\naws_secret_access_key={SECRET_KEY}"
+    chunks = "--state-dir", "state", "--chunks", f"s3://{BUCKET}/new", "--chunks-profile"
+    with Rclone() as other, other.bucket("new") as bucket:
+        Path("config").write_text(f"[profile other]\nendpoint_url={other.endpoint}\nregion=far\n{keys}\n")
+        monkeypatch.setenv("AWS_CONFIG_FILE", "config")
+        assert "typo" in target.restore(*chunks, "typo", code=1).stderr
+        target.restore(*chunks, "other")
+        assert len(trio.run(bucket.list)) == 2  # the marker, and one object
+    login = logins.find(Path("state"), other.address("new"))
+    assert (login["AWS_PROFILE"], "AWS_ACCESS_KEY_ID" in login) == ("other", False)
 
 
 def test_a_restore_outlasts_an_outage_and_can_be_repeated_after_a_kill(target, store, monkeypatch):
@@ -309,3 +388,4 @@ def test_a_copy_in_a_store_without_versions_restores(target, history, monkeypatc
         copy = Target(bucket)
         copy.put(dict(reversed(history.objects.items())))
         assert copy.app() == b"3"
+        assert "reads only the current objects" in copy.verify().stderr

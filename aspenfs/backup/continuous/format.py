@@ -34,7 +34,9 @@ FORMAT: Final = 1
 POINTS: Final = "points/"
 PARTS: Final = "parts/"
 NAME_KEY_BYTES: Final = 32
+GENERATION_RANDOM_BYTES: Final = 4  # after its counter: two copies that count in step still differ
 PART_BYTES_MAX: Final = BACKUP_FRAME_BYTES_MAX  # of a part's content, so that it fits a frame of an archive
+OBJECT_START: Final = b"age-encryption.org/v1\n"
 OBJECT_BYTES_MIN: Final = 200  # an age file without content, for one key
 POINT_BYTES_MAX: Final = BUCKET_ANSWER_BYTES_MAX
 LOST_DIGESTS_MAX: Final = 30_000  # that a point names, in 1 MB; a reader finds the other lost chunks missing
@@ -55,6 +57,11 @@ class PointName(NamedTuple):
     generation: int  # 64 bits
     time_s: int  # by the clock of the member that took it
     is_complete: bool
+
+    @property
+    def number(self) -> int:
+        """The point's number in its series, from 1."""
+        return self.generation >> 8 * GENERATION_RANDOM_BYTES
 
     def __str__(self) -> str:
         stamp = time.strftime(_STAMP, time.gmtime(self.time_s))

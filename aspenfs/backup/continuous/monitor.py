@@ -100,8 +100,8 @@ class BackupMonitor:
             return None
         url = settings.address.url
         return conditions.CONTINUOUS_BACKUP_LOST(
-            f"{url} has lost objects ({record.lost_objects}), so older points may be damaged or gone; what the "
-            f"cluster still has is uploaded again",
+            f"{url} has lost objects ({record.lost_objects}), so older points may be damaged or gone; what "
+            f"the cluster still has is uploaded again",
             f"find out who or which rule deletes there, test points with "
             f"`aspen backup --verify --identity KEY {url}`, and end this warning with "
             f"`aspen backup continuous --forget-losses`",

@@ -1,7 +1,8 @@
-"""The two rows of continuous backups. They are in clear, so a sealed member can take the backups.
+"""The rows of continuous backups. They are in clear, so a sealed member can take the backups.
 
     c/backup-bucket        msgpack map, see `BackupSettings`; an operator writes it
     c/backup-bucket-run    msgpack map, see `RunRecord`; the working member writes it
+    c/backup-bucket-left   msgpack map with those two maps, see `LeftTarget`; written with a change of target
 
 They contain no credentials, which stay on each host (`chunks/bucket/logins.py`). Releases before 0.9.0 carry
 the rows along and ignore them, so they need no feature level.
@@ -16,6 +17,7 @@ from aspenfs.state_machine.types import EQUAL, Compare, Operation, RowLookup, co
 
 SETTINGS_KEY: Final = b"c/backup-bucket"
 RUN_KEY: Final = b"c/backup-bucket-run"
+LEFT_KEY: Final = b"c/backup-bucket-left"
 EVERY_S: Final = 300
 EVERY_S_MAX: Final = 86_400  # expiry and the bucket's rule count in days
 PERIOD_S: Final = 30 * 86_400
@@ -57,6 +59,13 @@ class RunRecord(NamedTuple):
     recent_points: int = 0  # see `expiry.count_recent_points`; a member with 0.9.0 drops it
 
 
+class LeftTarget(NamedTuple):
+    """The target before the present one, as it was left. The backups can return to it."""
+
+    settings: BackupSettings
+    record: RunRecord
+
+
 def read_settings(rows: RowLookup) -> BackupSettings | None:
     row = rows.get(SETTINGS_KEY)
     if row is None:
@@ -71,16 +80,30 @@ def settings_from(fields: dict[str, Any]) -> BackupSettings:
 
 def read_record(rows: RowLookup) -> RunRecord:
     row = rows.get(RUN_KEY)
-    fields = {} if row is None else msgpack.unpackb(row.value)
+    return _record_from({} if row is None else msgpack.unpackb(row.value))
+
+
+def _record_from(fields: dict[str, Any]) -> RunRecord:
     return RunRecord(**{name: fields[name] for name in RunRecord._fields if name in fields})
 
 
-def saving(value: BackupSettings | RunRecord) -> Operation:
+def read_left(rows: RowLookup) -> LeftTarget | None:
+    row = rows.get(LEFT_KEY)
+    if row is None:
+        return None
+    fields = msgpack.unpackb(row.value)
+    return LeftTarget(settings_from(fields["settings"]), _record_from(fields["record"]))
+
+
+def saving(value: BackupSettings | RunRecord | LeftTarget) -> Operation:
+    if isinstance(value, LeftTarget):
+        fields = {"settings": value.settings._asdict(), "record": value.record._asdict()}
+        return put(LEFT_KEY, msgpack.packb(fields))
     return put(RUN_KEY if isinstance(value, RunRecord) else SETTINGS_KEY, msgpack.packb(value._asdict()))
 
 
 def unchanged(rows: RowLookup) -> list[Compare]:
-    """Returns compares that hold until one of the two rows changes."""
+    """Returns compares that hold until one of the rows changes."""
     compares = []
     for key in (SETTINGS_KEY, RUN_KEY):
         row = rows.get(key)

@@ -6,11 +6,14 @@ backup.continuous
 backup.continuous.start
     params  any of: url with endpoint, region, login (AWS variables by name) and period_s; every_s;
             recipients (text). Without a url, the backups must be on
-    result  {request, recipients, has_new_key, is_same_target}; with a url also lock: {days, unknown}.
+    result  {request, recipients, has_new_key, is_same_target, left}; left is nil, or {url, endpoint} of the
+            target that can now be returned to. With a url also lock: {days, mode, unknown}.
             Errors BucketRefused, BucketUnavailable, InvalidArgument, NotFound
 backup.continuous.login
     params  endpoint, login
     result  nil. Errors as above
+backup.continuous.read_back
+    result  a warning for each request of a restore that fails with this member's credentials
 backup.continuous.run
     result  {request}; the record has that number once a run has answered it
 backup.continuous.stop, backup.continuous.forget
@@ -26,7 +29,15 @@ from aspenfs import errors
 from aspenfs.backup import schedule
 from aspenfs.backup.continuous import rows, target
 from aspenfs.backup.continuous.access import open_bucket, reworded
-from aspenfs.backup.continuous.rows import EVERY_S, EVERY_S_MAX, PERIOD_S, BackupSettings, RunRecord
+from aspenfs.backup.continuous.read_back import read_back
+from aspenfs.backup.continuous.rows import (
+    EVERY_S,
+    EVERY_S_MAX,
+    PERIOD_S,
+    BackupSettings,
+    LeftTarget,
+    RunRecord,
+)
 from aspenfs.backup.continuous.service import ContinuousBackups
 from aspenfs.backup.continuous.target import NEW_PREFIX, TargetMarker
 from aspenfs.chunks.bucket import logins
@@ -57,6 +68,7 @@ class BackupControl:
             "backup.continuous": Command(self._describe, slow=True),
             "backup.continuous.start": Command(_reworded(self._start), slow=True, audited=True),
             "backup.continuous.login": Command(_reworded(self._login), slow=True, audited=True),
+            "backup.continuous.read_back": Command(self._read_back, slow=True),
             "backup.continuous.run": Command(self._request_run, audited=True),
             "backup.continuous.stop": Command(self._stop, audited=True),
             "backup.continuous.forget": Command(self._forget_losses, audited=True),
@@ -128,7 +140,7 @@ class BackupControl:
         """Turns the backups on or changes their settings, and requests a run.
 
         With a `url` it first opens that target. A target is recognised by its `mark`, so the record of the
-        runs is kept for the same target, and starts empty for another.
+        runs is kept for the same target, comes back for the one that was left, and starts empty for another.
         """
         every_s = call.params.get("every_s")
         if every_s is not None and (type(every_s) is not int or not 1 <= every_s <= EVERY_S_MAX):
@@ -146,7 +158,9 @@ class BackupControl:
                 is_same_target = settings is not None and settings.mark == chosen.mark
                 was_on = is_same_target and settings is not None and settings.is_on
                 if not is_same_target:
-                    record = RunRecord()
+                    left = self._left()
+                    record = left.record if left and left.settings.mark == chosen.mark else RunRecord()
+                    record = record._replace(failure="")
                 if has_url and (record.failure or not was_on):
                     # This member takes the next run, since it has just shown that it can use the target.
                     record = record._replace(node=self._store.node_id, is_running=False)
@@ -159,13 +173,32 @@ class BackupControl:
                 return new_settings, record
 
             settings = await self._change(started)
+        left = self._left()
+        left_address = None
+        if left and former and left.settings.mark == former.mark != settings.mark:
+            left_address = {"url": former.address.url, "endpoint": former.address.endpoint}
         return {
             "request": settings.request,
             "recipients": recipients,
             "has_new_key": has_new_key,
             "is_same_target": former is not None and former.mark == settings.mark,
+            "left": left_address,
             **({"lock": await self._lock(settings.address)} if has_url else {}),
         }
+
+    def _left(self) -> LeftTarget | None:
+        """Returns the target that was left, unless it is that of the cluster before a restore."""
+        left = rows.read_left(self._store)
+        return None if left is None or self._backups.is_paused(left.settings) else left
+
+    async def _read_back(self, call: Call) -> list[str]:
+        await self._store.barrier()
+        address = self._required_active().address
+        point_name = self._backups.record().point
+        if not point_name:
+            return []
+        with open_bucket(address, await self._backups.access.saved_login(address)) as bucket:
+            return await read_back(bucket, point_name)
 
     async def _lock(self, address: BucketAddress) -> dict[str, Any]:
         """Returns the days for which Object Lock protects each new object, which may be 0."""
@@ -175,8 +208,10 @@ class BackupControl:
             except errors.NotSupported:
                 rule = None
             except errors.BucketError:  # asking takes a right of its own
-                return {"days": 0, "unknown": True}
-        return {"days": 0 if rule is None else rule.days, "unknown": False}
+                return {"days": 0, "mode": "", "unknown": True}
+        if rule is None:
+            return {"days": 0, "mode": "", "unknown": False}
+        return {"days": rule.days, "mode": rule.mode, "unknown": False}
 
     async def _chosen_recipients(self, text: object) -> list[str]:
         if text is None:
@@ -192,15 +227,17 @@ class BackupControl:
         return recipients
 
     async def _open_target(self, params: Mapping[str, Any], former: BackupSettings | None) -> BackupSettings:
-        """Claims the prefix unless it is the present target, and saves the credentials that have worked."""
+        """Claims the prefix unless it is the present or the left target, and saves working credentials."""
         address = address_in(params)
         login = login_in(params)
         period_s = params.get("period_s")
         if period_s is not None and (type(period_s) is not int or period_s < 1):
             raise errors.InvalidArgument("a period is at least a second")
-        has_same_url = former is not None and former.address.url == address.url
-        if former is not None and has_same_url and not address.endpoint and not logins.has_credentials(login):
-            address = former.address  # the command is repeated in a shell without the variables
+        left = self._left()
+        if not address.endpoint and not logins.has_credentials(login):
+            # The command may be repeated in a shell without the variables.
+            known = [settings.address for settings in (former, left and left.settings) if settings]
+            address = next((other for other in known if other.url == address.url), address)
         self._refuse_overlap(address, former)
         login = await self._with_saved_credentials(address, login)
         active = former if former is not None and not self._backups.is_paused(former) else None
@@ -211,6 +248,10 @@ class BackupControl:
             if active is not None and _is_present_target(active, address, marker):
                 chosen = active._replace(address=address)
                 await target.prove_writing(bucket, target.marker_of(chosen, identity.name))
+            elif left is not None and marker is not None and marker.mark == left.settings.mark:
+                chosen = left.settings._replace(address=address)
+                await target.check_return(bucket, left.record)
+                await target.prove_writing(bucket, marker)
             else:
                 mark = entropy.random_bytes(_MARK_BYTES).hex()
                 wanted = TargetMarker(identity.name, identity.cluster_id.hex(), mark, period_s or PERIOD_S)
@@ -273,12 +314,20 @@ class BackupControl:
         await self._change(lambda _, record: (self._required(), record._replace(lost_objects=0)))
 
     async def _change(self, edit: Callable[[BackupSettings | None, RunRecord], Rows]) -> BackupSettings:
-        """Commits what `edit` makes of the two rows. After a concurrent change it calls `edit` again."""
+        """Commits what `edit` makes of the two rows. After a concurrent change it calls `edit` again.
+
+        If that leaves a target to which this cluster has written, the same transaction remembers it.
+        """
         store = self._store
         while True:
             await store.barrier()
-            settings, record = edit(rows.read_settings(store), rows.read_record(store))
-            outcome = await store.txn(rows.unchanged(store), [rows.saving(settings), rows.saving(record)])
+            former = rows.read_settings(store)
+            former_record = rows.read_record(store)
+            settings, record = edit(former, former_record)
+            operations = [rows.saving(settings), rows.saving(record)]
+            if former is not None and former.mark != settings.mark and former_record.generation:
+                operations.append(rows.saving(LeftTarget(former, former_record)))
+            outcome = await store.txn(rows.unchanged(store), operations)
             if outcome.succeeded:
                 await store.committed(outcome.revision)
                 return settings

@@ -14,16 +14,18 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from aspenfs import errors
-from aspenfs.backup.continuous.rows import BackupSettings
+from aspenfs.backup.continuous import format as fmt
+from aspenfs.backup.continuous.rows import BackupSettings, RunRecord
+from aspenfs.backup.point_catalog import VersionLister, list_points
 from aspenfs.chunks.bucket import ownership
-from aspenfs.chunks.bucket.port import Bucket, BucketAddress
+from aspenfs.chunks.bucket.port import Bucket, BucketAddress, ObjectVersion
+from aspenfs.chunks.bucket.s3_bucket import S3Bucket
 from aspenfs.seams import Entropy
 
 MARKER: Final = "target"
 FORMAT: Final = 1
 NEW_PREFIX: Final = "`aspen backup continuous s3://BUCKET/NEW-PREFIX`"
 _ANOTHER: Final = "choose a prefix that is not in use"
-_RANDOM_BYTES: Final = 4  # at the end of a generation: two copies that count in step still differ
 
 
 class TargetMarker(NamedTuple):
@@ -63,10 +65,12 @@ async def read_marker(bucket: Bucket) -> TargetMarker | None:
     )
 
 
-async def claim(bucket: Bucket, wanted: TargetMarker) -> TargetMarker:
+async def claim(bucket: S3Bucket, wanted: TargetMarker) -> TargetMarker:
     """Assigns an unused prefix to the cluster of `wanted`, and returns its marker. Raises BucketError."""
     marker = await read_marker(bucket)
     names = {listed.name for listed in await bucket.list()} - {MARKER}
+    if not names:
+        await _refuse_hidden_versions(bucket)
     if marker is None and not names:
         await add_marker(bucket, wanted)
         marker = await read_marker(bucket)
@@ -81,9 +85,40 @@ async def claim(bucket: Bucket, wanted: TargetMarker) -> TargetMarker:
             f"{bucket.url} has the backups of another cluster, {marker.cluster!r} with id "
             f"{marker.cluster_id!r}; {_ANOTHER}"
         )
-    if names:  # a copy of the state that had left for a new prefix must not return to that of its source
+    if names:  # without their generation, this state cannot show that it is no copy of their writer
         raise errors.BucketRefused(f"{bucket.url} has earlier backups of this cluster; {_ANOTHER}")
     return marker
+
+
+async def _refuse_hidden_versions(bucket: S3Bucket) -> None:
+    """Refuses a prefix that only looks empty, since a restore also finds deleted points."""
+
+    def is_content(version: ObjectVersion) -> bool:
+        is_folder = not version.name or version.name.endswith("/")  # as the web consoles of stores make them
+        return not version.is_delete_marker and not is_folder and version.name != MARKER
+
+    try:
+        versions = await bucket.versions("", until=is_content)
+    except (errors.NotSupported, errors.BucketError):  # writing needs no such listing; `read_back` warns
+        return
+    if hidden := next(filter(is_content, versions), None):
+        raise errors.BucketRefused(
+            f"{bucket.url} is not empty: it keeps hidden versions of deleted objects, such as "
+            f"{hidden.name!r}, which a restore would mix with the new backups; {_ANOTHER}"
+        )
+
+
+async def check_return(bucket: S3Bucket, record: RunRecord) -> None:
+    """Raises BucketRefused if a target has got a point since this state left it with `record`.
+
+    Deleted points count too, if the credentials show them, since a restore would find them.
+    """
+    points = await list_points(VersionLister(bucket, warn=lambda _: None))
+    if any(point.name.generation > record.generation for point in points):
+        raise errors.BucketRefused(
+            f"{bucket.url} has a later point than this cluster has left there, so a copy of the cluster or a "
+            f"stranger has written there; {_ANOTHER}"
+        )
 
 
 async def add_marker(bucket: Bucket, marker: TargetMarker) -> None:
@@ -147,6 +182,6 @@ def next_generation(recorded: int, stored: int, entropy: Entropy) -> int:
     if recorded > stored:
         # The last run has stored no point. A copy must not overtake its source while its uploads fail.
         return recorded
-    # A generation is a counter, followed by _RANDOM_BYTES random bytes.
-    count = (stored >> 8 * _RANDOM_BYTES) + 1
-    return count << 8 * _RANDOM_BYTES | int.from_bytes(entropy.random_bytes(_RANDOM_BYTES))
+    random_bits = 8 * fmt.GENERATION_RANDOM_BYTES
+    count = (stored >> random_bits) + 1
+    return count << random_bits | int.from_bytes(entropy.random_bytes(fmt.GENERATION_RANDOM_BYTES))

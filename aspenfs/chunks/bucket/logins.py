@@ -77,6 +77,13 @@ def from_environment(environ: Mapping[str, str]) -> dict[str, str]:
     return login
 
 
+def of_profile(profile: str, environ: Mapping[str, str]) -> dict[str, str]:
+    """Returns the login for an AWS profile, without the shell's credentials, which are another store's."""
+    of_other_store = {*_KEYS, *_SUPPLIERS, "AWS_DEFAULT_PROFILE", ENDPOINT, STS_ENDPOINT}
+    kept = {name: value for name, value in environ.items() if name not in of_other_store}
+    return from_environment({**kept, "AWS_PROFILE": profile})
+
+
 def has_credentials(login: Login) -> bool:
     """Whether a login contains keys, or names a file or a service that supplies them."""
     return bool(login.keys() & {*_KEYS, *_SUPPLIERS, *_IN_HOME})

@@ -159,10 +159,13 @@ class S3Bucket:
             lambda s3: s3.get_version(name, version_id, bytes_max, download.advance), self._others, download
         )
 
-    async def versions(self, prefix: str) -> Sequence[ObjectVersion]:
+    async def versions(
+        self, prefix: str, until: Callable[[ObjectVersion], bool] = lambda version: False
+    ) -> Sequence[ObjectVersion]:
         """Returns all versions and delete markers of the names that begin with `prefix`, in any order.
 
-        Raises NotSupported if the store has no such listing.
+        It ends with the first page that has a version for which `until` holds. Raises NotSupported if the
+        store has no such listing.
         """
 
         def page_at(marker: Mapping[str, str], s3: "S3Requests") -> _VersionsPage:
@@ -173,7 +176,7 @@ class S3Bucket:
         while True:
             page, marker = await self._request(partial(page_at, marker), self._others)
             versions += page
-            if not marker:
+            if not marker or any(map(until, page)):
                 return versions
 
     async def lock_rule(self) -> LockRule | None:

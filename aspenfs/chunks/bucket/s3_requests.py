@@ -29,7 +29,7 @@ from botocore.parsers import ResponseParserError
 from botocore.utils import parse_timestamp
 
 from aspenfs import errors
-from aspenfs.chunks.bucket import logins
+from aspenfs.chunks.bucket import google_versions, logins
 from aspenfs.chunks.bucket.logins import Login
 from aspenfs.chunks.bucket.port import BucketAddress, ListedObject, LockRule, ObjectVersion, Read
 from aspenfs.chunks.bucket.session import make_client
@@ -128,7 +128,8 @@ class S3Requests:
         events = self._client.meta.events
         events.register("request-created.s3.GetObject", self._note_url)
         events.register("before-parse.s3.ListObjectsV2", partial(_require_listing, b"ListBucketResult"))
-        events.register("before-parse.s3.ListObjectVersions", partial(_require_listing, b"VersionsResult"))
+        events.register("before-parse.s3.ListObjectVersions", self._require_versions)
+        events.register("before-sign.s3.GetObject", google_versions.name_generation)
 
     def close(self) -> None:
         self._made.close()
@@ -343,6 +344,15 @@ class S3Requests:
             if page.get("NextVersionIdMarker"):
                 next_marker["VersionIdMarker"] = page["NextVersionIdMarker"]
             return versions, next_marker
+
+    def _require_versions(self, response_dict: dict[str, Any], **_: object) -> None:
+        """Rejects a response that is no listing of versions, and rewrites one of Google."""
+        body = response_dict["body"]
+        if response_dict["status_code"] < 300 and b"<ListBucketResult" in body:
+            if b"<Contents>" in body:
+                raise errors.NotSupported(f"{self._address} ignores the request for versions")
+            response_dict["body"] = google_versions.as_s3_listing(body)
+        _require_listing(b"VersionsResult", response_dict)
 
     def lock_rule(self) -> LockRule | None:
         with self._translated("", (400, 501)):

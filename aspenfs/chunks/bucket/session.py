@@ -35,15 +35,24 @@ class BotoClient(NamedTuple):
         self.transport.close()
 
 
-def locate(address: BucketAddress) -> BucketAddress:
+def locate(address: BucketAddress, profile: str | None = None) -> BucketAddress:
     """Returns `address` with the endpoint and region from this process's AWS settings. Raises
     InvalidArgument.
+
+    With a `profile`, only its own settings count, and no variable.
     """
-    session = botocore.session.Session()
+    session = botocore.session.Session(profile=profile)
+    environ = os.environ if profile is None else {}
     try:
-        provider = ConfiguredEndpointProvider(session.full_config, session.get_scoped_config(), "s3")
+        own_config = session.get_scoped_config()
+        provider = ConfiguredEndpointProvider(session.full_config, own_config, "s3", environ)
         endpoint = (provider.provide() or "").rstrip("/")
-        region = os.environ.get("AWS_REGION") or session.get_config_variable("region") or _REGION
+        region = (
+            environ.get("AWS_REGION")
+            or environ.get("AWS_DEFAULT_REGION")
+            or own_config.get("region")
+            or _REGION
+        )
         parts = urlsplit(endpoint)
     except (BotoCoreError, ValueError) as error:
         raise errors.InvalidArgument(f"the AWS configuration cannot be used: {error}") from None

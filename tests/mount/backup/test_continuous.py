@@ -18,10 +18,11 @@ from tests.support.backup.points import IDENTITY, read_point
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.networks import ProxyNetwork
 from tests.support.mount.releases import Release, upgrade
-from tests.support.mount.storing import content, write
-from tests.support.object_store.locked import LOCKED, create_locked
+from tests.support.mount.storing import content, wait_moved, write
+from tests.support.object_store.locked import LOCKED, create_locked, locked_bucket
+from tests.support.object_store.providers import like_b2, like_google, like_r2
 from tests.support.object_store.proxy import Proxy, error, full, healthy
-from tests.support.object_store.servers import SECRET_KEY, SeaweedFS
+from tests.support.object_store.servers import LOGIN, SECRET_KEY, SeaweedFS
 from tests.support.sizes import long_only
 from tests.support.waiting import DEADLINE_S, wait_for
 
@@ -149,12 +150,109 @@ def test_wrong_targets_are_refused_and_a_missing_lock_is_named(node, target, sto
 
     assert "no Object Lock" in continuous(node, f"{target.url}/open", "--encrypt-to", KEY, shell=shell)
     create_locked(store)
-    assert "warning" not in continuous(node, f"s3://{LOCKED}/demo", shell=shell)
+    assert continuous(node, f"s3://{LOCKED}/demo", shell=shell).count("warning") == 1  # of the left target
+    create_locked(store, "governed", "GOVERNANCE")
+    assert "governance mode" in continuous(node, "s3://governed/demo", shell=shell)
     assert "earlier backups" in continuous(node, f"{target.url}/open", shell=shell, exit_code=1)
     assert "keeps its points" in continuous(node, "--off")
     assert "continuous_backup_running" not in node.call("status")["figures"]
     assert "taken by n1" in continuous(node, f"s3://{LOCKED}/demo", shell=shell)
     node.assert_healthy()
+
+
+def uploaded_parts(target):
+    return [one.path for one in target.proxy.requests if one.method == "PUT" and "/parts/" in one.path]
+
+
+def test_a_prefix_that_only_looks_empty_is_refused_if_its_versions_can_be_listed(node, target, store):
+    with locked_bucket(store, "emptied") as bucket:
+        trio.run(bucket.put, "points/old", b"x")
+        trio.run(bucket.delete, "points/old")
+    arguments = bucket.url, "--encrypt-to", KEY
+    denied = error(403, "AccessDenied")
+    for provider in healthy, like_google(store):
+        target.proxy.always = provider
+        assert "hidden versions" in continuous(node, *arguments, shell=target.shell, exit_code=1)
+    target.proxy.always = lambda one: (denied if "?versions" in one.path else healthy)(one)
+    assert "may not list versions" in continuous(node, *arguments, shell=target.shell)
+
+    target.proxy.always = lambda one: (
+        denied if re.search("versionId|/parts/.*", one.path) and one.method == "GET" else healthy
+    )(one)
+    output = continuous(node, *arguments, shell=target.shell)
+    assert re.findall("a restore could not (.*?):", output) == [
+        "read a version of a point",
+        "read a part",
+        "read a version of a part",
+    ]
+    target.proxy.always = like_google(store)
+    assert "warning" not in continuous(node, *arguments, shell=target.shell)
+
+
+def test_r2_and_b2_get_each_part_once_and_a_login_proves_that_it_may_write(node, target):
+    for number in range(10):
+        write(node, str(number), 20 * KIB)
+    for name, provider in ("b2", like_b2), ("r2-403", like_r2(403)), ("r2-409", like_r2(409)):
+        target.proxy.always = provider
+        target.proxy.requests.clear()
+        output = continuous(node, f"{target.url}/{name}", "--encrypt-to", KEY, shell=target.shell)
+        assert ("does not list versions" in output) == (name != "b2")
+        assert len(uploaded_parts(target)) == len(target.names(f"{name}/parts/")) > 10
+        continuous(node, "--login", shell=target.shell)
+
+        def read_only(request, provider=provider):
+            is_unconditional_b2 = provider is like_b2 and "If-None-Match" not in request.headers
+            is_denied = request.method == "PUT" and (is_unconditional_b2 or provider is not like_b2)
+            return (error(403, "AccessDenied") if is_denied else provider)(request)
+
+        target.proxy.always = read_only
+        assert "AccessDenied" in continuous(node, "--login", shell=target.shell, exit_code=1)
+
+
+def test_the_backups_return_to_the_target_that_they_have_left_unless_it_has_a_later_point(node, target):
+    write(node, "data", 300 * KIB)
+    target.turn_on(node)
+    typo = f"{target.url}-typo"
+    way_back = re.search(
+        "to return, run: aspen backup continuous (.*)", continuous(node, typo, shell=target.shell)
+    )
+    assert f"have left {typo}" in continuous(node, way_back[1], shell=target.shell)
+    assert node.figure("continuous_backup_stored_bytes") < 100_000
+    assert len(target.names(fmt.POINTS)) == 2
+    assert not warnings(node)
+
+    continuous(node, typo, shell=target.shell)
+    newest = fmt.parse_point_name(target.names(fmt.POINTS)[-1])
+    trio.run(target.bucket.put, str(newest._replace(generation=newest.generation + 1)), b"of a clone")
+    assert "has a later point" in continuous(node, target.url, shell=target.shell, exit_code=1)
+    assert node.call("backup.continuous")["url"] == typo
+
+
+def test_keys_reach_a_point_while_the_chunks_store_is_away(node, target, store):
+    with Proxy(store) as chunks:
+        node.call(
+            "chunks.move", url=f"{target.url}-chunks", endpoint=chunks.endpoint, region="", login=LOGIN
+        )
+        write(node, "large", 8 * MIB)
+        wait_moved(node)
+        target.turn_on(node)
+        node.stop()
+        shutil.rmtree(node.state / "blobs")  # the cache
+        node.start()
+        chunks.always = error(403, "AllAccessDisabled")
+        chunks.requests.clear()
+        node.aspen("kv", "put", "app/db", "during the outage")
+        write(node, "new", 300 * KIB)
+        new_identity = X25519Identity(b"x" * 32)  # so that each chunk is due
+        output = continuous(node, "--encrypt-to", str(new_identity.recipient))
+        assert "it is incomplete" in output, output
+        newest = target.newest(new_identity)
+        assert b"during the outage" in newest.packed_rows
+        assert content("new", 300 * KIB) in newest.chunks.values()
+        downloads = [request for request in chunks.requests if "Range" in request.headers]
+        assert len(downloads) < len(newest.point.lost) / 2
+        chunks.always = healthy
+        assert "incomplete" not in continuous(node, "--run")
 
 
 def test_the_status_shows_a_run_a_failure_and_a_lost_object(node, target):
@@ -323,3 +421,33 @@ def test_members_of_release_0_8_0_are_named_until_they_are_upgraded(target):
         new.restart()
         assert "taken by" in continuous(old, "--run")
         assert "Traceback" not in old.new_log() + new.new_log()
+
+
+@long_only
+@pytest.mark.needs("history")
+def test_an_upgraded_cluster_goes_on_in_its_prefix_without_a_full_upload(target):
+    with closing(Release("0.9.0")) as release, Cluster(1, network=ProxyNetwork(1)) as cluster:
+        (node,) = cluster
+        release.used_by(node)
+        node.init()
+        write(node, "data", 3 * MIB)
+        node.extra.update(target.shell)
+        for url in f"{target.url}-left", target.url:
+            node.aspen("backup", "continuous", url, "--encrypt-to", KEY)
+        assert "the newest: revision" in continuous(node, target.url)  # a new command, and the old daemon
+        upgrade(node)
+        target.proxy.requests.clear()
+        node.restart()
+        continuous(node, "--run")
+        newest = target.newest()
+        assert b"".join(sorted(newest.chunks.values(), key=content("data", 3 * MIB).index)) == content(
+            "data", 3 * MIB
+        )
+        assert not [
+            path
+            for path in uploaded_parts(target)
+            for digest in newest.chunks
+            if newest.point.names.of(digest) in path
+        ]
+        assert not warnings(node)
+        assert "earlier backups" in continuous(node, f"{target.url}-left", shell=target.shell, exit_code=1)

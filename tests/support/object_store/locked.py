@@ -10,17 +10,19 @@ from tests.support.mount.networks import HostNetwork
 from tests.support.object_store.servers import LOGIN, SeaweedFS
 
 LOCKED = "backups"
-_RULE = {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 45}}
 
 
-def create_locked(store: SeaweedFS) -> None:
-    """Creates the bucket LOCKED, unless it exists."""
+def create_locked(store: SeaweedFS, name: str = LOCKED, mode: str = "COMPLIANCE") -> None:
+    """Creates a bucket with a lock of 45 days, unless it exists."""
     with closing(make_client(store.address(""), LOGIN, 30)) as client:
         s3 = client.s3
         with suppress(s3.exceptions.BucketAlreadyExists, s3.exceptions.BucketAlreadyOwnedByYou):
-            s3.create_bucket(Bucket=LOCKED, ObjectLockEnabledForBucket=True)
-        configuration = {"ObjectLockEnabled": "Enabled", "Rule": _RULE}
-        s3.put_object_lock_configuration(Bucket=LOCKED, ObjectLockConfiguration=configuration)
+            s3.create_bucket(Bucket=name, ObjectLockEnabledForBucket=True)
+        configuration = {
+            "ObjectLockEnabled": "Enabled",
+            "Rule": {"DefaultRetention": {"Mode": mode, "Days": 45}},
+        }
+        s3.put_object_lock_configuration(Bucket=name, ObjectLockConfiguration=configuration)
 
 
 def locked_bucket(store: SeaweedFS, prefix: str) -> "closing[S3Bucket]":
