@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 
 from aspenfs import errors
 from aspenfs.backup.continuous import format as fmt
+from aspenfs.backup.continuous.access import reworded
 from aspenfs.backup.point_catalog import VersionLister
 from aspenfs.chunks.bucket.s3_bucket import S3Bucket
 
@@ -21,10 +22,7 @@ async def read_back(bucket: S3Bucket, point_name: str) -> list[str]:
         try:
             await request()
         except errors.AspenError as error:
-            cause, _, advice = str(error).partition("; ")
-            if isinstance(error, errors.BucketRefused):
-                advice = f"allow {right}, at least to the credentials with which you would restore"
-            warnings.append(f"a restore could not {action}: {cause}; {advice or 'check the store'}")
+            warnings.append(f"a restore could not {action}, which needs {right}: {reworded(error)}")
 
     async def read(name: str, version_id: str) -> None:
         if not (await bucket.get_version(name, version_id, fmt.POINT_BYTES_MAX)).startswith(fmt.OBJECT_START):

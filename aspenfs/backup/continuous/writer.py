@@ -197,10 +197,9 @@ class PointWriter:
         try:
             await self._put(name, content, exclusive=False)
         except errors.BucketRefused as refusal:
-            cause = str(refusal).partition("; ")[0]
             raise errors.BucketRefused(
-                f"the damaged object {name} cannot be replaced, since {cause}; delete it, or replace the "
-                "backups' key, which gives all objects new names"
+                f"the damaged object {name} cannot be replaced; delete it, or replace the backups' key, "
+                f"which gives all objects new names ({refusal})"
             ) from None
         self._stored_parts.add(name)
 

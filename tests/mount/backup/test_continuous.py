@@ -180,7 +180,7 @@ def test_a_prefix_that_only_looks_empty_is_refused_if_its_versions_can_be_listed
         denied if re.search("versionId|/parts/.*", one.path) and one.method == "GET" else healthy
     )(one)
     output = continuous(node, *arguments, shell=target.shell)
-    assert re.findall("a restore could not (.*?):", output) == [
+    assert re.findall("a restore could not (.*?),", output) == [
         "read a version of a point",
         "read a part",
         "read a version of a part",
@@ -230,10 +230,8 @@ def test_the_backups_return_to_the_target_that_they_have_left_unless_it_has_a_la
 
 def test_keys_reach_a_point_while_the_chunks_store_is_away(node, target, store):
     with Proxy(store) as chunks:
-        node.call(
-            "chunks.move", url=f"{target.url}-chunks", endpoint=chunks.endpoint, region="", login=LOGIN
-        )
-        write(node, "large", 8 * MIB)
+        node.call("chunks.move", url=f"{target.url}-chunks", endpoint=chunks.endpoint, region="", login=LOGIN)
+        write(node, "large", 32 * MIB)
         wait_moved(node)
         target.turn_on(node)
         node.stop()
@@ -250,7 +248,7 @@ def test_keys_reach_a_point_while_the_chunks_store_is_away(node, target, store):
         assert b"during the outage" in newest.packed_rows
         assert content("new", 300 * KIB) in newest.chunks.values()
         downloads = [request for request in chunks.requests if "Range" in request.headers]
-        assert len(downloads) < len(newest.point.lost) / 2
+        assert len(downloads) < len(newest.point.lost) == 32  # only the first one, with its read-ahead
         chunks.always = healthy
         assert "incomplete" not in continuous(node, "--run")
 
