@@ -67,7 +67,10 @@ def test_a_certificate_renews_itself_and_belongs_to_one_export(member, connect):
         assert host.sh(f"ls {ROLE}") == "a.example\n"
         assert wait_for(lambda: (host.mountpoint / place / "cert.pem").read_text() != first)
         host.sh(f"openssl verify -no_check_time -CAfile secrets/pki/ca.pem {place}/cert.pem")
+        trust = "-CAfile secrets/pki/roots.pem -crl_check_all -CRLfile secrets/pki/crls.pem"
+        host.sh(f"openssl verify -no_check_time {trust} {place}/cert.pem")
         key = host.sh(f"openssl pkey -pubout -in {place}/key.pem")
+        assert key == host.sh(f"openssl pkey -pubout -in {place}/key.pkcs8.pem")
         assert key == host.sh(f"openssl x509 -noout -pubkey -in {place}/full.pem")
         assert key == host.sh(f"openssl pkey -pubout -in {place}/combined.pem")
         combined = host.sh(f"cat {place}/combined.pem")
