@@ -13,7 +13,7 @@ import pytest
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.file_history import take_moment
-from tests.support.mount.storing import ask, aspen
+from tests.support.mount.storing import ask, aspen, refused
 from tests.support.waiting import DEADLINE_S, wait_for
 from tools.harness.fixtures import Loopback
 
@@ -229,6 +229,37 @@ def test_forgetting_a_deleted_directory_covers_what_was_moved_out_of_it(node: No
     assert node.call("files.forget", path=b"files/app")["files"] == 2
     assert [error_of(top / name) for name in ("deep/a", "b")] == [errno.ENODATA] * 2
     assert node.sh("cat files/b") == "3\n"
+
+
+def test_forgetting_names_what_still_has_the_contents_and_works_once_those_are_gone(node: Node) -> None:
+    aspen(node, "trash", "keep", "7d")
+    node.sh("echo hunter2 > files/env")
+    version = node.mountpoint / ".snapshots" / take_moment(node) / "files/env"
+    aspen(node, "snapshot", "create", "monday")
+    node.sh("echo hunter3 > files/env; rm files/env")
+    assert aspen(node, "files", "forget", "files/env").decode().splitlines() == [
+        "the history has no former contents of files/env to forget",
+        "former contents may still be in:",
+        "  the snapshot monday: aspen snapshot delete monday",
+        "  the trash (1 item): aspen trash empty files/env",
+        "once you have removed them there, run `aspen files forget files/env` again",
+    ]
+    assert node.sh("cat .snapshots/monday/files/env") == "hunter2\n"
+    node.sh("aspen snapshot delete monday; aspen trash empty files/env; aspen trash keep 0")
+    assert aspen(node, "files", "forget", "files/env") == b"forgot the former contents of 1 file\n"
+    assert error_of(version) == errno.ENODATA
+    assert b"erased the former contents of files/env" in aspen(node, "changes")
+    assert "is not in the history" in refused(node, "files", "forget", "files/typo")
+
+
+def test_only_root_on_a_member_forgets_or_shortens(node: Node, trusted_client: ClientHost) -> None:
+    node.sh(f"install -o 1001 /dev/null files/own; {ANN} sh -c 'echo old > files/own'")
+    moment = take_moment(node)
+    node.sh("echo new > files/own")
+    for words in ("files forget files/own", "files keep off", "pruning pause"):
+        for host, user in ((node, ANN), (trusted_client, "")):
+            assert host.sh(f"{user} aspen {words} >/dev/null 2>&1 || echo refused") == "refused\n"
+    assert node.sh(f"cat .snapshots/{moment}/files/own") == "old\n"
 
 
 def test_an_export_shows_its_paths_in_the_moments_since_it_was_made(node: Node) -> None:

@@ -30,6 +30,7 @@ from aspenfs.console.progress import ProgressReporter
 from aspenfs.console.properties import Property, declare
 from aspenfs.console.rollback import dry_run_option
 from aspenfs.console.table import print_table
+from aspenfs.features.files.cli.history_settings import forget, keep
 from aspenfs.features.files.cli.undo.listing import Change, ChangeSearch, Turn
 from aspenfs.features.files.cli.undo.moments import History, locate, time_text, working_directory
 from aspenfs.features.files.cli.undo.rollback import KEPT, OPENED, Options, Outcome, Rollback, Undo
@@ -392,3 +393,7 @@ class _Printer:
             words.append("--force")
         # The path is absolute, since the rollback may have replaced the working directory.
         return command_line(" ".join(words), self._place.absolute(undo.path))
+
+
+files.add_command(keep)
+files.add_command(forget)
