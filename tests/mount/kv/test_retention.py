@@ -13,6 +13,7 @@ from aspenfs import errors
 from aspenfs.client.connection import ControlClient
 from aspenfs.host.paths import choose_socket
 from aspenfs.limits import MIB
+from aspenfs.state_machine import levels
 from tests.support.mount import releases
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.sessions import sessions, type_in
@@ -113,7 +114,7 @@ def test_the_history_grows_only_after_the_last_upgrade_and_as_far_as_each_disk_h
         old.stop()
         releases.upgrade(old)
         old.start()
-        cluster.wait_for(lambda: (old.status() or {}).get("feature_level") == 10)
+        cluster.wait_for(lambda: (old.status() or {}).get("feature_level") == levels.KNOWN)
         assert retention(old)["retention_s"] == 6 * 86_400
         new.insist("leader", "transfer", "n1")
         second_revision = put(new, "conf", "second")

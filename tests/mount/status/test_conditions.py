@@ -47,7 +47,7 @@ def site(tmp_path_factory):
             hooks.chmod(0o600)
             node.options = f"allow_other,hooks={hooks},cache_bytes=16M,{server.options}"
         metrics, etcd = (f"127.0.0.1:{free_port()}" for _ in range(2))
-        there.options += f",metrics={metrics},etcd={etcd}"
+        there.options += f",metrics={metrics},etcd={etcd},headroom=0"  # which has tests of its own
         here.init("--chunks", "s3://chunks/demo")
         there.join(cluster.ticket())
         cluster.wait_healthy()
