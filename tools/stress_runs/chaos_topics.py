@@ -1,8 +1,10 @@
-"""Injects the faults of `chaos` while a topic has producers and consumers on three mounts.
+"""Injects the faults of `chaos` while a topic and a queue have producers and consumers on three mounts.
 
-After each fault, publishing and every group must go on. At the end each acknowledged message must be stored
-once, at its place; every group must have got every message, in order for each key, and acknowledged none
-twice; the nodes must have equal states and pass `aspen check`. Exits 1 otherwise. Needs root.
+It first upgrades the cluster from the last release, while jobs wait. After each fault, publishing and every
+group must go on. At the end each acknowledged message must be stored once, at its place; every group must
+have got every message, in order for each key, and acknowledged none twice; the nodes must have equal states
+and pass `aspen check`. The queue must remove finished jobs, and no others. Exits 1 otherwise. Needs root and
+git's history.
 """
 
 import argparse
