@@ -51,21 +51,23 @@ class WorkerHost(Laptop):
         self.launcher.write_text(f'#!/bin/sh\nexec python3 -I {home}/unpacked "$@"\n')
         self.launcher.chmod(0o755)
 
+    def begin_with(self, source):
+        """Makes `aspen`, and the Python children that it starts, run this code first."""
+        (self.home / "unpacked/aspenfs/__init__.py").write_text(source)
+
     def simulate_macos(self):
-        """Makes `aspen`, and the Python children that it starts, begin with `as_on_macos.py`."""
-        simulating = f"import sys\nsys.path.append({SIMULATION!r})\nimport as_on_macos\n"
-        (self.home / "unpacked/aspenfs/__init__.py").write_text(simulating)
+        self.begin_with(f"import sys\nsys.path.append({SIMULATION!r})\nimport as_on_macos\n")
 
     def read(self, name):
         path = self.home / name
         return path.read_text() if path.exists() else ""
 
     @contextmanager
-    def running(self, line):
+    def running(self, line, stdin=None):
         """Runs a command in the background. Its standard error goes to the file `log`."""
         command = ["/bin/sh", "-c", f"exec {line} 2>>log"]
         with subprocess.Popen(
-            command, env=self.environment, cwd=self.home, start_new_session=True
+            command, stdin=stdin, env=self.environment, cwd=self.home, start_new_session=True
         ) as process:
             try:
                 yield process
