@@ -12,12 +12,13 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.forge.core.git_runner import GitCommand
-from aspenfs.features.forge.core.history import Commit, header, parse_commit
+from aspenfs.features.forge.core.history import Commit, GitHistory, header, parse_commit
 from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.refs.ancestry import is_ancestor
 from aspenfs.features.forge.core.repository import Repository
-from aspenfs.features.forge.core.tracker.items import ONTO_MARK, TrackerItem
+from aspenfs.features.forge.core.tracker.items import ONTO_MARK, PatchRevision, TrackerItem
+from aspenfs.features.forge.core.tracker.revisions import PatchChanges
 from aspenfs.features.forge.core.trial_merge import stdout_of, try_merge, write_merge
 from aspenfs.features.forge.core.validation import CONTROLS
 from aspenfs.features.forge.service import lfs
@@ -58,6 +59,17 @@ class GitMerger:
                 trial = await try_merge(self._host.git, repository, tip.encode(), head.encode())
             if trial.obstacle:
                 raise errors.InvalidArgument(trial.obstacle)
+
+    async def diff(self, repository: Repository, tip: str, head: str) -> bytes:
+        git = self._host.git
+        async with self._trials.take():
+            sides = await PatchChanges(repository, git).compared(PatchRevision(0, head, tip, "", 0))
+            output = await GitHistory(repository, git).diff(
+                sides.old, sides.new, context=0, merge=sides.merge
+            )
+        if output.cut:
+            raise errors.TooLarge("the patch's diff is too large to compare")
+        return output.stdout
 
     async def check_whole(self, repository: Repository, tip: str, head: str) -> None:
         with suppress(errors.NotSupported):  # this host has no git

@@ -57,6 +57,39 @@ def test_a_merge_that_another_one_overtakes_is_made_again(tmp_path: Path) -> Non
     ]
 
 
+@pytest.mark.parametrize("move", ["another line", "revert", "revert before the form is sent"])
+def test_an_approval_ends_only_if_a_line_that_the_target_has_hidden_would_return(
+    tmp_path: Path, move
+) -> None:
+    def text(**changed: str) -> dict[bytes, bytes]:
+        return {b"f": "\n\n\n".join(changed.get(line, line) for line in "abcde").encode()}
+
+    async def work(team: Team) -> None:
+        tracker = team.tracker
+        fork = await team.commit(team.first, files=text())
+        await team.push(MAIN, fork)
+        lower = await team.commit(fork, files=text(a="harmful"))
+        await team.push(FOR_MAIN, await team.commit(lower, files=text(a="harmful", c="harmless")))
+        squashed = await team.commit(fork, message=b"Squashed", files=text(a="harmful"))
+        await team.push(MAIN, squashed)
+        if move != "revert before the form is sent":
+            await tracker.review(1, BOB, "approve")
+        files = text(a="harmful", e="theirs") if move == "another line" else text()
+        await team.push(MAIN, await team.commit(squashed, files=files))
+        if move == "revert before the form is sent":
+            await tracker.review(1, BOB, "approve", tip=squashed)
+        await team.protect(approvals=1)
+        if move != "another line":
+            reason = "main has moved, so the merge would bring changes that bob was not shown"
+            assert reason in (await tracker.status(tracker.item(1)))[0]
+            with pytest.raises(errors.NotPermitted, match=reason):
+                await tracker.merge(1, BOB, method="squash")
+            await tracker.review(1, BOB, "approve")
+        await tracker.merge(1, BOB, method="squash")
+
+    assert after(tmp_path, work, "show", "main:f")[:3] == ["harmful", "b", "harmless"]
+
+
 def test_conflicts_are_named_and_change_nothing(tmp_path: Path) -> None:
     async def work(team: Team) -> None:
         await team.propose(files={b"a": b"1", b"caf\xe9\n": b"1", b"fine": b"1"})

@@ -49,6 +49,7 @@ from aspenfs.features.forge.core.tracker.patch_push import (
     follow_source,
 )
 from aspenfs.features.forge.core.tracker.rebases import without_lost_rebases
+from aspenfs.features.forge.core.tracker.reviewed_diff import with_outgrown_approvals
 from aspenfs.features.forge.core.tracker.stacks import follow_deletion
 from aspenfs.features.forge.core.txn_builder import TxnBuilder, retry_of, unchanged
 from aspenfs.limits import TXN_OPS_MAX
@@ -95,7 +96,8 @@ async def change_refs(
     """Updates all of the given refs or none, and returns once the store has accepted that (`Store.txn`).
 
     - `options` are git's push options, used for refs/for/. `source` is as for `PatchPush`.
-    - `merging` is the patch from whose head `Tracker.merge` has made the new commit.
+    - `merging` is the patch from whose head `Tracker.merge` has made the new commit, as it was
+      `checked_against_target`.
     - With `closes`, commits that are merged or reach the default branch close the issues that they name.
       Copies of a history, such as mirrors, leave it out.
     - `settings` are an admin's changes for `change_settings`, which become part of the transaction.
@@ -415,16 +417,21 @@ class _Attempt:
             patches = [issues.item(number) for number in issues.marked(change.name, head_mark(commit))]
         if merging is not None:
             patch = issues.item(merging.number)
-            expected = OPEN, merging.head, merging.branch, merging.is_draft
-            if (patch.state, patch.head, patch.branch, patch.is_draft) != expected:
+            expected = OPEN, merging.head, merging.branch, merging.is_draft, merging.reviews
+            if (patch.state, patch.head, patch.branch, patch.is_draft, patch.reviews) != expected:
                 raise errors.Stale(f"patch {merging.number} has changed meanwhile")
-            patches = [patch]
+            patches = [patch.with_outgrown(merging.outgrown)]
         # No patch can be opened for a branch that does not exist, so an admin may create it without one.
         is_exempt = change.old == change.new or (
             change.old is None and self._settings.may_administer(self._who)
         )
         if not is_exempt and any(rule.approvals or rule.checks for rule in rules):
             patches = [await without_lost_rebases(self._repository, patch, change.old) for patch in patches]
+            if merging is None:  # a push of a patch's head merges it too
+                patches = [
+                    await with_outgrown_approvals(self._repository, patch, change.old, None)
+                    for patch in patches
+                ]
             checked = merging.head if merging else commit
             self._check_requirements(change, checked, rules, patches)
         if patches:

@@ -68,6 +68,11 @@ class ReviewTally:
     def note(self, review: Review) -> str:
         """Returns why a review does not count, or not for every author. It is empty if it counts in full."""
         reviewer = self._reviewers[review]
+        if review in self._patch.outgrown:
+            return (
+                f"{self._patch.branch} has moved, so the merge would bring changes that {reviewer.name} "
+                "was not shown"
+            )
         if review not in self._standing:
             return f"{reviewer.name} has approved an earlier revision"
         if reviewer.name.startswith(DELETED):

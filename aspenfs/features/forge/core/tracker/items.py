@@ -5,8 +5,9 @@ as `Principal.name`, commits as ids in hex. Storage is in `issue_store.py`, perm
 `tracker.py`.
 """
 
+import json
 from collections.abc import Iterable, Mapping
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from aspenfs.features.forge.core.names import HEADS, PATCHES
 from aspenfs.features.forge.core.ports import Principal
@@ -42,6 +43,10 @@ DRAFT_MARK: Final = "draft "
 REVIEWERS_MARK: Final = "reviewers "  # and the names of those who are asked for a review, with commas
 ONTO_MARK: Final = "onto "  # and the tip of the branch just before the merge
 REBASES_MARK: Final = "rebases "  # and a target branch, a space, and numbers of revisions, with commas
+# The next three are followed by a JSON array of arrays.
+TIPS_MARK: Final = "tips "  # each has an approval's author and time, and the tip that its reviewer was shown
+OUTGROWN_MARK: Final = "outgrown "  # each has the author and time of an approval (`reviewed_diff.py`)
+PUSHERS_MARK: Final = "pushers "  # each has a revision's number, and one who had pushed it to a closed patch
 
 # These precede the names of imported people. No local user's name begins with them.
 IMPORTED: Final = "gitea:"
@@ -126,7 +131,7 @@ class TrackerItem(NamedTuple):
     @property
     def standing_reviews(self) -> list[Review]:
         """The requests for changes to any revision, and the approvals of the head or of a revision that only
-        rebases have followed.
+        rebases have followed, unless they are `outgrown`.
         """
         rebases = self.rebases
         same_change = set()
@@ -134,11 +139,28 @@ class TrackerItem(NamedTuple):
             same_change.add(revision.commit)
             if revision.number not in rebases:
                 break
+        outgrown = self.outgrown
         return [
             review
             for review in self.reviews
             if review.commit in same_change or review.verdict == REQUEST_CHANGES
+            if review not in outgrown
         ]
+
+    @property
+    def outgrown(self) -> list[Review]:
+        """The approvals of a diff that lacks some of what the merge would now bring (`reviewed_diff.py`)."""
+        marked = self._listed(OUTGROWN_MARK)
+        return [review for review in self.reviews if [review.author, review.created_ns] in marked]
+
+    def tip_at(self, review: Review) -> str:
+        """Returns the target's commit against which an approval was given, or "" if that is unknown."""
+        if review.verdict != APPROVE:
+            return ""
+        for author, created_ns, tip in self._listed(TIPS_MARK):
+            if (author, created_ns) == (review.author, review.created_ns):
+                return str(tip)
+        return ""
 
     @property
     def rebases(self) -> frozenset[int]:
@@ -152,9 +174,15 @@ class TrackerItem(NamedTuple):
 
     @property
     def authored_revisions(self) -> list[PatchRevision]:
-        """The revisions whose pushers are the authors of the patch: all but the rebases."""
+        """The revisions whose pushers are the authors of the patch: all but the rebases.
+
+        A revision that was pushed while the patch was closed appears once more for each of those pushers.
+        """
         rebases = self.rebases
-        return [revision for revision in self.revisions if revision.number not in rebases]
+        revisions = [*self.revisions]
+        for number, pusher in self._listed(PUSHERS_MARK):
+            revisions.append(self.revisions[number - 1]._replace(author=pusher))
+        return [revision for revision in revisions if revision.number not in rebases]
 
     def mark(self, kind: str) -> str:
         return next((mark.removeprefix(kind) for mark in self.marks if mark.startswith(kind)), "")
@@ -163,6 +191,27 @@ class TrackerItem(NamedTuple):
         """Returns the patch with that mark replaced, or removed if `value` is empty."""
         others = tuple(mark for mark in self.marks if not mark.startswith(kind))
         return self._replace(marks=(*others, kind + value) if value else others)
+
+    def _listed(self, kind: str) -> list[list[Any]]:
+        value = self.mark(kind)
+        return json.loads(value) if value else []
+
+    def _with_listed(self, kind: str, entries: list[list[Any]]) -> "TrackerItem":
+        return self.with_mark(kind, json.dumps(entries, separators=(",", ":")) if entries else "")
+
+    def with_tip(self, approval: Review, tip: str) -> "TrackerItem":
+        """Returns the patch with the `tip_at` of a new approval, and without those of former reviews."""
+        tips = {review: self.tip_at(review) for review in self.reviews} | {approval: tip}
+        entries = [[review.author, review.created_ns, commit] for review, commit in tips.items() if commit]
+        return self._with_listed(TIPS_MARK, entries)
+
+    def with_outgrown(self, approvals: Iterable[Review]) -> "TrackerItem":
+        return self._with_listed(OUTGROWN_MARK, [[review.author, review.created_ns] for review in approvals])
+
+    def with_pushers(self, names: Iterable[str]) -> "TrackerItem":
+        """Returns the patch with further authors of its latest revision."""
+        added = [[len(self.revisions), name] for name in sorted(names)]
+        return self._with_listed(PUSHERS_MARK, self._listed(PUSHERS_MARK) + added)
 
     def with_draft(self, is_draft: bool) -> "TrackerItem":
         return self.with_mark(DRAFT_MARK, "yes" if is_draft else "")

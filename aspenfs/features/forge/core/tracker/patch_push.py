@@ -23,6 +23,7 @@ from aspenfs.features.forge.core.formats import OBJECT_ID
 from aspenfs.features.forge.core.history import parse_commit
 from aspenfs.features.forge.core.names import FOR, HEADS, PATCHES
 from aspenfs.features.forge.core.ports import Principal, RefChange
+from aspenfs.features.forge.core.refs import reflog
 from aspenfs.features.forge.core.refs.ancestry import commits_between, is_ancestor, read_commit
 from aspenfs.features.forge.core.refs.packed import SYMBOLIC
 from aspenfs.features.forge.core.repository import Repository
@@ -201,6 +202,9 @@ class PatchPush:
             update.follow(self._source, marks)
             self._issues.check_may_follow(plan, update.item)
         changes = await update.revise(repository, commit, base, marks)
+        if changes and former is not None and former.source:
+            pushers = await _pushers_since_head(repository, former)
+            update.item = update.item.with_pushers(pushers - {self._who.name})
         item = update.item
         if update.events:
             self._check_may_update(item)
@@ -376,6 +380,24 @@ async def follow_source(
     revised = await note_rebase(repository, patch._replace(revisions=(*patch.revisions, revision)))
     issues.write(plan, patch, revised, [ItemEvent("revised", who.name, now_ns, _revision_details(revised))])
     return _refs(patch, revision), result._replace(revision=revision.number, action="updated")
+
+
+async def _pushers_since_head(repository: Repository, patch: TrackerItem) -> set[str]:
+    """Returns who has moved a patch's source branch without adding a revision, as while the patch was closed.
+
+    Otherwise they could approve their own commits once it catches up. The reflog may not reach back that far.
+    """
+    names = repository.former_names
+    pushers: set[str] = set()
+    for page in reflog.pages(repository):
+        for entry in page:
+            if entry.change.name != patch.source_ref or entry.change.new is None:
+                continue
+            if entry.change.new == patch.head.encode():
+                return pushers
+            pushers.add(names.follow(entry.user, entry.time_ns) if names else entry.user)
+        await repository.chunks.yield_to_loop()
+    return pushers
 
 
 def _revision_details(patch: TrackerItem) -> dict[str, str]:

@@ -114,7 +114,8 @@ async def _perform(place: RepositoryVisit, item: TrackerItem, who: Principal, fo
                 # If the verdict would be refused, the comments on lines stay unsent too.
                 tracker.check_shown(item.number, head, form.get("target"))
                 await _send(place, item, who, form)
-            await tracker.review(item.number, who, action, head, body, target=form.get("target"))
+            target, tip = form.get("target"), form.get("tip")
+            await tracker.review(item.number, who, action, head, body, target=target, tip=tip)
             return "#merge"
         case _:
             raise errors.InvalidArgument("this page has no such form: reload it")
