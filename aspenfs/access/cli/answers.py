@@ -24,6 +24,8 @@ class ResolvedName(TypedDict):
     name: str
     id: str
     linked_person: NotRequired[LinkedPerson | None]  # releases up to 0.7.0 do not send it
+    is_linked: NotRequired[bool]  # releases up to 0.9.0 send neither this nor the next
+    has_logins: NotRequired[bool]
     is_deleted: bool
     uid: int | None
     account: str

@@ -4,7 +4,8 @@ identity.resolve
     params  name; with_tokens; to_grant, which refuses a name that is not `Resolved.is_exact`
     result  {name, id, is_deleted, uid, account, alias, namesake, tokens, notes}. Without an entity, one
             with the `alias` ACCESSOR:NAME, or else with the name `namesake`, would be the holder's.
-            `linked_person` is the result of `LinkedAccounts.for_sharing`
+            `linked_person` is the result of `LinkedAccounts.for_sharing`. Unless the entity `is_linked`, its
+            `account` only has its name. `has_logins` is about other ways in than that account
 identity.revoke, identity.revoke-own
     params  name
     items   each credential that has ended, in words; nil each second
@@ -31,6 +32,7 @@ from aspenfs.access.core.audit.acts import recorded
 from aspenfs.access.core.audit.names import ADMIN
 from aspenfs.access.core.decision import Act
 from aspenfs.access.core.identity.duplicates import Duplicates
+from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.identity.names import UNIX
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
@@ -164,6 +166,8 @@ async def _describe(core: AccessCore, by: CallerCredentials, params: JSON, item:
         "name": holder.name,
         "id": entity,
         "linked_person": person,
+        "is_linked": bool(entity and IdentityIndex(core.store).account_of(entity)),
+        "has_logins": bool(holder.logins),
         "is_deleted": holder.is_deleted,
         "uid": holder.uid,
         "account": holder.account if holder.uid is not None else "",

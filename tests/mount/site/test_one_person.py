@@ -87,6 +87,26 @@ def test_the_end_of_a_share_spares_a_namesake_and_offers_to_end_its_share(team, 
     assert readers() == (False, False)
 
 
+def test_a_login_never_means_an_unlinked_account_of_its_name(team, aspen):
+    news = invite(team, "news", same_person=True)
+    db = secret(team, "explicit")
+
+    def readers():
+        return reads(news, db), account_reads(team, "news", db)
+
+    assert aspen(f"secrets allow userpass:news secret/{db}").startswith("userpass:news may read")
+    assert readers() == (True, False)
+    aspen(f"secrets disallow userpass:news secret/{db}")
+    assert readers() == (False, False)
+
+    # This is the grant that release 0.9.0 has made of the first command.
+    assert "news, as a Unix account, may read" in aspen(f"secrets allow news secret/{db}")
+    assert readers() == (False, True)
+    refusal = aspen(f"secrets disallow userpass:news secret/{db}", REFUSED)
+    aspen(refusal.partition("run: aspen ")[2].splitlines()[0])
+    assert readers() == (False, False)
+
+
 def test_an_invitation_links_the_account_only_on_request_and_shows_the_rights_first(team, aspen):
     db = secret(team, "linked")
     team.write("identity/group", name="ops")
