@@ -395,7 +395,7 @@ async def _pushers_since_head(repository: Repository, patch: TrackerItem) -> set
                 continue
             if entry.change.new == patch.head.encode():
                 return pushers
-            pushers.add(names.follow(entry.user, entry.time_ns) if names else entry.user)
+            pushers.add(names.follow(entry.user, entry.time_ns))
         await repository.chunks.yield_to_loop()
     return pushers
 
