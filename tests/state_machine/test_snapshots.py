@@ -13,8 +13,11 @@ import trio
 
 from aspenfs import errors
 from aspenfs.chunks.core.extents import Extent
+from aspenfs.chunks.core.refcounted_chunks import no_pause
 from aspenfs.features.files.core.layout import extent_key, pack_extent
 from aspenfs.features.forge.core import rows as forge
+from aspenfs.features.snapshots.core.catalog import Catalog
+from aspenfs.features.snapshots.core.history import FileHistory, Settings
 from aspenfs.limits import KEY_BYTES_MAX, MIB, STORE_KEY_BYTES_MAX, TXN_OPS_MAX
 from aspenfs.state_machine import journal, levels, records, snapshots
 from aspenfs.state_machine.as_of import AsOf, Unfinished
@@ -326,3 +329,56 @@ def test_the_rows_have_the_bytes_that_they_always_had():
     ]
     assert lines == GOLDEN.read_text().splitlines()
     assert AsOf(subject.store, b"monday", 6).get(b"k/a\0b") == (b"first", 3, 3, 1, 7, 0, {"mode": 0o600})
+
+
+@pytest.mark.parametrize("seed", range(sized(3, long=100)))
+def test_moments_beside_snapshots_keep_exactly_what_is_needed_and_not_forgotten(seed):
+    rng = random.Random(seed)
+    subject = Subject(levels.FILE_HISTORY)
+    store = subject.store
+    history = FileHistory(Catalog(store, subject.clock, no_pause), lambda revision: True)
+    run(history.change_settings(Settings()))
+    moments = {}  # each with a copy of the extents
+    forgotten = set()  # keys with their births
+
+    def rows_in(copies):
+        return {(key, row.mod_revision) for copy in copies for key, row in copy if key.startswith(b"f/e")}
+
+    for _ in range(300):
+        draw = rng.random()
+        in_snapshots = rows_in(copy for _, copy in subject.copies.values())
+        if draw < 0.2:
+            subject.clock.advance_ms(60_000)
+            run(history.take_if_changed())
+            moments[history.newest()] = subject.rows(b"f/e")
+        elif draw < 0.24:
+            subject.take()
+        elif draw < 0.28 and subject.copies:
+            subject.delete(rng.choice(list(subject.copies)))
+        elif draw < 0.33 and moments:
+            start = rng.choice([0, 0, rng.randrange(len(moments))])
+            deleted = sorted(moments)[start : start + rng.randint(1, 3)]
+            run(history.delete(deleted))
+            moments = {moment: copy for moment, copy in moments.items() if moment not in deleted}
+        elif draw < 0.38 and (kept := subject.rows(b"v/kf/e")):
+            chosen = rng.sample(kept, min(3, len(kept)))
+            subject.do(put(snapshots.FORGOTTEN, msgpack.packb([key for key, _ in chosen])))
+            named = {(snapshots.split_kept_key(key)[0], row.mod_revision) for key, row in chosen}
+            forgotten |= named - in_snapshots
+        elif draw < 0.45 and (pending := subject.rows(b"v/d")):
+            subject.do(merge(rng.choice(pending)[0]))
+        else:
+            subject.write_extent(rng.randrange(6), rng.choice([*DIGESTS, None]))
+            subject.do(put(b"k/a", b"no moment keeps it"))
+        subject.check_counts()
+    for moment, copy in moments.items():
+        remembered = [(key, row) for key, row in copy if (key, row.mod_revision) not in forgotten]
+        assert moment.reader(store).range(b"f/e", b"f/f") == remembered
+    for reader, (_, copy) in subject.copies.items():
+        assert [row for span in SPANS for row in reader.range(*span)] == copy
+    for reader in list(subject.copies):
+        subject.delete(reader)
+    subject.drop()
+    needed = rows_in(moments.values()) - forgotten - rows_in([subject.rows(b"f/e")])
+    assert len(subject.rows(b"v/k")) == len(needed)
+    assert sum(len(snapshots.unpack_list(*row)[1]) for row in subject.rows(b"v/q")) == len(needed)
