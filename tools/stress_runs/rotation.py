@@ -399,7 +399,7 @@ class Passwords:
                         assert self.works(history[-1]), "a run that had hung has changed the password"
             finally:
                 (self.site.home / "resume").touch()
-        print(f"{count} rotations: killed after each of the script's calls, on two hosts at once, repeated")
+        print(f"{count} rotations: killed at one step after another, on two hosts at once, repeated")
 
     def _rotate_once(self, pool: ThreadPoolExecutor, history: list[dict], number: int) -> dict:
         due = history[-1]
