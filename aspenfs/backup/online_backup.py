@@ -55,6 +55,7 @@ from aspenfs.chunks.objects.service import ObjectService
 from aspenfs.cluster.state.read_view import ReadView
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.cluster.transfer.blocks import next_block
+from aspenfs.cluster_time import agreed_clock
 from aspenfs.control.command import Call
 from aspenfs.host import conditions
 from aspenfs.host.identity import NodeIdentity
@@ -178,7 +179,8 @@ class OnlineBackup:
         keep_ms = call.params.get("keep_ms", 0)
         if type(keep_ms) is not int or not 0 <= keep_ms <= _KEEP_MS_MAX or (keep_ms and stale):
             raise errors.InvalidArgument("objects are kept for at most 100 years, and not for a stale backup")
-        until_ns = keep_ms and self._source.clock.time_ns() + keep_ms * 1_000_000  # 0 unless it is thin
+        now_ns = agreed_clock(self._source.clock).time_ns()
+        until_ns = keep_ms and now_ns + keep_ms * 1_000_000  # 0 unless it is thin
         if self.is_running:
             raise errors.Busy("a backup is under way; wait for it to finish")
         self._needed_above = b""  # all chunks must stay so far

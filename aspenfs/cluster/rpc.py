@@ -62,6 +62,7 @@ from aspenfs.cluster.peers.certificate_manager import CertificateManager
 from aspenfs.cluster.peers.network import PeerNetwork
 from aspenfs.cluster.peers.settings import PeerSettings
 from aspenfs.cluster.peers.tickets import TicketRow
+from aspenfs.cluster_time import agreed_clock
 from aspenfs.control.command import Call, Command
 from aspenfs.errors import AspenError, InvalidArgument, NotSupported
 from aspenfs.host.identity import NodeIdentity
@@ -165,7 +166,7 @@ class ClusterControl:
         assert certificates is not None
         assert settings is not None
         await self._store.barrier()
-        now_ns = self._clock.time_ns()
+        now_ns = agreed_clock(self._clock).time_ns()
         ticket = tickets.new(
             self._node.cluster_id,
             self._node.name,

@@ -34,6 +34,7 @@ from aspenfs.cluster.store.divergence import DivergenceDetector
 from aspenfs.cluster.store.node_store import NodeStore
 from aspenfs.cluster.store.state_fetcher import StateFetcher
 from aspenfs.cluster.transfer.server import StateTransferServer
+from aspenfs.cluster_time import ClusterClock, agreed_clock
 from aspenfs.control.command import Call, Command
 from aspenfs.daemon.acl import ClusterAcl
 from aspenfs.daemon.chunk_parts import ChunkParts
@@ -64,7 +65,7 @@ class ClusterParts:
         store: NodeStore,
         chunks: ChunkParts,
         peers: DeferredPeers,
-        clock: SystemClock,
+        clock: ClusterClock,
         incarnation: identity.Incarnation,
         has_network: bool = True,
         listeners: Listeners | None = None,
@@ -82,14 +83,15 @@ class ClusterParts:
         if settings is None and own_member is not None and not store.alone:  # peer.json is lost
             settings = peer_settings.recreate(path, own_member.name, own_member.addresses)
         self.has_network = has_network
+        agreed = agreed_clock(clock)  # by its own clock, a host that is a year ahead would refuse all others
         self.peering = PeerService(
-            path, store, self.members, self.lags, peers, incarnation, clock, entropy, settings, listeners
+            path, store, self.members, self.lags, peers, incarnation, agreed, entropy, settings, listeners
         )
         self.upgrades = LevelUpgrader(store, self.members, self.peering.known_level)
         self.acl = ClusterAcl(
             options, store, peers, lambda: bool(self.upgrades.outdated(CLUSTER_ACL)), self._is_down
         )
-        self.clocks = ClockWatch(consensus, peers, clock, incarnation.number)
+        self.clocks = ClockWatch(consensus, peers, SystemClock(), incarnation.number)
         self.damaged = DamagedRows(store)
         self.health_checks = HealthChecks(
             path,
@@ -97,7 +99,7 @@ class ClusterParts:
             chunks.local,
             self.members,
             self.peering,
-            clock,
+            agreed,
             chunks.facts,
             damaged=self.damaged,
             has_network=self.has_network,
@@ -117,7 +119,9 @@ class ClusterParts:
             installed.release(),
             conditions=self.conditions.own,
             free_bytes=disk.free_bytes,
+            note_clock=clock.note,
         )
+        clock.join(store.node_id, self._voters, self.reports.collect)
         store.maintenance.compaction.heed_other_disks(
             lambda: self.reports.free_bytes_of(self.members.configuration.members)
         )
@@ -131,6 +135,10 @@ class ClusterParts:
         store.suspended.append(self.transfers.expire)
         self.checkpoints = Checkpoints(store.state, store.pipeline.applier, disk.free_bytes)
         self.divergence = DivergenceDetector(store, self.checkpoints, peers, clock, self.members.step_down)
+
+    def _voters(self) -> set[int]:
+        configuration = self._store.consensus.configuration
+        return {*configuration.voters, *configuration.outgoing}
 
     async def start(self, nursery: trio.Nursery) -> None:
         """Starts the tasks of all parts but `acl`, which has to wait for the state."""
@@ -163,6 +171,7 @@ class ClusterParts:
             self.reports,
             self.upgrades,
             self.roles,
+            self._clock.verdict,
         )
         return describe_cluster(facts, self._clock.time_ns())
 

@@ -2,7 +2,7 @@
 
 Every step may safely run twice, or on two nodes at once: each change is committed only if its row is
 unchanged since it was read. The row `s/c/upkeep` holds the start time of the last run, so that only one node
-runs in each period.
+runs in each period. All times are those that `cluster_time.py` chooses.
 """
 
 from collections.abc import Awaitable
@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, Final
 from aspenfs import errors
 from aspenfs.access.core.logins import lockout
 from aspenfs.access.core.mounts import EngineMount
+from aspenfs.access.core.request import KeepsUp, SecretsEngine
 from aspenfs.access.core.storage import ENTRIES, ENTRIES_END, SealedStorage, split_row_key, term_of
+from aspenfs.cluster_time import run_deletions, run_renewals
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.types import EQUAL, compare_mod_revision, put
 
@@ -35,27 +37,50 @@ class SecretsMaintenance:
         await core.seal.sets.catch_up()
         for mount, lockouts in await lockout.of_mounts(core.opened().mounts):  # each node publishes its own
             await self._unless_removed(mount, lockouts.save())
+        await run_deletions(core.clock, self._expire)
+        if not await run_renewals(core.clock, self._claim_turn):
+            return False
+        has_tidied = await run_deletions(core.clock, self._tidy_now)
+        if not has_tidied:
+            await run_renewals(core.clock, self._keep_up)
+        await self.reseal()
+        return True
+
+    async def _expire(self) -> None:
+        """Ends the memberships and tokens that are over. Their certificates do not wait for the next turn."""
+        core = self._core
         await core.opened().logins.owners.expire(core.clock.time_ns())
+        await core.opened().tokens.expire(core.clock.time_ns())
+
+    async def _claim_turn(self) -> bool:
+        core = self._core
         row = core.store.get(TURN)
         now_ns = core.clock.time_ns()
         began_ns = int.from_bytes(row.value, "big") if row is not None else 0
         if abs(now_ns - began_ns) < PERIOD_S * 1_000_000_000:
-            await core.opened().tokens.expire(now_ns)  # their certificates do not wait for the next turn
             return False
         same = compare_mod_revision(TURN, EQUAL, row.mod_revision if row is not None else 0)
-        if not (await core.store.txn([same], [put(TURN, now_ns.to_bytes(8, "big"))])).succeeded:
-            return False
-        await self.tidy(now_ns)
-        await self.reseal()
+        return (await core.store.txn([same], [put(TURN, now_ns.to_bytes(8, "big"))])).succeeded
+
+    async def _tidy_now(self) -> bool:
+        await self.tidy(self._core.clock.time_ns())
         return True
 
     async def tidy(self, now_ns: int) -> None:
-        await self._core.seal.refresh()
-        opened = self._core.opened()
-        engines = [(mount, opened.mounts.engine(mount)) for mount in (await opened.mounts.table()).values()]
-        for mount, engine in engines:
+        for mount, engine in await self._engines():
             await self._unless_removed(mount, engine.tidy(now_ns))
         await self._core.opened().logins.sign_ins.tidy()
+
+    async def _keep_up(self) -> None:
+        """Does the part of `tidy` that must not wait for the clocks to agree."""
+        for mount, engine in await self._engines():
+            if isinstance(engine, KeepsUp):
+                await self._unless_removed(mount, engine.keep_up(self._core.clock.time_ns()))
+
+    async def _engines(self) -> list[tuple[EngineMount, SecretsEngine]]:
+        await self._core.seal.refresh()
+        mounts = self._core.opened().mounts
+        return [(mount, mounts.engine(mount)) for mount in (await mounts.table()).values()]
 
     async def _unless_removed(self, mount: EngineMount, work: Awaitable[None]) -> None:
         """Runs work on a mount's rows. If somebody removes the mount meanwhile, nothing is left to do."""

@@ -13,7 +13,7 @@ Where Vault reports an error with another status, or with data, the engine retur
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, runtime_checkable
 
 JSON = Mapping[str, Any]
 NO_DATA: Final[JSON] = {}
@@ -214,6 +214,14 @@ class SecretsEngine(Protocol):
 
     async def tidy(self, now_ns: int) -> None:
         """Removes expired objects. Called about once a minute, on one unsealed node of the cluster."""
+
+
+@runtime_checkable
+class KeepsUp(Protocol):
+    """An engine whose `tidy` also does work that must not wait while the members' clocks disagree."""
+
+    async def keep_up(self, now_ns: int) -> None:
+        """Does the part of `tidy` that deletes nothing by age."""
 
 
 class ExactPath(str):

@@ -6,6 +6,7 @@ Every unsealed member looks, since the leader may be sealed. The first one commi
 import shlex
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from aspenfs import errors
@@ -18,6 +19,7 @@ from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import AccessCore
 from aspenfs.access.service import inventory
 from aspenfs.access.service.holders import Holder, ScannedTokens, stored_tokens
+from aspenfs.cluster_time import run_deletions
 from aspenfs.host import conditions
 
 LOOK_S: Final = 2
@@ -40,8 +42,7 @@ class EndDates:
             self.warnings = []
             return
         with suppress(errors.Sealed, errors.Corrupt, errors.Diverged):  # the status reports these
-            for entity in await _ending_by(core, core.clock.time_ns()):
-                await _disable(core, entity)
+            await run_deletions(core.clock, partial(_disable_ended, core))
             await self._warn(core)
 
     async def _warn(self, core: AccessCore) -> None:
@@ -65,6 +66,11 @@ async def _ending_by(core: AccessCore, time_ns: int) -> list[IdentitySubject]:
         await core.seal.prepare()
     entities = [entity for id_ in ids if (entity := await rows.get(ENTITY, id_))]
     return sorted(entities, key=lambda entity: entity.until_s)
+
+
+async def _disable_ended(core: AccessCore) -> None:
+    for entity in await _ending_by(core, core.clock.time_ns()):
+        await _disable(core, entity)
 
 
 async def _disable(core: AccessCore, due: IdentitySubject) -> None:

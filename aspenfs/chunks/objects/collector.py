@@ -29,6 +29,7 @@ from aspenfs.chunks.objects import generations, rows
 from aspenfs.chunks.objects.catalog import PAGE_PAUSE_S, PAGE_ROWS, TRANSIENT_ERRORS, ObjectCatalog, points_at
 from aspenfs.chunks.objects.rows import Manifest
 from aspenfs.chunks.replication.replicator import ChunkReplicator
+from aspenfs.cluster_time import verdict_of
 from aspenfs.limits import OBJECT_GRACE_S, OBJECT_QUEUE_MAX, OBJECT_UPLOADS_MAX
 from aspenfs.seams import Clock
 from aspenfs.state_machine import types as kv
@@ -280,7 +281,8 @@ class ObjectCollector:
         until_ns = self._buckets.settings.keep_until_ns
         if deferral is not None:
             until_ns = min(until_ns, int.from_bytes(deferral.value, "little"))
-        return self._clock.time_ns() < until_ns
+        now_ns = verdict_of(self._clock).deletion_ns
+        return until_ns > 0 if now_ns is None else now_ns < until_ns
 
     async def _delete(self, manifest: Manifest) -> bool:
         """Deletes an empty object, or defers that for a backup. Returns False if it must be tried again."""

@@ -31,6 +31,7 @@ from aspenfs.chunks.objects.reader import UNREAD_S, ObjectReader
 from aspenfs.chunks.objects.uploader import ObjectUploader
 from aspenfs.chunks.replication.push import Recipients
 from aspenfs.chunks.replication.replicator import ChunkReplicator
+from aspenfs.cluster_time import verdict_of
 from aspenfs.host import recurring
 from aspenfs.limits import OBJECT_CHUNKS_MAX, OBJECT_GRACE_S, OBJECT_QUEUE_MAX, OBJECT_WAIT_S
 from aspenfs.seams import Clock, PeerRequests
@@ -335,9 +336,12 @@ class BucketTier:
     async def _sweep(self) -> float | None:
         """Deletes orphan objects on the leader, also at places that a move has emptied since the last sweep.
 
-        Returns the pause until the next sweep, or None on other nodes.
+        Returns the pause until the next sweep, or None on other nodes and while the clocks disagree.
         """
         if not self._leads():
+            return None
+        now_ns = verdict_of(self._clock).deletion_ns
+        if now_ns is None:
             return None
         await self.collector.review_deferrals()
         places = {*self._to_sweep, *self.catalog.places_in_use()}
@@ -345,7 +349,7 @@ class BucketTier:
         pause_s = SWEEP_S
         for place in filter(self.catalog.buckets.owns, sorted(places)):
             try:
-                await orphan_objects.sweep(self.catalog, place, self._clock.time_ns())
+                await orphan_objects.sweep(self.catalog, place, now_ns)
             except errors.BucketError as error:
                 logger.info("objects without a row are left for the next sweep: %s", error)
                 recurring.OBJECTS.failed(error)

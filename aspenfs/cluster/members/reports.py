@@ -79,8 +79,10 @@ class MemberReports:
         release: str = "",
         conditions: Callable[[], Sequence[Condition]] = lambda: (),
         free_bytes: Callable[[], int | None] = lambda: None,
+        note_clock: Callable[[int, int], None] = lambda node, ahead_ns: None,
     ) -> None:
         """`own()` returns this node's problems; `release` is the version that it runs."""
+        self._note_clock = note_clock
         self._release = release
         self._conditions = conditions
         self._free_bytes = free_bytes
@@ -159,7 +161,7 @@ class MemberReports:
                 nursery.start_soon(self._ask, NodeId(node))
 
     async def _ask(self, node: NodeId) -> None:
-        sent_ns = self._clock.time_ns()
+        sent_ns = self._clock.monotonic_ns()  # the wall clock may jump meanwhile
         try:
             answer = await self._requests.request(node, KIND, None, timeout_s=_ANSWER_S)
             time_ns, problems, reached, release = _parse_report(answer)
@@ -167,7 +169,9 @@ class MemberReports:
             logger.debug("node=%d does not report: %s", node, error)
             return
         # The member has read its clock at about the middle of the round trip.
-        ahead_ns = time_ns - (sent_ns + self._clock.time_ns()) // 2
+        age_ns = (self._clock.monotonic_ns() - sent_ns) // 2
+        ahead_ns = time_ns + age_ns - self._clock.time_ns()
+        self._note_clock(node, ahead_ns)
         self._requests.add_relayed_addresses(reached)
         self._last[node] = (
             trio.current_time(),

@@ -1,8 +1,8 @@
 """Compares the members' wall clocks, and reports those that are wrong.
 
-Only the times of files and the expiry of tickets and certificates depend on wall clocks. A wrong one still
-harms: `make` rebuilds too much or too little, and a host that is months ahead is refused. Not here: the
-clocks' rates, which leases depend on (`cluster/raft/clock_rates.py`).
+A wrong one deletes and signs nothing (`cluster_time.py`), but it still harms: `make` rebuilds too much or
+too little, and a host that is ahead refuses valid tokens. Not here: the clocks' rates, which leases depend on
+(`cluster/raft/clock_rates.py`).
 """
 
 from collections.abc import Callable, Mapping

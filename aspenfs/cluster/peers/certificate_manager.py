@@ -46,6 +46,7 @@ from aspenfs.cluster.peers.ca import ClusterCa, NodeName
 from aspenfs.cluster.peers.credentials import NodeCredentials
 from aspenfs.cluster.peers.endorsements import ENDORSEMENTS_MAX, Endorsement, endorse
 from aspenfs.cluster.peers.network import PeerNetwork
+from aspenfs.cluster_time import compared
 from aspenfs.errors import AccessDenied, AspenError, InvalidArgument, NotSupported
 from aspenfs.host import identity, recurring
 from aspenfs.limits import CA_CHECK_S, PROPOSAL_TIMEOUT_MS
@@ -335,7 +336,7 @@ class CertificateManager:
         """Renews this node's certificate after two thirds of its lifetime, or if another CA signs now."""
         shown = self._network.credentials
         issuer = ca.issued_by(shown.certificate, shown.bundle)
-        due = ca.is_due(shown.certificate, self._clock.time_ns())
+        due = ca.is_due(shown.certificate, (await compared(self._clock)).request_ns)
         if not due and issuer is not None and ca.fingerprint(issuer) == row.signing:
             return
         key = credentials.node_key(self._directory)

@@ -21,12 +21,17 @@ from aspenfs.cluster.rpc import PeerServicePort
 from aspenfs.cluster.state.quarantine import StateQuarantine
 from aspenfs.cluster.store.divergence import DigestComparison
 from aspenfs.cluster.transfer.client import StateTransferProgress
+from aspenfs.cluster_time import Verdict
 from aspenfs.daemon.status.condition_list import ConditionList, status_fields
-from aspenfs.host.conditions import CHUNKS_BEHIND, CHUNKS_UNAVAILABLE, TWO_VOTERS, Condition
+from aspenfs.host.conditions import CHUNKS_BEHIND, CHUNKS_UNAVAILABLE, EXPIRY_WAITING, TWO_VOTERS, Condition
 from aspenfs.host.display import member_for_display, utc
 from aspenfs.host.problem import ClusterProblem
 from aspenfs.state_machine import levels
 
+_EXPIRY_WAITING: Final = EXPIRY_WAITING(
+    "no majority of the voters agrees on the time, so expired tokens, trash, snapshots and histories stay",
+    "set the wrong clock right, or bring the absent voters back; renewals go by the earliest clock",
+)
 _TWO_VOTERS: Final = TWO_VOTERS(
     "the cluster has two voters, so the failure of either stops it",
     "add a third member, which can be a small one without a mount; or accept it with `aspen mute two_voters`",
@@ -70,6 +75,7 @@ class ClusterFacts(NamedTuple):
     reports: MemberReports  # the problems that other members report
     upgrades: LevelUpgrader
     roles: Roles
+    time: Callable[[], Verdict]
 
 
 class ClusterStatus(NamedTuple):
@@ -123,6 +129,9 @@ def describe_cluster(facts: ClusterFacts, now_ns: int) -> ClusterStatus:
     if chunks.unavailable:
         problems.append(_unavailable(chunks.unavailable))
     warnings = list(reach.warnings)
+    times = facts.time()
+    if times.deletion_ns is None and times.renewal_ns is not None:  # otherwise the quorum is missing
+        warnings.append(_EXPIRY_WAITING)
     if len(consensus.configuration.voters) == 2:
         warnings.append(_TWO_VOTERS)
     is_copying = chunks.is_behind and not chunks.waiting_for_room  # that is reported as a full disk

@@ -6,6 +6,7 @@ Each step is a transaction with conditions, so two nodes that both believe that 
 
 from typing import Final
 
+from aspenfs.cluster_time import verdict_of
 from aspenfs.events.core import cluster_events, journal_reader
 from aspenfs.events.core.condition_events import RAISED, ConditionLog
 from aspenfs.events.core.stream import FOLLOWERS, GUESTS, RENEW_NS, EventStream
@@ -101,7 +102,8 @@ class JournalMaintenance:
         deletes.
         """
         excess = journal_reader.size_bytes(self._store) - self._bytes_max
-        old_ns = self._clock.time_ns() - AGE_MAX_NS
+        now_ns = verdict_of(self._clock).deletion_ns
+        old_ns = 0 if now_ns is None else now_ns - AGE_MAX_NS
         rows: list[tuple[bytes, kv.Record]] = []
         size = count = 0
         for key, row in self._store.scan(ROWS, prefix_end(ROWS)):

@@ -418,8 +418,9 @@ class Namespace:
         if retention_ns := trash_rows.retention_for(self.store, parent, ino):
             row = record.value if kind == DIRECTORY else b""
             remover = UNKNOWN_REMOVER if identify is None else identify(ino)
+            removed_ns = self.volume.corrected(now)  # or a clock that is behind would end the item at once
             item = trash_rows.TrashItem(
-                ino, now, parent, name, now + retention_ns, is_replaced, 0, row, remover
+                ino, removed_ns, parent, name, removed_ns + retention_ns, is_replaced, 0, row, remover
             )
             change.then.append(item.written())
             if kind == DIRECTORY:

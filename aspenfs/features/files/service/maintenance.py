@@ -13,6 +13,7 @@ from typing import Final
 import trio
 
 from aspenfs import errors
+from aspenfs.cluster_time import run_deletions
 from aspenfs.features.files.core.orphans import BATCH
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.features.resources import Resources
@@ -84,7 +85,8 @@ async def run(resources: Resources, tree: FilesTree) -> None:
         nursery.start_soon(recurring.FILES.repeat, ATIMES_S, tree.stats.flush_atimes)
         nursery.start_soon(recurring.FILES.repeat, TIDY_S, tree.locks.tidy)
         nursery.start_soon(recurring.FILES.repeat, CARE_S, tree.trash_space.relieve)
-        for work in (tree.trash.expire, tree.quotas.maintain):
+        expire_trash = partial(run_deletions, resources.clock, tree.trash.expire)
+        for work in (expire_trash, tree.quotas.maintain):
             nursery.start_soon(recurring.FILES.repeat, CARE_S, partial(_on_maintenance_node, tree, work))
         period_s = PUBLISH_S if resources.has_network else ROUND_S
         nursery.start_soon(
@@ -114,7 +116,7 @@ async def wait_reaped(tree: FilesTree) -> None:
             await trio.sleep(REAP_AGAIN_S)
 
 
-async def _on_maintenance_node(tree: FilesTree, work: Callable[[], Awaitable[None]]) -> None:
+async def _on_maintenance_node(tree: FilesTree, work: Callable[[], Awaitable[object]]) -> None:
     if tree.orphans.runs_maintenance:
         await work()
 

@@ -11,6 +11,7 @@ from typing import Final
 import trio
 
 from aspenfs import errors
+from aspenfs.cluster_time import run_deletions
 from aspenfs.features.forge.core.objects.gc_state import SECOND_NS
 from aspenfs.features.forge.core.policy import GIT
 from aspenfs.features.forge.core.repositories import Forge
@@ -58,7 +59,7 @@ async def maintain_repositories(forge: Forge, host: GitHost) -> None:
     the rest.
     """
     with _logged("deleted repositories"):
-        await forge.sweep_deleted()
+        await run_deletions(forge.clock, forge.sweep_deleted)
     recurring.FORGE.keep_only(names := await forge.all_names())
     for name in names:
         await trio.lowlevel.checkpoint()
@@ -92,19 +93,25 @@ async def maintain_busy_repositories(forge: Forge, host: GitHost) -> None:
 async def _maintain(forge: Forge, host: GitHost, repository: Repository) -> None:
     if repository.settings.kind != GIT:
         return
+    await run_deletions(forge.clock, lambda: remove_leftovers(repository, forge.clock.time_ns()))
     now_ns = forge.clock.time_ns()
-    await remove_leftovers(repository, now_ns)
     gc_state, _ = repository.collection.read()
     if abs(now_ns - gc_state.began_ns) < RETRY_NS:
         return
-    if is_collection_due(repository, now_ns):
-        await collect(repository, host.directory, forge.clock)
-        await collect_lfs(repository, host.git, forge.clock, time_to_keep_ns(repository))
-    elif is_merge_due(repository):
+    has_collected = await run_deletions(forge.clock, partial(_collect_if_due, forge, host, repository))
+    if not has_collected and is_merge_due(repository):
         turn = await repository.collection.begin(now_ns)
         await merge(repository, turn, host.directory, forge.clock)
         await turn.end()
     recurring.FORGE.succeeded(repository.settings.name)
+
+
+async def _collect_if_due(forge: Forge, host: GitHost, repository: Repository) -> bool:
+    if not is_collection_due(repository, forge.clock.time_ns()):
+        return False
+    await collect(repository, host.directory, forge.clock)
+    await collect_lfs(repository, host.git, forge.clock, time_to_keep_ns(repository))
+    return True
 
 
 async def _run_mirrors(service: ForgeService) -> None:

@@ -14,6 +14,8 @@ import trio
 from aspenfs import errors
 from aspenfs.access.core.router import AccessCore
 from aspenfs.access.core.tokens import personal_tokens
+from aspenfs.cluster_time import verdict_of
+from aspenfs.features.secrets.core.pki import crl
 from aspenfs.features.secrets.core.pki.authority import expiry_s
 from aspenfs.features.secrets.core.pki.engine import PkiEngine
 from aspenfs.features.secrets.service.renewer import CertificateRenewer
@@ -29,6 +31,9 @@ _ADVICE: Final = {
     "tokens": "renew or replace those that are in use, and revoke the others",
     "issuers": "give each of these PKI engines a new default issuer",
 }
+_CRL_ADVICE: Final = (
+    "check this host's clock; if it is right, run `aspen secrets read pki/crl/rotate` for each PKI engine"
+)
 
 
 class ExpiryMonitor:
@@ -38,6 +43,7 @@ class ExpiryMonitor:
         self._core = core
         self._renewer = renewer
         self._ending: dict[str, dict[str, ValidityPeriod]] = {kind: {} for kind in _ADVICE}
+        self._future_crl_count = 0  # of those that this node may not replace
         self._ignored: set[str] = set()  # IDs of tokens that need not be decrypted again
         self._logged: set[tuple[str, float]] = set()  # the name and the day of each line that is logged
 
@@ -49,10 +55,13 @@ class ExpiryMonitor:
     async def look(self) -> None:
         now_s = self._core.clock.time_ns() / 1e9
         by_kind: dict[str, dict[str, ValidityPeriod]] = {kind: {} for kind in _ADVICE}
+        future_crl_count = 0
         # The status reports a seal or damage already. NotFound means that an engine was removed meanwhile.
         with suppress(errors.Sealed, errors.Corrupt, errors.Diverged, errors.NotFound):
             if self._core.seal.is_open:
                 by_kind = {"tokens": await self._tokens(now_s), "issuers": await self._issuers()}
+                future_crl_count = await self._count_future_crls()
+        self._future_crl_count = future_crl_count
         logged, self._logged = self._logged, set()
         for kind, periods in by_kind.items():
             self._ending[kind] = {name: period for name, period in periods.items() if period.is_ending(now_s)}
@@ -79,6 +88,18 @@ class ExpiryMonitor:
         self._ignored = ignored
         return periods
 
+    async def _count_future_crls(self) -> int:
+        verdict = verdict_of(self._core.clock)
+        if verdict.is_confirmed or verdict.renewal_ns is None:
+            return 0  # the next request replaces them, or the time is not known yet
+        mounts = self._core.opened().mounts
+        count = 0
+        for mount in list((await mounts.table()).values()):
+            if mount.type == "pki" and isinstance(engine := mounts.engine(mount), PkiEngine):
+                heads = await crl.heads(engine.mount)
+                count += sum(crl.starts_in_future(head, verdict.request_ns / 1e9) for head in heads)
+        return count
+
     async def _issuers(self) -> dict[str, ValidityPeriod]:
         mounts = self._core.opened().mounts
         periods = {}
@@ -101,6 +122,9 @@ class ExpiryMonitor:
                 cause = f"{kind} are about to expire ({len(periods)}): the first {first.describe(now_s)}"
                 finding = conditions.TOKENS_EXPIRING if kind == "tokens" else conditions.ISSUERS_EXPIRING
                 problems.append(finding(cause, f"`grep expiry: daemon.log` names them; {_ADVICE[kind]}"))
+        if self._future_crl_count:
+            cause = f"CRLs start in the future ({self._future_crl_count}), so clients refuse them"
+            problems.append(conditions.NOT_YET_VALID(cause, _CRL_ADVICE))
         return problems
 
     def series(self) -> dict[str, float]:

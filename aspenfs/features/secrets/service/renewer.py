@@ -21,6 +21,7 @@ from aspenfs.access.core.maintenance import TURN
 from aspenfs.access.core.router import AccessCore
 from aspenfs.access.core.storage import ENTRIES, MOUNT_BYTES
 from aspenfs.access.core.unsealed import SYSTEM, USERS
+from aspenfs.cluster_time import FUTURE_S, run_renewals, verdict_of
 from aspenfs.features.secrets.core.pki.authority import expiry_s
 from aspenfs.features.secrets.core.pki.engine import PkiEngine
 from aspenfs.features.secrets.core.pki.lifetime import rfc3339
@@ -30,6 +31,7 @@ from aspenfs.features.secrets.core.pki.renewal import Renewal
 from aspenfs.features.warnings import first_few
 from aspenfs.host import conditions, recurring
 from aspenfs.host.problem import ClusterProblem
+from aspenfs.limits import REPORT_S
 from aspenfs.state_machine.types import Event
 
 log = logging.getLogger(__name__)
@@ -49,6 +51,9 @@ _ADVICE: Final = (
     "daemon.log has the path and the cause of each: fix that, or have the owner request it again; "
     "`aspen secrets delete PATH` revokes and removes one that is no longer needed"
 )
+_FUTURE_ADVICE: Final = (
+    "check this host's clock; if it is right, each owner renews the certificate with `touch` on its directory"
+)
 
 
 class Outlook(NamedTuple):
@@ -62,6 +67,7 @@ class Outlook(NamedTuple):
     attempt_s: float  # infinite if this node makes no attempt
     warnings: Sequence[tuple[float, str]]  # causes, each with the time from which it holds
     refusal: str = ""
+    signed_s: float = 0  # by the clock of the node that has signed it
 
 
 class CertificateRenewer:
@@ -96,14 +102,21 @@ class CertificateRenewer:
 
     async def _renew_and_wait(self) -> None:
         self._changed = trio.Event()
-        next_s = math.inf
+        pause_s = math.inf
         with suppress(errors.Sealed, errors.Corrupt, errors.Diverged):  # the status reports these
-            next_s = await self.renew_due()
+            planned_s = await run_renewals(self._core.clock, self._renew_and_plan)
+            if planned_s is None:  # the clocks of a majority are yet to be compared
+                await self.renew_due(only_reviews=True)
+            pause_s = REPORT_S if planned_s is None else planned_s
             recurring.RENEWALS.succeeded()  # the wait may last for ever
-        with trio.move_on_after(max(0, next_s - self._now_s())):
+        with trio.move_on_after(pause_s):
             await self._changed.wait()
 
-    async def renew_due(self) -> float:
+    async def _renew_and_plan(self) -> float:
+        """Renews what is due, and returns the seconds until the next attempt."""
+        return max(0, await self.renew_due() - self._now_s())
+
+    async def renew_due(self, *, only_reviews: bool = False) -> float:
         """Renews what is due, and returns the time of the next attempt. Raises Sealed."""
         if not self._core.seal.is_open:
             raise errors.Sealed
@@ -117,7 +130,8 @@ class CertificateRenewer:
                 for row in engine.mount.storage.walk(ROWS):
                     places[f"{mount.path}/{row}"] = mount.path, engine.mount, OwnedName.of_row(row)
         self._outlooks = {path: outlook for path, outlook in self._outlooks.items() if path in places}
-        for step in self._review, self._attempt:  # all warnings come first, since an attempt needs a quorum
+        steps = [self._review] if only_reviews else [self._review, self._attempt]
+        for step in steps:  # all warnings come first, since an attempt needs a quorum
             for path, place in places.items():
                 try:
                     await step(path, *place)
@@ -127,7 +141,19 @@ class CertificateRenewer:
         recurring.RENEWALS.keep_only(
             {path for path, outlook in self._outlooks.items() if outlook.attempt_s == math.inf}
         )
-        return min((outlook.attempt_s for outlook in self._outlooks.values()), default=math.inf)
+        return min(map(self._attempt_s, self._outlooks.values()), default=math.inf)
+
+    def _attempt_s(self, outlook: Outlook) -> float:
+        """Returns when this node renews a certificate.
+
+        One from the future is due at once, but only by a confirmed time: this clock may be the wrong one.
+        """
+        if outlook.attempt_s < math.inf and self._is_from_future(outlook):
+            return 0 if verdict_of(self._core.clock).is_confirmed else outlook.attempt_s
+        return outlook.attempt_s
+
+    def _is_from_future(self, outlook: Outlook) -> bool:
+        return outlook.signed_s > self._now_s() + FUTURE_S
 
     async def _review(self, path: str, mount_path: str, mount: PkiMount, name: OwnedName) -> None:
         """Computes the outlook of a certificate, unless the last one still holds."""
@@ -182,12 +208,20 @@ class CertificateRenewer:
             attempt_s = 0
         digest = hashlib.sha256(f"{owned.certificate.strip()}\n".encode()).hexdigest()
         return Outlook(
-            digest[:12], uid, renewal.revision, self._now_s(), owned.expiration, attempt_s, warnings, refusal
+            digest[:12],
+            uid,
+            renewal.revision,
+            self._now_s(),
+            owned.expiration,
+            attempt_s,
+            warnings,
+            refusal,
+            owned.time_ns / 1e9,
         )
 
     async def _attempt(self, path: str, mount_path: str, mount: PkiMount, name: OwnedName) -> None:
         outlook = self._outlooks.get(path)
-        if outlook is None or self._now_s() < outlook.attempt_s:
+        if outlook is None or self._now_s() < self._attempt_s(outlook):
             return
         await trio.lowlevel.checkpoint()
         await self._core.store.barrier()  # to see the renewals and revocations of other nodes
@@ -231,10 +265,15 @@ class CertificateRenewer:
             f"{outlook.id} of uid {outlook.uid} (valid until {rfc3339(outlook.expires_s)}; {cause})"
             for outlook, cause in self._unrenewed()
         ]
-        if not descriptions:
-            return []
-        cause = f"certificates expire unrenewed: {first_few(descriptions)}"
-        return [conditions.RENEWAL_FAILING(cause, _ADVICE)]
+        problems: list[ClusterProblem] = []
+        if descriptions:
+            cause = f"certificates expire unrenewed: {first_few(descriptions)}"
+            problems.append(conditions.RENEWAL_FAILING(cause, _ADVICE))
+        outlooks = self._outlooks.values() if self._core.seal.is_open else ()
+        if early := [f"{one.id} of uid {one.uid}" for one in outlooks if self._is_from_future(one)]:
+            cause = f"certificates start in the future: {first_few(sorted(early))}"
+            problems.append(conditions.NOT_YET_VALID(cause, _FUTURE_ADVICE))
+        return problems
 
     def series(self) -> dict[str, float]:
         expiries: dict[str, float] = {

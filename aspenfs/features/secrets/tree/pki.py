@@ -24,6 +24,7 @@ from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.request import SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.access.core.router import Authorizer
+from aspenfs.cluster_time import agreed_clock
 from aspenfs.crypto import pem
 from aspenfs.features.secrets.core.pki import directory_names, keys, owned
 from aspenfs.features.secrets.core.pki.directory_names import NameFields
@@ -71,7 +72,7 @@ class PkiView(EngineView):
         self._mount = place.mount
         self._engine = place.engine
         self._storage = place.storage
-        self._clock = place.clock
+        self._clock = agreed_clock(place.clock)
         assert isinstance(place.engine, PkiEngine)
         self._pki = place.engine.mount
         self._core = place.core

@@ -18,6 +18,7 @@ from cryptography import x509
 from aspenfs import errors
 from aspenfs.access.core.logins.login_address import HTTPS_CA
 from aspenfs.access.core.router import AccessCore
+from aspenfs.cluster_time import compared
 from aspenfs.features.setup.service import choices
 from aspenfs.features.setup.service.requests import as_root
 from aspenfs.host import conditions, identity, interfaces, recurring
@@ -85,6 +86,7 @@ class HostCertificate:
             chosen = await trio.to_thread.run_sync(choices.read, self._directory)
             if chosen is None or not chosen.certificate:
                 return
+            await compared(self._core.clock)
             file = Path(chosen.certificate)
             short = chosen.host_name.partition(".")[0]
             hosts = *(chosen.https_names or ()), chosen.host_name, short, *self._advertised()

@@ -12,6 +12,7 @@ from typing import Final
 import msgpack
 
 from aspenfs import errors
+from aspenfs.cluster_time import agreed_clock
 from aspenfs.errors import Reason
 from aspenfs.host.times import parse_time_ns
 from aspenfs.seams import Clock
@@ -49,7 +50,7 @@ class Catalog:
 
     def __init__(self, store: Store, clock: Clock, settle: Callable[[], Awaitable[None]]) -> None:
         self.store = store
-        self.clock = clock
+        self.clock = agreed_clock(clock)
         self.settle = settle
 
     def all(self) -> list[Snapshot]:

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 import msgpack
 
 from aspenfs import errors
+from aspenfs.cluster_time import verdict_of
 from aspenfs.features.snapshots.core.catalog import Catalog, unpack
 from aspenfs.host.times import parse_time_ns
 from aspenfs.limits import MIB
@@ -255,11 +256,15 @@ class FileHistory:
         keep_s = self.settings().keep_s
         if not keep_s:
             return self.page(None, _DELETIONS_MAX)
-        first_needed = self.at(self.now_s() - keep_s)
+        now_ns = verdict_of(self.catalog.clock).deletion_ns
+        if now_ns is None:
+            return []
+        now_s = now_ns // _NS
+        first_needed = self.at(now_s - keep_s)
         if first_needed is None:
             return []
         older = self._between(MOMENTS, row_key(first_needed.name.encode()), _DELETIONS_MAX)
-        misdated = self._between(_key_at(self.now_s() + _SKEW_S_MAX), prefix_end(MOMENTS), _DELETIONS_MAX)
+        misdated = self._between(_key_at(now_s + _SKEW_S_MAX), prefix_end(MOMENTS), _DELETIONS_MAX)
         return older or [moment for moment in misdated if moment.revision < first_needed.revision]
 
     async def delete(self, moments: Sequence[Snapshot]) -> None:

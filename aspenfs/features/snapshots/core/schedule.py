@@ -9,11 +9,13 @@ Row: v/c -> msgpack of a `Schedule`.
 import re
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Final, NamedTuple
 
 import msgpack
 
 from aspenfs import errors
+from aspenfs.cluster_time import run_deletions, run_renewals
 from aspenfs.features.snapshots.core.catalog import SNAPSHOTS_MAX, Catalog
 from aspenfs.state_machine.keys import PRUNING_PAUSED_KEY
 from aspenfs.state_machine.snapshots import KEYSPACE, LEVEL, NAMED
@@ -107,16 +109,20 @@ async def change(catalog: Catalog, keep: Mapping[str, int]) -> None:
 
 async def run(catalog: Catalog) -> None:
     """Takes the snapshots that are due, and deletes those beyond the counts unless pruning is paused."""
-    store = catalog.store
     try:
-        for period in read(store).keep:
-            await _take_if_due(catalog, period)
+        for period in read(catalog.store).keep:
+            await run_renewals(catalog.clock, partial(_take_if_due, catalog, period))
     finally:  # on a full disk too
-        for period, count in () if store.get(PRUNING_PAUSED_KEY) else read(store).keep.items():
-            for snapshot in [other for other in catalog.all() if other.period == period][:-count]:
-                await store.barrier()
-                if read(store).keep.get(period) == count:
-                    await catalog.delete(snapshot)
+        await run_deletions(catalog.clock, partial(_prune, catalog))
+
+
+async def _prune(catalog: Catalog) -> None:
+    store = catalog.store
+    for period, count in () if store.get(PRUNING_PAUSED_KEY) else read(store).keep.items():
+        for snapshot in [other for other in catalog.all() if other.period == period][:-count]:
+            await store.barrier()
+            if read(store).keep.get(period) == count:
+                await catalog.delete(snapshot)
 
 
 async def _take_if_due(catalog: Catalog, period: str) -> None:

@@ -1,8 +1,10 @@
 """Takes a moment at the end of each minute in which files have changed, and deletes the expired ones."""
 
+from functools import partial
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.cluster_time import run_renewals
 from aspenfs.features.files import api as files
 from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.core.history import FileHistory
@@ -30,7 +32,7 @@ class HistorySchedule:
         if minute == self._done_minute:
             return
         if files.runs_maintenance(self._resources):
-            await self._take(minute)
+            await run_renewals(self._resources.clock, partial(self._take, minute))
             await self._history.expire(self._resources.chunks.yield_to_loop)
         self._done_minute = minute
 

@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from aspenfs import errors
+from aspenfs.cluster_time import FUTURE_S, Verdict, compared
 from aspenfs.features.secrets.core.pki import config, der, keys, lifetime
 from aspenfs.features.secrets.core.pki.authority import PkiAuthority, key_identifier, signer_id
 from aspenfs.features.secrets.core.pki.certificates import extension
@@ -62,9 +63,13 @@ async def current(mount: PkiMount, settings: CrlConfig, signer: str, rotate: str
     path = f"crl/{signer}"
 
     async def attempt() -> tuple[CrlHead, int]:
+        verdict = await compared(mount.clock)
         entry = await mount.storage.get(path)
         head, revision = (CrlHead.unpacked(entry.value), entry.revision) if entry else (CrlHead(), 0)
-        new = _next_head(head, settings, mount.now_s(), functools.partial(_has_new, mount, signer), rotate)
+        now_s = _renewal_s(head, verdict)
+        is_replaceable = verdict.is_confirmed and starts_in_future(head, now_s)
+        kind = "complete" if is_replaceable else rotate
+        new = _next_head(head, settings, now_s, functools.partial(_has_new, mount, signer), kind)
         if new == head:
             return head, revision
         try:
@@ -76,6 +81,28 @@ async def current(mount: PkiMount, settings: CrlConfig, signer: str, rotate: str
             return head, revision
 
     return await retry_on_conflict(attempt)
+
+
+def _renewal_s(head: CrlHead, verdict: Verdict) -> int:
+    """Returns the time by which a CRL is renewed. It never waits, since it may have to list a revocation."""
+    if verdict.deletion_ns is not None or verdict.renewal_ns is None or head.complete is None:
+        return verdict.request_ns // 10**9
+    # The earliest clock may be the wrong one, and a CRL of its time would have expired long ago.
+    return min(max(verdict.renewal_ns // 10**9, head.complete.this_s), verdict.request_ns // 10**9)
+
+
+async def heads(mount: PkiMount) -> list[CrlHead]:
+    """Returns the stored heads of the mount's present issuers."""
+    authority = await mount.authority()
+    certificates = map(authority.certificate, authority.state.issuers.values())
+    signers = {signer_id(certificate.subject, key_identifier(certificate)) for certificate in certificates}
+    entries = await mount.storage.get_many([f"crl/{signer}" for signer in sorted(signers)])
+    return [CrlHead.unpacked(entry.value) for entry in entries if entry]
+
+
+def starts_in_future(head: CrlHead, now_s: float) -> bool:
+    """Whether a clock that was ahead has dated one of these CRLs, so that clients refuse it."""
+    return any(edition and edition.this_s > now_s + FUTURE_S for edition in (head.complete, head.delta))
 
 
 def _has_new(mount: PkiMount, signer: str, since: CrlEdition) -> bool:

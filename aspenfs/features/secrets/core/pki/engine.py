@@ -16,6 +16,7 @@ from aspenfs.access.core.mounts import Tuning
 from aspenfs.access.core.request import SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable, no_route
 from aspenfs.access.core.storage import EngineStorage
+from aspenfs.cluster_time import compared
 from aspenfs.features.secrets.core.pki import (
     config,
     fetch,
@@ -221,6 +222,7 @@ class PkiEngine(SpecialPaths):
             raise no_route(request.path)
         route, parameters = matched
         assert isinstance(route, _Path)
+        await compared(self.mount.clock)
 
         async def answer(checked: SecretsRequest) -> SecretsResponse:
             verb = (

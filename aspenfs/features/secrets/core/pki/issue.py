@@ -24,6 +24,7 @@ from aspenfs.access.core.request import (
     SecretsResponse,
 )
 from aspenfs.access.core.schema import unused
+from aspenfs.cluster_time import FUTURE_S
 from aspenfs.crypto import pem
 from aspenfs.features.secrets.core.pki import (
     certificates,
@@ -246,9 +247,11 @@ async def reissue(
     role_checks.check_key(role, keys.kind_of(former.public_key()))
     names = _names_for(role, data, pem.request(data["csr"])) if "csr" in data else sans.from_request(data)
     role_checks.check(role, names, owner)
-    if expiry_s(issuer) <= max(expiry_s(former), mount.now_s()):
+    starts_in_future = former.not_valid_before_utc.timestamp() > mount.now_s() + FUTURE_S
+    former_end_s = 0 if starts_in_future else expiry_s(former)  # any successor is better than such a one
+    if expiry_s(issuer) <= max(former_end_s, mount.now_s()):
         raise errors.InvalidArgument(f"its issuer expires at {rfc3339(expiry_s(issuer))}")
-    if role.not_after and moment_s(role.not_after, "not_after") <= expiry_s(former):
+    if role.not_after and moment_s(role.not_after, "not_after") <= former_end_s:
         raise errors.InvalidArgument(f"its role has not_after={role.not_after}")
     subject = _subject(role, names)
     alternatives = certificates.alternative_names(names, subject)

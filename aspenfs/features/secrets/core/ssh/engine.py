@@ -20,6 +20,7 @@ from aspenfs.access.core.mounts import Tuning
 from aspenfs.access.core.request import DONE, JSON, SecretsOperation, SecretsRequest, SecretsResponse
 from aspenfs.access.core.schema import NONE, ApiRoute, Fields, RouteTable, no_route, unused
 from aspenfs.access.core.storage import EngineStorage
+from aspenfs.cluster_time import compared
 from aspenfs.features.secrets.core.pki.keys import PrivateKey, kind_of, load_trusted, new_key, to_pkcs8
 from aspenfs.features.secrets.core.ssh import keys, roles
 from aspenfs.features.secrets.core.ssh.roles import CertificateRequest, SshRole
@@ -181,7 +182,7 @@ class SshEngine(SpecialPaths):
             shown = {"private_key": keys.private_text(private), "private_key_type": kind_of(key.plain).type}
         else:
             key = keys.read_subject(fields.text(data, "public_key"))
-        claims = checked.claims(key, self._clock.time_ns() // 1_000_000_000)
+        claims = checked.claims(key, (await compared(self._clock)).request_ns // 1_000_000_000)
         serial = int.from_bytes(self._entropy.random_bytes(8), "big")
         signed = await self._work(partial(keys.sign, authority, role.algorithm_signer, key, serial, claims))
         return SecretsResponse(

@@ -92,6 +92,13 @@ class TransitEngine:
         """Rotates the keys whose `auto_rotate_period` has passed, and finishes interrupted removals of
         versions.
         """
+        try:
+            await self.keep_up(now_ns)
+        finally:  # also if one key is damaged
+            await self._keys.finish_removals(now_ns)
+
+    async def keep_up(self, now_ns: int) -> None:
+        """Rotates the keys that are due."""
 
         def is_due(key: TransitKey) -> bool:
             period_ns = key.auto_rotate_period_s * 10**9
@@ -105,7 +112,6 @@ class TransitEngine:
                 continue  # deleted, or changed by somebody: it is looked at again in a minute
             except errors.Corrupt as error:
                 damaged = error  # raised at the end, so that the other keys are still rotated
-        await self._keys.finish_removals(now_ns)
         if damaged is not None:
             raise damaged
 
