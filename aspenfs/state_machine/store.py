@@ -177,7 +177,7 @@ class Store(Protocol):
 
         `from_revision` is inclusive and replays history; Compacted carries the oldest revision left. None
         starts after the current commit. A slow reader is served from history, or gets Lagged if the range has
-        none.
+        none. The transactions of topics are left out; `observe` has them.
         """
 
     async def lease_grant(self, ttl_ms: int, lease: int = 0) -> int:

@@ -8,6 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from aspenfs.limits import WATCH_BUFFER_BATCHES
+from aspenfs.state_machine.keys import TOPICS_CLOCK
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.state_machine.types import Batch, prefix_end, put
 from tests.support.state_machine.subject import FakeClock, FakeEntropy
@@ -65,6 +66,18 @@ def batches_reachable_from(root: object) -> int:
                 seen[id(thing)] = thing
                 unvisited.append(thing)
     return sum(type(thing) is Batch for thing in seen.values())
+
+
+def test_the_changes_of_topics_take_no_room_from_watchers() -> None:
+    async def main() -> None:
+        store = MemoryStore(FakeClock(), FakeEntropy(), trio.Event)
+        watch = store.watch(b"f/", b"f0")  # a range without history
+        await store.txn([], [put(b"f/a", b"")])
+        for number in range(WATCH_BUFFER_BATCHES + 1):
+            await store.txn([], [put(TOPICS_CLOCK, b"%d" % number), put(b"q/m", b"")])
+        assert (await anext(watch)).events[0].key == b"f/a"
+
+    trio.run(main)
 
 
 def test_watchers_that_do_not_read_hold_nothing() -> None:

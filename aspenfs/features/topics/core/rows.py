@@ -20,11 +20,11 @@ from aspenfs.features.topics.core.model import (
     TopicSettings,
     TopicState,
 )
-from aspenfs.state_machine.keys import pack_u64
+from aspenfs.state_machine.keys import TOPICS_CLOCK, pack_u64
 from aspenfs.state_machine.types import Record, RowReader, prefix_end
 
 KEYSPACE: Final = b"q/"
-CLOCK: Final = b"q/c"  # log time, last token; every transaction of the sequencer compares and writes it
+CLOCK: Final = TOPICS_CLOCK  # log time, last token; the sequencer's transactions compare and first write it
 TOPIC: Final = b"q/t"  # name
 DELETED: Final = b"q/x"  # topic id: a deleted topic whose messages are still to be removed
 GROUP: Final = b"q/g"  # topic id, name
