@@ -10,6 +10,8 @@ from aspenfs.events.core import journal_reader
 from aspenfs.events.core.envelope import StreamEvent, StreamPosition
 from aspenfs.features.topics.core import retention
 from aspenfs.features.topics.core.api import Topics
+from aspenfs.features.topics.core.parking import Parking
+from aspenfs.features.topics.core.queue_retention import _TrimStep
 from aspenfs.sim.invariants import Violation
 from aspenfs.sim.scheduler import RandomStreams
 from aspenfs.sim.simulation import plan, run
@@ -42,8 +44,10 @@ def test_no_message_or_event_is_lost_doubled_or_reordered(seed: int) -> None:
             ),
         ),
         ("retention-offsets", (retention, "_expiry_ms", lambda *_: 0)),
+        ("queue-order", (Parking, "has_key", lambda *_: False)),
+        ("topic-rows", (_TrimStep, "_copy", lambda *_: None)),
     ],
-    ids=["a silent gap", "an event twice", "an early removal"],
+    ids=["a silent gap", "an event twice", "an early removal", "a parked key is overtaken", "no copy"],
 )
 @long_only
 def test_the_checks_notice(

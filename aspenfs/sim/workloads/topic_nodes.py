@@ -23,6 +23,9 @@ from aspenfs.state_machine.types import Compare, Operation
 
 Act = Callable[[Topics], Awaitable[Any]]
 
+# Topics see feature level 11 once this row exists, and level 10 before. So every run has an upgrade at a time
+# when jobs wait, whatever happens to the cluster's real level.
+UPGRADED: Final = b"q/z"
 _ANSWER_NS: Final = SECOND // 2
 _FAULT_PROBABILITY: Final = 0.02  # that a request or reply is lost, and also that it arrives again, late
 
@@ -58,15 +61,26 @@ class SimTopicNode(ProcessStore):
 
     alone = False
     headroom = NoHeadroom()
-    level = levels.KNOWN
 
     def __init__(self, nodes: SimTopicNodes, process: SimProcess) -> None:
         super().__init__(process)
         self._nodes = nodes
-        self.topics = Topics(
-            cast("Store", self), cast("RefcountedChunks", self), process.machine.clock, self, self
-        )
-        self.spawn(TopicMaintenance(self.topics, lambda error: None).run)
+        store = cast("Store", self)
+        chunks = cast("RefcountedChunks", self)
+        self.topics = Topics(store, chunks, process.machine.clock, self, self, self._is_disk_full)
+        self.spawn(TopicMaintenance(self.topics, lambda error: None, self._is_short_of_space).run)
+
+    @property
+    def level(self) -> int:
+        return levels.KNOWN if self.get(UPGRADED) else levels.QUEUES - 1
+
+    def _is_disk_full(self) -> bool:
+        """Stops parking for one second in eight."""
+        return self.process.machine.clock.monotonic_ns() // SECOND % 8 == 0
+
+    def _is_short_of_space(self) -> bool:
+        """Has queues remove their finished jobs, since no run lasts for a day."""
+        return self._nodes.rng.random() < 0.5
 
     def random_bytes(self, size: int) -> bytes:
         return self._nodes.rng.randbytes(size)

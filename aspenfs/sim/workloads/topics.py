@@ -3,7 +3,7 @@
 Each call goes to a random node. Consumers acknowledge, reject, delay or abandon their messages. A payload
 consists of its key and a number that increases for that key. `topic_nodes.py` runs the topics on a process.
 
-The workloads of `journal.py` and `retention.py` run together with this one.
+The workloads of `journal.py`, `retention.py` and `queues.py` run together with this one.
 """
 
 from collections import Counter
@@ -19,6 +19,7 @@ from aspenfs.sim.cluster import SimCluster
 from aspenfs.sim.invariants import Violation
 from aspenfs.sim.scheduler import RandomStreams
 from aspenfs.sim.workloads.journal import JournalWorkload
+from aspenfs.sim.workloads.queues import QueueWorkload
 from aspenfs.sim.workloads.retention import RetentionWorkload
 from aspenfs.sim.workloads.services import SimClientTasks
 from aspenfs.sim.workloads.topic_nodes import Act, SimTopicNodes
@@ -45,6 +46,7 @@ class TopicWorkload(SimClientTasks):
         self._nodes = SimTopicNodes(cluster, self.rng)
         self._producing = 3
         self.journal, self.retention = JournalWorkload(self), RetentionWorkload(self, self._call)
+        self.queues = QueueWorkload(self, self._call)
         self.published: dict[bytes, tuple[int, int]] = {}  # acknowledged payloads, and their places
         self._handled = {group: dict[bytes, None]() for group in _GROUPS}  # in the order of the first time
         self._acknowledged: Counter[tuple[str, bytes]] = Counter()
@@ -53,6 +55,7 @@ class TopicWorkload(SimClientTasks):
         self.spawn(self._set_up())
         self.journal.start()
         self.retention.start()
+        self.queues.start()
 
     async def _call(self, act: Act, *, repeats: bool = True) -> Any:
         return await self.call(lambda process, done: self._nodes.call(process, act, done), repeats=repeats)
@@ -159,6 +162,7 @@ class TopicWorkload(SimClientTasks):
                 last[key] = places[payload]
         self._check_offsets()
         self.journal.check()
+        self.queues.check()
 
     def _check_offsets(self) -> None:
         """Checks that no revision of the log moves a group's committed offset backwards."""
