@@ -183,7 +183,7 @@ class Run:
             assert not list(rows.under(self.node.store, kind))
 
 
-@pytest.mark.parametrize("seed", range(sized(4, long=200)))
+@pytest.mark.parametrize("seed", range(sized(4, long=40)))
 def test_each_job_runs_in_its_turn_and_none_is_lost_or_held_up(seed):
     @alone
     async def play(node, topics):

@@ -440,13 +440,23 @@ def test_topics_follow_their_lists_and_administration_is_closed(mount):
             (user, "topic.ack", ack),
             (user, "topic.read", {"topic": "jobs", "offsets": [0]}),
             (user, "topic.receive", {"topic": "jobs", "group": "g"}),
+            (user, "topic.jobs", {"topic": "jobs", "group": "g"}),
             *(
                 (member, name, {})
-                for name in ("topic.delete", "topic.seek", "kv.compact", "status", "backup")
+                for name in (
+                    "topic.delete",
+                    "topic.seek",
+                    "topic.retry",
+                    "topic.drop",
+                    "kv.compact",
+                    "status",
+                    "backup",
+                )
             ),
         ):
             with pytest.raises(errors.AccessDenied):
                 client.call(method, **params)
+        assert len(member.call("topic.jobs", topic="jobs", group="g").items) == 2
         assert member.call("topic.ack", **ack).result == []
     with acting_as(NOBODY), pytest.raises(errors.AccessDenied):
         ControlClient(str(mount.state / "ctl.sock")).call("status")

@@ -441,10 +441,10 @@ class ConsumerGroup:
 
     def to_park(self) -> list[Place]:
         """Returns the places of the messages that should leave the group's row, in order."""
-        if not self.parked and len(self.pending) <= _UNPARKED_MAX:
+        if len(self.pending) <= _UNPARKED_MAX:
             return []
         places = self.waiting()
-        return places if self.parked or len(places) > _UNPARKED_MAX else []
+        return places if len(places) > _UNPARKED_MAX else []
 
     def lease(
         self, limit: int, now_ms: int, keys: Keys, waiter: int = 0, parking: ParkedJobs | None = None
@@ -531,7 +531,7 @@ class ConsumerGroup:
             must_wait = bool(due_ms or has_parked_key or (key and key in busy_keys))
             waiting_count += must_wait
             # A delayed job is always parked, since only its DUE row records for how long it has been due.
-            should_park = must_wait and (due_ms or self.parked or waiting_count > _UNPARKED_MAX)
+            should_park = must_wait and (due_ms or waiting_count > _UNPARKED_MAX)
             # In the group's row, a message would overtake the parked jobs of its key.
             must_park = has_parked_key or (should_park and parking and parking.may_park())
             if must_park and not (parking and parking.may_park() and parking.has_room()):

@@ -1,12 +1,13 @@
 """Warns of dead letters, lost messages and stuck jobs, and reports metrics by topic and group."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.api import Topics
+from aspenfs.features.topics.core.group import ConsumerGroup, Place
 from aspenfs.features.topics.core.job_rows import JobRows, StoredValues
 from aspenfs.features.topics.core.model import PENDING_MAX, dead_topic
 from aspenfs.features.warnings import RecentLosses, first_few, format_counts, ranked_names
@@ -100,10 +101,12 @@ class TopicsMonitor:
     def _untaken_s(self, topic: str, group: str) -> float:
         """Returns for how long a job has been unread or due, without a worker that takes it."""
         state, spans = self._catalog.group(topic, group)
-        unread = [(span, lane.next) for span, lane in zip(spans[:-1], state.lanes, strict=False)]
+        unread = [(number, lane.next) for number, lane in enumerate(state.lanes[:-1])]
+        never_run = {place for place, job in state.pending.items() if not job.deliveries}
+        ready = never_run.difference(state.waiting())
         due_ms = self._catalog.oldest_due_ms(topic, group)
         due_s = 0 if due_ms is None else (self._catalog.now_ms() - due_ms) / 1000
-        return max(due_s, self._age_s(unread))
+        return max(due_s, self._job_age_s(state, spans, [*unread, *ready]))
 
     def _blocked(self, groups: dict[str, dict[str, Any]]) -> list[conditions.Finding]:
         names = []
@@ -160,12 +163,16 @@ class TopicsMonitor:
         yield "dead_letters", group["dead"]
         yield "skipped_total", group["skipped"]
         state, spans = self._catalog.group(group["topic"], group["group"])
-        age_s = self._age_s(zip(spans, state.committed(), strict=True))
-        jobs = JobRows(StoredValues(self._catalog.store), spans[0].topic_id, state)
-        for place in enumerate(state.committed()):
-            if copy := jobs.copy(place):  # a queue has removed the job's neighbours from its partition
-                age_s = max(age_s, round((self._clock.time_ns() - copy.time_ns) / 1e9, 3))
-        yield "oldest_message_age_seconds", age_s
+        yield "oldest_message_age_seconds", self._job_age_s(state, spans, list(enumerate(state.committed())))
+
+    def _job_age_s(
+        self, group: ConsumerGroup, spans: Sequence[rows.MessageSpan], places: Sequence[Place]
+    ) -> float:
+        """Returns the age of a group's oldest message at one of these places, which may be a copy."""
+        jobs = JobRows(StoredValues(self._catalog.store), spans[0].topic_id, group)
+        now_ns = self._clock.time_ns()
+        ages_s = [round((now_ns - copy.time_ns) / 1e9, 3) for copy in map(jobs.copy, places) if copy]
+        return max([self._age_s((spans[lane], offset) for lane, offset in places), *ages_s])
 
     def _age_s(self, places: Iterable[tuple[rows.MessageSpan, int]]) -> float:
         """Returns the age of the oldest message at or after one of these offsets, or 0 if there is none."""
