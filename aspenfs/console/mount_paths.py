@@ -2,9 +2,9 @@
 
 import os
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from aspenfs.client.connection import ControlClient
 from aspenfs.console.output import Failure, escape_bytes
@@ -37,7 +37,7 @@ def path_in_cluster(
     if not given:  # an unset shell variable must not mean the working directory
         return ""
     status = client.call("status").result
-    here = _working_directory()
+    here = working_directory()
     now, *views = (
         _MountView(status["mountpoint"], status["subtree"], snapshot) for snapshot in (None, *times)
     )
@@ -68,6 +68,11 @@ def path_in_cluster(
         advice = "It is or was reached by a symbolic link: give the one that you mean."
         raise _two_meanings(given, first, others[0], advice)
     return first
+
+
+def local_path(status: Mapping[str, Any], path: str) -> str:
+    """Returns where the mount of a daemon with this status shows a path of the cluster, or ""."""
+    return _MountView(status["mountpoint"], status["subtree"], None).local(path)
 
 
 def _may_be_relative(
@@ -103,7 +108,7 @@ def _two_meanings(given: str, first: str, second: str, advice: str) -> Failure:
     return Failure(f"{given!r} is ambiguous: it can mean {both}", advice=advice, name="InvalidArgument")
 
 
-def _working_directory() -> str:
+def working_directory() -> str:
     try:
         return os.getcwd()
     except FileNotFoundError:  # its removal may be the reason for the command

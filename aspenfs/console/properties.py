@@ -29,6 +29,8 @@ class Property(Enum):
     """A node of the user's own comes before $ASPEN_ADDRESS, as in release 0.5.0."""
     DESTRUCTIVE = auto()
     """It removes or overwrites data, or ends access or service. No guess names, runs or completes it."""
+    RESTORES_FILES = auto()
+    """It is root's way to bring files back. A user who cannot reach it is sent to `aspen files`."""
     OWN_OUTPUT = auto()
     """It prints a file or a protocol, or hands the terminal to another program, so it takes no --json."""
     BY_LOGIN = auto()

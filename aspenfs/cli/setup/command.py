@@ -163,11 +163,14 @@ def _print_result(cluster: str, result: Mapping[str, Any], notes: Mapping[str, s
     click.echo(f"{cluster} is mounted at {result['mountpoint']}; this host is {result['name']}")
     print_notes(notes)
     click.echo(
-        "\nNext:\n  aspen backup continuous s3://BUCKET/PREFIX\n"
+        "\nNext:\n"
+        "  aspen files keep               shows the history, in which any user can undo mistakes\n"
+        "  aspen backup continuous s3://BUCKET/PREFIX\n"
         "                                 without a bucket: aspen backup schedule DIR\n"
         "  aspen ticket create --setup    for each further host\n"
         "  aspen account add NAME         for each person; --admin for an administrator\n"
-        "  aspen snapshot schedule daily=7"
+        "  aspen snapshot schedule daily=7\n"
+        "  aspen trash keep 7d            also keeps files that lasted less than a minute"
     )
     if result["keys_file"]:
         click.echo(f"\nMove {chosen.keys} to a safe place off this host.")

@@ -1,11 +1,13 @@
 """`aspen files rollback` and `aspen files history`, run by ordinary users on a member and on a client."""
 
 import fcntl
+import json
 import os
 import signal
 import sqlite3
 import struct
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from itertools import count
@@ -28,6 +30,8 @@ from tests.support.mount.file_undo import (
     state_of,
     time_of,
 )
+from tests.support.mount.mounting import BIN
+from tests.support.mount.users import aspen_as
 from tests.support.waiting import DEADLINE_S, wait_for
 from tools.harness.fixtures import Loopback
 
@@ -388,6 +392,34 @@ def test_a_name_outside_the_path_keeps_its_contents(folder: Folder) -> None:
     folder.sh(ANN, "echo new > outside")
     folder.rollback(ANN, "p", "--before", good)
     assert folder.sh(ANN, "cat p/f outside") == "old\nnew\n"
+
+
+def test_the_trash_names_the_remover_and_leads_to_the_rollback(anywhere: Folder) -> None:
+    member = anywhere.member
+    member.aspen("trash", "keep", "1h")
+    anywhere.sh(ANN, "mkdir site old; echo work | tee site/report site/plan; echo ancient > old/report")
+    good = int(anywhere.now())
+    before = anywhere.state()
+    assert wait_for(lambda: time.time() > good + 1, DEADLINE_S * 4)  # quick moments run ahead of the clock
+    anywhere.sh(BOB, "rsync -r --delete old/ site/")
+    site = str(anywhere.truth / "site")
+    items = json.loads(member.aspen("trash", "list", site, "--json"))["items"]
+    assert [(item["uid"], item["removed_by_uid"]) for item in items] == [(ANN, BOB)] * 2
+    assert b"plan (by " in member.aspen("trash", "list", site)
+    advice = member.run(str(BIN / "aspen"), "trash", "restore", site).stderr.decode().splitlines()
+    assert "site/report was replaced" in advice[0]
+    assert "aspen files rollback" in member.refused("trash", "restore", site, "--since", "1h")
+    anywhere.now()
+    member.sh(advice[-1])
+    assert anywhere.state() == before
+    member.aspen("trash", "keep", "0")
+
+
+@pytest.mark.parametrize("command", ["trash", "snapshot"])
+def test_the_commands_for_root_send_others_to_the_history(member: Node, client: Node, command: str) -> None:
+    assert "aspen files rollback" in client.refused(command, "list")
+    as_user = member.run(*aspen_as(ANN), command, "list", check=False)
+    assert b"aspen files rollback" in as_user.stderr
 
 
 def test_refusals_say_what_to_do(folder: Folder) -> None:

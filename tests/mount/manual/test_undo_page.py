@@ -32,6 +32,8 @@ echo hello > files/site/index.html
 aspen snapshot create before-deploy
 """
 PRINTED_COMMANDS = ("aspen kv rollback --before", "aspen forge rollback")
+NEW_MINUTE = "aspen files keep 7d\n"  # which records the present state at once
+LISTED_TIME = '"$(aspen files history files/site | sed -n 2p | cut -c -19)"'
 
 
 def test_each_mistake_is_taken_back():
@@ -42,7 +44,12 @@ def test_each_mistake_is_taken_back():
                 # The reader pastes it from the list before, with their own revisions and commits.
                 listing, _ = steps[-1]
                 steps.append((f'eval "$({listing.strip()} | tail -n 1)"\n', output))
+            elif command.startswith("aspen files rollback"):
+                steps.append((NEW_MINUTE, "…\n"))  # or it might say that it waits
+                steps.append((re.sub("'2027-.*'", LISTED_TIME, command), output))
             else:
+                if "# the mistake" in command and any("aspen files" in typed for typed, _ in session):
+                    steps.append((NEW_MINUTE, "…\n"))
                 steps.append((command, output))
     with Cluster(1) as cluster:
         node = cluster.start()[1]

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from aspenfs.console.moments import Edge, Moment
+from aspenfs.console.mount_paths import working_directory
 from aspenfs.console.options import json_option
 from aspenfs.console.output import (
     EXIT_CODES_HELP,
@@ -32,7 +33,7 @@ from aspenfs.console.rollback import dry_run_option
 from aspenfs.console.table import print_table
 from aspenfs.features.files.cli.history_settings import forget, keep
 from aspenfs.features.files.cli.undo.listing import Change, ChangeSearch, Turn
-from aspenfs.features.files.cli.undo.moments import History, locate, time_text, working_directory
+from aspenfs.features.files.cli.undo.moments import History, locate, time_text
 from aspenfs.features.files.cli.undo.rollback import KEPT, OPENED, Options, Outcome, Rollback, Undo
 from aspenfs.features.files.cli.undo.trees import Names, Stat, is_directory, is_file
 from aspenfs.stored.actions import ADDED, DELETED, MODIFIED, REMOVED, RESTORED, SKIPPED

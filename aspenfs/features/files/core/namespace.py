@@ -47,7 +47,7 @@ from aspenfs.features.files.core.trash import rows as trash_rows
 from aspenfs.features.files.core.trash.rows import UNKNOWN_REMOVER, Remover
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.limits import LINKS_MAX, NAME_BYTES_MAX, SYMLINK_BYTES_MAX
-from aspenfs.state_machine import slots
+from aspenfs.state_machine import levels, slots
 from aspenfs.state_machine.keys import pack_u64
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.types import (
@@ -419,6 +419,8 @@ class Namespace:
             row = record.value if kind == DIRECTORY else b""
             remover = UNKNOWN_REMOVER if identify is None else identify(ino)
             removed_ns = self.volume.corrected(now)  # or a clock that is behind would end the item at once
+            if self.store.level < levels.TRASH_USERS:
+                remover = remover._replace(uid=None)
             item = trash_rows.TrashItem(
                 ino, removed_ns, parent, name, removed_ns + retention_ns, is_replaced, 0, row, remover
             )

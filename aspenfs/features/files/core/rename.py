@@ -28,6 +28,7 @@ from aspenfs.features.files.core.namespace import Namespace, UnlinkedInode, chec
 from aspenfs.features.files.core.quotas import rows as quota_rows
 from aspenfs.features.files.core.quotas import tags
 from aspenfs.features.files.core.transaction import Transaction
+from aspenfs.features.files.core.trash.rows import UNKNOWN_REMOVER
 from aspenfs.state_machine.keys import pack_u64
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.types import (
@@ -65,7 +66,7 @@ async def rename(
     flags: int,
     owner: tuple[int, int] = (0, 0),
 ) -> UnlinkedInode | None:
-    """Performs renameat2(2), and returns the replaced inode, if any. `owner` is that of a whiteout."""
+    """Performs renameat2(2), and returns the replaced inode, if any. `owner` has the caller's ids."""
     check_name_length(new_name)
     if flags not in _RENAME_FLAGS:
         raise errors.InvalidArgument(f"rename flags {flags:#x} are not supported")
@@ -96,7 +97,7 @@ async def rename(
             _exchange(names, change, source, target, now)
             removed = None
         else:
-            removed = add_move(names, change, source, target, now)
+            removed = add_move(names, change, source, target, now, uid=owner[0])
             if whiteout:
                 _leave_whiteout(names, change, parent, name, whiteout, owner, now)
         if await names.apply(change):
@@ -171,8 +172,12 @@ def add_move(
     now: int,
     *,
     keep: bool = False,
+    uid: int | None = None,
 ) -> UnlinkedInode | None:
-    """Adds a rename to `change`. Each side is a directory, a name, and the inode and kind that it has."""
+    """Adds a rename by the user `uid` to `change`.
+
+    Each side is a directory, a name, and the inode and kind that it has.
+    """
     parent, name, ino, kind = source
     new_parent, new_name, victim, victim_kind = target
     removed = None
@@ -189,7 +194,15 @@ def add_move(
         # must look atomic to it, so it must still find the replaced file.
         keep = keep or names.is_known(victim)
         removed = names.drop_name(
-            change, new_parent, new_name, victim, victim_kind, now, keep, is_replaced=True
+            change,
+            new_parent,
+            new_name,
+            victim,
+            victim_kind,
+            now,
+            keep,
+            is_replaced=True,
+            identify=lambda _: UNKNOWN_REMOVER._replace(uid=uid),
         )
         if not (removed.gone or removed.inode.nlink):  # an orphan, whose share of the quota will be freed
             change.allowance[removed.inode.quota] = quota_rows.weight(removed.inode)

@@ -25,12 +25,15 @@ client does not time out.
         result  nil
     trash.list
         params  path, since_ms: both optional
-        items   {path, id, removed_ns, expires_ns, replaced, older_expired, mode, uid, gid, size}
+        items   {path, id, removed_ns, expires_ns, replaced, older_expired, mode, uid, gid, size,
+                removed_by_uid: nil = not recorded}
         result  {retention_ms}
     trash.restore
         params  path; optional: to, id, since_ms, dry_run, names
         items   {path, reason}: skipped; with `names`, {path}: restored
-        result  {restored, left}, and a `note` if the path's own removal could not be undone
+        result  {restored, left}, and a `note` if the path's own removal could not be undone. If files
+                were skipped or stay replaced: `began_ns`, and the paths of the first `replaced` ones
+                with their `replaced_count`
     trash.empty
         params  path, older_ms: both optional
         result  {deleted}
@@ -61,6 +64,7 @@ from aspenfs.limits import TRASH_RETENTION_MS_MAX
 _NS_PER_MS: Final = 1_000_000
 _NUMBER_MAX: Final = (1 << 63) - 1
 _BEAT_S: Final = 1.0
+_REPLACED_NAMED_MAX: Final = 100  # paths in the result of one restore
 
 
 class _Request:
@@ -137,6 +141,7 @@ class _Request:
                             "expires_ns": item.expires_ns,
                             "replaced": item.is_replaced,
                             "older_expired": item.older_expired,
+                            "removed_by_uid": item.remover.uid,
                             "uid": inode.uid,
                             "gid": inode.gid,
                             "size": 0 if item.directory_row else inode.size,
@@ -170,7 +175,12 @@ class _Request:
         await restoration.run(path, to=to, id=chosen, since_ns=self._ago_ns("since_ms"))
         await mount.wait_invalidated(layout.ROOT)
         note = {"note": restoration.note} if restoration.note else {}
-        return {"restored": restoration.restored, "left": restoration.left, **note}
+        result = {"restored": restoration.restored, "left": restoration.left, **note}
+        if restoration.replaced or restoration.has_skipped:
+            result["began_ns"] = restoration.began_ns
+            result["replaced"] = restoration.replaced[:_REPLACED_NAMED_MAX]
+            result["replaced_count"] = len(restoration.replaced)
+        return result
 
     async def empty(self) -> Any:
         top = self._path("path", is_optional=True)

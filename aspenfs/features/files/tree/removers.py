@@ -16,5 +16,6 @@ class Removers:
             self._local.note_writer(ino, caller)
 
     def identify(self, caller: Caller | None, ino: int) -> Remover:
-        remover = getattr(caller, "remover", None) or self._local.identify(caller, ino)
-        return UNKNOWN_REMOVER if remover is None else Remover(*remover)
+        process = getattr(caller, "remover", None) or self._local.identify(caller, ino)
+        remover = UNKNOWN_REMOVER if process is None else Remover(*process)
+        return remover if caller is None else remover._replace(uid=caller.uid)

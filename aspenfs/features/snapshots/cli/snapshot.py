@@ -115,6 +115,7 @@ def _count(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
+@declare(Property.RESTORES_FILES)
 @click.group(epilog="Each snapshot is also a read-only directory: ls MOUNTPOINT/.snapshots/")
 def snapshot() -> None:
     """Files, keys and repositories as they were at one moment, on all hosts. No snapshot has secrets."""

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Final
 
+from aspenfs.console.mount_paths import working_directory
 from aspenfs.console.output import Failure, escape_bytes, local_time
 from aspenfs.features.files.cli.undo.trees import Names, Tree
 from aspenfs.host.mount_table import MountInfo, aspen_mounts
@@ -145,13 +146,6 @@ def locate(given: str) -> tuple[History, Names]:
         advice = _OTHER_TREES.get(tree, f"give a path in {mount.mountpoint}/files")
         raise Failure(f"{shown} is not in files/", advice=advice, name="InvalidArgument")
     return History(mount.mountpoint), names
-
-
-def working_directory() -> str:
-    try:
-        return os.getcwd()
-    except FileNotFoundError:  # its removal may be the reason for the command
-        return os.readlink("/proc/self/cwd").removesuffix(" (deleted)")
 
 
 def _resolved(given: str) -> str:

@@ -18,6 +18,8 @@ _KEY: Final = struct.Struct(">3sQqQ")  # then the name
 # The expiry, the flags, and then `restored_as` of a directory or the remover of a file.
 _VALUE: Final = struct.Struct("<qBQ")  # then, of a directory, its row and its remover
 _REMOVER: Final = struct.Struct("<Q")
+# The remover's uid comes last, from feature level 11 on: older releases would take it for a directory.
+_UID: Final = struct.Struct("<I")
 _REPLACED: Final = 1
 _OLDER_EXPIRED: Final = 2  # only with _REPLACED: releases up to 0.7.0 read any flags as that one
 
@@ -28,14 +30,15 @@ class Remover(NamedTuple):
     id: int  # 0: not known
     is_command: bool  # `rm`, `find` or the like, whose whole run is one removal
     is_writer: bool  # it had created the inode, or opened it for writing
+    uid: int | None = None  # None: not recorded
 
     @property
     def packed(self) -> int:
         return self.id << 8 | self.is_command << 1 | self.is_writer
 
     @classmethod
-    def unpack(cls, packed: int) -> "Remover":
-        return cls(packed >> 8, bool(packed & 2), bool(packed & 1))
+    def unpack(cls, packed: int, uid: int | None = None) -> "Remover":
+        return cls(packed >> 8, bool(packed & 2), bool(packed & 1), uid)
 
 
 UNKNOWN_REMOVER: Final = Remover(0, False, False)
@@ -69,11 +72,12 @@ class TrashItem(NamedTuple):
     def written(self) -> Operation:
         """Returns the operation that stores this item."""
         flags = self.is_replaced * _REPLACED | self.older_expired * _OLDER_EXPIRED
+        uid = b"" if self.remover.uid is None else _UID.pack(self.remover.uid)
         # The remover lies in bytes that release 0.2.0 ignores, so its nodes read the item.
         if not self.directory_row:
-            return put(self.key, _VALUE.pack(self.expires_ns, flags, self.remover.packed))
+            return put(self.key, _VALUE.pack(self.expires_ns, flags, self.remover.packed) + uid)
         value = _VALUE.pack(self.expires_ns, flags, self.restored_as)
-        return put(self.key, value + self.directory_row + _REMOVER.pack(self.remover.packed))
+        return put(self.key, value + self.directory_row + _REMOVER.pack(self.remover.packed) + uid)
 
 
 def unpack(key: bytes, row: Record) -> TrashItem:
@@ -82,14 +86,19 @@ def unpack(key: bytes, row: Record) -> TrashItem:
     is_replaced = bool(flags & _REPLACED)
     older_expired = bool(flags & _OLDER_EXPIRED)
     end = _VALUE.size + layout.INODE.size
-    if directory_row := row.value[_VALUE.size : end]:
+    if len(row.value) >= end:
+        directory_row = row.value[_VALUE.size : end]
         restored_as = number
-        remover = int.from_bytes(row.value[end : end + _REMOVER.size], "little")
+        process = int.from_bytes(row.value[end : end + _REMOVER.size], "little")
+        rest = row.value[end + _REMOVER.size :]
     else:
+        directory_row = b""
         restored_as = 0
-        remover = number
+        process = number
+        rest = row.value[_VALUE.size :]
+    remover = Remover.unpack(process, _UID.unpack_from(rest)[0] if rest else None)
     return TrashItem._make(
-        (*head, expires_ns, is_replaced, restored_as, directory_row, Remover.unpack(remover), older_expired)
+        (*head, expires_ns, is_replaced, restored_as, directory_row, remover, older_expired)
     )
 
 

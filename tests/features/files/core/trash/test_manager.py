@@ -46,7 +46,7 @@ async def test_trash_is_off_at_first(a: Admin) -> None:
     await a.create(b"a")
     await a.unlink(b"a")
     assert await a.call("trash.keep") == {"retention_ms": 0}
-    with pytest.raises(errors.NotFound, match=r"the trash has no files/a; it is off.*`aspen snapshot list`"):
+    with pytest.raises(errors.NotFound, match=r"the trash has no files/a; it is off.*`aspen files history`"):
         await a.restore(b"a")
 
 
