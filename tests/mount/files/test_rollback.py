@@ -386,6 +386,15 @@ def test_a_unit_keeps_its_quota_and_links_do_not_cross_one(folder: Folder) -> No
     assert folder.sh(ROOT, "cat a q/b") == "1\n1\n"
 
 
+def test_a_file_keeps_a_group_that_its_owner_is_not_in(folder: Folder) -> None:
+    folder.sh(ROOT, f"echo old > f; ln f g; chown {ANN}:33 f")
+    good = folder.now()
+    before = folder.state()
+    folder.sh(ANN, "echo new > f")
+    assert len(folder.rollback(ANN, ".", "--before", good).out.splitlines()) == 2
+    assert folder.state() == before
+
+
 def test_a_name_outside_the_path_keeps_its_contents(folder: Folder) -> None:
     folder.sh(ANN, "mkdir p; echo old > p/f; ln p/f outside")
     good = folder.now()

@@ -19,11 +19,11 @@ from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.file_history import ShiftedClock, take_moment
 from tests.support.mount.file_undo import ANN, BOB, TEAM, Inode, aspen_files, state_of, time_of
 from tests.support.mount.users import acting_as
+from tests.support.sizes import cases
 from tools.harness.fixtures import Loopback
 
 SMALL_LOG = True
 pytestmark = [pytest.mark.mount, pytest.mark.timeout(600)]
-SEEDS = [int(seed) for seed in os.environ.get("ASPEN_TEST_WALK_SEEDS", "1").split()]
 ROUNDS = 16
 ROUND_S = 14 * 3600  # so the first states expire
 WEEK_S = 7 * 86_400
@@ -197,7 +197,7 @@ def comparable(inode: Inode | None, uid: int, *, has_links: bool = True) -> Inod
     )
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", cases(1, long=[2, 3, 4, 5, 6]))
 def test_each_rollback_is_exact_or_refused_and_no_version_leaks(seed: int, tmp_path: Path, request) -> None:
     with Cluster(3, network=Loopback(3), options="allow_other,acl") as cluster:
         walk = Walk(cluster, ShiftedClock(cluster, tmp_path), seed)

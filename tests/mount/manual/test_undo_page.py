@@ -47,6 +47,7 @@ def test_each_mistake_is_taken_back():
             elif command.startswith("aspen files rollback"):
                 steps.append((NEW_MINUTE, "…\n"))  # or it might say that it waits
                 steps.append((re.sub("'2027-.*'", LISTED_TIME, command), output))
+                steps.append(("aspen trash empty --all\n", "…\n"))  # the trash has examples of its own
             else:
                 if "# the mistake" in command and any("aspen files" in typed for typed, _ in session):
                     steps.append((NEW_MINUTE, "…\n"))

@@ -158,7 +158,7 @@ class User(NamedTuple):
         xattrs = {name: wanted.xattrs[name] for name in wanted.xattrs if name not in wanted.privileged_xattrs}
         mode = wanted.mode & ~SET_IDS if wanted.runs_as_other else wanted.mode
         gid = wanted.gid
-        if not self._can_give(gid, given_gid):
+        if not self.can_give(gid, given_gid):
             # The new group gets no more than everybody had.
             gid = self.gid if given_gid is None else given_gid
             mode &= ~stat.S_IRWXG | (mode & stat.S_IRWXO) << 3
@@ -171,7 +171,7 @@ class User(NamedTuple):
             return ""
         if wanted.uid != self.uid:
             return f"the owner {owner_text(wanted.uid)}"
-        if not self._can_give(wanted.gid, given_gid):
+        if not self.can_give(wanted.gid, given_gid):
             return f"the group {wanted.gid}"
         if wanted.privileged_xattrs:
             return f"the attribute {wanted.privileged_xattrs[0]}"
@@ -179,5 +179,5 @@ class User(NamedTuple):
             return "a device number"
         return ""
 
-    def _can_give(self, gid: int, given_gid: int | None) -> bool:
-        return gid in self.groups or gid == given_gid
+    def can_give(self, gid: int, given_gid: int | None) -> bool:
+        return self.is_root or gid in self.groups or gid == given_gid

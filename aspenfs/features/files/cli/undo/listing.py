@@ -4,6 +4,7 @@ A week has 10,000 moments, so it bisects them. Each half examines only the names
 and those that a changed directory had in between.
 """
 
+import errno
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -35,6 +36,7 @@ class _Mark(NamedTuple):
 
 _State = Mapping[Names, _Mark]
 _ABSENT: Final = _Mark(None, None)
+_EXPIRY_MARGIN_S: Final = 3600
 
 
 class ChangeSearch:
@@ -50,10 +52,20 @@ class ChangeSearch:
         newest = self._history.newest()
         with self._history.live() as tree:
             now = self._scan(tree, self._top)
-        with self._history.tree(first) as tree:
-            start = self._scan(tree, self._top)
-        # The newest moment is not between two others, and the present has no name to bisect by.
+        try:
+            start = self._scan_moment(first)
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.ESTALE):
+                raise
+            # In a full week, the oldest moment expires each minute.
+            first = self._history.at(first + _EXPIRY_MARGIN_S) or self._history.oldest()
+            start = self._scan_moment(first)
+        # The present counts as the second after the newest moment.
         yield from self._bisect(first, newest + 1, start, now)
+
+    def _scan_moment(self, moment: int) -> _State:
+        with self._history.tree(moment) as tree:
+            return self._scan(tree, self._top)
 
     def _bisect(self, first: int, last: int, start: _State, end: _State) -> Iterator[Turn]:
         suspects = sorted(

@@ -76,7 +76,11 @@ class History:
 
     def between(self, first: int, last: int) -> int | None:
         """Returns a moment between two others, if possible near the middle."""
-        for time_s in (first + last) // 2, last - 1:
+        if (self.at(last - 1) or 0) <= first:
+            return None
+        time_s = first
+        while time_s < last - 1:  # the first half may be empty, and then the first half of the rest
+            time_s = (time_s + last) // 2
             moment = self.at(time_s)
             if moment is not None and moment > first:
                 return moment

@@ -46,12 +46,16 @@ class Action(Enum):
     SKIP = auto()
 
 
+_KEEPS_INODE: Final = Action.RENAME, Action.RESET, Action.REWRITE
+
+
 class Step(NamedTuple):
     action: Action
     path: Names
     pairs: Sequence[Pair]  # the path's own, unless it is a unit
     source: Names = ()  # the live path of a rename
     reason: str = ""  # for SKIP
+    other_names: Sequence[Names] = ()  # the hard links that change with an inode that is mended in place
 
 
 class Copy(NamedTuple):
@@ -73,6 +77,7 @@ class Plan:
         # By live inode, the number of its names that the path does not keep: they are elsewhere, or newer.
         self._other_names = Counter[int]()
         self._renames: dict[Names, Names] = {}  # from the missing path to the newer one
+        self._mended_with = defaultdict[Names, list[Names]](list)  # the `other_names` of steps
         self._units = self._whole_units()
         if deletes:
             self._find_renames()
@@ -207,8 +212,9 @@ class Plan:
                 assert pair.live is not None
                 if copy is None or pair.live.st_ino != copy.ino:
                     pair.difference = Difference.CONTENTS
-                elif pair.path != copy.path:
-                    pair.difference = Difference.NONE  # the step of the first name mends them all
+                elif pair.path != copy.path and pair.difference is not Difference.NONE:
+                    pair.difference = Difference.NONE
+                    self._mended_with[copy.path].append(pair.path)
 
     def _staying(self, pairs: list[Pair], taken: set[int]) -> Copy | None:
         """Returns the name of an old inode whose live inode is right, or can be mended in place."""
@@ -230,9 +236,10 @@ class Plan:
             return False
         live = self._comparison.live
         with suppress(OSError):
-            can_replace = self._user.owns(pair.old.st_uid) and (
-                live.may(pair.path[:-1], os.W_OK) or self._owns_parent(pair)
+            can_make = self._user.owns(pair.old.st_uid) and self._user.can_give(
+                pair.old.st_gid, pair.given_gid
             )
+            can_replace = can_make and (live.may(pair.path[:-1], os.W_OK) or self._owns_parent(pair))
             has_same_rights = Signature.of(pair.old).rights == Signature.of(pair.live).rights
             return (
                 not can_replace
@@ -260,7 +267,8 @@ class Plan:
         for pair in self.pairs:
             if pair.unit is None and (action := self._action(pair)):
                 reason = reason_of(pair.error) if pair.error else ""
-                yield Step(action, pair.path, [pair], self._renames.get(pair.path, ()), reason)
+                source = self._renames.get(pair.path, ())
+                yield Step(action, pair.path, [pair], source, reason, self._mended_with.get(pair.path, ()))
 
     def _unit_step(self, path: Names, pairs: list[Pair]) -> Step:
         top = pairs[0]
@@ -299,7 +307,7 @@ class Plan:
     def _ordered(self, steps: Iterable[Step]) -> list[Step]:
         """Drafts go first, to make room. Newer names go last, and those in a directory before it."""
         leftovers = list[Step]()
-        places = list[Step]()  # later steps need these directories, or link to the files in them
+        places = list[Step]()  # later steps need these directories, or link to these files
         files = list[Step]()
         deletions = list[Step]()
         for step in sorted(steps, key=lambda step: step.path):
@@ -308,7 +316,7 @@ class Plan:
                 leftovers.append(step)
             elif all(pair.old is None for pair in step.pairs) and step.action is not Action.KEEP:
                 deletions.append(step)
-            elif step.action is Action.RENAME or (is_directory(top.old) and top.unit is None):
+            elif step.action in _KEEPS_INODE or (is_directory(top.old) and top.unit is None):
                 places.append(step)
             else:
                 files.append(step)

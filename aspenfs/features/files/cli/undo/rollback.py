@@ -151,8 +151,11 @@ class Rollback:
             is_absent = outcome.action == SKIPPED and step.action in (Action.MAKE_DIRECTORY, Action.RENAME)
             if outcome.action == KEPT or is_absent:
                 self._left_out.add(step.path)
-            if not step.pairs[0].is_leftover:
-                self._report(outcome)
+            top = step.pairs[0]
+            if outcome.action == SKIPPED and step.action in (Action.RESET, Action.REWRITE) and top.old:
+                plan.copies.pop(top.old.st_ino, None)  # no other name may link to it as it is
+            for path in () if top.is_leftover else (step.path, *step.other_names):
+                self._report(outcome._replace(path=path))
 
     def _outcome(self, step: Step, attempt: Callable[[Step], None]) -> Outcome:
         top = step.pairs[0]
