@@ -58,7 +58,7 @@ class QueueWorkload:
         with suppress(errors.AlreadyExists):
             await self._call(lambda topics: topics.batching_client.ask("create", topic, 2, {}, is_queue))
         for group in _GROUPS:  # before the first job, which a queue removes once its groups have finished it
-            settings = {"timeout_ms": 1_500, "max_deliveries": 0}
+            settings: dict[str, Any] = {"timeout_ms": 1_500, "max_deliveries": 0}
             with suppress(errors.AlreadyExists):
                 await self._call(partial(Topics.create_group, topic=topic, group=group, **settings))
             self._clients.spawn(self._work(topic, group))
@@ -75,7 +75,7 @@ class QueueWorkload:
             for key in keys:
                 batch.append(TopicMessage(b"%s %d" % (key, counts[key]), key))
                 counts[key] += 1
-            numbering = {"producer": topic.encode(), "sequence": len(payloads)}
+            numbering: dict[str, Any] = {"producer": topic.encode(), "sequence": len(payloads)}
             delay_ms = rng.choice((0, 0, 700)) if topic == _QUEUE else 0
             await self._call(
                 partial(Topics.publish_counted, topic=topic, messages=batch, delay_ms=delay_ms, **numbering)
