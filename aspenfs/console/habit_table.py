@@ -90,6 +90,7 @@ HABITS: Final = {
         near("monitor", "requests"),
         same("-format json", "--json"),
         same("-format table", ""),
+        same("-format env, --format env", "--env", on="secrets get"),
         same("-mount MOUNT", "MOUNT/PATH", on="secrets"),
         same("-f, -force", "", on="secrets write"),
         near("-address", "login ADDRESS"),

@@ -9,13 +9,17 @@ never runs a destructive command, but only names it.
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import Final
 
 import click
 
 from aspenfs.console.guesses import SYNONYMS, is_destructive
 from aspenfs.console.habit_table import HABITS, VAULT_KV, VAULT_KV_FLAGS, Habit, spelled_out
-from aspenfs.console.path_types import FROM_ORIGIN, PathType, Use
+from aspenfs.console.path_types import FROM_BRANCH, FROM_ORIGIN, PathType, Use
 from aspenfs.console.shared_flags import may_get_foreign_flags
+
+# As in gh, these commands of `aspen patch` mean the current branch if they get no argument.
+_BY_CURRENT_BRANCH: Final = frozenset({"create", "show", "diff", "comment", "edit", "ready", "merge"})
 
 
 @dataclass
@@ -55,6 +59,9 @@ def translate(root: click.Context, typed: Sequence[str], error: click.UsageError
         if is_changed and not wants_help:
             ours = shlex.join([*top.options, *_names(context), *line.words()])
             raise _suggesting(context, "That is spelled differently here, and nothing was done.", [ours])
+    elif _means_current_branch(context, line):
+        line.arguments = [*(line.arguments or [FROM_ORIGIN]), FROM_BRANCH]
+        is_changed = True
     elif _lacks_repository(context.command, line):
         line.arguments.insert(0, FROM_ORIGIN + "".join(line.arguments[:1]))
         is_changed = True
@@ -241,6 +248,13 @@ def _place_named(context: click.Context, line: _Line) -> None:
 
 def _arguments(command: click.Command) -> list[click.Argument]:
     return [param for param in command.params if isinstance(param, click.Argument) and param.required]
+
+
+def _means_current_branch(context: click.Context, line: _Line) -> bool:
+    """Whether a command for a patch has no argument, other than a repository that came as a flag."""
+    *group, name = _names(context)
+    has_no_argument = len(line.arguments) == ("REPO" in line.named)
+    return group == ["patch"] and name in _BY_CURRENT_BRANCH and has_no_argument
 
 
 def _lacks_repository(command: click.Command, line: _Line) -> bool:

@@ -11,6 +11,7 @@ import click
 
 # Stands for a repository that was left out, with the next argument appended. No real argument has a NUL.
 FROM_ORIGIN: Final = "\0origin"
+FROM_BRANCH: Final = "\0branch"  # stands for the clone's current branch, or for the number of its patch
 
 
 class Use(Enum):

@@ -66,7 +66,7 @@ def sh(site):
         ("topic show $M/topics/jobs", 0, "PARTITION"),
         ("read secret/db", 1, "`aspen secrets get secret/db`"),
         ("login $URL/invitation#userpass/ann/x", 1, "in a browser"),
-        ("pr create -R team/app --title Fix", 2, "git branch --show-current"),
+        ("pr create -R team/app --title Fix", 2, "No branch is checked out"),
         ("kv allow ann app/", 2, "secrets allow USER keys/PREFIX/"),
         ("kv undo a", 2, "kv rollback KEY"),
         ("whoami", 0, "root (uid 0)"),
@@ -150,3 +150,43 @@ def test_a_clone_supplies_its_repository_only_in_this_cluster(sh, login):
     at("$M/forge/team/app.git", "forge delete --yes", 2)
     for other in ("git@example.invalid:team/app.git", "/elsewhere/forge/team/app.git"):
         assert "not known to be in the cluster" in at(other, "issue list", 2)
+
+
+@pytest.mark.parametrize("name", ["root", "ann"])
+def test_the_first_words_of_gh_take_the_current_branch_and_the_caller(sh, name):
+    login = "export ASPEN_ADDRESS=$URL; " if name == "ann" else ""
+    sh(
+        f"aspen forge create gh/{name} --writer ann; git init -q -b main gh-{name}; cd gh-{name}\n"
+        "git config user.name t; git config user.email t@example.org; git commit -q --allow-empty -m First\n"
+        f"git remote add origin $M/forge/gh/{name}.git; git push -q origin main; git switch -q -c topic\n"
+        "echo 1 > f; git add f; git commit -qm 'Add f'; git push -q origin topic\n"
+        f"aspen issue create gh/{name} Other --as nobody"
+    )
+    repository = f"-R gh/{name}" if login else ""
+
+    def pr(words, code=0):
+        return sh(f"cd gh-{name}; {login}aspen pr {words} {repository}", code)
+
+    assert "the branch topic has no open patch" in pr("view", 1)
+    assert pr("create --fill").endswith("2\n")
+    assert "patch 2: Add f" in pr("view")
+    assert "Add f" in pr("list --author @me")
+    assert "Add f" not in pr("list --assignee @me")
+    assert f"patch 2: {name}" in pr("assign 2 @me")
+    assert "Add f" in pr("list --assignee @me")
+    assert "Missing argument" in pr("close", 2)
+    assert "patch 2: merged" in pr("merge --squash")
+
+
+def test_a_secret_is_printed_as_a_env_file_that_can_be_put_back(sh):
+    sh("""aspen secrets put secret/shop/db 'A=it'"'"'s $5' B=2; aspen secrets put secret/shop/url 'U=${A}'""")
+    sh("aspen secrets get secret/shop/db --env > db.env; aspen secrets put secret/copy --from-file db.env")
+    assert sh("aspen secrets get secret/copy") == "A  it's $5\nB  2\n"
+    assert "the field 'U' cannot be written" in sh("aspen secrets get secret/shop/url --env", 1)
+
+
+def test_run_by_a_login_says_that_a_folder_is_no_secret(sh):
+    sh("aspen secrets put secret/folder/db A=1; aspen secrets allow ann secret/folder/")
+    run = "ASPEN_STATE_DIR=/nonexistent ASPEN_ADDRESS=$URL aspen run --env"
+    assert sh(f"{run} secret/folder/db -- printenv A") == "1\n"
+    assert "--env takes a single secret" in sh(f"{run} secret/folder/ -- true || true")

@@ -3,7 +3,7 @@ requests.
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import wraps
 from typing import IO, Any, Final
@@ -15,7 +15,9 @@ from aspenfs import errors
 from aspenfs.client.connection import ControlResponse
 from aspenfs.console.options import GlobalOptions, completion_client, json_option
 from aspenfs.console.output import EXIT_COMPARE_FAILED, Failure, escape_bytes, failures, print_json
+from aspenfs.console.path_types import FROM_BRANCH
 from aspenfs.features.forge.cli import transport
+from aspenfs.features.forge.cli.current_branch import current_branch, current_commit
 from aspenfs.features.forge.cli.repository_name import RepositoryName
 from aspenfs.host import user_files
 from aspenfs.limits import MIB
@@ -23,6 +25,7 @@ from aspenfs.limits import MIB
 FILE_BYTES_MAX: Final = MIB  # more than any text that the daemon takes, also in UTF-16
 GIT_S: Final = 600.0  # the daemon may have to copy the repository to its disk first
 NUMBER: Final = click.IntRange(1, 2**32 - 1)
+PAGE_ITEMS: Final = 1_000  # the most that the daemon lists for every user
 _NOT_UTF8: Final = re.compile("[\udc80-\udcff]")  # as Python keeps such bytes of a command line
 _PRIVILEGED: Final = ("checks", "policy")  # methods that only the control socket has
 Callback = Callable[..., None]
@@ -89,7 +92,50 @@ def on_repository(callback: Callback) -> Callback:
 
 def on_item(callback: Callback) -> Callback:
     """Adds the arguments of `on_repository` and the argument NUMBER to a command."""
-    return on_repository(click.argument("number", type=NUMBER, shell_complete=_complete_number)(callback))
+
+    @wraps(callback)
+    def call(asking: TrackerClient, /, number: int, **given: Any) -> None:
+        callback(asking, number=number or _patch_of_current_branch(asking), **given)
+
+    number_type = _ItemNumber(NUMBER.min, NUMBER.max)
+    return on_repository(click.argument("number", type=number_type, shell_complete=_complete_number)(call))
+
+
+class _ItemNumber(click.IntRange):
+    """The argument NUMBER. It is 0 for the patch of the current branch."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return 0 if value == FROM_BRANCH else super().convert(value, param, ctx)
+
+
+def _patch_of_current_branch(asking: TrackerClient) -> int:
+    """Returns the open patch that follows the current branch, or else the one whose head is checked out."""
+    branch = current_branch()
+    patches: list[Any] = []
+    while page := asking.ask("list", state="open", before=_last_number(patches), limit=PAGE_ITEMS).items:
+        patches += page
+    numbers = [patch["number"] for patch in patches if patch.get("source") == branch]
+    if not numbers:  # a push to refs/for/ names no branch
+        commit = current_commit()
+        numbers = [
+            patch["number"] for patch in patches if patch["head"] == commit and not patch.get("source")
+        ]
+    if not numbers:
+        raise Failure(
+            f"the branch {safe(branch)} has no open patch in {asking.name}",
+            advice="`aspen patch create` opens one; for any other patch, give its number",
+            name="NotFound",
+        )
+    if len(numbers) > 1:
+        listed = ", ".join(map(str, sorted(numbers)))
+        raise Failure(f"the branch {safe(branch)} has the patches {listed}", advice="give the number of one")
+    if not asking.as_json:
+        click.echo(f"aspen: using patch {numbers[0]}, that of the branch {safe(branch)}", err=True)
+    return int(numbers[0])
+
+
+def _last_number(items: Sequence[Any]) -> int | None:
+    return items[-1]["number"] if items else None
 
 
 def with_text(what: str) -> Callable[[Callback], Callback]:

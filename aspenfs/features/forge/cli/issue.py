@@ -12,14 +12,13 @@ from aspenfs.console.table import aligned, print_table
 from aspenfs.features.forge.cli.client import (
     GIT_S,
     NUMBER,
+    PAGE_ITEMS,
     TrackerClient,
     on_item,
     on_repository,
     safe,
     with_text,
 )
-
-_PAGE_ITEMS: Final = 1_000  # the most that the daemon lists for every user
 
 
 @click.command()
@@ -40,15 +39,15 @@ def create(asking: TrackerClient, /, text: str | None, **given: Any) -> None:
     "--state", type=click.Choice(["open", "closed", "merged", "all"]), default="open", show_default=True
 )
 @click.option("--label", metavar="NAME", help="Only those with this label.")
-@click.option("--assignee", metavar="USER", help="Only those assigned to USER.")
-@click.option("--author", metavar="USER", help="Only those opened by USER.")
+@click.option("--assignee", metavar="USER", help="Only those assigned to USER; @me is you.")
+@click.option("--author", metavar="USER", help="Only those opened by USER; @me is you.")
 @click.option("--search", metavar="WORDS", help="Only those with all these words in the title.")
 @click.option("--before", type=NUMBER, metavar="N", help="Only those with a lower number: the next page.")
 @click.option("--limit", type=NUMBER, metavar="N", default=50, show_default=True, help="How many at most.")
 def list_(asking: TrackerClient, /, state: str, before: int | None, limit: int, **given: Any) -> None:
     """List by state, label or person, newest first."""
     items: list[Any] = []
-    while wanted := min(limit + 1 - len(items), _PAGE_ITEMS):
+    while wanted := min(limit + 1 - len(items), PAGE_ITEMS):
         page = asking.ask(
             "list", state=None if state == "all" else state, before=before, limit=wanted, **given
         )

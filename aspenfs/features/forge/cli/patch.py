@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, local_time, print_bytes, print_json
+from aspenfs.console.path_types import FROM_BRANCH
 from aspenfs.console.properties import Property, declare
 from aspenfs.console.table import aligned, print_table
 from aspenfs.features.forge.cli import threads
@@ -19,6 +20,7 @@ from aspenfs.features.forge.cli.client import (
     safe,
     with_text,
 )
+from aspenfs.features.forge.cli.current_branch import current_branch
 from aspenfs.features.forge.cli.issue import COMMON, patch_facts
 from aspenfs.text import json_bytes
 
@@ -32,16 +34,9 @@ def _require_new_daemon(patch: Mapping[str, Any], consequence: str = "nothing wa
         raise Failure(f"the daemon's release is too old for this: {consequence}", advice="upgrade the daemon")
 
 
-class _PushedBranch(click.types.StringParamType):
-    """The argument BRANCH. If it is left out, as `gh pr create` allows, the error says what to type."""
-
-    def get_missing_message(self, param: click.Parameter, ctx: click.Context | None = None) -> str:
-        return 'For the current one, push it and run `aspen patch create "$(git branch --show-current)"`.'
-
-
 @click.command()
 @on_repository
-@click.argument("branch", type=_PushedBranch())
+@click.argument("branch")
 @click.option("--into", metavar="BRANCH", help="The target.  [default: the default branch]")
 @click.option("--title", metavar="TEXT", help="The title.  [default: from the first commit]")
 @with_text("The description.  [default: from the first commit]")
@@ -49,7 +44,12 @@ class _PushedBranch(click.types.StringParamType):
 def create(
     asking: TrackerClient, branch: str, into: str | None, title: str | None, text: str | None, draft: bool
 ) -> None:
-    """Open a patch from a pushed branch, and print its number. Later pushes to BRANCH update it."""
+    """Open a patch from a pushed branch, and print its number. Later pushes to BRANCH update it.
+
+    In a clone, REPO and BRANCH default to its origin and its current branch.
+    """
+    if branch == FROM_BRANCH:
+        branch = current_branch()
     item = asking.ask(
         "open_patch", source=branch, target=into, title=title, body=text, draft=draft or None
     ).result
@@ -158,6 +158,7 @@ Try:
   aspen patch diff team/app 2
   aspen review approve team/app 2 --as bob
   aspen patch merge team/app 2
+  aspen patch merge                       in a clone: the patch of the current branch
 
 {EXIT_CODES_HELP}""",
 )

@@ -120,6 +120,13 @@ class _Request:
         values: list[object] = self.get(name, [])
         return [str(value) for value in values]
 
+    def user(self, name: str) -> str:
+        """Returns the name of a user as it is recorded. As in gh, @me is the caller."""
+        return self.requester.who.name if name == "@me" else name
+
+    def users(self, name: str) -> list[str]:
+        return [self.user(value) for value in self.names(name)]
+
     def item(self) -> TrackerItem:
         return self.tracker.item(self.get("number", 0), self.optional("kind", str))
 
@@ -198,6 +205,7 @@ async def _details(request: _Request) -> dict[str, Any]:
 async def _list(request: _Request) -> None:
     kind = check_choice("kind", request.get("kind", ""), KINDS)
     filters = {name: request.get(name, "") for name in ("label", "assignee", "author", "search")}
+    filters |= {name: request.user(filters[name]) for name in ("assignee", "author")}
     state = request.optional("state", str)
     before = request.get("before", 0)
     remaining = request.get("limit", 50)
@@ -224,14 +232,14 @@ async def _open(request: _Request) -> dict[str, Any]:
     title = request.get("title", "")
     body = request.get("body", "")
     labels = request.names("labels")
-    assignees = request.names("assignees")
+    assignees = request.users("assignees")
     item = await request.tracker.open_issue(request.author, title, body, labels, assignees)
     return _summary(item) | _warnings(request, item.assignees)
 
 
 async def _assign(request: _Request) -> dict[str, Any]:
     summary = await _triage(Tracker.assign, request)
-    return summary | _warnings(request, {*request.names("add")} & {*summary["assignees"]})
+    return summary | _warnings(request, {*request.users("add")} & {*summary["assignees"]})
 
 
 def _warnings(request: _Request, assignees: Iterable[str]) -> dict[str, list[str]]:
@@ -259,7 +267,8 @@ async def _edit(request: _Request) -> dict[str, Any]:
 
 async def _triage(change: Callable[..., Awaitable[TrackerItem]], request: _Request) -> dict[str, Any]:
     """Calls the tracker's method `change` with the names to add and to remove, such as labels."""
-    names = request.names("add"), request.names("remove")
+    read = request.names if change is Tracker.label else request.users
+    names = read("add"), read("remove")
     return _summary(await change(request.tracker, request.item().number, request.author, *names))
 
 
