@@ -7,10 +7,11 @@ from typing import Any, NamedTuple
 
 import click
 
+from aspenfs import errors
 from aspenfs.access.cli.requests import ask
 from aspenfs.client.connection import UNSETTLED
 from aspenfs.console.options import GlobalOptions, json_option
-from aspenfs.console.output import EXIT_UNREACHABLE, Failure, escape_bytes, print_json
+from aspenfs.console.output import EXIT_UNREACHABLE, Failure, escape_bytes, print_bytes, print_json
 from aspenfs.console.path_types import Use
 from aspenfs.console.properties import Property, declare
 from aspenfs.console.table import print_table
@@ -82,13 +83,27 @@ _versions = click.option(
 @click.argument("path", type=SecretPath(only_reads=True))
 @click.option("--version", type=int, default=0, help="Default: the newest.")
 @field_option
+@click.option(
+    "--env",
+    "as_env",
+    is_flag=True,
+    help="Print a .env file, which `put --from-file` and python-dotenv read back exactly, or else refuse.",
+)
 @raw_option
 @json_option
 @click.pass_obj
 def get(
-    settings: GlobalOptions, path: str, version: int, field: str | None, as_json: bool, raw: bool = False
+    settings: GlobalOptions,
+    path: str,
+    version: int,
+    field: str | None,
+    as_json: bool,
+    raw: bool = False,
+    as_env: bool = False,
 ) -> None:
     """Print the secret at PATH, such as secret/app/db."""
+    if as_env and (as_json or field is not None):
+        raise click.UsageError("--env cannot be combined with --json or --field")
     missing = f"{path}: there is no version {version}" if version else f"{path}: no such secret"
     secret = Secret.at(settings, path)
     if version:
@@ -103,10 +118,24 @@ def get(
             f"{path}: version {data['metadata']['version']} is {deleted}",
             advice=f"`aspen secrets history {shlex.quote(path)}` lists what there is",
         )
-    if as_json and field is None:
+    if as_env:
+        _print_env(path, data["data"])
+    elif as_json and field is None:
         print_json(data)
     else:
         show({"body": None, "auth": None, "data": data["data"]}, field, as_json, raw)
+
+
+def _print_env(path: str, fields: Mapping[str, object]) -> None:
+    from aspenfs.features.secrets.service.env_files import write_env  # imported late, to keep `get` fast
+
+    try:
+        text = write_env(fields)
+    except errors.InvalidArgument as error:
+        raise Failure(
+            f"{path}: {error}", advice="--json can print any secret", name="InvalidArgument"
+        ) from None
+    print_bytes([text.encode()])
 
 
 @click.command("put")

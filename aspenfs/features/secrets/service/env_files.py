@@ -1,4 +1,4 @@
-"""Reads a .env file, and finds the lines that python-dotenv, Compose or systemd would read differently.
+"""Reads and writes .env files, and finds the lines that python-dotenv, Compose or systemd read differently.
 
 The format has no standard, and nobody knows which program read a file before. The syntax is python-dotenv's,
 but a line that it would skip is an error. `tools/stress env-files` lets the first two judge the warnings.
@@ -28,6 +28,13 @@ _COMPOSE_DOLLAR: Final = re.compile(r"\$[$a-z_]", re.IGNORECASE)
 _COMPOSE_BLANKS: Final = " \t\v\f\x85\xa0"  # which it skips after the equals sign
 # In double quotes, either systemd or python-dotenv resolves these. $ and ' get the warning about Compose.
 _SYSTEMD_ESCAPES: Final = "\n`abfrtv"
+
+# These five are for writing.
+_PLAIN_NAME: Final = re.compile(r"[A-Za-z0-9_.-]+")
+_PLAIN_VALUE: Final = re.compile(r"[A-Za-z0-9_.,:/@%+=-]*")
+_NEEDS_ESCAPES: Final = re.compile(r"['\\\r\n]")
+_UNWRITABLE: Final = re.compile(r"[\0\ud800-\udfff]")
+_ESCAPES: Final = str.maketrans({"\\": r"\\", '"': r"\"", "\r": r"\r", "\n": r"\n"})
 
 
 class EnvDifference(Enum):
@@ -121,6 +128,33 @@ def read_env(
 def parse_env(text: str) -> dict[str, str]:
     """Returns only the fields, as they are typed. Raises InvalidArgument."""
     return read_env(text).fields
+
+
+def write_env(fields: Mapping[str, object]) -> str:
+    """Returns a file from which `parse_env` and python-dotenv both read exactly these fields.
+
+    Raises InvalidArgument for a field that no such file can hold.
+    """
+    return "".join(_line(name, value) for name, value in fields.items())
+
+
+def _line(name: str, value: object) -> str:
+    def refusal(cause: str) -> errors.InvalidArgument:
+        return errors.InvalidArgument(f"the field {name!r:.100} cannot be written to a .env file: {cause}")
+
+    if not _PLAIN_NAME.fullmatch(name):
+        raise refusal("a name may only have letters, digits, _, . and -")
+    if not isinstance(value, str):
+        raise refusal("its value is not a string")
+    if _UNWRITABLE.search(value):
+        raise refusal("its value has a NUL byte, or is not valid Unicode")
+    if any(isinstance(part, Variable) for part in parse_variables(value)):
+        raise refusal("python-dotenv would expand the ${NAME} in its value")
+    if _PLAIN_VALUE.fullmatch(value):
+        return f"{name}={value}\n"
+    if not _NEEDS_ESCAPES.search(value):  # in single quotes, Compose and a shell leave $ alone too
+        return f"{name}='{value}'\n"
+    return f'{name}="{value.translate(_ESCAPES)}"\n'
 
 
 def _error(line: int, cause: str) -> errors.InvalidArgument:

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from aspenfs import errors
-from aspenfs.features.secrets.service.env_files import EnvDifference, read_env
+from aspenfs.features.secrets.service.env_files import EnvDifference, parse_env, read_env, write_env
 from tests.support.secrets.systemd_env import by_systemd
 
 EARLIER = "A=one\nE=\n"
@@ -112,3 +112,21 @@ def test_a_backslash_gets_a_warning_if_systemd_reads_it_differently(tmp_path, qu
 
 def test_a_continued_comment_gets_a_warning_only_before_an_assignment():
     assert read_env("# a \\\n# b\nA=1\n# c \\\nB=2").differences == {EnvDifference.CONTINUED_COMMENT: [5]}
+
+
+@given(st.text(st.sampled_from(list("a1 \t\r\n\\'\"#$={}n:-é\x85\u2028"))))
+def test_a_written_file_is_read_back_exactly_or_refused(value):
+    fields = {"A": value, "export": "2"}
+    try:
+        text = write_env(fields)
+    except errors.InvalidArgument:
+        assert "${" in value
+        return
+    assert parse_env(text) == fields
+    assert dotenv_values(stream=io.StringIO(text, newline=None)) == fields
+
+
+@pytest.mark.parametrize("fields", [{"A": 1}, {"A B": "1"}, {"A": "\0"}, {"A": "${HOME}"}])
+def test_a_field_that_no_file_can_hold_is_refused(fields):
+    with pytest.raises(errors.InvalidArgument, match="the field 'A"):
+        write_env(fields)
