@@ -186,3 +186,12 @@ def test_a_job_runs_only_the_file_whose_digest_it_has(member, tmp_path):
     node.aspen("restart")  # which builds the file anew
     node.pid = read_pid(node.state / "daemon.pid")
     assert "DB_PASSWORD=hunter2\n" in job.says(recipe.replace("DIGEST", digest))
+
+
+def test_the_archive_itself_runs_a_worker_over_https(member, tmp_path):
+    laptop = member.admit("eve", tmp_path)
+    member.node.aspen("topic", "create", "jobs", "--queue")
+    member.node.aspen("topic", "group", "create", "jobs", "g")
+    laptop.says(f"curl -fsS --cacert {member.authority} -O {member.url}/aspen/aspen.pyz")
+    laptop.says("seq 3 | aspen topic publish jobs")
+    assert laptop.says("python3 aspen.pyz topic consume jobs -g g --exec cat") == "123"

@@ -100,9 +100,13 @@ def test_a_worker_logs_in_again_when_its_token_ends_until_its_role_is_deleted(si
     make_topic(site, "tokens")
     with host.running(f"aspen topic consume tokens -g g --follow --workers 2 {RECORD}") as worker:
         tokens = set()
-        assert wait_for(lambda: tokens.add(token_of(host)) or len(tokens) == 3, 2 * DEADLINE_S), host.read(
-            "log"
-        )
+
+        def has_had_three_tokens():
+            assert worker.poll() is None, host.read("log")
+            tokens.add(token_of(host))
+            return len(tokens) == 3
+
+        assert wait_for(has_had_three_tokens)
         host.says("aspen topic publish tokens late")
         assert wait_for(lambda: host.read("done") == "late\n")
         assert host.read("log") == ""
