@@ -127,3 +127,20 @@ def test_a_point_of_format_1_is_read_for_ever():
     content = trio.run(read_point, bucket, fmt.PointName(1, TIME_S, is_complete=True))
     assert content.state_hash.hex() == "ba30c2575e15a6138a888acb150e8317f0005fe42acbac5e268b404c26b41362"
     assert list(content.chunks.values()) == [b"a chunk of a file, " * 1500]
+
+
+def test_a_damaged_chunk_that_cannot_be_replaced_makes_the_point_incomplete(tmp_path):
+    class AddingBucket(DictBucket):
+        async def put(self, name, data, *, exclusive):
+            if not exclusive:
+                raise errors.BucketRefused("denied")
+            await super().put(name, data, exclusive=exclusive)
+
+    async def scenario(node):
+        bucket = AddingBucket()
+        whole = await read_point(bucket, await write_point(bucket, node))
+        digest = min(whole.chunks)
+        name = await write_point(bucket, node, 2, damaged_parts={whole.point.names.of(digest)})
+        assert (name.is_complete, (await read_point(bucket, name)).point.lost) == (False, [digest])
+
+    on_a_node(tmp_path, scenario)

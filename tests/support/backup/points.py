@@ -22,7 +22,15 @@ TIME_S = 1_800_000_000
 
 
 async def write_point(
-    bucket, node, generation=1, time_s=TIME_S, *, stored_parts=None, known_blocks=None, period_s=PERIOD_S
+    bucket,
+    node,
+    generation=1,
+    time_s=TIME_S,
+    *,
+    stored_parts=None,
+    known_blocks=None,
+    period_s=PERIOD_S,
+    **options,
 ) -> fmt.PointName:
     """Backs up `node` for IDENTITY. Without `stored_parts`, it offers the bucket every part."""
 
@@ -39,7 +47,7 @@ async def write_point(
         )
         plan = PointPlan(header, view.level, [IDENTITY.recipient], NAME_KEY, period_s)
         stored_parts = set() if stored_parts is None else stored_parts
-        writer = PointWriter(bucket, plan, stored_parts, known_blocks or KnownBlocks())
+        writer = PointWriter(bucket, plan, stored_parts, known_blocks or KnownBlocks(), **options)
         return await writer.write_point(await writer.write_parts(ViewSource(view, read_chunk)), generation)
 
 
