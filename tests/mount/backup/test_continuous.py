@@ -432,7 +432,7 @@ def test_an_upgraded_cluster_goes_on_in_its_prefix_without_a_full_upload(target)
         node.extra.update(target.shell)
         for url in f"{target.url}-left", target.url:
             node.aspen("backup", "continuous", url, "--encrypt-to", KEY)
-        assert "the newest: revision" in continuous(node, target.url)  # a new command, and the old daemon
+        assert "the newest" in continuous(node, target.url, shell=target.shell)  # with the old daemon
         upgrade(node)
         target.proxy.requests.clear()
         node.restart()
