@@ -358,7 +358,7 @@ def test_moments_beside_snapshots_keep_exactly_what_is_needed_and_not_forgotten(
         elif draw < 0.33 and moments:
             start = rng.choice([0, 0, rng.randrange(len(moments))])
             deleted = sorted(moments)[start : start + rng.randint(1, 3)]
-            run(history.delete(deleted))
+            run(history.delete(deleted, no_pause))
             moments = {moment: copy for moment, copy in moments.items() if moment not in deleted}
         elif draw < 0.38 and (kept := subject.rows(b"v/kf/e")):
             chosen = rng.sample(kept, min(3, len(kept)))

@@ -13,6 +13,7 @@ from aspenfs.limits import KIB, MIB
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.file_history import take_moment
 from tests.support.mount.storing import aspen
+from tests.support.object_store.servers import Rclone
 from tests.support.waiting import DEADLINE_S, wait_for
 from tools.harness.fixtures import Loopback
 
@@ -41,14 +42,14 @@ def node(shared_node: Node) -> Iterator[Node]:
 
 
 @pytest.fixture
-def small_node(tmp_path: Path) -> Iterator[Node]:
-    """A node on a disk of 800 MiB, of which 100 are the headroom."""
+def small_cluster(tmp_path: Path) -> Iterator[Cluster]:
+    """One node, not started, on a disk of 800 MiB, of which 100 are the headroom."""
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=800M,mode=755", "none", tmp_path], check=True)
     try:
         with Cluster(1, network=Loopback(1)) as cluster:
             cluster[1].state = tmp_path / "state"
             cluster[1].environment["ASPEN_STATE_DIR"] = str(cluster[1].state)
-            yield cluster.start()[1]
+            yield cluster
     finally:
         subprocess.run(["umount", "-l", tmp_path], check=True)
 
@@ -178,8 +179,8 @@ def leave_free(node: Node, size: int) -> None:
         os.posix_fallocate(file.fileno(), file.tell(), free_bytes(node) - size)
 
 
-def test_the_history_gives_way_before_the_trash_expires_early(small_node: Node) -> None:
-    node = small_node
+def test_the_history_gives_way_before_the_trash_expires_early(small_cluster: Cluster) -> None:
+    node = small_cluster.start()[1]
     node.call("files.keep", budget_bytes=1024 * MIB)
     aspen(node, "trash", "keep", "7d")
     for _ in range(4):  # the trash would give up the oldest of these versions
@@ -194,8 +195,8 @@ def test_the_history_gives_way_before_the_trash_expires_early(small_node: Node) 
     assert aspen(node, "trash", "list").count(b"(replaced)") == 3
 
 
-def test_a_write_waits_for_the_space_of_a_history_even_if_pruning_is_paused(small_node: Node) -> None:
-    node = small_node
+def test_a_write_waits_for_the_space_of_a_history_even_if_pruning_is_paused(small_cluster: Cluster) -> None:
+    node = small_cluster.start()[1]
     aspen(node, "pruning", "pause")
     moments = versions(node, 4, {"dump": (80 * MIB, 0), "notes": (100, 0)})
     leave_free(node, 170 * MIB)  # under a quarter, with 70 above the headroom
@@ -209,3 +210,15 @@ def test_a_write_waits_for_the_space_of_a_history_even_if_pruning_is_paused(smal
         os.readlink(node.mountpoint / ".snapshots" / f"~next{take_moment(node)}")
     node.sh("rm files/dump")  # the moments have it
     save(node, "in-its-place", 20 * MIB)
+
+
+def test_a_disk_with_the_cache_of_a_bucket_costs_no_version(small_cluster: Cluster) -> None:
+    node = small_cluster[1]
+    with Rclone() as store:
+        node.extra.update(store.environment)
+        node.init("--chunks", "s3://chunks/demo")
+        moments = versions(node, 3, {"dump": (10 * MIB, 0)})
+        leave_free(node, 110 * MIB)  # without a bucket, that disk would be full
+        assert node.call("files.keep", space=True)["bytes"] > 20 * MIB
+        assert kept(node, moments, "dump") == "+++"
+        node.stop()

@@ -245,8 +245,7 @@ class FileHistory:
     async def expire(self, pause: Callable[[], Awaitable[None]]) -> None:
         """Deletes the moments that are too old, unless pruning is paused. If the history is off, all go."""
         while (not self.is_paused or not self.settings().keep_s) and (expired := self.expired()):
-            await self.delete(expired)
-            await pause()
+            await self.delete(expired, pause)
 
     def expired(self) -> list[Snapshot]:
         """Returns some of the moments that are too old; if the history is off, of all.
@@ -267,7 +266,7 @@ class FileHistory:
         misdated = self._between(_key_at(now_s + _SKEW_S_MAX), prefix_end(MOMENTS), _DELETIONS_MAX)
         return older or [moment for moment in misdated if moment.revision < first_needed.revision]
 
-    async def delete(self, moments: Sequence[Snapshot]) -> None:
+    async def delete(self, moments: Sequence[Snapshot], pause: Callable[[], Awaitable[None]]) -> None:
         """Deletes moments, unless another node has done so. `Catalog.drop_some` then frees their space."""
         for start in range(0, len(moments), _DELETIONS_MAX):
             batch = moments[start : start + _DELETIONS_MAX]
@@ -278,3 +277,4 @@ class FileHistory:
                 [compare_create_revision(row_key(first.name.encode()), EQUAL, first.revision)],
                 [*deletions, put(deletion_key, list_key(first.revision + 1))],
             )
+            await pause()

@@ -40,6 +40,7 @@ FREE_PARTS: Final = 4  # a quarter of the disk is to stay free; the trash expire
 _SHORT_DISK_PARTS: Final = 100  # a hundredth of the disk is not what fills it, and stays on a short one
 _FULL_DISK_PARTS: Final = 1000  # and this part on a full one, up to _FULL_BYTES_MAX
 _FULL_BYTES_MAX: Final = 16 * MIB
+_CACHE_DISK_PARTS: Final = 16  # rows may take this part of a disk that has a bucket's cache
 _MARGIN_PARTS: Final = 16  # a disk is full when bulk data has less room than this part, or than a segment
 _KEPT_SHARE: Final = 7 / 8  # of a limit, after a cut; so the next one is not due at once
 # Garbage collection normally frees the bytes of a cut within these times. Writers wait on a full disk.
@@ -120,6 +121,7 @@ class HistorySpace:
     """The space of the history on one member. Call `take_turn` about each second.
 
     `disk` returns None while a bucket has the chunks: a full cache is no reason to lose versions.
+    `disk_bytes` returns the size of the disk in any case.
     """
 
     def __init__(
@@ -128,8 +130,10 @@ class HistorySpace:
         chunks: RefcountedChunks,
         files: FormerFiles,
         disk: Callable[[], Disk | None],
-        on_cut: Callable[[Cause, Choice], None] = lambda cause, choice: None,
+        disk_bytes: Callable[[], int],
+        on_cut: Callable[[Cause, Choice], None],
     ) -> None:
+        self._disk_bytes = disk_bytes
         self._on_cut = on_cut
         self.history = history
         self._store = history.store
@@ -159,6 +163,12 @@ class HistorySpace:
         spare_bytes = max(disk.free_bytes + own_bytes, disk.total_bytes // FREE_PARTS)
         return min(BUDGET_BYTES_MAX, spare_bytes // BUDGET_PARTS)
 
+    def _row_bytes_max(self, budget_bytes: int) -> int:
+        row_bytes_max = budget_bytes // ROW_PARTS
+        if self._disk() is None:  # no free space limits the rows, which lie beside the cache
+            return min(row_bytes_max, self._disk_bytes() // _CACHE_DISK_PARTS)
+        return row_bytes_max
+
     def _disk_limit_bytes(self, total_bytes: int) -> int | None:
         """Returns the size to which the disk needs a history of `total_bytes` to shrink, if to any."""
         disk = self._disk()
@@ -182,7 +192,7 @@ class HistorySpace:
         if not self.history.is_paused:
             budget_bytes = self.budget_bytes()
             limits.append(_Limit(Cause.BUDGET, _Measure.COUNTED, budget_bytes))
-            limits.append(_Limit(Cause.BUDGET, _Measure.COUNTED_ROWS, budget_bytes // ROW_PARTS))
+            limits.append(_Limit(Cause.BUDGET, _Measure.COUNTED_ROWS, self._row_bytes_max(budget_bytes)))
         return next((limit for limit in limits if limit.measure.of(size) > limit.bytes), None)
 
     # --- what others wait for ---
@@ -328,7 +338,7 @@ class HistorySpace:
         await self._store.txn([], [put(HISTORY_CUT, msgpack.packb(cut))])
         self._since_cut_ns()
         await self._forget([*choice.exempt_versions, *choice.versions], survey)
-        await self.history.delete(moments[: choice.moment_count])
+        await self.history.delete(moments[: choice.moment_count], self._chunks.yield_to_loop)
         while await self.history.catalog.drop_some():
             await self._chunks.yield_to_loop()
         self._on_cut(limit.cause, choice)

@@ -1,6 +1,7 @@
 """Connects each tree that snapshots have to its reader, its diff and its restore."""
 
 import logging
+import shutil
 from collections.abc import Mapping
 from functools import partial
 
@@ -49,14 +50,16 @@ def _history_space(resources: Resources, catalog: Catalog) -> HistorySpace:
             usage.blocks * usage.block_bytes, free_bytes, min(free_bytes, chunks.headroom.room_bytes())
         )
 
+    def disk_bytes() -> int:
+        return shutil.disk_usage(resources.directory).total
+
     def is_disk_full() -> bool:
         figures = disk()
         return figures is not None and figures.is_full
 
     history = FileHistory(catalog, partial(files.has_changed, resources.store), is_disk_full)
-    return HistorySpace(
-        history, chunks, files.FormerFiles(resources.store, chunks.yield_to_loop), disk, _log_cut
-    )
+    former_files = files.FormerFiles(resources.store, chunks.yield_to_loop)
+    return HistorySpace(history, chunks, former_files, disk, disk_bytes, _log_cut)
 
 
 def _log_cut(cause: Cause, choice: Choice) -> None:
