@@ -10,6 +10,8 @@ directories for later runs. Then the nodes take turns.
 Times are the daemon's CPU time, which a busy machine disturbs little. The exception is the longest step of
 the event loop, which means something only on an idle machine. Each timed overwrite is that file's first in
 its minute, which is the dearest, and the time includes that minute's moment and the expiry of the oldest.
+A point is requested by a command, so its time includes the listing of the bucket, which the schedule does
+once a day.
 """
 
 import argparse
