@@ -202,9 +202,9 @@ class ContinuousBackups:
         except errors.AspenError:  # it is gone, has no usable state, or runs an older release again
             return now_s - self._answered_s >= min(_TAKE_OVER_S, every_s)
         self._answered_s = now_s
-        # It may be the only one whose credentials are too weak. A run that is uploading may yet succeed.
-        is_uploading = progress is not None and RunProgress(*progress).stored_bytes > 0
-        is_failing = now_s - self._succeeded_s > every_s and not is_uploading
+        # It may be the only one whose credentials are too weak. But a run under way may yet succeed: the
+        # failure may be its predecessor's, and members that list slowly would replace each other for ever.
+        is_failing = now_s - self._succeeded_s > every_s and progress is None
         return is_failing or not self._is_member(record.node)
 
     async def _take_over(self, settings: BackupSettings, record: RunRecord) -> None:
