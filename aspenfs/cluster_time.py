@@ -45,7 +45,7 @@ class Verdict(NamedTuple):
 class _Reading(NamedTuple):
     """Another member's wall clock. Both offsets are from this host's boot time, which never jumps."""
 
-    taken_ns: int  # in boot time
+    taken_ns: int  # the boot time at which it was requested
     offset_ns: int
     own_offset_ns: int  # of this host's wall clock, at that time
 
@@ -80,6 +80,7 @@ class ClusterClock:
         self._ask_members: Callable[[], Awaitable[None]] = _ask_nobody
         self._readings: dict[int, _Reading] = {}  # by node, the last one
         self._asked_ns: int | None = None  # the boot time at which `compare` has last finished asking
+        self._jump_seen_ns = 0  # the boot time at which another member's clock was last found to have jumped
         self._correction: _Correction | None = None  # a cache, since each request reads the time
 
     def time_ns(self) -> int:
@@ -99,11 +100,17 @@ class ClusterClock:
         self._voters = voters
         self._ask_members = ask_members
 
-    def note(self, node: int, ahead_ns: int) -> None:
+    def note(self, node: int, ahead_ns: int, round_trip_ns: int = 0) -> None:
         """Records how far another member's wall clock is ahead of this host's."""
         boot_ns = self._boot_ns()
         own_offset_ns = self._host_ns() - boot_ns
-        self._readings[node] = _Reading(boot_ns, own_offset_ns + ahead_ns, own_offset_ns)
+        reading = _Reading(boot_ns - round_trip_ns, own_offset_ns + ahead_ns, own_offset_ns)
+        former = self._readings.get(node)
+        if former is not None and abs(reading.offset_ns - former.offset_ns) > _APART_NS:
+            # One clock may have been set right just before this one went wrong. Its older reading would then
+            # form a majority with this one, which has never existed.
+            self._jump_seen_ns = boot_ns
+        self._readings[node] = reading
         self._correction = None
 
     def correction_ns(self) -> int:
@@ -121,7 +128,10 @@ class ClusterClock:
         """Asks the other members for their time at once, unless a majority has been compared."""
         has_just_asked = self._asked_ns is not None and self._boot_ns() - self._asked_ns < _COMPARE_AGAIN_NS
         if not has_just_asked and self.verdict().renewal_ns is None:
+            jump_seen_ns = self._jump_seen_ns
             await self._ask_members()
+            if self._jump_seen_ns != jump_seen_ns:  # that has outdated these readings too
+                await self._ask_members()
             is_in_vain = self.verdict().renewal_ns is None
             self._asked_ns = self._boot_ns() if is_in_vain else None
 
@@ -150,7 +160,8 @@ class ClusterClock:
             elif (reading := self._readings.get(node)) is not None:
                 # After a jump of this clock, the others may have jumped too.
                 has_jumped = abs(own_ns - boot_ns - reading.own_offset_ns) > _JUMP_NS
-                if not has_jumped and boot_ns - reading.taken_ns < _READING_KEPT_NS:
+                is_recent = reading.taken_ns >= max(self._jump_seen_ns, boot_ns - _READING_KEPT_NS)
+                if is_recent and not has_jumped:
                     clocks_ns.append(boot_ns + reading.offset_ns)
         return clocks_ns
 

@@ -72,6 +72,16 @@ async def test_a_clock_that_has_jumped_is_compared_first(jumping):
 
 
 @in_trio
+async def test_two_clocks_that_are_wrong_one_after_the_other_form_no_majority():
+    member = Member({1: NOW, 2: NOW + YEAR, 3: NOW}, (1, 2, 3))
+    await member.times()
+    member.boot_ns += 1
+    member.clocks.update({2: NOW, 3: NOW + YEAR})
+    member.clock.note(3, YEAR)  # the answer of member 2 is late
+    assert await run_deletions(member.clock, member.now) == NOW
+
+
+@in_trio
 async def test_the_clocks_of_silent_members_stop_counting():
     member = Member(dict.fromkeys((1, 2, 3), NOW), (1, 2, 3))
     await member.times()

@@ -79,7 +79,7 @@ class MemberReports:
         release: str = "",
         conditions: Callable[[], Sequence[Condition]] = lambda: (),
         free_bytes: Callable[[], int | None] = lambda: None,
-        note_clock: Callable[[int, int], None] = lambda node, ahead_ns: None,
+        note_clock: Callable[[int, int, int], None] = lambda node, ahead_ns, round_trip_ns: None,
     ) -> None:
         """`own()` returns this node's problems; `release` is the version that it runs."""
         self._note_clock = note_clock
@@ -169,9 +169,9 @@ class MemberReports:
             logger.debug("node=%d does not report: %s", node, error)
             return
         # The member has read its clock at about the middle of the round trip.
-        age_ns = (self._clock.monotonic_ns() - sent_ns) // 2
-        ahead_ns = time_ns + age_ns - self._clock.time_ns()
-        self._note_clock(node, ahead_ns)
+        round_trip_ns = self._clock.monotonic_ns() - sent_ns
+        ahead_ns = time_ns + round_trip_ns // 2 - self._clock.time_ns()
+        self._note_clock(node, ahead_ns, round_trip_ns)
         self._requests.add_relayed_addresses(reached)
         self._last[node] = (
             trio.current_time(),
