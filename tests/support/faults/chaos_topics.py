@@ -45,6 +45,7 @@ _FAILING_KEYS: Final = {"competing": b"-0", "resting": b"-1", "files": b"-0"}
 _RETRY_S: Final = 1
 _OUTAGE_FAULTS: Final = 3  # an outage begins or ends after so many
 _WAITING_MIN: Final = 20  # jobs in each competing group, at the upgrade and at the removal
+_REMOVAL_S: Final = 20.0
 _LEASE_MS: Final = 3_000
 _CLONE_FILES: Final = 0x400
 _PAUSE_S: Final = 0.1
@@ -355,7 +356,7 @@ def _upgrade(cluster: Cluster, load: Load, release: Release) -> int:
 
 
 def _force_removal(nemesis: Nemesis, load: Load) -> int:
-    """Fills a disk until the queue removes jobs beyond some that wait. Returns how many it has removed."""
+    """Fills a disk, so that the queue removes finished jobs while others wait. Returns their number."""
     cluster = nemesis.cluster
 
     def firsts() -> list[int]:
@@ -373,8 +374,10 @@ def _force_removal(nemesis: Nemesis, load: Load) -> int:
     unread_from = len(load.history.published)
     _expect(cluster, [load], "unread jobs", lambda: len(load.history.published) > unread_from + _WAITING_MIN)
     nemesis.disk.fill()
-    _expect(cluster, [load], "the removal of finished jobs", has_passed_waiting_job)
+    # The queue stops at the first waiting job instead, if the copies could take more space than is freed.
+    wait_for(has_passed_waiting_job, _REMOVAL_S)
     nemesis.heal()
+    _expect(cluster, [load], "the removal of finished jobs", lambda: any(firsts()))
     load.is_resting = False
     return sum(firsts())
 

@@ -41,7 +41,8 @@ def _trace(path: str) -> None:
     def traced_fdatasync(fd: Any) -> None:
         began = last
         fdatasync(fd)
-        note(os.fstat(fd).st_ino, began, 0)
+        descriptor = fd if isinstance(fd, int) else fd.fileno()
+        note(os.fstat(descriptor).st_ino, began, 0)
 
     os.pwrite = traced_pwrite
     os.fdatasync = traced_fdatasync
