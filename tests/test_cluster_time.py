@@ -77,7 +77,7 @@ async def test_two_clocks_that_are_wrong_one_after_the_other_form_no_majority():
     await member.times()
     member.boot_ns += 1
     member.clocks.update({2: NOW, 3: NOW + YEAR})
-    member.clock.note(3, YEAR)  # the answer of member 2 is late
+    member.clock.note(3, YEAR, round_trip_ns=1)  # the answer of member 2 is late
     assert await run_deletions(member.clock, member.now) == NOW
 
 
