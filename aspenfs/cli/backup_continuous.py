@@ -163,7 +163,7 @@ def _start(client: ControlClient, params: Mapping[str, Any]) -> int:
 
 def _leaving_warning(left: Mapping[str, str], endpoint: str) -> str:
     shell = ""
-    if endpoint and left["endpoint"] != endpoint:
+    if left["endpoint"] != endpoint:
         shell = f" with the AWS settings for {left['endpoint'] or 'Amazon'}"
     return (
         f"the backups have left {left['url']}, which keeps its points but gets no new ones; to return, run"
