@@ -24,7 +24,7 @@ UNAUDITED_FAMILIES = {
     "tracker",
 }
 UNAUDITED = {
-    "backup": "continuous done schedules",
+    "backup": "continuous continuous.read_back done schedules",
     "changes": "record_writers",
     "export": "line",
     "forge": "fsck import_entries import_item import_refs import_stored mountpoint",
@@ -32,7 +32,9 @@ UNAUDITED = {
     "kv": "delete_range history range retention rewind rollback txn undo watch",
     "locks": "timeout",
     "snapshot": "diff",
-    "topic": "ack download extend groups heartbeat join leave nack publish read receive report_gap upload",
+    "topic": (
+        "ack download extend groups heartbeat jobs join leave nack publish read receive report_gap upload"
+    ),
 }
 
 
