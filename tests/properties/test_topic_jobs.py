@@ -59,7 +59,7 @@ class Run:
             payloads[0] += bytes(INLINE_BYTES_MAX)
         messages = [TopicMessage(payload, rng.choice(keys)) for payload in payloads]
         delay_ms = rng.choice([0, 0, 0, 5_000]) if self.is_queue else 0
-        published = await self.topics.publish_counted("t", messages, b"", 0, delay_ms=delay_ms)
+        published = await self.topics.publish_batch("t", messages, b"", 0, delay_ms=delay_ms)
         for message, place in zip(messages, published.places, strict=True):
             self.log[place] = message.payload, message.key, self.topics.now_ms() + delay_ms
             for jobs in self.jobs.values():

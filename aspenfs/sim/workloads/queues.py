@@ -78,7 +78,7 @@ class QueueWorkload:
             numbering: dict[str, Any] = {"producer": topic.encode(), "sequence": len(payloads)}
             delay_ms = rng.choice((0, 0, 700)) if topic == _QUEUE else 0
             await self._call(
-                partial(Topics.publish_counted, topic=topic, messages=batch, delay_ms=delay_ms, **numbering)
+                partial(Topics.publish_batch, topic=topic, messages=batch, delay_ms=delay_ms, **numbering)
             )
             payloads.update(message.payload for message in batch)
             await self._clients.pause(1_500)

@@ -6,6 +6,7 @@ call returns. Access is checked by the tree (`TopicSettings.allows`); the effect
 """
 
 import re
+import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -202,9 +203,9 @@ class Topics(TopicCatalog):
         producer's last is a duplicate, and is not appended again. Its result is its original place if it was
         in the producer's last batch, else None.
         """
-        return (await self.publish_counted(topic, messages, producer, sequence))[0]
+        return (await self.publish_batch(topic, messages, producer, sequence))[0]
 
-    async def publish_counted(
+    async def publish_batch(
         self,
         topic: str,
         messages: Sequence[TopicMessage],
@@ -232,6 +233,19 @@ class Topics(TopicCatalog):
         numbering = self._numbering(producer, sequence, caller)
         return Published(*await self._ask("publish", topic, messages, *numbering, size=size))
 
+    async def publish_counted(
+        self,
+        topic: str,
+        messages: Sequence[TopicMessage],
+        producer: bytes,
+        sequence: int,
+        caller: bytes | None = None,
+    ) -> tuple[Sequence[tuple[int, int] | None], int]:
+        """The form of `publish_batch` up to release 0.9.0, whose callers unpack two fields."""
+        warnings.warn("Topics.publish_counted is now Topics.publish_batch", DeprecationWarning, stacklevel=2)
+        published = await self.publish_batch(topic, messages, producer, sequence, caller)
+        return published.places, published.repeated
+
     async def _delayed(
         self, topic: str, messages: Sequence[TopicMessage], delay_ms: int
     ) -> list[TopicMessage]:
@@ -253,7 +267,7 @@ class Topics(TopicCatalog):
         sequence: int = 0,
         caller: bytes | None = None,
     ) -> bool:
-        """Starts `publish_counted` without a task; `done` gets the outcome.
+        """Starts `publish_batch` without a task; `done` gets the outcome.
 
         Returns False, without effect, if the request may need an upload, a barrier or disk space.
         """

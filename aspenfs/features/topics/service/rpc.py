@@ -159,9 +159,7 @@ class _Methods:
         except TypeError:
             raise errors.InvalidArgument("messages is a list of {payload, key, headers, upload}") from None
         caller = _caller(producer, call.client) if producer else None
-        result = await self._topics.publish_counted(
-            topic, batch, producer, sequence, caller, delay_ms=delay_ms
-        )
+        result = await self._topics.publish_batch(topic, batch, producer, sequence, caller, delay_ms=delay_ms)
         return _published(result)
 
     def start_publish(self, params: Mapping[str, Any], client: bytes, done: Callable[[Any], None]) -> bool:
@@ -230,7 +228,7 @@ class _Methods:
 
 
 def _caller(producer: object, client: bytes) -> bytes | None:
-    """Returns the `caller` for `Topics.publish_counted`, or None if the producer is the client's own id.
+    """Returns the `caller` for `Topics.publish_batch`, or None if the producer is the client's own id.
 
     All sockets count as one caller, because the users' socket puts the uid before each producer's name.
     """

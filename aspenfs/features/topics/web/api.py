@@ -88,7 +88,7 @@ async def _publish(topics: Topics, topic: str, fields: JSON, identity: CallerIde
     # A token inherits the entity of its maker, so two services may differ in their policies only.
     caller = short_hash(identity.entity or identity.token or identity.shown, sorted(identity.policies))
     batch = list(map(_message, messages))
-    places, repeated, different = await topics.publish_counted(
+    places, repeated, different = await topics.publish_batch(
         topic, batch, producer, fields.get("sequence", 0), caller, delay_ms=fields.get("delay_ms", 0)
     )
     return {

@@ -12,7 +12,7 @@ from tests.support.topics.lone_node import alone
 
 
 async def repeated(topics, sequence, *payloads, caller=b"shop"):
-    return (await topics.publish_counted("t", list(map(TopicMessage, payloads)), b"p", sequence, caller))[1]
+    return (await topics.publish_batch("t", list(map(TopicMessage, payloads)), b"p", sequence, caller))[1]
 
 
 @alone
@@ -67,3 +67,12 @@ async def test_a_growing_input_can_be_published_daily_and_leaves_no_rows(node, t
         await node.after(rows.DAY_MS)
     await node.after(rows.DAY_MS)
     assert not list(rows.under(node.store, rows.PRODUCER))
+
+
+@alone
+async def test_the_released_way_to_count_repetitions_returns_two_fields(node, topics):
+    await topics.create("t")
+    for expected in (0, 1):
+        with pytest.warns(DeprecationWarning, match="publish_batch"):
+            places, count = await topics.publish_counted("t", [TopicMessage(b"a")], b"p", 0, b"shop")
+        assert (list(map(tuple, places)), count) == ([(0, 0)], expected)

@@ -255,7 +255,7 @@ async def test_a_forward_seek_repeats_finished_jobs_only_in_other_topics_and_say
 @alone
 async def test_an_operator_sees_why_a_job_waits_and_drops_it_with_its_reason(node, topics):
     await queue(topics, b"1", b"2", key=b"tea")
-    await topics.publish_counted("t", [TopicMessage(b"later")], b"", 0, delay_ms=HOUR_MS)
+    await topics.publish_batch("t", [TopicMessage(b"later")], b"", 0, delay_ms=HOUR_MS)
     await publish(topics, b"slow")
     first, _ = await topics.receive("t", "g", 9)
     await publish(topics, b"unread")
@@ -292,9 +292,7 @@ async def test_a_job_that_was_read_behind_its_key_is_reported_if_no_worker_retur
 @alone
 async def test_a_repeated_number_with_other_content_is_refused_by_a_queue_and_counted_elsewhere(node, topics):
     async def send(topic, *payloads, **options):
-        return await topics.publish_counted(
-            topic, list(map(TopicMessage, payloads)), b"p", 0, b"me", **options
-        )
+        return await topics.publish_batch(topic, list(map(TopicMessage, payloads)), b"p", 0, b"me", **options)
 
     await queue(topics)
     await topics.create("plain")
@@ -316,7 +314,7 @@ async def test_settings_that_a_queue_would_ignore_are_refused(node, topics):
         (lambda: topics.create("u", queue=True, max_age_ms=1), "no retention limit"),
         (lambda: topics.configure("t", max_messages=1), "no retention limit"),
         (lambda: topics.create_group("t", "p", mode=model.PARTITIONED), "cannot be partitioned"),
-        (lambda: topics.publish_counted("plain", [TopicMessage(b"")], b"", 0, delay_ms=1), "not a queue"),
+        (lambda: topics.publish_batch("plain", [TopicMessage(b"")], b"", 0, delay_ms=1), "not a queue"),
         (lambda: topics.drop("plain", "g", "0/0"), "tracks no single jobs"),
         (lambda: topics.retry("t", "g", "17"), "looks like 0/17"),
         (lambda: topics.nack("t", "g", [], reason=b"x"), "must be text"),
