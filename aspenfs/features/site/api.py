@@ -8,6 +8,7 @@ import importlib
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from aspenfs.features.site.web.copy_button import COPY_SCRIPT as COPY_SCRIPT
     from aspenfs.features.site.web.filters import text as text
     from aspenfs.features.site.web.markup import highlight as highlight
     from aspenfs.features.site.web.markup import revealed as revealed
@@ -27,6 +28,7 @@ else:
         "route": "SectionRoute",
         "visit": "ROWS Visit WebPage no_page number redirect status_of",
         "site": "Site SiteSection",
+        "copy_button": "COPY_SCRIPT",
         "filters": "text",
         "markup": "CpuBudget highlight revealed",
     }

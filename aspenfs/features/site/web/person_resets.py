@@ -12,6 +12,7 @@ from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.access.service import invitations, revocation
 from aspenfs.access.service.invitations import PasswordLogin
+from aspenfs.features.site.web.copy_button import COPY_SCRIPT
 from aspenfs.features.site.web.visit import Visit, WebPage
 
 ACTIONS: Final = ("invite-again", "reset-factor", "end-login")
@@ -41,7 +42,9 @@ async def answer(core: AccessCore, by: CallerCredentials, visit: Visit, person: 
         )
     if signs_out:
         values["outcome"], _ = await revocation.collected(core, by, "identity.sign-out", wanted)
-    return WebPage("invited.html" if action == "invite-again" else "sign_out.html", values)
+    if action == "invite-again":
+        return WebPage("invited.html", values, script=COPY_SCRIPT)
+    return WebPage("sign_out.html", values)
 
 
 def with_link(visit: Visit, made: JSON, address: LoginAddress) -> JSON:

@@ -10,7 +10,7 @@ from aspenfs.access.core.router import CallerCredentials
 from aspenfs.features.forge.service import accounts
 from aspenfs.features.forge.service.requester import Requester
 from aspenfs.features.forge.web.authentication import Visitor
-from aspenfs.features.site.api import Visit, WebPage, no_page, redirect
+from aspenfs.features.site.api import COPY_SCRIPT, Visit, WebPage, no_page, redirect
 
 # What a user can mend in a form. Any other error gets a page of its own.
 REFUSALS: Final = (
@@ -91,7 +91,8 @@ async def _page(visit: Visit, requester: Requester, new_token: str = "") -> WebP
     values["devices"] = await requester.service.secrets.opened().logins.sign_ins.devices(values["rows"])
     address = await requester.service.secrets.login_address(visit.origin)
     values["install"] = address.installing_command(*_login_options(account["password_logins"]))
-    return WebPage("account.html", {**values, "password_chars_min": accounts.PASSWORD_CHARS_MIN})
+    values["password_chars_min"] = accounts.PASSWORD_CHARS_MIN
+    return WebPage("account.html", values, script=COPY_SCRIPT)
 
 
 def _login_options(password_logins: list[str]) -> list[str]:
