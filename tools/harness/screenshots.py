@@ -121,6 +121,7 @@ def main() -> None:
         browser.emulate(WIDTH_PX)
         camera = Camera(browser, url, directory)
         sign_in(camera, password)
+        camera.save("start.png", "Recent activity")
         review_the_patch(camera)
         read_the_secret(camera)
         invite_a_colleague(camera)

@@ -40,7 +40,8 @@ _GIT = (
     ("POST", "info/lfs/locks/{id}/unlock", "releases an LFS lock"),
 )
 _SITE = {
-    "/ /forge /forge/{repo} /forge/-/new": "repositories",
+    "/": "the [start page](forge.md#the-start-page), or without a session a redirect to `/forge`",
+    "/forge /forge/{repo} /forge/-/new": "repositories",
     "/waiting": "the patches and issues that wait for you",
     "/account": "your sessions, SSH keys and tokens",
     "/changes": "the changes of keys, secrets and branches, with their writers",

@@ -60,7 +60,7 @@ def test_an_administrator_sees_the_cluster_at_a_glance_and_others_only_its_healt
     team.mount.aspen("export", "create", "all", "kv", "--client", "laptop")
     with chromium() as browser:
         browser.sign_in(team.url, team.admin.token)
-        browser.follow("Cluster")
+        browser.follow_administration("Cluster")
         assert re.search(r"unsealed\s+[\d.]+ .iB free", browser.text("#members"))
         assert re.search("just now|ago", browser.text("#backup"))
         assert re.findall("CA|ending|renewed|revoked", browser.text("#certificates")) == ["ending"]

@@ -522,7 +522,7 @@ def test_a_patch_shows_its_own_changes_only_and_a_conflict_names_the_file(site: 
     git(work, "reset", "--hard", "HEAD~")
     propose(work, "first")
     page = site.ann.get(f"{address}/-/issues/1")
-    assert site.ann.get(page.link("Changes")).texts("tr[@class='removed']/td") == ["1"]
+    assert site.ann.get(page.link("Changes 1")).texts("tr[@class='removed']/td") == ["1"]
     assert "first" in alert(site.ann.submit(page, "merge", 400))
 
 

@@ -67,7 +67,7 @@ def test_an_administrator_suspends_previews_and_revokes_and_finds_that_in_the_tr
     auth = team.write("auth/approle/login", role_id="role-id-of-shop", secret_id=made["secret_id"])["auth"]
     server = Person(team.url, "shop", auth["client_token"])
     browser.sign_in(team.url, team.admin.token)
-    browser.follow("People")
+    browser.follow_administration("People")
     assert ("approle:shop" in browser.text(), "role-id-of-shop" in browser.text()) == (True, False)
     browser.follow("ann")
     assert f"{made['secret_id_accessor']} of approle:shop made for a machine" in browser.text("#credentials")
@@ -85,7 +85,7 @@ def test_an_administrator_suspends_previews_and_revokes_and_finds_that_in_the_tr
         assert button != "Back" or "suspended" in browser.text("main .badge")
         assert button != "Offboard" or auth["accessor"] in browser.text("#spared")
         assert button != "Revoke all" or auth["accessor"] in browser.text("#ended")
-    browser.follow("Audit")
+    browser.follow_administration("Audit")
     with browser.next_page():
         browser.type("[name=q]", "admin" + ENTER)
     assert "revoked the credentials of ann" in browser.text(".records")
@@ -100,7 +100,7 @@ def test_a_colleague_is_invited_joins_a_group_and_is_offboarded_in_the_browser(t
     team.write("identity/group", name="ops")
     team.write("identity/grants", name="@ops", allow=["secret/data/ops/*", "secret/metadata/ops/*"])
     browser.sign_in(team.url, team.admin.token)
-    browser.follow("People")
+    browser.follow_administration("People")
     browser.click("#invite summary")
     browser.type("#invite [name=name]", "kim")
     browser.follow("Invite")
@@ -191,7 +191,7 @@ def test_the_forms_for_people_need_their_rights_and_change_nothing_when_refused(
 def test_somebody_who_may_only_look_gets_no_credentials_buttons_or_trail(team, browser):
     add(team, "bob")
     browser.sign_in(team.url, team.person({"identity/entity/id/*": "read list"}).token)
-    browser.follow("People")
+    browser.follow_administration("People")
     with browser.next_page():
         browser.type("[name=q]", "USERPASS:b" + ENTER)
     assert browser.text("#people tbody").split() == ["bob", "userpass:bob", "just", "now", "active"]
@@ -301,7 +301,7 @@ def test_an_invitation_gives_the_roles_of_a_namesake_only_after_a_confirmation(t
     assert b"/invitation#" in team.mount.aspen("account", "invite", "elsewhere", "--same-person")
     assert b"password: " in team.mount.aspen("account", "add", "games")
     browser.sign_in(team.url, team.admin.token)
-    browser.follow("People")
+    browser.follow_administration("People")
     browser.click("#invite summary")
     browser.type("#invite [name=name]", "backup")
     browser.follow("Invite")

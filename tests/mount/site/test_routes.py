@@ -201,13 +201,15 @@ def test_a_route_refuses_what_the_api_refuses_and_shows_markup_as_text(team, rou
 
 def test_the_menu_shows_only_what_a_person_may_use(team):
     def menu(person):
-        return set(person.get("/forge").texts("*[@aria-label='Site']/a"))
+        return set(person.get("/forge").texts("*[@aria-label='Site']//a"))
 
     assert menu(Visitor(team.url)) == {"Repositories"}
     assert menu(team.person({})) == {"Cluster", "Recent changes"}
     for title, rights in MENUS.items():
         assert menu(team.person(rights)) == {"Cluster", "Recent changes", title}
     assert menu(team.person({"forge/*": "read"})) == {"Repositories", "For me", "Cluster", "Recent changes"}
-    assert team.person(OTHER).get("/").response.url.endswith("/secrets/secret/")
+    assert team.person(OTHER).get("/").texts("#places//a") == ["Secrets", "Cluster", "Recent changes"]
+    assert team.admin.get("/").texts("#administration//a") == ["People", "Audit", "Cluster"]
+    assert not team.person({}).get("/").all("#administration")
     team.mount.aspen("forge", "create", "open", "--reader", "anonymous")
     assert menu(team.person({})) == {"Repositories", "Cluster", "Recent changes"}

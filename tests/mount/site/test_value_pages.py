@@ -53,7 +53,7 @@ def fields(team, name):
 def test_a_secret_is_made_changed_rolled_back_and_deleted_in_a_browser(team, browser, folder):
     name = f"{folder}/shop/db"
     browser.follow("Secrets")
-    browser.click("summary")
+    browser.click("main summary")
     enter(browser, "[name=open]", name)
     browser.follow("Paste .env")
     browser.type("textarea", "USER=app\nPIN='007'")
@@ -206,7 +206,7 @@ def test_a_key_is_edited_deleted_and_rolled_back_in_a_browser(team, browser, fol
     assert ("meanwhile" in browser.text("[role=alert]"), "theirs" in browser.text("#value")) == (True, True)
     browser.follow("Save")
     assert team.read(key)["value"] == first + "d=4\r\n"
-    browser.click("summary")
+    browser.click("main summary")
     browser.follow("Yes, delete")
     assert team.admin.api("GET", f"/v1/{key}").status_code == 404
     for words in ("Keys", "Deleted keys", f"{folder}/app.ini"):

@@ -77,6 +77,11 @@ class Browser:
         with self.next_page():
             _call(f"{element}/click", {})
 
+    def follow_administration(self, words: str) -> None:
+        """Follows a link of the menu's group Administration."""
+        self.click("#administration summary")
+        self.follow(words)
+
     def click(self, selector: str) -> None:
         _call(f"{self._element('css selector', selector)}/click", {})
 
@@ -112,6 +117,11 @@ class Browser:
         """Lets `evaluate` read and write the clipboard."""
         params = {"permissions": ["clipboardReadWrite", "clipboardSanitizedWrite"]}
         _call(f"{self._session}/goog/cdp/execute", {"cmd": "Browser.grantPermissions", "params": params})
+
+    def add_headers(self, headers: dict[str, str]) -> None:
+        """Adds headers to each further request, as a reverse proxy does."""
+        for command, params in (("enable", {}), ("setExtraHTTPHeaders", {"headers": headers})):
+            _call(f"{self._session}/goog/cdp/execute", {"cmd": f"Network.{command}", "params": params})
 
     def screenshot(self, path: Path) -> None:
         path.write_bytes(base64.b64decode(_call(f"{self._session}/screenshot", method="GET")))

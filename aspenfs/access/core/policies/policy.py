@@ -434,9 +434,15 @@ class Acl:
 
     def sudo_paths(self, operation: SecretsOperation) -> list[str]:
         """Returns the sorted paths of the rules that have both the operation and `sudo`."""
+        return self._paths_with(_BITS[operation] | SUDO)
+
+    def paths(self, operation: SecretsOperation) -> list[str]:
+        """Returns the sorted paths of the rules that have the operation. Other rules may deny it."""
+        return self._paths_with(_BITS[operation])
+
+    def _paths_with(self, bits: int) -> list[str]:
         if self.is_root:
             return ["*"]
-        bits = _BITS[operation] | SUDO
         every = (*self._rules.values(), *self._usable_additions())
         return sorted({rule.path for rule in every if rule.allows & bits == bits})
 

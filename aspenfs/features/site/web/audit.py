@@ -1,25 +1,32 @@
 """The page /audit: `aspen audit search` with the visitor's token, the newest act first."""
 
 import json
+from collections.abc import Sequence
 from datetime import date
 from functools import partial
+from typing import Final
 
 from aspenfs import errors
 from aspenfs.access.core.audit.summary import looks_back, summary
 from aspenfs.access.core.identity.labels import people_labels
-from aspenfs.access.core.request import SecretsOperation
+from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.access.core.router import Authorizer
 from aspenfs.access.service.audit.paths import RECORDS_PATH
-from aspenfs.features.site.web.audit_rows import rows_of
+from aspenfs.features.site.web.audit_rows import is_view, rows_of
 from aspenfs.features.site.web.site import Site, SiteSection
 from aspenfs.features.site.web.visit import ROWS, Visit, WebPage, no_page
+
+# Records that a page examines if it leaves out views, so that many of them do not leave it empty.
+_EXAMINED_MAX: Final = 10 * ROWS
 
 
 def section(site: Site) -> SiteSection:
     def shows(who: Authorizer) -> bool:
         return who.may_sudo(SecretsOperation.READ, RECORDS_PATH)
 
-    return SiteSection("audit", "Audit", __package__, partial(_answer, site), shows=shows, rank=70)
+    return SiteSection(
+        "audit", "Audit", __package__, partial(_answer, site), shows=shows, rank=70, is_administration=True
+    )
 
 
 async def _answer(site: Site, visit: Visit) -> WebPage:
@@ -27,33 +34,42 @@ async def _answer(site: Site, visit: Visit) -> WebPage:
     if visit.path != b"audit":
         raise no_page()
     await site.admit(visit)
+    has_views = "views" in visit.query
+    examined_max = ROWS if has_views else _EXAMINED_MAX
     try:
         until = visit.query.get("after") or _day(visit, "until") + "~"  # which sorts behind that day's times
         wanted = {"name": visit.query.get("q", "").strip(), "since": _day(visit, "since"), "until": until}
         is_next = bool(visit.query.get("after"))
         result, items = await site.report(
-            visit, "audit.search", count=ROWS + 1, join=True, next_page=is_next, **wanted
+            visit, "audit.search", count=examined_max + 1, join=True, next_page=is_next, **wanted
         )
     except (errors.NotFound, errors.InvalidArgument) as error:
         return WebPage("audit.html", {"result": None}).refused(error)
     records = [json.loads(text) for page in items for text in page]
     records.sort(key=lambda record: (record["time"], record["record"]), reverse=True)
-    after = records[ROWS - 1]["time"] if len(records) > ROWS else ""
-    accounts = await site.account_names(records)
+    wanted_records = records if has_views else [record for record in records if not is_view(record)]
+    after = max(_end_of_page(records, examined_max), _end_of_page(wanted_records, ROWS))
+    shown = [record for record in wanted_records if record["time"] >= after]
+    hidden_count = sum(record["time"] >= after for record in records) - len(shown)
+    accounts = await site.account_names(shown)
     labels = people_labels(result)
     opened = site.opened()
-    shown = [record for record in records if record["time"] >= after]
     rows = []
     for row in rows_of(shown, site.act_wordings, opened.identities.index.name_of, list(opened.mounts.known)):
         last = row.records[0]
         columns = summary(last, labels, accounts.get((last["member"], last["uid"]), ""))._asdict()
         raw = [json.dumps(record, ensure_ascii=False) for record in row.records]
+        subject = row.secret or row.repository
         rows.append(
-            {**columns, "words": row.words, "secret": row.secret, "count": last.get("count"), "raw": raw}
+            {**columns, "words": row.words, "subject": subject, "count": last.get("count"), "raw": raw}
         )
-    return WebPage(
-        "audit.html", {"result": result, "rows": rows, "after": after, "looks_back": looks_back(result)}
-    )
+    values = {"result": result, "rows": rows, "after": after, "hidden_count": hidden_count}
+    return WebPage("audit.html", values | {"looks_back": looks_back(result)})
+
+
+def _end_of_page(records: Sequence[JSON], count: int) -> str:
+    """Returns the time of the last of `count` records, or "" if no older one follows."""
+    return str(records[count - 1]["time"]) if len(records) > count else ""
 
 
 def _day(visit: Visit, name: str) -> str:

@@ -1,17 +1,19 @@
 """Joins audit records into the rows of the page /audit, one for each act, and puts common acts into words.
 
-No record is dropped: each belongs to exactly one row, which can show it as it is.
+`rows_of` drops no record: each belongs to exactly one row, which can show it as it is.
 """
 
 import re
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from aspenfs import errors
 from aspenfs.access.core.audit.acts import BEGUN
 from aspenfs.access.core.audit.names import OK
 from aspenfs.access.core.logins.challenge import VALIDATE
 from aspenfs.access.core.mounts import EngineMount
 from aspenfs.access.core.request import JSON
+from aspenfs.features.site.web import audit_git
 from aspenfs.features.site.web.site import ActWording
 
 _READS: Final = ("read", "list")
@@ -24,25 +26,36 @@ _OF_SECRET: Final = {
     "delete": "deleted",
     "list": "listed the names in",
 }
-# By a pattern for the operation and the path of a record that the pages and commands leave all day.
-_LOOKS: Final = {
+# By a pattern for the operation and the path of a record that a view of the administration's pages leaves.
+_VIEWS: Final = {
     "read sys/audit-records": "opened the audit trail",
     "read sys/access": "looked up who has which rights",
     "list identity/entity/(id|name)/?": "listed the people",
     "list identity/group/(id|name)/?": "listed the groups",
     "(read identity/entity/(id|name)/.+|update identity/lookup/entity)": "looked at a person",
     "(read identity/group/(id|name)/.+|update identity/lookup/group)": "looked at a group",
+    "read sys/auth": "listed the login methods",
+    "(read (cluster|sys/metrics|sys/clients)|list pki/certs/?)": "looked at the cluster",
+    "read forge": "showed a token to the pages or to git",  # what follows has a record of its own
+}
+_VIEWING_ACTS: Final = {"audit.search": "searched the audit trail"}
+# Like `_VIEWS`, for what everybody does all day.
+_ROUTINES: Final = {
     "read forge-account": "opened their account",
     "update auth/token/revoke-self": "signed out",
 }
 
 
 class AuditRow(NamedTuple):
-    """One act. `records` has the newest first. Only a common act has `words`, perhaps about a `secret`."""
+    """One act. `records` has the newest first. Only a common act has `words`.
+
+    A `secret` or a `repository` may follow them.
+    """
 
     records: list[JSON]
     words: str = ""
     secret: str = ""
+    repository: str = ""
 
 
 def rows_of(
@@ -70,6 +83,20 @@ def rows_of(
     return rows
 
 
+def is_view(record: JSON) -> bool:
+    """Whether a record is that of a permitted look at people, rights, the cluster or the trail itself."""
+    return record["result"] in (OK, BEGUN, errors.NotFound.__name__) and bool(_words_of_view(record))
+
+
+def _words_of_view(record: JSON) -> str:
+    return _VIEWING_ACTS.get(record.get("act", ""), "") or _words_in(_VIEWS, record)
+
+
+def _words_in(table: Mapping[str, str], record: JSON) -> str:
+    request = f"{record['operation']} {record['path']}"
+    return next((words for pattern, words in table.items() if re.fullmatch(pattern, request)), "")
+
+
 def _beginnings(records: Sequence[JSON]) -> dict[int, JSON]:
     """Returns the record "begun" of each act, by the `id` of the record with its outcome."""
     waiting: dict[Hashable, JSON] = {}  # the beginning of each caller's act, until its outcome is found
@@ -84,15 +111,16 @@ def _beginnings(records: Sequence[JSON]) -> dict[int, JSON]:
 
 
 def _of_daily_use(record: JSON, mounts: Sequence[EngineMount]) -> AuditRow:
-    """Returns the row of a single record, with words if it is a sign-in, a look or the use of a secret."""
+    """Returns the row of a single record, with words if it is a sign-in, a look, or the use of a
+    secret or a repository.
+    """
     path = record["path"]
+    if words := audit_git.words_for(record):
+        return AuditRow([record], words, repository=path)
     if record["result"] != OK:
         return AuditRow([record])
-    if record.get("act") == "audit.search":
-        return AuditRow([record], "searched the audit trail")
-    for pattern, words in _LOOKS.items():
-        if re.fullmatch(pattern, f"{record['operation']} {path}"):
-            return AuditRow([record], words)
+    if words := _words_of_view(record) or _words_in(_ROUTINES, record):
+        return AuditRow([record], words)
     if path == VALIDATE:
         return AuditRow([record], "signed in with a second factor")
     for mount in mounts:

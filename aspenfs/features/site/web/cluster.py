@@ -20,7 +20,7 @@ from aspenfs.host.conditions import Condition
 PANEL_S: Final = 5  # longer than a panel waits for a silent member
 _READ: Final = SecretsOperation.READ
 
-# Returns values for `cluster.html`, or None if the caller lacks the right.
+# Returns values for the page's template, or None if the caller lacks the right.
 Panel = Callable[[Visit, Authorizer], Awaitable[Mapping[str, Any] | None]]
 
 
@@ -44,25 +44,36 @@ class ClusterPage:
         if visit.path != b"cluster":
             raise no_page()
         await self._admit(visit)
-        caller, panels, failures = None, dict.fromkeys(self.panels), {}
-        with suppress(errors.AccessDenied):  # that was the token's last use
-            caller = await self._secrets.authorizer(CallerCredentials(visit.token, remote=visit.peer.remote))
-
-        async def fill(name: str, caller: Authorizer) -> None:
-            try:
-                with trio.fail_after(PANEL_S):
-                    panels[name] = await self.panels[name](visit, caller)
-            except (errors.AspenError, trio.TooSlowError) as error:
-                failures[name] = str(error) or f"there was no answer within {PANEL_S} seconds"
-
-        if caller is not None:
-            async with trio.open_nursery() as nursery:
-                for name in self.panels:
-                    nursery.start_soon(fill, name, caller)
+        caller = await caller_of(self._secrets, visit)
+        panels = await fill_panels(self.panels, visit, caller)
         shown = shown_conditions(self._conditions(), caller)
-        return WebPage(
-            "cluster.html", {"status": self._status(), "conditions": shown, "failures": failures, **panels}
-        )
+        return WebPage("cluster.html", {"status": self._status(), "conditions": shown, **panels})
+
+
+async def caller_of(secrets: AccessCore, visit: Visit) -> Authorizer | None:
+    """Returns the rights of a visitor who has been admitted, or None if that was the token's last use."""
+    with suppress(errors.AccessDenied):
+        return await secrets.authorizer(CallerCredentials(visit.token, remote=visit.peer.remote))
+    return None
+
+
+async def fill_panels(panels: Mapping[str, Panel], visit: Visit, caller: Authorizer | None) -> dict[str, Any]:
+    """Returns the values of each panel or None by its name, and in `failures` their errors."""
+    values: dict[str, Any] = dict.fromkeys(panels)
+    failures = {}
+
+    async def fill(name: str, caller: Authorizer) -> None:
+        try:
+            with trio.fail_after(PANEL_S):
+                values[name] = await panels[name](visit, caller)
+        except (errors.AspenError, trio.TooSlowError) as error:
+            failures[name] = str(error) or f"there was no answer within {PANEL_S} seconds"
+
+    if caller is not None:
+        async with trio.open_nursery() as nursery:
+            for name in panels:
+                nursery.start_soon(fill, name, caller)
+    return values | {"failures": failures}
 
 
 async def figures(resources: Resources, visit: Visit, caller: Authorizer) -> Mapping[str, Any] | None:

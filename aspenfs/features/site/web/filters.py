@@ -11,6 +11,7 @@ from urllib.parse import quote, urlencode
 from markupsafe import Markup
 
 from aspenfs.features.site.web import markup
+from aspenfs.features.site.web.initials import hue_of, initials_of
 
 _UNITS: Final = (("day", 86400), ("hour", 3600), ("minute", 60))
 _RECENT_S: Final = 30 * 86400
@@ -67,8 +68,20 @@ def person(names: object) -> Markup:
     )
 
 
+def avatar(name: str) -> Markup:
+    """Returns a circle with a person's initials. The style sheet draws them, so they are no part of the text.
+
+    A generated name has no initials, so `person_labels.py` puts in those of its label.
+    """
+    start = Markup('<span class="avatar hue{}" aria-hidden="true"').format(hue_of(name))
+    if name.startswith("entity_"):
+        return start + Markup(' data-person="{}"></span>').format(name)
+    return start + Markup(' data-initials="{}"></span>').format(initials_of(name))
+
+
 FILTERS: Final = {
     "ago": ago,
+    "avatar": avatar,
     "breakable": breakable,
     "changed": changed,
     "counted": counted,

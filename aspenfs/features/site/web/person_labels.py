@@ -14,8 +14,10 @@ from aspenfs.access.core.identity.index import IdentityIndex
 from aspenfs.access.core.identity.labels import people_labels
 from aspenfs.access.core.router import AccessCore, CallerCredentials
 from aspenfs.access.service.holders import names_for
+from aspenfs.features.site.web.initials import initials_of
 
 _MARKED: Final = re.compile(rb'<bdi class="person">([\w.-]{1,50})</bdi>')
+_AVATAR: Final = re.compile(rb' data-person="([\w.-]{1,50})"></span>')
 
 
 async def with_labels(core: AccessCore, page: bytes, visitor: CallerCredentials | None = None) -> bytes:
@@ -36,4 +38,8 @@ async def with_labels(core: AccessCore, page: bytes, visitor: CallerCredentials 
         name = found[1].decode()
         return f'<bdi title="{name}">{html.escape(labels.get(name, name))}</bdi>'.encode(errors="replace")
 
-    return _MARKED.sub(labelled, page)
+    def with_initials(found: re.Match[bytes]) -> bytes:
+        initials = initials_of(labels.get(found[1].decode(), ""))
+        return f' data-initials="{initials}"></span>'.encode()
+
+    return _AVATAR.sub(with_initials, _MARKED.sub(labelled, page))

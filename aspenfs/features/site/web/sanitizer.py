@@ -26,7 +26,8 @@ _ATTRIBUTES: Final = {
     "th": _CELL,
 }
 _ALIGNMENTS: Final = {"left", "center", "right"}
-_CLASSES: Final = {"span": set("cfknst"), "td": _ALIGNMENTS, "th": _ALIGNMENTS}  # what `markup.py` writes
+# What `markup.py` writes.
+_CLASSES: Final = {"span": {*"cfknst", "mention", "own"}, "td": _ALIGNMENTS, "th": _ALIGNMENTS}
 _SCHEME: Final = re.compile(r"[^/?#]*:")
 _OTHER_TAG: Final = re.compile(rf"<(?!!--|/?(?:{'|'.join(sorted(_TAGS))})[\s/>])")
 

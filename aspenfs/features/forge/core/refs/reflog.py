@@ -70,6 +70,13 @@ async def read(
     return entries[:limit]
 
 
+def latest(repository: Repository, rows_max: int) -> list[ReflogEntry]:
+    """Returns the entries of the last rows, newest first. A row has one update, or concurrent ones."""
+    start = rows.REFLOG + repository.id
+    page = repository.store.range(start, prefix_end(start), limit=rows_max, reverse=True)
+    return [entry for _, row in page for entry in _entries(row)]
+
+
 def change_count(repository: Repository) -> int:
     """Returns how many ref updates the repository has had."""
     return rows.counter(repository.store.get(rows.CHANGES + repository.id))

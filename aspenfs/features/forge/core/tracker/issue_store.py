@@ -173,6 +173,17 @@ class IssueStore:
         both: list[tuple[int, ItemComment | ItemEvent]] = [*self._events(number), *self._comments(number)]
         return [entry for _, entry in sorted(both, key=lambda pair: pair[0])]
 
+    def last_step(self, item: TrackerItem) -> ItemComment | ItemEvent:
+        """Returns the latest entry of an item's timeline, without reading the others."""
+        steps: list[ItemComment | ItemEvent] = []
+        ids = comment_ids(self._value(rows.ACTIVITY, item.number))
+        if ids and (comment := self.store.get(self.key(rows.COMMENT, item.number) + ids[-1])):
+            steps.append(ItemComment(len(ids), *unpack(comment.value)))
+        if event := self.store.get(self.key(rows.EVENT, item.number) + item.event_count.to_bytes(4)):
+            steps.append(ItemEvent(*unpack(event.value)))
+        opening = ItemEvent("opened", item.author, item.created_ns, {})
+        return max(steps, key=lambda step: step.created_ns, default=opening)
+
     def threads(self, number: int) -> list[ReviewThread]:
         start = self.key(rows.THREAD, number)
         return [read_thread(record.value) for _, record in self.store.range(start, prefix_end(start))]

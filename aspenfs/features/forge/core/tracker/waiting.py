@@ -5,8 +5,9 @@ Each node keeps a summary of the open items in memory. The first request builds 
 the items that have changed since. Nothing is stored, so it also covers what older releases write.
 """
 
-from collections.abc import Awaitable, Callable, Generator, Hashable, Iterator
+from collections.abc import Awaitable, Callable, Generator, Hashable, Iterator, Sequence
 from contextlib import suppress
+from itertools import islice
 from typing import Final, NamedTuple
 
 from aspenfs import errors
@@ -37,6 +38,7 @@ MENTIONED: Final = "mentioned"
 GROUPS: Final = (REVIEW, MEND, READY, ASSIGNED, MENTIONED)
 COUNTED_MAX: Final = 200  # open items of the cluster; counting among more would slow the pages
 _COUNT_STEPS: Final = 100  # reads by which one count brings the summary up to date
+GLANCED_MAX: Final = 500  # open items that `glance` examines, and the reads by which it updates them
 _COUNTS_KEPT: Final = 256
 CHANGED_MAX: Final = 100_000  # items noted between two requests; beyond that the summary is built again
 _STEP: Final = 200  # index rows or summaries between two yields to the loop
@@ -212,6 +214,30 @@ class WaitingIndex:
             entries.sort(key=lambda entry: -entry.since_ns)
         return by_group
 
+    async def glance(
+        self, who: Principal, repositories: Sequence[Repository]
+    ) -> tuple[dict[str, list[WaitingItem]], bool]:
+        """Returns the groups of `of` for some repositories, in bounded time, and whether they lack nothing.
+
+        The first repositories take precedence, and within each the items that have changed last.
+        """
+        by_group: dict[str, list[WaitingItem]] = {group: [] for group in GROUPS}
+        if not who.is_named:
+            return by_group, True
+        await self._update_partly(GLANCED_MAX)
+        is_complete = not self._is_outdated
+        room = GLANCED_MAX
+        for repository in repositories:
+            summaries = self._summaries.get(repository.id, {})
+            examined = list(islice(reversed(summaries.values()), room))
+            is_complete &= len(examined) == len(summaries)
+            room -= len(examined)
+            with suppress(errors.Stale, errors.NotFound):  # it was deleted
+                await self._collect(repository, examined, who, by_group)
+        for entries in by_group.values():
+            entries.sort(key=lambda entry: -entry.since_ns)
+        return by_group, is_complete
+
     async def count(self, who: Principal, may_read: Callable[[Repository], bool]) -> int | None:
         """Returns how many items wait for a user, or None if that is too much work for each page."""
         key = who.token, who.names
@@ -220,11 +246,7 @@ class WaitingIndex:
         counts = self._counts  # a change during the awaits below discards it
         if (cached := counts.get(key)) is not None:
             return cached
-        for _ in range(_COUNT_STEPS):
-            if not self._is_outdated:
-                break
-            self._read_next()
-            await self._pause()
+        await self._update_partly(_COUNT_STEPS)
         if self._is_outdated or sum(map(len, self._summaries.values())) > COUNTED_MAX:
             return None
         by_group = await self.of(who, may_read)
@@ -250,6 +272,13 @@ class WaitingIndex:
     async def _update(self) -> None:
         """Reads what has changed. Each step is atomic, so concurrent requests share the work."""
         while self._is_outdated:
+            self._read_next()
+            await self._pause()
+
+    async def _update_partly(self, steps_max: int) -> None:
+        for _ in range(steps_max):
+            if not self._is_outdated:
+                break
             self._read_next()
             await self._pause()
 
@@ -318,12 +347,11 @@ class WaitingIndex:
             self._changed.add(item_id)
             raise
         summaries = self._summaries.setdefault(repository_id, {})
+        summaries.pop(number, None)  # so that the item that has changed last is the last, for `glance`
         if summary is not None:
             summaries[number] = summary
-        else:
-            summaries.pop(number, None)
-            if not summaries:
-                del self._summaries[repository_id]
+        elif not summaries:
+            del self._summaries[repository_id]
 
     def _summarize(self, item_id: bytes) -> Generator[None, None, _Summary | None]:
         """Returns the summary of an item, or None if it waits for nobody. Its first step reads all rows."""

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import accumulate
-from typing import Final
+from typing import Any, Final
 from urllib.parse import quote
 
 import trio
@@ -33,6 +33,7 @@ from aspenfs.features.forge.web.pages import (
     items,
     search,
     settings,
+    start,
     waiting,
 )
 from aspenfs.features.forge.web.pages.repository_visit import ROWS, RepositoryVisit, badges
@@ -71,6 +72,7 @@ def add_to(site: Site, service: ForgeService) -> None:
     )
     site.add(SiteSection("account", "", package, partial(_account, service)))
     site.other_pages = partial(_answer_short_url, service)
+    site.start.panels["repositories"] = partial(_start, service)
 
 
 def _is_of_use(service: ForgeService, who: Authorizer) -> bool:
@@ -81,6 +83,16 @@ def _is_of_use(service: ForgeService, who: Authorizer) -> bool:
             for count, name in enumerate(service.forge.names("", ROWS + 1))
         )
     return True
+
+
+async def _start(service: ForgeService, visit: Visit, who: Authorizer) -> dict[str, Any] | None:
+    if not _is_of_use(service, who):
+        return None
+    # The site has checked the token, but perhaps without a quorum, and so by rights that may have ended.
+    await service.forge.store.barrier()
+    return await start.panel(
+        await authentication.identify(service, visit.peer, visit.token, is_repeated=True)
+    )
 
 
 async def _account(service: ForgeService, visit: Visit) -> WebPage | Response:
