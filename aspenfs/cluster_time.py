@@ -129,11 +129,19 @@ class ClusterClock:
         has_just_asked = self._asked_ns is not None and self._boot_ns() - self._asked_ns < _COMPARE_AGAIN_NS
         if not has_just_asked and self.verdict().renewal_ns is None:
             jump_seen_ns = self._jump_seen_ns
-            await self._ask_members()
+            await self._ask_by_host_clock()
             if self._jump_seen_ns != jump_seen_ns:  # that has outdated these readings too
-                await self._ask_members()
+                await self._ask_by_host_clock()
             is_in_vain = self.verdict().renewal_ns is None
             self._asked_ns = self._boot_ns() if is_in_vain else None
+
+    async def _ask_by_host_clock(self) -> None:
+        # Measured against the time that was chosen for some work, all would seem to agree with this host.
+        token = _CHOSEN.set(None)
+        try:
+            await self._ask_members()
+        finally:
+            _CHOSEN.reset(token)
 
     def verdict(self) -> Verdict:
         return self._verdict_at(self._host_ns())

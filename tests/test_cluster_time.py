@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from aspenfs.cluster_time import ClusterClock, agreed_clock, run_deletions, run_renewals
+from aspenfs.cluster_time import ClusterClock, agreed_clock, compared, run_deletions, run_renewals
 from tests.support.trio_loop import in_trio
 
 S = 10**9
@@ -27,7 +27,7 @@ class Member:
     async def ask(self):
         for node, time_ns in self.clocks.items():
             if node != 1 and self.is_answered:
-                self.clock.note(node, time_ns - self.clocks[1])
+                self.clock.note(node, time_ns - self.clock.time_ns())
 
     async def now(self):
         return self.clock.time_ns()
@@ -79,6 +79,17 @@ async def test_two_clocks_that_are_wrong_one_after_the_other_form_no_majority():
     member.clocks.update({2: NOW, 3: NOW + YEAR})
     member.clock.note(3, YEAR, round_trip_ns=1)  # the answer of member 2 is late
     assert await run_deletions(member.clock, member.now) == NOW
+
+
+@in_trio
+async def test_work_that_compares_the_clocks_after_a_jump_does_not_confirm_the_wrong_time():
+    member = Member(dict.fromkeys((1, 2, 3), NOW), (1, 2, 3))
+
+    async def work():
+        member.clocks[1] += YEAR
+        return await compared(member.clock)
+
+    assert (await run_renewals(member.clock, work)).deletion_ns == NOW
 
 
 @in_trio

@@ -33,6 +33,7 @@ from aspenfs.limits import (
     REPORT_PROBLEM_BYTES_MAX,
     REPORT_PROBLEMS_MAX,
     REPORT_S,
+    WALL_CLOCKS_APART_S,
 )
 from aspenfs.seams import Clock, PeerRequests
 
@@ -162,6 +163,7 @@ class MemberReports:
 
     async def _ask(self, node: NodeId) -> None:
         sent_ns = self._clock.monotonic_ns()  # the wall clock may jump meanwhile
+        sent_wall_ns = self._clock.time_ns()
         try:
             answer = await self._requests.request(node, KIND, None, timeout_s=_ANSWER_S)
             time_ns, problems, reached, release = _parse_report(answer)
@@ -170,8 +172,12 @@ class MemberReports:
             return
         # The member has read its clock at about the middle of the round trip.
         round_trip_ns = self._clock.monotonic_ns() - sent_ns
-        ahead_ns = time_ns + round_trip_ns // 2 - self._clock.time_ns()
-        self._note_clock(node, ahead_ns, round_trip_ns)
+        wall_ns = self._clock.time_ns()
+        ahead_ns = time_ns + round_trip_ns // 2 - wall_ns
+        # A clock that was read before this one jumped may since have been set right, so it confirms nothing.
+        has_jumped = abs(wall_ns - sent_wall_ns - round_trip_ns) > WALL_CLOCKS_APART_S * 10**9
+        if not has_jumped:
+            self._note_clock(node, ahead_ns, round_trip_ns)
         self._requests.add_relayed_addresses(reached)
         self._last[node] = (
             trio.current_time(),

@@ -75,6 +75,26 @@ def test_every_member_learns_what_is_wrong_with_another_and_that_it_is_over() ->
     trio.run(main)
 
 
+def test_a_clock_that_was_read_before_this_one_jumped_is_not_noted() -> None:
+    async def main() -> None:
+        wires: dict[int, Wires] = {}
+        clock = FakeClock()
+        noted: list[int] = []
+
+        def jump() -> list[ClusterProblem]:
+            clock.set_wall_ahead_ms(3_600_000)
+            return []
+
+        a = MemberReports(Wires(1, wires), clock, list, note_clock=lambda _, ahead, __: noted.append(ahead))
+        MemberReports(Wires(2, wires), FakeClock(), jump)
+        await a.collect()
+        assert noted == []
+        await a.collect()
+        assert noted == [-3_600 * 10**9]
+
+    trio.run(main)
+
+
 def test_a_report_is_bounded_and_nonsense_is_none() -> None:
     async def main() -> None:
         wires: dict[int, Wires] = {}
