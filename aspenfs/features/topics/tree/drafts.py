@@ -50,6 +50,7 @@ class MessageDraft:
         self.publisher = FilePublisher()
         self._is_gone = self.is_lost = False
         self.written_ns = clock.time_ns()
+        self.idle_since_ns = clock.monotonic_ns()  # a jump of the wall clock must not expire it
 
     def check(self) -> None:
         if self._is_gone:
@@ -60,6 +61,7 @@ class MessageDraft:
     def before_change(self) -> None:
         self.check()
         self.written_ns = self._clock.time_ns()
+        self.idle_since_ns = self._clock.monotonic_ns()
 
     def truncate(self, size: int) -> None:
         self.is_lost &= size > 0  # a lost draft that is emptied can be written again
@@ -168,6 +170,6 @@ class MessageDrafts:
             draft.discard()
 
     def expire(self) -> None:
-        oldest_ns = self._clock.time_ns() - IDLE_NS_MAX
-        for key in [key for key, draft in self._named.items() if draft.written_ns < oldest_ns]:
+        oldest_ns = self._clock.monotonic_ns() - IDLE_NS_MAX
+        for key in [key for key, draft in self._named.items() if draft.idle_since_ns < oldest_ns]:
             self.remove(*key)

@@ -20,6 +20,9 @@ def test_drafts_are_bounded_and_expire_an_hour_after_their_last_write() -> None:
     for name, error in ((b"0", errors.AlreadyExists), (b"more", errors.NoSpace)):
         with pytest.raises(error):
             drafts.create(1, name, caller)
+    clock.set_wall_ahead_ms(86_400_000)
+    drafts.expire()
+    assert len(drafts.names(1)) == DRAFTS_MAX, "a jump of the wall clock ages none"
     for _minute in range(61):
         used.truncate(1)
         clock.advance_ms(60_000)
