@@ -28,13 +28,14 @@ Examples:
   aspen account invite ann --group developers
   aspen account invite kim --link-account     her Unix account gets her rights too
   aspen account invite max --until 2w     his access ends by itself
+  aspen account invite max --guest --write team/shop --read team/docs
   aspen account invite ann --reset        she has forgotten her password, or her link has expired
   aspen account invite ann --reset --sign-out     she has lost a device
   aspen account invite ann --withdraw
 
 \b
 With --json: {{"name", "link", "expires_ns"}}, or for --withdraw {{"name", "withdrawn"}}.
-For a new person, "install" is the line that installs `aspen`, or null with --url or without HTTPS.
+For a new person, "install" is the line that installs `aspen`, or null without HTTPS.
 --sign-out adds "sign_out", as `aspen identity sign-out` prints it.
 
 {EXIT_CODES_HELP}"""
@@ -42,6 +43,11 @@ For a new person, "install" is the line that installs `aspen`, or null with --ur
 @click.argument("name")
 @click.option("--group", "groups", multiple=True, metavar="NAME", help="A further group, created if missing.")
 @click.option("--admin", is_flag=True, help="Make them an administrator, as `aspen account admin` does.")
+@click.option(
+    "--guest", "is_guest", is_flag=True, help="Keep them out of `people`: they see only what is shared."
+)
+@click.option("--read", multiple=True, metavar="REPO", help="With --guest: they may clone and browse it.")
+@click.option("--write", multiple=True, metavar="REPO", help="With --guest: they may also push and review.")
 @click.option(
     "--until",
     metavar="WHEN",
@@ -86,11 +92,14 @@ def invite(
     until: str = "",
     signs_out: bool = False,
     links_account: bool = False,
+    is_guest: bool = False,
+    read: tuple[str, ...] = (),
+    write: tuple[str, ...] = (),
 ) -> None:
     """Add a person, and print a link at which they choose their password. For administrators.
 
     The link works once, and offers to set up a second factor. The person joins the group `people`, as with
-    `aspen account add`.
+    `aspen account add`. A guest does not, and gets only their account and the named repositories.
     """
     _check_options_of_mode(
         is_new=not (reset or withdraw),
@@ -100,6 +109,12 @@ def invite(
         signs_out=signs_out,
         until=until,
     )
+    if (read or write) and not is_guest:
+        raise click.UsageError("--read and --write need --guest: give others a role with `aspen forge set`")
+    if is_guest and (reset or withdraw):
+        raise click.UsageError("--guest is only for a new person")
+    if is_guest and (admin or links_account):
+        raise click.UsageError("--admin and --link-account would let a guest read other repositories")
     changes_groups = groups or admin
     if withdraw:
         if changes_groups or reset or ttl_s or url:
@@ -123,8 +138,10 @@ def invite(
     wanted = {"name": name, "groups": list(groups), "ttl": ttl_s, "same_person": same_person}
     if links_account:  # release 0.8.0 refuses the field
         wanted["link_account"] = True
+    if is_guest:  # release 0.9.0 refuses the fields
+        wanted |= {"guest": True, "read": list(read), "write": list(write)}
     invitation = {**_send(settings, "identity.invite", **wanted, **dated), **dated}
-    _print_invitation(invitation, name, address, has_own_url=bool(url), as_json=as_json)
+    _print_invitation(invitation, name, address, as_json=as_json)
 
 
 def _check_options_of_mode(
@@ -149,12 +166,11 @@ def _confirm_link(settings: GlobalOptions, name: str, groups: Sequence[str]) -> 
 
 
 def _print_invitation(
-    invitation: Mapping[str, Any], name: str, address: LoginAddress, *, has_own_url: bool, as_json: bool
+    invitation: Mapping[str, Any], name: str, address: LoginAddress, *, as_json: bool
 ) -> None:
-    # Behind --url there may be a proxy with another CA, whose fingerprint is unknown.
-    install = None if has_own_url else address.installing_command("--user", name)
+    install = address.installing_command("--user", name)
     _print_link(invitation, address.url + invitation["link"], as_json, install=install)
-    if not has_own_url and not as_json:
+    if not as_json:
         click.echo(f"Send this command too, which logs in with the new password:\n  {address.command(name)}")
         offer_installation(address, name)
 
@@ -184,7 +200,7 @@ def _print_link(invitation: Mapping[str, Any], link: str, as_json: bool, **more:
     if as_json:
         print_json({"name": name, "link": link, "expires_ns": invitation["expires_ns"], **more})
         return
-    if "groups" in invitation:
+    if invitation.get("groups"):
         click.echo(f"{name} is added to {', '.join(invitation['groups'])}.")
     if "common_rights" in invitation:
         click.echo(invitation["common_rights"])
@@ -229,7 +245,10 @@ def _address(settings: GlobalOptions, given: str | None) -> LoginAddress:
     if given is not None:
         if not re.fullmatch(r"https?://[^\s/?#]+/?", given):
             raise click.UsageError("--url: give a scheme and a host, such as https://aspen.example.net:8200")
-        return LoginAddress(given.rstrip("/"))
+        url = given.rstrip("/")
+        own_address = login_address(settings, prints_note=False)
+        # Any other address may be that of a proxy, whose certificate the laptop's system must trust.
+        return own_address if url == own_address.url else LoginAddress(url)
     address = login_address(settings)
     if not address.url:
         raise Failure(

@@ -2,7 +2,8 @@
 
 identity.invite
     params  name; groups; ttl; until; same_person, which accepts the roles that the name has already;
-            link_account, which also links the Unix account of that name
+            link_account, which also links the Unix account of that name; guest, who stays out of
+            `people`; read and write, the repositories of a guest
     result  {name, id, groups, common_rights, link, expires_ns, notes}. `link` follows the URL of any
             member's pages
 identity.invite-again
@@ -26,9 +27,10 @@ from aspenfs import errors
 from aspenfs.access.core import fields
 from aspenfs.access.core.audit.acts import recorded
 from aspenfs.access.core.audit.names import ADMIN
-from aspenfs.access.core.decision import Act
-from aspenfs.access.core.identity import built_in, end_dates, newcomer
+from aspenfs.access.core.decision import Act, Subject, decide
+from aspenfs.access.core.identity import built_in, end_dates, guests, newcomer
 from aspenfs.access.core.identity.built_in import ADMINISTRATORS, EVERYBODY
+from aspenfs.access.core.identity.guests import RepositoryShare
 from aspenfs.access.core.identity.names import ENTITY, GROUP, UNIX
 from aspenfs.access.core.identity.rows import Invitation
 from aspenfs.access.core.logins import names
@@ -37,7 +39,7 @@ from aspenfs.access.core.logins.invitation_issuers import may_set_password
 from aspenfs.access.core.logins.invitations import NOT_VALID, SECRET_PREFIX, digest_of
 from aspenfs.access.core.logins.userpass import PasswordUsers
 from aspenfs.access.core.mounts import EngineMount
-from aspenfs.access.core.request import JSON, SecretsOperation
+from aspenfs.access.core.request import JSON, CallerIdentity, SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
 from aspenfs.access.service.acting import acting_subject
 from aspenfs.errors import Reason
@@ -48,6 +50,8 @@ TTL_S: Final = 3 * 86_400  # outlasts a weekend
 TTL_S_MAX: Final = 30 * 86_400  # a link stays readable in a chat or mailbox
 _METHOD_CHARS_MAX: Final = 256  # it is recorded before the caller is known
 _SECRET_BYTES: Final = 24
+_GUEST_REPOSITORIES_MAX: Final = 50  # each takes a commit while the inviter waits
+_ANY_REPOSITORY: Final = "forge/?"  # no repository has this name, so only a rule for all of them matches
 _UPDATE: Final = SecretsOperation.UPDATE
 
 
@@ -96,11 +100,14 @@ def read_link(link: str) -> tuple[PasswordLogin, str]:
 
 async def invite(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
     """Adds a person without a password, and issues their link."""
-    _check_fields(params, "name", "groups", "ttl", "until", "same_person", "link_account")
+    _check_fields(
+        params, "name", "groups", "ttl", "until", "same_person", "link_account", "guest", "read", "write"
+    )
     name = fields.text(params, "name")
     if not newcomer.is_name(name):
         raise errors.InvalidArgument(newcomer.NAME_RULE)
-    groups = newcomer.groups_to_join(fields.texts(params, "groups"))
+    is_guest = fields.boolean(params, "guest", False)
+    groups = newcomer.groups_to_join(fields.texts(params, "groups"), is_guest=is_guest)
     ttl_s = _ttl_s(params)
     login = PasswordLogin("userpass", name)
     until = fields.show_time(end_dates.requested_s(params, core.clock.time_ns()) * 10**9)  # "" for none
@@ -113,21 +120,75 @@ async def invite(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
         ).because(Reason.USER_EXISTS)
     for group in groups:
         check_group(core, group)
+    shares = await _guest_shares(core, by, params)
     notes: list[str] = []
     links_account = fields.boolean(params, "link_account", False)
+    if is_guest:
+        await _check_stays_guest(core, name, groups, links_account=links_account)
     if links_account:
         await _check_linkable(core, name)
     elif params.get("same_person") is not True:
         notes += await _check_no_namesake(core, name)
-    notes += await _add(core, by, name, groups, until)
+    notes += await _add(core, by, name, groups, until, guests.policy_text(shares) if is_guest else "")
     notes += await _note_other_groups(core, name, groups)
     _, users = await _existing(core, login)
     await users.revoke_password(name)  # the random one from `_add`
     if links_account:
         await core.request(by, _UPDATE, "identity/entity/edit", {"name": name, "aliases": [f"{UNIX}:{name}"]})
         notes.append(f"the Unix account {name} is linked")
-    joined = {"groups": groups, "common_rights": await common_rights(core), "notes": notes}
+    for share in shares:
+        try:
+            await core.repository_roles(by).add(name, share)
+        except errors.AspenError as error:  # the person exists by now, and needs their link
+            notes.append(f"{name} may lack their role in {share.repository}, so check its settings: {error}")
+    rights = guests.rights_in_words(name, shares) if is_guest else await common_rights(core)
+    joined = {"groups": groups, "common_rights": rights, "notes": notes}
     return {**await _issue(core, by, login, ttl_s), **joined}
+
+
+async def _guest_shares(core: AccessCore, by: CallerCredentials, params: JSON) -> list[RepositoryShare]:
+    """Returns the repositories of `read` and `write`. Raises unless the caller may share each."""
+    wanted = [RepositoryShare(name, may_write=False) for name in fields.texts(params, "read")]
+    wanted += [RepositoryShare(name, may_write=True) for name in fields.texts(params, "write")]
+    if wanted and not fields.boolean(params, "guest", False):
+        raise errors.InvalidArgument(
+            "nobody was added, since only a guest is invited to single repositories: "
+            "invite them as a guest, or name no repository"
+        )
+    if len(wanted) > _GUEST_REPOSITORIES_MAX:
+        raise errors.InvalidArgument(
+            f"a guest can be invited to {_GUEST_REPOSITORIES_MAX} repositories at most"
+        )
+    by_name = {}  # writing comes last, so it wins for a repository that is named twice
+    for share in wanted:
+        try:
+            name = await core.repository_roles(by).check(share.repository)
+        except errors.NotFound as error:
+            raise errors.InvalidArgument(f"nobody was added, since {error}") from None
+        by_name[name] = share._replace(repository=name)
+    return list(by_name.values())
+
+
+async def _check_stays_guest(core: AccessCore, name: str, groups: list[str], *, links_account: bool) -> None:
+    """Raises InvalidArgument if a guest would read all open repositories in some other way."""
+    if links_account:
+        raise errors.InvalidArgument(
+            "nobody was added, since a Unix account reads every open repository: do not link one to a guest"
+        )
+    opened = core.opened()
+    sources = {f"the existing identity {name}": await opened.people.named(name)}
+    for group in groups:
+        if group.lower() == EVERYBODY:  # it may not exist yet
+            raise errors.InvalidArgument(f"nobody was added, since a guest stays out of @{EVERYBODY}")
+        if group_id := opened.identities.index.named(GROUP, group):
+            sources[f"@{group}"] = await opened.people.in_groups([group_id])
+    for source, person in sources.items():
+        login = CallerIdentity(name=name, entity=person.name, person=person, policies=())
+        subject = Subject(login, await opened.policies.acl(login))
+        if decide(subject, SecretsOperation.READ, _ANY_REPOSITORY).is_allowed:
+            raise errors.InvalidArgument(
+                f"nobody was added, since {source} may read every open repository, which a guest must not"
+            )
 
 
 async def common_rights(core: AccessCore) -> str:
@@ -240,7 +301,7 @@ async def _check_no_namesake(core: AccessCore, name: str) -> list[str]:
 
 
 async def _add(
-    core: AccessCore, by: CallerCredentials, name: str, groups: list[str], until: str
+    core: AccessCore, by: CallerCredentials, name: str, groups: list[str], until: str, guest_policy: str
 ) -> list[str]:
     """Adds a person with a password that nobody knows, and returns the remarks on that.
 
@@ -253,7 +314,7 @@ async def _add(
         notes.extend(response.warnings)
         return response.data or {}
 
-    person = newcomer.Newcomer(name, ask, notes.append)
+    person = newcomer.Newcomer(name, ask, notes.append, guest_policy)
     is_folder_of_others = partial(trio.from_thread.run, core.is_folder_of_others, name)
     if obstacle := await trio.to_thread.run_sync(person.obstacle, is_folder_of_others):
         raise errors.AlreadyExists(f"{obstacle.cause}: choose another name, or {obstacle.advice}").because(

@@ -12,6 +12,8 @@ from aspenfs.features.record import Feature, Monitor
 if TYPE_CHECKING:
     from starlette.routing import BaseRoute
 
+    from aspenfs.access.core.identity.guests import RepositoryRoles
+    from aspenfs.access.core.router import CallerCredentials
     from aspenfs.access.service.rights.ports import ResourceRights
     from aspenfs.control.command import Command
     from aspenfs.events.core.decoder import EventDecoder
@@ -69,7 +71,15 @@ def _make(resources: Resources) -> ForgeTree:
     resources.part(AccessCore).has_forge_record = partial(people_records.has_record, forge)
     resources.part(AccessCore).revoked_kinds.append(partial(people_records.approvals_held, forge))
     permit = partial(permit_caller, resources.part(AccessCore))
-    return ForgeTree(forge, host, people, resources.usage, resources.mount, permit)
+    tree = ForgeTree(forge, host, people, resources.usage, resources.mount, permit)
+    resources.part(AccessCore).repository_roles = partial(_guest_roles, resources, tree)
+    return tree
+
+
+def _guest_roles(resources: Resources, tree: ForgeTree, by: CallerCredentials) -> RepositoryRoles:
+    from aspenfs.features.forge.web.guest_roles import GuestRoles
+
+    return GuestRoles(_service(resources, tree), by)
 
 
 def _service(resources: Resources, tree: ForgeTree) -> ForgeService:

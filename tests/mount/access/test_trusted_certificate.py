@@ -42,6 +42,10 @@ def test_links_name_the_new_certificate_and_the_error_leads_a_laptop_to_it():
         numeric, named = made["url"], f"https://localhost:{port}"
         pin = f"--git --ca-fingerprint {made['ca_fingerprint']}"
         assert f"aspen login {numeric} --user bea {pin}<" in invite_by_page(laptop, numeric, "bea")
+        # A proxy has another certificate, so only the member's own address gets the fingerprint.
+        for user, url, options in (("dan", numeric, pin), ("eve", "https://proxy.example:8443", "--git")):
+            invitation = json.loads(node.aspen("account", "invite", user, "--url", url, "--json"))
+            assert invitation["install"].endswith(f"' {url} --user {user} {options}")
         for address in (numeric, named):
             laptop.aspen("login", address, "--user", "ann", *pin.split(), stdin=PASSWORD)
         git = "env", "-u", "GIT_SSL_CAINFO", "no_proxy=*", "git", "ls-remote", f"{named}/forge/app.git"

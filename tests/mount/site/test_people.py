@@ -378,12 +378,12 @@ def test_the_page_ends_one_login_and_asks_whether_a_reset_ends_the_others(team, 
 
 
 def test_the_guest_of_the_manual_sees_only_his_work_until_his_end_date(team):
-    for name in ("shop", "other"):
+    for name in ("shop", "docs", "other"):
         team.call("forge.create", name=f"team/{name}")
         team.write(f"secret/data/{name}/db", data={"a": "b"})
     recipe = re.search(r"(?s)```sh\n(aspen account invite max .*?)```", read_page("docs/logins.md"))[1]
     said = team.sh(recipe.replace("max", "guy"))
-    assert "@people may read each repository that does not name its readers.\nThe access of guy ends" in said
+    assert "read team/docs, push to team/shop.\nThe access of guy ends" in said
     team.write("auth/userpass/users/guy", password=PASSWORD)
     guy = log_in(team, "guy")
     for place in ("/forge/team/{}", "/secrets/secret/{}/db"):

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from aspenfs import errors
+from aspenfs.access.core.identity import guests
 from aspenfs.access.core.identity.built_in import EVERYBODY, EVERYBODY_POLICY
 from aspenfs.access.core.identity.names import checked_name
 from aspenfs.access.core.request import JSON
@@ -26,9 +27,13 @@ def is_name(name: str) -> bool:
     return bool(re.fullmatch(r"[a-z][a-z0-9._-]{0,63}", name)) and name not in ("root", "anonymous")
 
 
-def groups_to_join(given: Sequence[str]) -> list[str]:
-    """Returns EVERYBODY and each given group once. A name may begin with the @ that shares and roles have."""
-    return list(dict.fromkeys([EVERYBODY, *(name.removeprefix("@") for name in given)]))
+def groups_to_join(given: Sequence[str], *, is_guest: bool = False) -> list[str]:
+    """Returns EVERYBODY, except for a guest, and each given group once.
+
+    A name may begin with the @ that shares and roles have.
+    """
+    common = [] if is_guest else [EVERYBODY]
+    return list(dict.fromkeys([*common, *(name.removeprefix("@") for name in given)]))
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,11 +50,13 @@ class Obstacle:
 class Newcomer:
     """A person to add. `ask` sends an operation, a path and fields, and waits for the answer's data. It
     raises NotFound if a path to read does not exist. `note` passes a remark on to the administrator.
+    `guest_policy` is the text of a guest's own policy, and "" for anybody else.
     """
 
     name: str
     ask: Callable[[str, str, JSON], JSON]
     note: Callable[[str], None]
+    guest_policy: str = ""
 
     def obstacle(self, is_folder_of_others: Callable[[], bool]) -> Obstacle | None:
         """Returns why the name is not free. The callback tells whether others have repositories below it."""
@@ -67,6 +74,12 @@ class Newcomer:
             return Obstacle(cause, f"if that is intended, {link}")
         if entity and entity["disabled"]:
             return Obstacle(f"{name} is disabled", f"run `aspen identity enable {name}` first", "Refused")
+        policy = guests.policy_name(name)
+        is_own_policy = entity and policy in entity["policies"]  # from an interrupted run
+        if self.guest_policy and not is_own_policy and self._exists(f"sys/policies/acl/{policy}"):
+            # Its holder, such as a renamed guest, would get the repositories of this one.
+            advice = f"if nobody needs it, run `aspen secrets delete sys/policies/acl/{policy}` first"
+            return Obstacle(f"there is a policy {policy} already", advice)
         return None
 
     def check_groups(self, groups: Sequence[str]) -> None:
@@ -88,10 +101,13 @@ class Newcomer:
 
     def add(self, groups: Sequence[str], password: str, until: str = "") -> None:
         """Creates the entity, its memberships and the user, and any of the groups that is missing."""
-        self._create_everybody()
+        if not self.guest_policy:
+            self._create_everybody()
         entity = self.ask("update", "identity/entity/edit", {"name": self.name, "aliases": [self._alias()]})
         if until:
             self.ask("update", f"identity/entity/id/{entity['id']}", {"until": until})
+        if self.guest_policy:
+            self._give_guest_policy(entity["id"])
         for group in groups:
             self.ask("update", "identity/group/edit", {"name": group, "add_ids": [entity["id"]]})
         self.ask("update", self._user, {"password": password})
@@ -107,6 +123,14 @@ class Newcomer:
             self.ask("update", "sys/auth/userpass", {"type": "userpass"})
             methods = self.ask("read", "sys/auth", {})
         return f"{methods['userpass/']['accessor']}:{self.name}"
+
+    def _give_guest_policy(self, entity_id: str) -> None:
+        policy = guests.policy_name(self.name)
+        path = f"identity/entity/id/{entity_id}"
+        held = self.ask("read", path, {})["policies"]
+        # The entity comes first, so that a repeated run recognizes the policy as this person's.
+        self.ask("update", path, {"policies": sorted({*held, policy})})
+        self.ask("update", f"sys/policies/acl/{policy}", {"policy": self.guest_policy})
 
     def _create_everybody(self) -> None:
         if self.ask("update", "identity/lookup/group", {"name": EVERYBODY}):

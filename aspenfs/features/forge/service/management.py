@@ -12,6 +12,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.access.core import fields
+from aspenfs.access.core.audit.acts import administering, by_process
 from aspenfs.access.core.request import JSON, SecretsOperation
 from aspenfs.control.command import when_given
 from aspenfs.features.forge.core import policy_file, scopes
@@ -86,6 +87,20 @@ async def _set(requester: Requester, given: JSON) -> Mapping[str, Any]:
     await requester.service.forge.change(name, requester.who, **settings)
     await repository.store.committed(repository.store.revision)
     return await describe_change(requester.service, repository, given)
+
+
+async def add_to_role(requester: Requester, name: str, role: str, person: str) -> None:
+    """Adds a person to one role, and records that as `forge.set`.
+
+    Raises Stale if the policy changes meanwhile, so that nobody who was just removed gets a role back.
+    """
+    await _permit(requester, SecretsOperation.UPDATE, name)
+    settings = requester.find(name).settings
+    wanted = {role: list(dict.fromkeys([*getattr(settings, role), person]))}
+    text = policy_file.render(change_settings(settings, wanted))
+    subject = by_process(requester.who.subject, requester.credentials.pid)
+    with administering(subject, "forge.set", {"name": name, **wanted}):
+        await requester.service.forge.set_policy(name, requester.who, text, policy_file.render(settings))
 
 
 async def _policy(requester: Requester, given: JSON) -> Mapping[str, Any]:
