@@ -4,6 +4,7 @@ All of it is stopped and removed when the run ends, also after Ctrl-C or SIGTERM
 earlier passes an ExitStack of its own.
 """
 
+import compileall
 import os
 import shutil
 import subprocess
@@ -77,6 +78,8 @@ def new_cluster(
         sys.exit(f"{source} has no built aspenfs: run its tools/check, or unpack a wheel there")
     if not (start := source / "aspenfs/cli/start.py").exists():  # the releases up to 0.2.0 have none
         start.write_text("from aspenfs.cli.aspen import main\n")
+    # A release comes compiled. With PYTHONDONTWRITEBYTECODE, each start of a checkout would compile anew.
+    compileall.compile_dir(source / "aspenfs", quiet=1)
     cluster = Cluster(nodes, network=network or Loopback(nodes), mode=mode, deadline_s=DEADLINE_S)
     for node in stack.enter_context(cluster):
         node.environment["PYTHONPATH"] = str(source.resolve())
