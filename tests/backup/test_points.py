@@ -9,12 +9,14 @@ import trio
 
 from aspenfs import errors
 from aspenfs.backup.continuous import format as fmt
-from aspenfs.backup.continuous.blocks import KnownBlocks
+from aspenfs.backup.continuous.blocks import KnownBlocks, read_block
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.cluster.transfer.blocks import digest_of
 from aspenfs.crypto.age.x25519 import X25519Identity
 from aspenfs.host.system import SystemEntropy
+from aspenfs.limits import KIB
 from aspenfs.state_machine.types import delete, put
-from tests.support.backup.backed_up import FILES, damage, on_a_node
+from tests.support.backup.backed_up import FILES, applied, damage, on_a_node
 from tests.support.backup.points import IDENTITY, NAME_KEY, TIME_S, read_point, write_point
 
 GOLDEN = Path(__file__).resolve().parents[1] / "golden" / "point-v1"
@@ -76,6 +78,20 @@ def test_a_run_reads_and_stores_only_what_has_changed(tmp_path):
         former_count = len(bucket)
         await write_point(bucket, node, 30)  # another member, which cuts all rows, finds the same parts
         assert len(bucket) == former_count + 1
+
+    on_a_node(tmp_path, scenario)
+
+
+def test_a_changed_row_of_a_chunk_costs_a_small_block(tmp_path):
+    async def scenario(node):
+        randomness = random.Random(1)
+        keys = [CHUNK_PREFIX + randomness.randbytes(32) for _ in range(4000)]
+        for start in range(0, len(keys), 100):
+            await node.store.txn([], [put(key, bytes(8)) for key in keys[start : start + 100]])
+        await applied(node)
+        with node.store.read_view() as view:
+            sizes = [len(read_block(view, key)[0]) for key in keys[:100]]
+        assert sum(sizes) / len(sizes) < 24 * KIB
 
     on_a_node(tmp_path, scenario)
 

@@ -17,12 +17,16 @@ from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.cluster.state import longkeys
 from aspenfs.cluster.state.read_view import ReadView
 from aspenfs.limits import KIB
-from aspenfs.state_machine import rows
+from aspenfs.state_machine import rows, snapshots
 from aspenfs.state_machine.types import prefix_end
 
 NO_END: Final = b""  # the `end` of the last block
 _BLOCK_BYTES_MEAN: Final = 64 * KIB  # a change uploads its whole block, and a restore pays for each request
-_BLOCK_BYTES_MAX: Final = 256 * KIB  # the row that reaches this size ends its block
+# The rows of chunks and the kept rows come and go one at a time and all over their range, so each such change
+# costs a block of its own.
+_SCATTERED: Final = CHUNK_PREFIX, snapshots.KEYSPACE
+_SCATTERED_BYTES_MEAN: Final = 16 * KIB
+_MEANS_MAX: Final = 4  # the row with which a block reaches so many times the mean size ends it
 
 
 class Block(NamedTuple):
@@ -61,9 +65,10 @@ def read_block(view: ReadView, start: bytes) -> tuple[bytes, bytes]:
         row = rows.pack(key, record)
         packed_rows.append(row)
         size += len(row)
+        mean_bytes = _SCATTERED_BYTES_MEAN if key.startswith(_SCATTERED) else _BLOCK_BYTES_MEAN
         # A row ends its block with a chance in proportion to its size, which gives blocks the mean size.
-        is_boundary = crc32c(key) % _BLOCK_BYTES_MEAN < len(row)
-        if is_boundary or size >= _BLOCK_BYTES_MAX:
+        is_boundary = crc32c(key) % mean_bytes < len(row)
+        if is_boundary or size >= _MEANS_MAX * mean_bytes:
             end = key + b"\0"  # the first possible key after this one
             break
     return b"".join(packed_rows), end
