@@ -116,6 +116,19 @@ def test_many_small_versions_make_their_owner_lose_before_a_colleague_with_large
     assert "-" in kept(node, moments, "part0")
 
 
+def test_deleted_files_count_for_their_owner(node: Node) -> None:
+    moments = []
+    for _ in range(6):
+        save(node, "copy", MIB, ANN)
+        save(node, "report", MIB // 4)
+        moments.append(take_moment(node))
+        node.sh("{ rm files/copy; sync files; } < files/copy")  # as in the trash, the data outlives the name
+    node.call("files.keep", budget_bytes=5 * MIB, space=True)
+    assert kept(node, moments, "report") == "+" * 6
+    assert wait_for(lambda: shortened(node), DEADLINE_S)
+    assert f"most of them of uid {ANN}" in shortened(node)
+
+
 def test_the_budget_applies_by_itself_and_spares_one_huge_removal(node: Node) -> None:
     node.call("files.keep", budget_bytes=2 * MIB)
     save(node, "project", 10 * MIB)

@@ -42,8 +42,8 @@ class FormerFiles:
         self._pause = pause
 
     def owner_at(self, ino: int, revision: int) -> int:
-        """Returns the uid that owned an inode just before a revision."""
-        inode = inode_at(self._store, ino, revision - 1)
+        """Returns the uid that owned an inode at the revision of a moment."""
+        inode = inode_at(self._store, ino, revision)
         return 0 if inode is None else inode.uid
 
     async def at(self, path: bytes) -> set[int]:

@@ -152,7 +152,7 @@ class HistorySurvey:
         spares_largest: bool,
         counts_only_rows: bool,
     ) -> Choice:
-        """Returns what frees about so many bytes. `owner_at` gives an inode's owner before a revision.
+        """Returns what frees about so many bytes. `owner_at` gives an inode's owner at a revision.
 
         The versions of exempt directories go first. Then the user who holds most loses a version, again and
         again. The names and attributes of all users count as one more holder, which loses the oldest moment.
@@ -173,7 +173,9 @@ class HistorySurvey:
                 candidates.held_bytes[_NAMES] += size
                 continue
             ino = int.from_bytes(row.entry.key[3:11], "big")
-            version = pending.get(ino) or Version(0, ino, row.first, end, 0, owner_at(ino, row.death))
+            # A deleted file's extents can outlive its last kept inode, so a moment has to name the owner.
+            last_moment = self.moments[end - 1]
+            version = pending.get(ino) or Version(0, ino, row.first, end, 0, owner_at(ino, last_moment))
             pending[ino] = version._replace(first=min(version.first, row.first), size=version.size + size)
         await self._add_all(candidates, pending, exempt_inodes)
         # The last moment that is left is the largest.
