@@ -370,6 +370,7 @@ def full_disk(box: Container) -> None:
     """the procedure for a full disk, with a restart of the daemon on that disk"""
     box.sh("mkdir /var/lib/aspenfs; mount -t tmpfs -o size=500M,mode=700 small /var/lib/aspenfs")
     host = with_unit(box)
+    host.sh("aspen restart -o headroom=0")  # so that the file takes the last bytes too
     host.sh("aspen trash keep 7d; ! dd if=/dev/urandom of=/mnt/aspen/files/big bs=1M count=600 conv=fsync")
     assert "full" in host.sh("aspen status", check=False)
     host.sh(f"systemctl restart {UNIT}; systemctl start app")
