@@ -283,6 +283,16 @@ def test_a_file_that_another_host_has_locked_is_skipped(member: Node, client: No
     assert folder.sh(ANN, "cat locked free") == "new\nold\n"
 
 
+def test_a_file_that_is_open_for_writing_is_skipped_and_keeps_later_writes(anywhere: Folder) -> None:
+    anywhere.sh(ANN, "echo old | tee log read")
+    good = anywhere.now()
+    anywhere.sh(ANN, "echo new | tee log read")
+    with open(anywhere.path / "log", "a") as log, open(anywhere.path / "read"):
+        assert "log: it is open for writing" in anywhere.rollback(ANN, ".", "--before", good, code=1).err
+        log.write("later\n")
+    assert anywhere.sh(ANN, "cat log read") == "new\nlater\nold\n"
+
+
 def _started(folder: Folder, uid: int, *words: object) -> subprocess.Popen:
     command = files_command(uid, "rollback", *words)
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)

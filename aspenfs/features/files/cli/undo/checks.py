@@ -7,6 +7,7 @@ raise Skip or OSError, and change nothing.
 import errno
 import fcntl
 import os
+import signal
 import stat
 import struct
 from collections.abc import Iterator
@@ -54,7 +55,7 @@ class Checks:
         for pair in step.pairs:
             with _naming(pair, step):
                 if pair.live is not None:
-                    self._check_live(step.source or pair.path, pair, pair.live)
+                    self._check_live(step, pair, pair.live)
 
     # --- rights ---
 
@@ -147,7 +148,8 @@ class Checks:
 
     # --- the present ---
 
-    def _check_live(self, path: Names, pair: Pair, planned: Stat) -> None:
+    def _check_live(self, step: Step, pair: Pair, planned: Stat) -> None:
+        path = step.source or pair.path
         # Unlike a stat, an open waits for the changes of all hosts, and finds the present inode of the name.
         can_be_opened = (is_file(planned) or is_directory(planned)) and self._live.may(path, os.R_OK)
         with self._live.open(path) if can_be_opened else self._live.pin(path) as inode:
@@ -160,6 +162,11 @@ class Checks:
             loses_inode = pair.difference is not Difference.ATTRIBUTES
             if can_be_opened and is_file(now) and loses_inode and not is_immutable and _is_locked(inode):
                 raise Skip("it is locked: stop the program that uses it")
+            # What a program wrote to it afterwards would be in no file and in no version.
+            loses_name = loses_inode and pair.difference is not Difference.NONE
+            may_lose_writes = loses_name and step.action is not Action.REWRITE
+            if can_be_opened and is_file(now) and may_lose_writes and _has_writer(inode):
+                raise Skip("it is open for writing: stop the program that uses it")
         if is_directory(planned) and pair.unit is not None:
             new_names = set(self._live.names(path)) - pair.live_names
             if not all(map(is_draft, new_names)):
@@ -208,4 +215,15 @@ def _is_locked(file: int) -> bool:
     except BlockingIOError:
         return True
     fcntl.flock(file, fcntl.LOCK_UN)  # unlike a close, it is seen at once
+    return False
+
+
+def _has_writer(file: int) -> bool:
+    """Whether a process of this host has the file open for writing. Linux then refuses a read lease."""
+    fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # a broken lease sends SIGIO, which would end us
+    try:
+        fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+    except OSError as error:  # only the owner may ask, and leases can be turned off
+        return error.errno == errno.EAGAIN
+    fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_UNLCK)
     return False
