@@ -262,6 +262,20 @@ def test_only_root_on_a_member_forgets_or_shortens(node: Node, trusted_client: C
     assert node.sh(f"cat .snapshots/{moment}/files/own") == "old\n"
 
 
+def test_the_read_only_paths_of_an_export_have_snapshots_but_no_versions(node: Node) -> None:
+    node.sh("mkdir files/site files/uploads; echo password | tee files/site/conf files/uploads/f")
+    make_export(node, "web", "files/site:ro", "files/uploads")
+    node.aspen("snapshot", "create", "named")
+    node.sh("touch files/uploads/f")
+    moment = take_moment(node)
+    node.sh("echo removed > files/site/conf")
+    with closing(ClientHost(2, node.network)) as client:
+        client.attach(add_client(node, "web", "server"))
+        assert error_of(client.mountpoint / ".snapshots" / moment / "files/site/conf") == errno.ENOENT
+        assert client.sh(f"cat .snapshots/{moment}/files/uploads/f") == "password\n"
+        assert client.sh("cat .snapshots/named/files/site/conf") == "password\n"
+
+
 def test_an_export_shows_its_paths_in_the_moments_since_it_was_made(node: Node) -> None:
     node.sh("mkdir -p files/home/ada files/other; chmod 700 files/home; echo secret > files/home/ada/f")
     older = take_moment(node)

@@ -17,7 +17,8 @@ class SnapshotsScope:
 
     def __init__(self, tree: SnapshotsTree, export: Exported) -> None:
         self.tree = tree
-        self._window = Window(export.in_snapshots, after=export.snapshots_after)
+        read_only = tuple(path.path for path in export.paths if not path.is_writable)
+        self._window = Window(export.in_snapshots, after=export.snapshots_after, read_only=read_only)
         shown = *export.in_snapshots, *(b"%d" % revision for revision in export.snapshots_after)
         self._digest = hashlib.sha256(b"\0".join(shown)).digest()[:16]
 

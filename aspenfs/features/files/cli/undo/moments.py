@@ -24,8 +24,8 @@ _OTHER_TREES: Final = {
     b".snapshots": "give the path as it is outside of .snapshots",
 }
 _NO_MOMENT_YET: Final = (
-    "it begins about a minute after it is turned on, and needs release 0.10.0 on all members; "
-    "a snapshot in .snapshots/ or the trash may have the file"
+    "it begins about a minute after it is turned on, needs release 0.10.0 on all members, "
+    "and leaves out an export's read-only paths; a snapshot in .snapshots/ or the trash may have the file"
 )
 
 
