@@ -6,6 +6,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from aspenfs import errors
+from aspenfs.backup.continuous import service
 from aspenfs.backup.continuous.pipe import RunProgress
 from aspenfs.backup.continuous.rows import EVERY_S, RunRecord
 from aspenfs.backup.continuous.service import ContinuousBackups
@@ -22,3 +24,13 @@ def test_after_a_failure_a_member_is_replaced_only_between_its_runs(progress, is
         return await backups._has_failed(record, EVERY_S)
 
     assert trio.run(watch, clock=MockClock(autojump_threshold=0)) == is_replaced
+
+
+@pytest.mark.parametrize(("refusal", "is_logged"), [(None, True), (errors.Stale("replaced"), False)])
+def test_a_replaced_member_does_not_log_the_failure_of_its_last_run(refusal, is_logged, monkeypatch, caplog):
+    monkeypatch.setattr(service, "change_record", AsyncMock(side_effect=refusal))
+    backups = ContinuousBackups(Mock(), Mock(), Mock(), lambda _: True)
+    backups.record = RunRecord
+    backups._runs.run = AsyncMock(side_effect=errors.BucketRefused("this is a copy of the cluster"))
+    trio.run(backups._run_once, Mock(every_s=EVERY_S), Mock(), 0)
+    assert ("a copy of the cluster" in caplog.text) == is_logged

@@ -157,10 +157,11 @@ class ContinuousBackups:
         except (errors.AspenError, OSError) as error:
             outcome["failure"] = reworded(error)
             pause_s = trio.current_time() - began_s + min(RETRY_S, settings.every_s)
-        if outcome["failure"] not in ("", self.record().failure):
-            log.warning("the continuous backup has failed: %s", outcome["failure"])
+        is_new_failure = outcome["failure"] not in ("", self.record().failure)
         with suppress(errors.Stale):
             await change_record(self._store, lambda: self._assignment() == assignment, outcome)
+            if is_new_failure:  # only now, since a replaced member takes its successor's points for a copy's
+                log.warning("the continuous backup has failed: %s", outcome["failure"])
         return pause_s
 
     def _has_duties(self) -> bool:
