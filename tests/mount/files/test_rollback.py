@@ -284,7 +284,7 @@ def test_a_file_that_another_host_has_locked_is_skipped(member: Node, client: No
 
 
 def test_a_file_that_is_open_for_writing_is_skipped_and_keeps_later_writes(anywhere: Folder) -> None:
-    anywhere.sh(ANN, "echo old | tee log read")
+    anywhere.sh(ANN, "echo old | tee log read; chmod 666 log")  # the client takes this process for nobody
     good = anywhere.now()
     anywhere.sh(ANN, "echo new | tee log read")
     with open(anywhere.path / "log", "a") as log, open(anywhere.path / "read"):
