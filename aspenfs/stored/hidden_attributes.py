@@ -7,6 +7,8 @@ which is not listed and cannot be set. Its value is the mode, the device number 
 from typing import Final, NamedTuple, Self
 
 HIDDEN_XATTR: Final = b"system.aspen.hidden"
+# A live file has this unlisted attribute while any host has it open for writing, so that a rollback skips it.
+WRITTEN_XATTR: Final = b"system.aspen.written"
 
 
 class HiddenAttributes(NamedTuple):

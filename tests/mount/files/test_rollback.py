@@ -283,6 +283,24 @@ def test_a_file_that_another_host_has_locked_is_skipped(member: Node, client: No
     assert folder.sh(ANN, "cat locked free") == "new\nold\n"
 
 
+@pytest.mark.parametrize("writer_host", ["member", "client"])
+def test_a_file_that_another_host_has_open_for_writing_is_skipped(
+    member: Node, client: Node, writer_host
+) -> None:
+    on_client = Folder(member, client)
+    on_client.sh(ANN, "echo old | tee log free; chmod 666 log")
+    good = on_client.now()
+    on_client.sh(ANN, "echo new | tee log free")
+    written, rolled_back = on_client.truth, on_client.path
+    if writer_host == "client":
+        written, rolled_back = rolled_back, written
+    with open(written / "log", "a") as log:
+        command = files_command(ANN, "rollback", rolled_back, "--before", good)
+        assert "log: it is open for writing" in subprocess.run(command, capture_output=True, text=True).stderr
+        log.write("later\n")
+    assert on_client.sh(ANN, "cat log free") == "new\nlater\nold\n"
+
+
 def test_a_file_that_is_open_for_writing_is_skipped_and_keeps_later_writes(anywhere: Folder) -> None:
     anywhere.sh(ANN, "echo old | tee log read; chmod 666 log")  # the client takes this process for nobody
     good = anywhere.now()

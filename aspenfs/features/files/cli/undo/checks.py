@@ -7,7 +7,6 @@ raise Skip or OSError, and change nothing.
 import errno
 import fcntl
 import os
-import signal
 import stat
 import struct
 from collections.abc import Iterator
@@ -18,7 +17,8 @@ from aspenfs.features.files.cli.undo.attributes import Attributes, Skip, User, o
 from aspenfs.features.files.cli.undo.comparison import Difference, Pair
 from aspenfs.features.files.cli.undo.drafts import is_draft
 from aspenfs.features.files.cli.undo.plan import Action, Step, about, reason_of
-from aspenfs.features.files.cli.undo.trees import Names, Signature, Stat, Tree, is_directory, is_file
+from aspenfs.features.files.cli.undo.trees import Names, Signature, Stat, Tree, is_directory, is_file, path_of
+from aspenfs.stored.hidden_attributes import WRITTEN_XATTR
 
 _CHANGED: Final = "it has changed during the rollback"
 _FLOCK: Final = struct.Struct("hhqqi4x")  # type, whence, start, length and pid, as fcntl(2) takes them
@@ -165,7 +165,7 @@ class Checks:
             # What a program wrote to it afterwards would be in no file and in no version.
             loses_name = loses_inode and pair.difference is not Difference.NONE
             may_lose_writes = loses_name and step.action is not Action.REWRITE
-            if can_be_opened and is_file(now) and may_lose_writes and _has_writer(inode):
+            if is_file(now) and may_lose_writes and _has_writer(inode):
                 raise Skip("it is open for writing: stop the program that uses it")
         if is_directory(planned) and pair.unit is not None:
             new_names = set(self._live.names(path)) - pair.live_names
@@ -219,11 +219,10 @@ def _is_locked(file: int) -> bool:
 
 
 def _has_writer(file: int) -> bool:
-    """Whether a process of this host has the file open for writing. Linux then refuses a read lease."""
-    fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # a broken lease sends SIGIO, which would end us
+    """Whether a process of any host has the file open for writing."""
     try:
-        fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)
-    except OSError as error:  # only the owner may ask, and leases can be turned off
-        return error.errno == errno.EAGAIN
-    fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-    return False
+        return bool(os.getxattr(path_of(file), WRITTEN_XATTR))
+    except OSError as error:
+        if error.errno in (errno.ENODATA, errno.EOPNOTSUPP):
+            return False
+        raise
