@@ -118,12 +118,11 @@ class IdleWaiter:
             sleep_s = self._sleep_s()
             if sleep_s <= 0.0 or now_s - self.visited_s > _VISIT_S:
                 break  # a deadline of trio or its regular visit is due
-            ready = self._spin(now_s) if self._spin_s and not self._no_spin() else []
-            if not ready and self._poller.idle_task is not None:
-                ready = self._poll(0, 2)
-                if not ready:
-                    self._poller.wake_idle_task()
-                    break
+            if self._poller.idle_task is None:
+                ready = self._spin(now_s) if self._spin_s and not self._no_spin() else []
+            elif not (ready := self._poll(0, 2)):
+                self._poller.wake_idle_task()
+                break
             if not ready:
                 ready = self._poll(min(sleep_s, _BLOCK_S_MAX), 2)
                 woken_s = monotonic()
