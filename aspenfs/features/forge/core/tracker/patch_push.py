@@ -378,6 +378,8 @@ async def follow_source(
         return [], result._replace(action="not updated")
     revision = PatchRevision(len(patch.revisions) + 1, commit, base.decode(), who.name, now_ns)
     revised = await note_rebase(repository, patch._replace(revisions=(*patch.revisions, revision)))
+    if change.old != patch.head.encode():  # as when the patch could not catch up with its branch on reopening
+        revised = revised.with_pushers(await _pushers_since_head(repository, patch) - {who.name})
     issues.write(plan, patch, revised, [ItemEvent("revised", who.name, now_ns, _revision_details(revised))])
     return _refs(patch, revision), result._replace(revision=revision.number, action="updated")
 
@@ -388,10 +390,12 @@ async def _pushers_since_head(repository: Repository, patch: TrackerItem) -> set
     Otherwise they could approve their own commits once it catches up. The reflog may not reach back that far.
     """
     names = repository.former_names
+    # A head that was pushed to refs/for/ has never been on the branch, so its own ref ends the search too.
+    refs = patch.source_ref, PATCHES + b"%d/head" % patch.number
     pushers: set[str] = set()
     for page in reflog.pages(repository):
         for entry in page:
-            if entry.change.name != patch.source_ref or entry.change.new is None:
+            if entry.change.name not in refs or entry.change.new is None:
                 continue
             if entry.change.new == patch.head.encode():
                 return pushers
