@@ -59,6 +59,8 @@ def test_an_operator_sees_retries_and_drops_a_job(node):
     (failing,) = map(json.loads, topic(node, "jobs prices db --failing --json").splitlines())
     assert (failing["job"], failing["key"], failing["attempts"]) == ("0/0", "tea", 2)
     topic(node, "drop prices db 0/0")
+    records = map(json.loads, node.aspen("audit", "tail").splitlines())
+    assert {one["details"]["job"] for one in records if one.get("act") == "topic.drop"} == {"0/0"}
     assert "no unfinished job 0/0" in refused(node, "drop prices db 0/0")
     assert {"name": "aspen-reason", "value": "still none"} in json.loads(
         topic(node, "dead prices db --json")
@@ -69,6 +71,13 @@ def test_an_operator_sees_retries_and_drops_a_job(node):
     assert topic(node, "consume prices --group db").split() == ["12"]
     topic(node, "group delete prices db")
     node.aspen("check")
+
+
+def test_a_script_that_asks_for_a_queue_does_not_get_another_topic(node):
+    topic(node, "create plain")
+    assert "is not a queue" in refused(node, "create plain --queue --if-missing")
+    for _ in range(2):
+        topic(node, "create repeated --queue --if-missing")
 
 
 def test_a_failed_delayed_or_parked_job_outlasts_a_crash(node):

@@ -46,7 +46,11 @@ def create(
 ) -> None:
     if is_queue:
         _refuse_retention(settings)
-    if draft.topic(rows.topic_key(name)):
+    if existing := draft.topic(rows.topic_key(name)):
+        if is_queue and not existing.is_queue:  # --if-missing must not accept a topic that gives jobs up
+            raise errors.AlreadyExists(
+                f"topic {name} is not a queue, and cannot become one: give the queue another name"
+            )
         raise errors.AlreadyExists(f"topic {name} exists: `aspen topic set` changes its settings").because(
             Reason.TOPIC_EXISTS
         )
