@@ -45,7 +45,9 @@ _FAILING_KEYS: Final = {"competing": b"-0", "resting": b"-1", "files": b"-0"}
 _RETRY_S: Final = 1
 _OUTAGE_FAULTS: Final = 3  # an outage begins or ends after so many
 _WAITING_MIN: Final = 20  # jobs in each competing group, at the upgrade and at the removal
-_REMOVAL_S: Final = 20.0
+# Short of space, a queue copies waiting jobs only if it removes at least twice as many messages.
+_FINISHED_MIN: Final = 600
+_STEP_JOBS: Final = 100  # a long wait begins anew after so many, so that a slow machine has time
 _LEASE_MS: Final = 3_000
 _CLONE_FILES: Final = 0x400
 _PAUSE_S: Final = 0.1
@@ -356,7 +358,10 @@ def _upgrade(cluster: Cluster, load: Load, release: Release) -> int:
 
 
 def _force_removal(nemesis: Nemesis, load: Load) -> int:
-    """Fills a disk, so that the queue removes finished jobs while others wait. Returns their number."""
+    """Fills a disk until the queue removes jobs beyond some that wait.
+
+    Returns how many it has removed, or 0 if it has passed no waiting job.
+    """
     cluster = nemesis.cluster
 
     def firsts() -> list[int]:
@@ -369,17 +374,30 @@ def _force_removal(nemesis: Nemesis, load: Load) -> int:
             return any(lane["committed"] < first for lane, first in lanes)
         return False
 
+    def finished_count() -> int:
+        return min(len(load.history.acks[group]) for group in load.groups)
+
+    def has_finished(count: int) -> bool:
+        return finished_count() >= count
+
+    def has_each_group_failed() -> bool:
+        return sum(bool(group["failing"]) for group in _groups(cluster[1], QUEUE)) == len(load.groups)
+
+    load.is_outage = False
+    finished_before = finished_count()
+    for count in range(0, _FINISHED_MIN + 1, _STEP_JOBS):
+        _expect(cluster, [load], "finished jobs", partial(has_finished, finished_before + count))
     _await_waiting_jobs(cluster, load)
+    _expect(cluster, [load], "failed jobs", has_each_group_failed)
     load.is_resting = True
     unread_from = len(load.history.published)
     _expect(cluster, [load], "unread jobs", lambda: len(load.history.published) > unread_from + _WAITING_MIN)
     nemesis.disk.fill()
-    # The queue stops at the first waiting job instead, if the copies could take more space than is freed.
-    wait_for(has_passed_waiting_job, _REMOVAL_S)
+    cluster.extend()
+    has_passed = wait_for(has_passed_waiting_job, _CALM_S)
     nemesis.heal()
-    _expect(cluster, [load], "the removal of finished jobs", lambda: any(firsts()))
     load.is_resting = False
-    return sum(firsts())
+    return sum(firsts()) if has_passed else 0
 
 
 def _is_drained(node: Node, load: Load) -> bool:
@@ -396,8 +414,15 @@ def _is_drained(node: Node, load: Load) -> bool:
 
 
 def _drain(cluster: Cluster, load: Load) -> None:
+    def done_count() -> int:
+        return sum(len(load.history.done[group]) for group in load.groups)
+
+    def is_drained_or_at(count: int) -> bool:
+        return _is_drained(cluster[1], load) or done_count() >= count
+
     _expect(cluster, [load], "the producers", lambda: not any(one.is_alive() for one in load.producers))
-    _expect(cluster, [load], "lag 0", lambda: _is_drained(cluster[1], load))
+    while not _is_drained(cluster[1], load):
+        _expect(cluster, [load], "lag 0", partial(is_drained_or_at, done_count() + _STEP_JOBS))
     load.stop_consuming.set()
     _expect(cluster, [load], "the consumers", lambda: not any(one.is_alive() for one in load.consumers))
 
@@ -456,6 +481,8 @@ def run(seed: int, seconds: float, say: Callable[[str], object]) -> dict[str, in
             say(_strike(nemesis, [topic, queue], kinds.pop()))
         removed_count = _force_removal(nemesis, queue)
         partitions = _finish(cluster, topic, queue)
+        if not removed_count:  # only now, because a lost or reordered job matters more
+            raise Broken("all jobs were done in order, but the queue removed none beyond a waiting one")
     return {
         "faults": faults.total(),
         **{f"faults: {kind}": count for kind, count in sorted(faults.items())},
