@@ -1,11 +1,15 @@
 """What a guest gets in place of the group `people`: a policy of their own, with the named repositories.
 
-That policy never has a pattern, so a repository that admits `*` stays closed to the guest unless it is named.
+That policy never has a pattern. It goes by names, which a new repository can take over, so `*` in a
+repository's roles does not stand for a guest either.
 There is no group of all guests, since they would see each other's repositories.
 """
 
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
+
+from aspenfs.access.core.identity.built_in import EVERYBODY
+from aspenfs.access.core.request import Person
 
 
 class RepositoryShare(NamedTuple):
@@ -25,6 +29,11 @@ class RepositoryRoles(Protocol):
 
 def policy_name(person: str) -> str:
     return f"guest-{person}"
+
+
+def is_guest(person: Person) -> bool:
+    """Whether somebody has a guest's policy, and has not been given that of all people since."""
+    return policy_name(person.name.lower()) in person.policies and EVERYBODY not in person.policies
 
 
 def policy_text(shares: Sequence[RepositoryShare]) -> str:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 from aspenfs import errors
 from aspenfs.access.core.decision import decide
 from aspenfs.access.core.identity.built_in import ADMINISTRATORS, makes_administrators
+from aspenfs.access.core.identity.guests import is_guest
 from aspenfs.access.core.identity.people import People
 from aspenfs.access.core.logins import challenge
 from aspenfs.access.core.logins.userpass import PasswordUsers
@@ -337,9 +338,10 @@ async def admitted(service: ForgeService, authorizer: Authorizer, accessor: str)
         rules = await service.secrets.opened().policies.rules_of(ADMINISTRATORS)
         if makes_administrators(rules):
             groups.append(ADMINISTRATOR)
+    names = holder.names.union(["*"], groups)
     who = holder._replace(
         uid=NO_UID,
-        names=holder.names.union(["*"], groups),
+        names=names - {"*"} if is_guest(person) else names,
         host=host,
         token=accessor,
         former_names=service.people.former_names,
