@@ -250,7 +250,7 @@ def test_the_list_says_what_it_cannot_know(cluster):
     assert brief(found) == ["root on n3 created kv/notes/b"]
     assert "Secrets are missing, because this member is sealed" in notes
     assert "Older changes" in notes
-    assert "aspen snapshot diff" in node.refused("changes", "files/a")
+    assert "aspen files history" in node.refused("changes", "files/a")
     open_secrets(cluster)
 
 
