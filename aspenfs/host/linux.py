@@ -39,6 +39,13 @@ def renameat2(directory: int, name: bytes, new_directory: int, new_name: bytes, 
     _checked(_libc.renameat2(directory, name, new_directory, new_name, flags))
 
 
+def copy_file_range(source: int, target: int, size: int, source_offset: int, target_offset: int) -> int:
+    """Copies up to `size` bytes, which must be under 2 GiB, and returns how many (copy_file_range(2))."""
+    source_at = ctypes.byref(ctypes.c_int64(source_offset))
+    target_at = ctypes.byref(ctypes.c_int64(target_offset))
+    return _checked(_libc.copy_file_range(source, source_at, target, target_at, ctypes.c_size_t(size), 0))
+
+
 def overwrite_in_place(descriptor: int) -> None:
     """Asks Btrfs to overwrite an empty file's later content in place, which needs no free space (chattr +C).
     Other file systems refuse or ignore that.

@@ -26,7 +26,7 @@ from aspenfs.features.files.cli.undo.trees import (
     opened,
     path_of,
 )
-from aspenfs.host.linux import renameat2
+from aspenfs.host.linux import copy_file_range, renameat2
 from aspenfs.limits import MIB
 from aspenfs.vfs.rename_flags import RENAME_EXCHANGE, RENAME_NOREPLACE
 
@@ -302,7 +302,7 @@ class Changes:
         for part in data_ranges(version):
             end = part.start
             while end < part.stop:
-                count = os.copy_file_range(version, file, min(_COPY_BYTES, part.stop - end), end, end)
+                count = copy_file_range(version, file, min(_COPY_BYTES, part.stop - end), end, end)
                 if not count:
                     raise Skip("its version could not be read to the end")
                 end += count
