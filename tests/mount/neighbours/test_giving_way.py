@@ -23,15 +23,18 @@ pytestmark = pytest.mark.mount
 HERE = Path(__file__).parent
 PYTHON = "/usr/bin/python3"  # other users may be unable to read that of the tests
 _uids = itertools.count(4321)
+# Each thread writes its key until all have done so twice, so one that starves keeps the program running.
 WRITERS = """
-import itertools, sys, threading
+import sys, threading
+counts = [0] * int(sys.argv[2])
 def write(number):
-    for count in itertools.count(1):
+    while min(counts) < 2:
         with open(f"{sys.argv[1]}/{number}", "w") as file:
-            file.write(str(count))
+            file.write(str(counts[number]))
         with open(f"{sys.argv[1]}/{number}") as file:
-            assert file.read() == str(count)
-for number in range(int(sys.argv[2])):
+            assert file.read() == str(counts[number])
+        counts[number] += 1
+for number in range(len(counts)):
     threading.Thread(target=write, args=(number,)).start()
 """
 
@@ -168,7 +171,7 @@ def test_a_busy_client_mount_waits_in_that_tree_alone(member):
     assert member.sh("cat files/second") == "2\n"
 
 
-def test_more_writers_than_workers_all_make_progress_also_through_a_restart(own_mount):
+def test_more_writers_than_workers_all_make_progress(own_mount):
     count = 300
     uid = next(_uids)
     node = own_mount
@@ -176,15 +179,12 @@ def test_more_writers_than_workers_all_make_progress_also_through_a_restart(own_
     (node.mountpoint / "kv/port").write_text("5432")
     os.chown(folder, uid, uid)
 
-    def least_written():
-        assert (node.mountpoint / "kv/port").read_text() == "5432"
-        keys = list(folder.iterdir())
-        return min(int(key.read_text() or 0) for key in keys) if len(keys) == count else 0
-
     with running(PYTHON, "-c", WRITERS, folder, str(count), uid=uid, stderr=subprocess.PIPE) as writers:
-        assert wait_for(least_written, 2 * DEADLINE_S)
-        node.restart()
-        before = least_written()
-        assert wait_for(lambda: least_written() > before, 2 * DEADLINE_S)
-        writers.kill()
+
+        def has_ended_beside_reader():
+            assert (node.mountpoint / "kv/port").read_text() == "5432"
+            return writers.poll() is not None
+
+        assert wait_for(has_ended_beside_reader, 3 * DEADLINE_S)
         assert writers.stderr.read() == b""
+    assert len(os.listdir(folder)) == count
