@@ -270,7 +270,7 @@ def test_the_read_only_paths_of_an_export_have_snapshots_but_no_versions(node: N
     moment = take_moment(node)
     node.sh("echo removed > files/site/conf")
     with closing(ClientHost(2, node.network)) as client:
-        client.attach(add_client(node, "web", "server"))
+        client.attach(add_client(node, "web", "web-server"))
         assert error_of(client.mountpoint / ".snapshots" / moment / "files/site/conf") == errno.ENOENT
         assert client.sh(f"cat .snapshots/{moment}/files/uploads/f") == "password\n"
         assert client.sh("cat .snapshots/named/files/site/conf") == "password\n"
