@@ -68,6 +68,8 @@ async def test_a_group_shows_its_oldest_message_and_its_dead_letters(node: Node,
         "topic_oldest_message_age_seconds": 6,
         "group_lag": 2,
         "group_leased": 1,
+        "group_waiting": 0,
+        "group_failing": 0,
         "group_dead_letters": 1,
         "group_skipped_total": 0,
         "group_oldest_message_age_seconds": 4,
@@ -103,7 +105,7 @@ async def test_a_damaged_topic_hides_no_other(node: Node, topics: Topics) -> Non
     damaged = rows.topic_key("a"), rows.segment_key(topics.topic("b").id, 0, 0)
     await node.store.txn([], [put(key, b"\xc1") for key in damaged])
     monitor = TopicsMonitor(topics, node.clock)
-    assert [len(labelled(monitor, f'topic="{name}"')) for name in "abc"] == [0, 7, 9]
+    assert [len(labelled(monitor, f'topic="{name}"')) for name in "abc"] == [0, 9, 11]
     assert causes(monitor) == []
 
 
