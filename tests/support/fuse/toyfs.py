@@ -29,6 +29,7 @@ import sys
 import threading
 import time
 from collections.abc import Sequence
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pyfuse3
@@ -39,6 +40,7 @@ from aspenfs.fuse.handshake import ASYNC_DIO, PARALLEL_DIROPS, Handshake
 from aspenfs.fuse.notifier import Notifier
 from aspenfs.fuse.operations import FOPEN_NOFLUSH, OPEN_FLAGS_AT, WRITE_IN
 from aspenfs.fuse.write_backs import WriteBackWaits
+from aspenfs.host.fair_shares import FairShares
 from tests.support.waiting import trio_pause
 
 TICK_S = 0.01
@@ -67,6 +69,7 @@ class ToyOperations(pyfuse3.Operations):
     def __init__(self, timeout_s: float) -> None:
         super().__init__()
         self.write_backs = WriteBackWaits({})
+        self.admission = SimpleNamespace(shares=FairShares())
         self.timeout_s = timeout_s
         self.nodes = {pyfuse3.ROOT_INODE: Node(pyfuse3.ROOT_INODE, stat.S_IFDIR | 0o755, timeout_s)}
         self.requests = self.flushes = 0
