@@ -37,14 +37,15 @@ class Admission:
         self.shares.charge(caller, cost_s)
         return True
 
-    async def wait(self, cost_s: float) -> None:
+    async def wait(self, cost_s: float, *, is_create: bool) -> None:
         """Waits until the current request may begin. Call it before the handler first suspends."""
         head = tap.head()
         request = Request(head)
         if request.is_internal:  # a handler may wait for it
             return
         header = request.header
-        await self.shares.wait(self.caller(header.uid, header.inode), cost_s, header.unique)
+        caller = self.caller(header.uid, header.inode)
+        await self.shares.wait(caller, cost_s, header.unique, is_create=is_create)
         tap.restore(head)
 
 

@@ -40,11 +40,14 @@ def cost_of_open_s(flags: int) -> float:
 class _Account:
     """The costs of one caller, and its requests that wait."""
 
-    __slots__ = ("paid_at_s", "queue", "waiting_count")
+    __slots__ = ("create_queue", "paid_at_s", "queue", "waiting_count")
 
     def __init__(self) -> None:
         self.paid_at_s = -math.inf  # time will have paid all costs by then
         self.queue = trio.Lock()  # its holder is the caller's oldest waiting request
+        # The kernel locks a directory during a create. At the end of `queue`, a create would keep everybody
+        # out of that directory for seconds.
+        self.create_queue = trio.Lock()
         self.waiting_count = 0
 
     def debt_s(self, now_s: float) -> float:
@@ -113,16 +116,20 @@ class FairShares:
         """Charges work that begins without a wait, even if its caller is busy."""
         self._account(caller).charge(cost_s, monotonic())
 
-    async def wait(self, caller: Hashable, cost_s: float, request: Hashable = None) -> None:
+    async def wait(
+        self, caller: Hashable, cost_s: float, request: Hashable = None, *, is_create: bool = False
+    ) -> None:
         """Waits until a busy caller may begin new work, and charges that. `request` is for `end_wait`."""
         if len(self._waiting) >= WAITING_MAX:
             self.end_wait(next(iter(self._waiting)))
         request = object() if request is None else request
         account = self._account(caller)
+        queue = account.create_queue if is_create else account.queue
         account.waiting_count += 1
         try:
             with trio.CancelScope() as self._waiting[request]:
-                await self._wait_for_turn(account)
+                async with queue:
+                    await self._wait_for_turn(account)
         finally:
             self._waiting.pop(request, None)
             account.waiting_count -= 1
@@ -134,10 +141,9 @@ class FairShares:
             scope.cancel()
 
     async def _wait_for_turn(self, account: _Account) -> None:
-        async with account.queue:
-            with trio.move_on_after(max(0.0, account.debt_s(monotonic()))):
-                async with self._next_at_idle:
-                    await polling.wait_idle()
+        with trio.move_on_after(max(0.0, account.debt_s(monotonic()))):
+            async with self._next_at_idle:
+                await polling.wait_idle()
 
     def _account(self, caller: Hashable) -> _Account:
         account = self._accounts.get(caller)

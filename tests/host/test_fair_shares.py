@@ -94,6 +94,26 @@ async def test_waiting_callers_take_turns_once_the_loop_is_idle():
     assert not shares.has_waiting("a")
 
 
+@pytest.mark.usefixtures("endless_debt")
+@in_trio
+async def test_a_create_overtakes_the_other_waiting_requests_of_its_caller():
+    shares = shares_with_busy("a")
+    begun = []
+
+    async def create():
+        await shares.wait("a", CHANGE_COST_S, is_create=True)
+        begun.append("create")
+
+    async with trio.open_nursery() as nursery, busy_loop():
+        for _ in range(20):
+            nursery.start_soon(begin, shares, "a", begun)
+        await let_tasks_run()
+        nursery.start_soon(create)
+        await let_tasks_run()
+        assert begun == []
+    assert begun.index("create") == 1
+
+
 @in_trio
 async def test_nobody_starves_in_a_loop_that_is_never_idle():
     shares = shares_with_busy("a")

@@ -23,5 +23,4 @@ class ModelShares(FairShares):
 
     async def _wait_for_turn(self, account) -> None:
         self._world.counts["waits of busy callers"] += 1
-        async with account.queue:
-            await trio.sleep(self._world.delay(_WAIT_S_MAX))
+        await trio.sleep(self._world.delay(_WAIT_S_MAX))

@@ -24,7 +24,7 @@ async def admit(session: Session, wire: WireCall, tree: str) -> None:
     elif wire.name in _WRITES and tree != "files":  # after a pause the timer would store half a value
         shares.charge(caller, cost_s)
     elif not shares.try_begin(caller, cost_s):
-        await shares.wait(caller, cost_s)
+        await shares.wait(caller, cost_s, is_create=wire.name == "create")
 
 
 def _cost_s(wire: WireCall) -> float:
