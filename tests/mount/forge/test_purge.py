@@ -35,10 +35,10 @@ class Purge:
     """The manual's steps for one repository. Each call is a new shell with the first step's definitions."""
 
     def __init__(self, node, name, search=""):
-        section = (ROOT / "docs/git.md").read_text().partition("## Purge a leaked password")[2]
-        section = section.replace("/mnt/aspen", str(node.mountpoint)).replace("team/app", name)
-        section = section.replace('"$1" log ', f'"$1" log {search} ')
-        steps = re.findall(r"(?s)```sh\n(.*?)```", section)[:5]
+        page = (ROOT / "docs/purging-a-password.md").read_text()
+        page = page.replace("/mnt/aspen", str(node.mountpoint)).replace("team/app", name)
+        page = page.replace('"$1" log ', f'"$1" log {search} ')
+        steps = re.findall(r"(?s)```sh\n(.*?)```", page)[:5]
         copy, self.rewrite, self.push, self.drop, self.destroy = steps
         self._node = node
         self._definitions = re.sub(r"(?m)^(mkdir|git clone) .*", "", copy)
