@@ -16,11 +16,11 @@ def blocks() -> Iterator[str]:
 
         A condition has the fields `name`, `member` (null for the whole cluster), `severity`, `since`,
         `cause`, `advice` and [`muted`](../monitoring.md#mute-a-warning).
-        `since` is when a running daemon first found it.
+        `since` is when a running daemon first detected the condition.
 
-        A cause may name a file, repository, topic, hook or account. Then `cluster/` and the events have only
-        the meaning below. `aspen status` has the details, and so has the cluster's page if your policies
-        allow `read` on `forge/NAME` for a mirror, or otherwise on `{conditions.HOST}`.""")
+        A cause may name a file, repository, topic, hook or account. In that case `cluster/` and the events
+        show only the general meaning below. `aspen status` shows the details, and so does the cluster's page
+        if your policies allow `read` on `forge/NAME` for a mirror, or otherwise on `{conditions.HOST}`.""")
     for section in inspect.getsource(conditions).split("# --- ")[1:]:
         yield f"## {section.partition(' ---')[0].capitalize()}"
         kinds = [getattr(conditions, name) for name in re.findall(r"^([A-Z_]+)\b", section, re.MULTILINE)]

@@ -14,8 +14,8 @@ _SECONDS = {"NS": 1e-9, "MS": 1e-3, "S": 1, "HOURS": 3_600}
 
 def blocks() -> Iterator[str]:
     yield "# Limits"
-    yield prose("""These are the built-in maximums and timeouts that you can meet. For latency and throughput,
-        see [performance](../performance.md).""")
+    yield prose("""These are the built-in maximums and timeouts that you may run into. For latency and
+        throughput, see [performance](../performance.md).""")
     sections = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
     for title, limits in sections.items():
         yield f"## {title}"
