@@ -47,7 +47,7 @@ class Attributes(NamedTuple):
     def at(cls, tree: Tree, path: Names) -> Self:
         with tree.pin(path) as inode:
             shown = cls.of(inode)
-            packed = None if tree.is_live else _xattr(inode, HIDDEN_XATTR.decode())
+            packed = None if tree.is_live else read_xattr(inode, HIDDEN_XATTR.decode())
         if packed is None:
             return shown
         mode, rdev, capability = HiddenAttributes.unpack(packed)
@@ -81,14 +81,15 @@ def _xattrs(inode: int) -> dict[str, bytes | None]:
     values = dict[str, bytes | None]()
     for name in set(os.listxattr(path_of(inode))) - _LABELS:
         try:
-            if (value := _xattr(inode, name)) is not None:
+            if (value := read_xattr(inode, name)) is not None:
                 values[name] = value
         except PermissionError:
             values[name] = None
     return values
 
 
-def _xattr(inode: int, name: str) -> bytes | None:
+def read_xattr(inode: int, name: str) -> bytes | None:
+    """Returns an extended attribute, or None if the inode lacks it or the mount does not support it."""
     try:
         return os.getxattr(path_of(inode), name)
     except OSError as error:
@@ -112,7 +113,7 @@ def set_attributes(inode: int, wanted: Attributes) -> None:
         os.utime(path, ns=(os.fstat(inode).st_atime_ns, wanted.mtime_ns or 0))
     result = Attributes.of(inode)
     if not result._replace(mtime_ns=wanted.mtime_ns).is_like(wanted):
-        raise Skip("this mount does not let you give it its former owner, mode or attributes")
+        raise Skip("this mount does not let you restore its former owner, mode or attributes")
 
 
 def _set_xattrs(inode: int, present: Attributes, wanted: Attributes) -> None:

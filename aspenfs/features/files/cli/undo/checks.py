@@ -13,11 +13,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from aspenfs.features.files.cli.undo.attributes import Attributes, Skip, User, owner_text
+from aspenfs.features.files.cli.undo.attributes import Attributes, Skip, User, owner_text, read_xattr
 from aspenfs.features.files.cli.undo.comparison import Difference, Pair
 from aspenfs.features.files.cli.undo.drafts import is_draft
 from aspenfs.features.files.cli.undo.plan import Action, Step, about, reason_of
-from aspenfs.features.files.cli.undo.trees import Names, Signature, Stat, Tree, is_directory, is_file, path_of
+from aspenfs.features.files.cli.undo.trees import Names, Signature, Stat, Tree, is_directory, is_file
 from aspenfs.stored.hidden_attributes import WRITTEN_XATTR
 
 _CHANGED: Final = "it has changed during the rollback"
@@ -62,7 +62,7 @@ class Checks:
     def _check_directory(self, path: Names) -> None:
         """Checks that the user may add or remove this name."""
         if not path:
-            raise Skip("it is the top of the mount, which cannot be replaced")
+            raise Skip("it is the root of the mount, which cannot be replaced")
         directory = self._live.stat(path[:-1])
         if directory is None or self._user.owns(directory.st_uid):  # a dry run has not made it
             return
@@ -77,7 +77,7 @@ class Checks:
         present = Attributes.at(self._live, pair.path)
         self._check_recoverable(present, wanted.gid)
         if any(value is None and name not in wanted.xattrs for name, value in present.xattrs.items()):
-            raise Skip("you may not read its present attributes, and so could not bring them back")
+            raise Skip("you cannot read its current attributes, so you could not undo the rollback")
         self._check_saved(pair.path, pair.live)
 
     def _check_rewrite(self, pair: Pair) -> None:
@@ -97,7 +97,7 @@ class Checks:
         if pair.live is None:
             return
         if pair.old is None and not self._user.owns(pair.live.st_uid):
-            raise Skip(f"it is newer work of {owner_text(pair.live.st_uid)}, who can delete it")
+            raise Skip(f"it is newer and belongs to {owner_text(pair.live.st_uid)}, who can delete it")
         self._check_recoverable(Attributes.at(self._live, pair.path), pair.given_gid)
         self._check_saved_contents(pair.path, pair.live)
 
@@ -123,7 +123,7 @@ class Checks:
     def _check_recoverable(self, present: Attributes, given_gid: int | None) -> None:
         if obstacle := self._user.obstacle(self._user.nearest(present, given_gid), given_gid):
             choice = "" if self._user.takes_over else ", or add --force"
-            raise Skip(f"it now has {obstacle}, which you could not bring back: ask root{choice}")
+            raise Skip(f"it now has {obstacle}, which you could not restore afterwards: ask root{choice}")
 
     # --- the undo ---
 
@@ -144,7 +144,7 @@ class Checks:
         else:
             is_readable = _opens(self._saved, path)
         if not is_readable:
-            raise Skip("you could not bring its present contents back from the history: ask root")
+            raise Skip("you could not restore its current contents from the history afterwards: ask root")
 
     # --- the present ---
 
@@ -220,9 +220,4 @@ def _is_locked(file: int) -> bool:
 
 def _has_writer(file: int) -> bool:
     """Whether a process of any host has the file open for writing."""
-    try:
-        return bool(os.getxattr(path_of(file), WRITTEN_XATTR))
-    except OSError as error:
-        if error.errno in (errno.ENODATA, errno.EOPNOTSUPP):
-            return False
-        raise
+    return bool(read_xattr(file, WRITTEN_XATTR.decode()))
