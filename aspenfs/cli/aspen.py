@@ -27,15 +27,15 @@ _TYPED = "typed"  # in click's `meta`: the words of the command line, until they
 # name -> (module, attribute, what `aspen --help` says). Commands of a feature are in its record.
 COMMANDS: dict[str, tuple[str, str, str]] = {
     "attach": ("aspenfs.cli.attach", "attach", "Mount an export on this host, as a client."),
-    "backup": ("aspenfs.cli.backup", "backup", "Write the whole cluster into a file; verify one."),
+    "backup": ("aspenfs.cli.backup", "backup", "Back up the whole cluster to a file, or verify one."),
     "ca": ("aspenfs.cli.ca", "ca", "The cluster's certificate authority: rotate."),
     "check": ("aspenfs.cli.check", "check", "Verify every row and every byte; repair offline."),
     "chunks": ("aspenfs.cli.chunks", "chunks", "Keep the bytes of files in an object store: move, status."),
     "completion": ("aspenfs.cli.completion", "completion", "Print the completion script of a shell."),
-    "config": ("aspenfs.cli.config", "config", "Print every setting in force, and how to change it."),
+    "config": ("aspenfs.cli.config", "config", "Print every setting in effect, and how to change it."),
     "demo": ("aspenfs.cli.demo", "demo", "Try three members with sample data, on this host."),
     "help": ("aspenfs.console.guesses", "help_", "Show the help of a command."),
-    "init": ("aspenfs.cli.init", "init", "Make a new cluster of one node, and mount it."),
+    "init": ("aspenfs.cli.init", "init", "Create a new cluster of one node, and mount it."),
     "install-system": (
         "aspenfs.cli.install_system",
         "install_system",
@@ -44,7 +44,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "join": ("aspenfs.cli.join", "join", "Make this host a member of a cluster, and mount it."),
     "leader": ("aspenfs.cli.leader", "leader", "The Raft leader: transfer."),
     "member": ("aspenfs.cli.member", "member", "The members: list, promote, demote, remove."),
-    "mute": ("aspenfs.cli.mute", "mute", "Keep an accepted warning from hooks and alerts."),
+    "mute": ("aspenfs.cli.mute", "mute", "Silence a known warning in hooks and alerts."),
     "recover": ("aspenfs.cli.recover", "recover", "Continue as a new cluster after the quorum is lost."),
     "requests": ("aspenfs.cli.top", "requests", "Follow the log of requests, with callers and latencies."),
     "restart": (
@@ -60,12 +60,12 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     ),
     "serve": ("aspenfs.cli.serve", "serve", "Run a member or client in the foreground, for containers."),
     "setup": ("aspenfs.cli.setup.command", "setup", "Set this host up for production: boot, secrets, HTTPS."),
-    "stop": ("aspenfs.cli.stop", "stop", "Stop this member, also one without a mount."),
+    "stop": ("aspenfs.cli.stop", "stop", "Stop this member, with or without a mount."),
     "sync": ("aspenfs.cli.sync", "sync", "Wait until everything written survives a power loss."),
     "status": ("aspenfs.cli.status", "status", "Show the health of the cluster, and how to fix it."),
     "ticket": ("aspenfs.cli.ticket", "ticket", "Tickets for new members: create, list, revoke."),
     "top": ("aspenfs.cli.top", "top", "Show the busiest callers, and rates and latencies, live."),
-    "unmute": ("aspenfs.cli.mute", "unmute", "End the mute of a warning."),
+    "unmute": ("aspenfs.cli.mute", "unmute", "Unmute a warning."),
     "version": (__name__, "version", "Print the installed version."),
 }
 for _record in records():
@@ -159,7 +159,7 @@ def _print_version(ctx: click.Context, param: click.Parameter, asked: bool) -> N
 def _clamp_timeout(ctx: click.Context, param: click.Parameter, seconds: float) -> float:
     """Caps --timeout, including `inf`, at the longest timeout that a socket supports. Rejects NaN."""
     if math.isnan(seconds):
-        raise click.BadParameter("it is not a number")
+        raise click.BadParameter("must be a number")
     return min(seconds, _TIMEOUT_SECONDS_MAX)
 
 
@@ -217,7 +217,7 @@ Without the Debian package, for mount -t aspen, /etc/fstab, the manual pages and
     default=TIMEOUT_SECONDS,
     show_default=True,
     callback=_clamp_timeout,
-    help="How long to wait for a silent daemon. Work that grows with the data may take longer.",
+    help="How long to wait for an unresponsive daemon. Work that grows with the data may take longer.",
 )
 @click.option(
     "--version",

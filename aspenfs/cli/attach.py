@@ -37,7 +37,7 @@ _AT_BOOT: Final = ("bg", "_netdev", "nofail", "x-systemd.mount-timeout=0")
 
 def _directory(ctx: click.Context, param: click.Parameter, text: str) -> str:
     if credentials.PREFIX in text:
-        raise click.UsageError("give the credentials on standard input: others can read a command line")
+        raise click.UsageError("pass the credentials on standard input: other users can read a command line")
     return text
 
 
@@ -50,7 +50,7 @@ Examples:
   aspen attach ~/builds --line aspenclient1-… --method jwt --role ci --proof-env ID_TOKEN
 
 \b
-`echo` is built into the shell, so other users see the token in no command line.
+`echo` is built into the shell, so the token does not appear in any command line.
 A client that logs in reads its proof again for each login, except from standard input.
 umount DIR, or fusermount3 -u DIR for a user, unmounts it.
 With --json: {{"cluster", "export", "client", "mountpoint", "file", "fstab"}}.
@@ -88,7 +88,10 @@ def attach(
     root = click.get_current_context().find_root()
     # Only a warning, since scripts give --state-dir to each command.
     if root.get_parameter_source("state_dir") is ParameterSource.COMMANDLINE:
-        click.echo("warning: attach ignores --state-dir; a client's own is -o state_dir=", err=True)
+        click.echo(
+            "warning: attach ignores --state-dir; use -o state_dir= to set a client's state directory",
+            err=True,
+        )
     with failures():
         attached = _given(line, method, LoginOptions(**login))
         path = (file or _default_file(attached, directory)).absolute()
@@ -98,7 +101,7 @@ def attach(
         is_mounted = _is_mounted(attached, path, options)
         skip_if(
             lambda: is_mounted and credentials_file.read(path).token == attached.token,
-            f"{options.mountpoint} is mounted already",
+            f"{options.mountpoint} is already mounted",
         )
         (_renew if is_mounted else _save_and_mount)(attached, path, options)
     boot_options = join_options(dict.fromkeys((*options.words, *_AT_BOOT)))
@@ -135,10 +138,10 @@ def _given(line: str | None, method: str | None, options: LoginOptions) -> Clien
         if parsed.token:
             return parsed
     if line is None or method is None:
-        raise click.UsageError("a login needs --method, and --line with what `aspen export line` prints")
+        raise click.UsageError("a login needs both --method and --line; `aspen export line` prints the line")
     parsed = credentials.decode(os.fsencode(line))
     if parsed.token:
-        raise click.UsageError("that line has a token: give it on standard input, without --method")
+        raise click.UsageError("this line contains a token: pass it on standard input, without --method")
     options.check(method)
     source = tuple(options.source(method) or ())
     login = ClientLogin(
@@ -149,7 +152,7 @@ def _given(line: str | None, method: str | None, options: LoginOptions) -> Clien
 
 def _read_input() -> bytes:
     if sys.stdin.isatty():
-        click.echo("paste the credentials that `aspen export create` has printed, and press Enter:", err=True)
+        click.echo("paste the credentials that `aspen export create` printed, and press Enter:", err=True)
         return sys.stdin.buffer.readline(credentials_file.FILE_BYTES_MAX)
     return user_files.read_bytes("-", credentials_file.FILE_BYTES_MAX)
 
@@ -183,7 +186,7 @@ def _renew(given: ClientCredentials, path: Path, options: MountOptions) -> None:
             trio.run(dial.check, given)
     except errors.AspenError as error:
         raise Failure(
-            f"these credentials are not saved: {error}", name=type(error).__name__, reason=error.reason
+            f"cannot save the credentials: {error}", name=type(error).__name__, reason=error.reason
         ) from None
     credentials_file.write(path, given)
     end_s = time.monotonic() + _RENEWAL_S
@@ -192,7 +195,7 @@ def _renew(given: ClientCredentials, path: Path, options: MountOptions) -> None:
             if time.monotonic() > end_s:
                 raise Failure(
                     f"the credentials are saved, but {options.mountpoint} is not connected yet",
-                    advice="`aspen status` says why",
+                    advice="`aspen status` shows why",
                 )
             time.sleep(0.1)
 

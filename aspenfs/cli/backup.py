@@ -74,13 +74,14 @@ at_option = click.option(
     "--at",
     "at_ns",
     type=Moment(Edge.THROUGH),
-    help="In a bucket: the last point up to this time, such as 2h or '2030-01-31 14:30'.  [default: newest]",
+    help="In a bucket: the last restore point up to this time, such as 2h or '2030-01-31 14:30'. "
+    " [default: newest]",
 )
 stored_before_option = click.option(
     "--stored-before",
     "stored_before_ns",
     type=Moment(Edge.BEFORE),
-    help="In a bucket: ignore what the store has received since this time, as after a theft.",
+    help="In a bucket: ignore what the store has received since this time, for example after a theft.",
 )
 series_option = click.option(
     "--series",
@@ -101,7 +102,7 @@ recipient_files_option = click.option(
     metavar="FILE",
     type=click.Path(dir_okay=False),
     multiple=True,
-    help="Encrypt it for the public keys in this file, one a line. May be repeated.",
+    help="Encrypt it for the public keys in this file, one per line. May be repeated.",
 )
 
 
@@ -140,7 +141,7 @@ class _BackupCommand(LazyGroup):
             "continuous",
             "Back up into a bucket every 5 minutes.",
         ),
-        "points": ("aspenfs.cli.backup_points", "points", "List the points of the backups in a bucket."),
+        "points": ("aspenfs.cli.backup_points", "points", "List the restore points in a bucket."),
         "schedule": ("aspenfs.cli.backup_schedule", "schedule", "Take encrypted backups every night."),
     },
     no_args_is_help=False,
@@ -156,7 +157,7 @@ Examples:
 \b
 A backup is a consistent copy of the whole cluster, with everything that was written before the command
 started. It has neither the nodes' private keys nor their CA.
-`aspen restore` makes a new cluster of it, or takes one path out of it.
+`aspen restore` creates a new cluster from it, or extracts one path.
 With --json: {{"file", "cluster", "cluster_id", "revision", "created", "rows", "blobs", "bytes", "lost"}};
 "lost" are the chunks that could not be read: {{"chunk", "cause"}}. With --keep-objects also
 "objects_kept_until". If FILE is -, the summary or the JSON goes to stderr.
@@ -253,14 +254,14 @@ def backup(
 def _check_usage(file: str, identity_files: Sequence[str], *, verify: bool, has_writing_option: bool) -> None:
     """Raises UsageError for options of the other mode, and for a FILE that was meant as a subcommand."""
     if verify and has_writing_option:
-        raise click.UsageError("--verify only reads: it goes with no option that changes a backup")
+        raise click.UsageError("--verify cannot be combined with options for writing a backup")
     if identity_files and not verify:
-        raise click.UsageError("--identity decrypts, and goes with --verify; --encrypt-to encrypts")
+        raise click.UsageError("--identity can only be used with --verify; to encrypt, use --encrypt-to")
     if file in _VERBS and not verify:
         raise click.UsageError(
-            f"the subcommands are {', '.join(sorted(backup.table))}. "
-            "`aspen backup FILE` writes a backup, `aspen backup --verify FILE` "
-            f"checks one, and `aspen restore FILE` restores it. A file of that name is ./{file}"
+            f"the subcommands are {', '.join(sorted(backup.table))}. `aspen backup FILE` writes a backup, "
+            "`aspen backup --verify FILE` checks one, and `aspen restore FILE` restores it. For a file of "
+            f"that name, use ./{file}"
         )
 
 
@@ -274,7 +275,7 @@ def point_choice(
         return PointChoice(at_ns, stored_before_ns, series)
     if (at_ns, stored_before_ns, series) != (None, None, None):
         raise click.UsageError(
-            "--at, --stored-before and --series choose a point to read from s3://BUCKET/PREFIX"
+            "--at, --stored-before and --series select a restore point, so they need s3://BUCKET/PREFIX"
         )
     return None
 
@@ -290,10 +291,10 @@ def read_recipients(texts: Sequence[str], files: Sequence[str]) -> "list[AgeReci
         try:
             parsed = parse(text)
             if not parsed:
-                raise errors.InvalidArgument("there is no recipient")
+                raise errors.InvalidArgument("no recipient was given")
         except errors.InvalidArgument as error:
             cause = str(error) if place in files else str(error).removeprefix("line 1: ")
-            advice = "`age-keygen -o KEY` makes a key, and `age-keygen -y KEY` prints its recipient"
+            advice = "`age-keygen -o KEY` creates a key, and `age-keygen -y KEY` prints its recipient"
             raise Failure(f"{place}: {cause}", advice=advice, name=type(error).__name__) from None
         recipients += parsed
     return recipients
@@ -567,7 +568,7 @@ def _shares_output(file: str, stream: IO[str] | None) -> bool:
 
 def _check_device(output: IO[Any]) -> None:
     if output.isatty():
-        raise click.UsageError("a terminal is no place for a backup: name a FILE, or use a pipe")
+        raise click.UsageError("cannot write a backup to a terminal: name a FILE, or use a pipe")
     with contextlib.suppress(OSError):  # a stream without a descriptor
         if stat.S_ISBLK(os.fstat(output.fileno()).st_mode):
             raise click.UsageError(
@@ -608,7 +609,7 @@ def warn(text: str) -> None:
 def _exists(file: str) -> Failure:
     advice = "name another file, or use --force"
     return Failure(
-        f"{file} is there already: nothing was written", advice=advice, name=errors.AlreadyExists.__name__
+        f"{file} already exists: nothing was written", advice=advice, name=errors.AlreadyExists.__name__
     )
 
 

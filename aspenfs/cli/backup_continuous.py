@@ -46,20 +46,24 @@ Examples:
 \b
 With --json: null, or {{"url", "endpoint", "on", "paused", "every_s", "recipients", "member", "running",
 "failure", "point", "lost_objects", "may_delete", "unable_members"}}. "member" takes the backups. "running"
-is null or {{"stored_bytes", "chunks_done", "chunks_total"}}. "point" is null or the newest:
+is null or {{"stored_bytes", "chunks_done", "chunks_total"}}. "point" is null or the newest restore point:
 {{"time", "revision", "stored_bytes", "lost_chunks"}}. "unable_members" has {{"name", "cause"}}.
 
 {EXIT_CODES_HELP}"""
 )
 @click.argument("url", metavar="[s3://BUCKET/PREFIX]", required=False)
-@click.option("--every", "every_s", type=_EVERY, help="The time between two points. Default: 5m.")
+@click.option("--every", "every_s", type=_EVERY, help="The interval between restore points. Default: 5m.")
 @backup.recipient_option
 @backup.recipient_files_option
 @click.option("--login", is_flag=True, help="Save this shell's AWS credentials on this member.")
-@click.option("--run", is_flag=True, help="Look for lost objects, take a point, and expire old ones now.")
-@click.option("--no-wait", is_flag=True, help="Do not wait for the point.")
-@click.option("--forget-losses", is_flag=True, help="End the warning of objects that the bucket has lost.")
-@click.option("--off", is_flag=True, help="Take no more points, and delete none. The backups stay.")
+@click.option(
+    "--run", is_flag=True, help="Look for lost objects, take a restore point, and expire old ones now."
+)
+@click.option("--no-wait", is_flag=True, help="Do not wait for the restore point.")
+@click.option(
+    "--forget-losses", is_flag=True, help="Clear the warning about objects that the bucket has lost."
+)
+@click.option("--off", is_flag=True, help="Stop taking and deleting restore points. The backups are kept.")
 @click.option("--period", "period_s", type=_PERIOD, hidden=True)  # for tests; it shortens the history too
 @json_option
 @click.pass_obj
@@ -89,9 +93,11 @@ def continuous(
     has_settings = url is not None or bool(every_s or recipients or recipient_files)
     action_count = sum((has_settings, login, run, forget_losses, off))
     if action_count > 1:
-        raise click.UsageError("--login, --run, --forget-losses and --off go with no other setting")
+        raise click.UsageError(
+            "--login, --run, --forget-losses and --off cannot be combined with other options"
+        )
     if no_wait and not (has_settings or run):
-        raise click.UsageError("--no-wait goes with a setting or --run")
+        raise click.UsageError("--no-wait needs a setting or --run")
     _check_target(url, period_s)
     with failures():
         params = _start_params(url, period_s, recipients, recipient_files)
@@ -116,16 +122,16 @@ def continuous(
                 _read_back(client)
     _show(state, as_json)
     if has_waited and state["failure"]:
-        advice = "continuous backups are on, and try again by themselves; --off ends them"
-        raise Failure(f"the run has failed: {state['failure']}", advice=advice)
+        advice = "continuous backups stay on and are retried automatically; --off turns them off"
+        raise Failure(f"the backup failed: {state['failure']}", advice=advice)
 
 
 def _check_target(url: str | None, period_s: int | None) -> None:
     if period_s and url is None:
-        raise click.UsageError("--period goes with a new prefix")
+        raise click.UsageError("--period can only be used with a new s3://BUCKET/PREFIX")
     if url is not None and "://" not in url:
         advice = "name s3://BUCKET/PREFIX, or use `aspen backup schedule DIR` for nightly archives"
-        raise Failure("continuous backups go into an S3 bucket, not into a directory", advice=advice)
+        raise Failure("continuous backups need an S3 bucket, not a directory", advice=advice)
 
 
 def _start_params(
@@ -166,8 +172,8 @@ def _leaving_warning(left: Mapping[str, str], endpoint: str) -> str:
     if left["endpoint"] != endpoint:
         shell = f" with the AWS settings for {left['endpoint'] or 'Amazon'}"
     return (
-        f"the backups have left {left['url']}, which keeps its points but gets no new ones; to return, run"
-        f"{shell}: aspen backup continuous {left['url']}"
+        f"backups no longer go to {left['url']}, which keeps its restore points but gets no new ones; to "
+        f"return, run{shell}: aspen backup continuous {left['url']}"
     )
 
 
@@ -184,14 +190,14 @@ def _lock_warnings(lock: Mapping[str, Any]) -> Iterator[str]:
         yield "these credentials cannot tell whether the bucket has Object Lock; check that yourself"
     elif not lock["days"]:
         yield (
-            "the bucket has no Object Lock, so whoever steals a member's credentials can destroy the "
-            f"backups; give it a default retention of {_LOCK_DAYS} days in compliance mode, unless it has "
-            "a lock of the provider's own, which this command cannot see"
+            "the bucket has no Object Lock, so anyone who steals a member's credentials can destroy the "
+            f"backups; give it a default retention of {_LOCK_DAYS} days in compliance mode, unless it has a "
+            "lock of the provider's own, which this command cannot see"
         )
     elif lock["days"] < _LOCK_DAYS:
         yield (
-            f"the bucket's Object Lock lasts {lock['days']} days, but a point needs objects that are up to "
-            f"{_LOCK_DAYS} days old; raise its default retention"
+            f"the bucket's Object Lock retention is {lock['days']} days, but a restore point needs objects "
+            f"that are up to {_LOCK_DAYS} days old; raise its default retention"
         )
     if lock.get("mode", "").upper() == "GOVERNANCE":  # a daemon of 0.9.0 names no mode
         yield (
@@ -209,11 +215,14 @@ def _wait(client: ControlClient, request: int, *, quiet: bool) -> None:
             if state["running"]:
                 running_s = time.monotonic()
             elif time.monotonic() - running_s > _BEGIN_S:
-                cause = f"no member has worked on the point for {_BEGIN_S} s, but it stays requested"
+                cause = (
+                    f"no member has worked on the restore point for {_BEGIN_S} s; "
+                    "the request is still pending"
+                )
                 raise Failure(cause, advice="`aspen status` and `aspen backup continuous` show why")
             progress = state["running"] or {"stored_bytes": 0, "chunks_done": 0, "chunks_total": 0}
             reporter.say(
-                "taking a point, which goes on after Ctrl-C:",
+                "taking a restore point (continues after Ctrl-C):",
                 progress["chunks_done"],
                 progress["chunks_total"] or None,
                 f"{format_size(progress['stored_bytes'])} stored",
@@ -232,10 +241,10 @@ def _show(state: dict[str, Any] | None, as_json: bool) -> None:
         click.echo(
             f"continuous backups are {'paused' if state['on'] else 'off'}, after a restore or recovery"
         )
-        click.echo(f"  {state['url']} has those of the former cluster, and is left alone")
+        click.echo(f"  {state['url']} holds the former cluster's backups, and is not modified")
         click.echo("  turn them on with: aspen backup continuous s3://BUCKET/NEW-PREFIX")
     elif not state["on"]:
-        click.echo(f"continuous backups are off; {state['url']} keeps its points")
+        click.echo(f"continuous backups are off; {state['url']} keeps its restore points")
         _show_point(state["point"])
         click.echo(f"  turn them on again with: aspen backup continuous {state['url']}")
     else:
@@ -268,7 +277,7 @@ def _show_active(state: Mapping[str, Any]) -> None:
 
 def _show_point(point: Mapping[str, Any] | None) -> None:
     if point is None:
-        click.echo("  there is no point yet")
+        click.echo("  there is no restore point yet")
         return
     age_s = max(0, int(time.time() - datetime.fromisoformat(point["time"]).timestamp()))
     stored = format_size(point["stored_bytes"])

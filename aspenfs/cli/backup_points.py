@@ -21,10 +21,10 @@ Examples:
 
 \b
 TAKEN is by the member's clock, and is what `aspen restore --at` takes. STORED is by the store's clock.
-An incomplete point lacks chunks that no member could read. A deleted or overwritten point still restores, as
-long as the bucket keeps the former versions of its objects. If a prefix was emptied and used again, each
-point names its series, which is what `aspen restore --series` takes.
-With --json, for each point: {{"name", "taken", "stored", "complete", "deleted", "overwritten", "series"}}.
+An incomplete restore point lacks chunks that no member could read. A deleted or overwritten one can still be
+restored, as long as the bucket keeps the former versions of its objects. If a prefix was emptied and used
+again, each restore point shows its series, which is what `aspen restore --series` takes.
+With --json, for each one: {{"name", "taken", "stored", "complete", "deleted", "overwritten", "series"}}.
 
 {EXIT_CODES_HELP}"""
 )
@@ -45,7 +45,7 @@ def points(url: str, stored_before_ns: int | None, as_json: bool) -> None:
         else:
             has_series = any(point.series > 1 for point in stored_points)
             rows = [_row(point, has_series=has_series) for point in stored_points]
-            print_table(("TAKEN", "STORED", "STATE"), rows, empty=f"{url} has no points")
+            print_table(("TAKEN", "STORED", "STATE"), rows, empty=f"{url} has no restore points")
 
 
 def _fields(point: StoredPoint) -> dict[str, object]:

@@ -38,7 +38,7 @@ def announce(client: ControlClient, recipients: list[str], *, uploads_all: bool)
     if uploads_all:
         click.echo(
             "aspen: warning: continuous backups now upload all data again, for the new key; the earlier "
-            "points keep their parts until they expire, so the bucket holds it twice for 14 days",
+            "restore points keep their parts until they expire, so the bucket holds it twice for 14 days",
             err=True,
         )
     # Hosts that join with release 0.7.0 read the sealed copy. The next ticket updates it too.

@@ -47,7 +47,7 @@ from aspenfs.host.system import SystemEntropy
 
 def _time_of_day(ctx: click.Context, param: click.Parameter, text: str | None) -> str | None:
     if text is not None and not re.fullmatch("([01]?[0-9]|2[0-3]):[0-5][0-9]", text):
-        raise click.BadParameter("it is a time of day such as 03:00")
+        raise click.BadParameter("must be a time of day such as 03:00")
     return text and text.zfill(5)
 
 
@@ -78,7 +78,7 @@ files, the oldest first. "elsewhere" has {{"member", "directory", "every", "at",
     "--moved-away/--no-moved-away",
     "is_moved_away",
     default=None,
-    help="Another program moves the backups out of DIR, so they count without their files.",
+    help="Another program moves the backups out of DIR, so do not warn about missing files.",
 )
 @click.option("--run", is_flag=True, help="Take a backup and prune now, as the timer does.")
 @click.option("--off", is_flag=True, help="Remove the schedule and its timer. The backups stay.")
@@ -106,9 +106,9 @@ def schedule(
     changes = {name: value for name, value in given.items() if value is not None}
     has_settings = bool(changes or recipients or recipient_files)
     if sum((run, off, has_settings)) > 1:
-        raise click.UsageError("--run and --off go with no other setting")
+        raise click.UsageError("--run and --off cannot be combined with other options")
     if changes.get("directory") == "":
-        raise click.UsageError("DIR is empty")
+        raise click.UsageError("DIR must not be an empty string")
     with failures(), backup.interrupted_by_signals():
         state = settings.directory.path
         if keys := backup.read_recipients(recipients, recipient_files):
@@ -231,7 +231,9 @@ def _refuse_remote(given: str, old: BackupSchedule) -> None:
     recipe = "back up into a bucket with `aspen backup continuous s3://BUCKET/PREFIX`"
     local = os.path.realpath(given)
     if not os.path.isdir(local) and local != old.directory:
-        advice = f"name a mounted share, or {recipe}; begin a local name that has a colon with ./"
+        advice = (
+            f"use a mounted network file system, or {recipe}; begin a local name that has a colon with ./"
+        )
         raise Failure(
             "DIR looks like a URL or HOST:PATH, but must be a directory of this host", advice=advice
         )
@@ -309,10 +311,10 @@ def _require_room(state: Path, plan: BackupSchedule) -> None:
 
 def _no_room(state: Path, plan: BackupSchedule) -> Failure:
     free = format_size(shutil.disk_usage(plan.directory).free)
-    cause = f"another backup does not fit into {plan.directory}, which has {free} free"
+    cause = f"another backup will not fit in {plan.directory}, which has {free} free"
     if backup.is_on_state_disk(state, Path(plan.directory)):
         cause += f", of which the node needs {format_size(backup.NODE_FREE_BYTES_MIN)}"
-    advice = "make room there, or name another directory"
+    advice = "free some space there, or name another directory"
     if (count := len(_own_files(state, plan))) > 1:
         advice += f", or keep fewer than these {count} with `aspen backup schedule --keep COUNT`"
     return Failure(cause, advice=advice, name=errors.NoSpace.__name__)
@@ -330,7 +332,7 @@ def _take(settings: GlobalOptions, plan: BackupSchedule, reporter: ProgressRepor
     _require_room(state, plan)
     files = [] if plan.recipients else [str(state / RECIPIENTS_FILE)]
     if not all(map(os.path.exists, files)):
-        advice = "give --encrypt-to the public key that `age-keygen -o KEY` prints, and keep KEY elsewhere"
+        advice = "pass the public key that `age-keygen -o KEY` prints to --encrypt-to, and keep KEY elsewhere"
         raise Failure(f"there is no key to encrypt for: {files[0]} is missing", advice=advice)
     keys = backup.read_recipients(plan.recipients.split(), files)
     is_post_quantum = any(isinstance(key, HybridRecipient) for key in keys)  # X25519 would weaken the file
@@ -363,8 +365,8 @@ def _take(settings: GlobalOptions, plan: BackupSchedule, reporter: ProgressRepor
             former.unlink()
     if lost:
         return plan._replace(
-            failure=f"{file} has everything but {len(lost)} chunks that no member could read; "
-            "`aspen check` names their files: restore or delete these"
+            failure=f"{file} is complete except for {len(lost)} chunks that no member could read; `aspen "
+            "check` names their files: restore or delete these"
         )
     backup.report_success(settings, header)
     return plan._replace(last_file=file.name, last_ns=time.time_ns(), failure="")
@@ -372,7 +374,9 @@ def _take(settings: GlobalOptions, plan: BackupSchedule, reporter: ProgressRepor
 
 def _prefix(state: Path) -> str:
     if (node := identity.read(state)) is None:
-        raise Failure(f"{state} holds no node", advice="run this on a member, or name its --state-dir")
+        raise Failure(
+            f"{state} does not contain a node", advice="run this on a member, or name its --state-dir"
+        )
     return schedule_file.prefix(node)
 
 
@@ -385,7 +389,8 @@ def _require_mounted(plan: BackupSchedule) -> None:
     if not Path(_disk_of(Path(plan.directory))).is_relative_to(plan.disk):
         raise Failure(
             f"{plan.directory} is no longer on the disk that was mounted at {plan.disk}",
-            advice="mount it; to do without that disk, run `aspen backup schedule --off`, and schedule anew",
+            advice="mount it; to do without that disk, run `aspen backup schedule --off`, "
+            "and create a new schedule",
         )
 
 
@@ -432,7 +437,9 @@ def _show_plan(state: Path, plan: BackupSchedule, files: list[str], timer: str |
         if os.stat(plan.directory).st_dev == state.stat().st_dev:
             click.echo("  they are on the same disk as the node: copy them to another place")
     if foreign := schedule_file.foreign_files(_prefix(state), plan):
-        click.echo(f"  it also has {len(foreign)} of other or former members, which this host never deletes")
+        click.echo(
+            f"  it also holds {len(foreign)} from other or former members, which this host never deletes"
+        )
     if plan.is_moved_away:
         click.echo("  another program moves them away, so the status does not look for them")
     if warning := schedule_file.container_warning(plan):

@@ -95,7 +95,7 @@ def follow_move(state: Path) -> str:
                         if identity.read(former) in (None, identity.read(state)):
                             remove(former)
     except (Failure, errors.InvalidArgument, OSError) as error:
-        return f"the timer of the backups is not moved, so repeat `aspen backup schedule DIR`: {error}"
+        return f"cannot move the backup timer, so repeat `aspen backup schedule DIR`: {error}"
     return ""
 
 
@@ -112,7 +112,7 @@ def remove(state: Path) -> None:
 def systemctl(*words: str, advice: str = "") -> None:
     done = subprocess.run(["systemctl", *words], capture_output=True, text=True, check=False)
     if done.returncode:
-        raise Failure(f"systemctl {' '.join(words)} has failed: {done.stderr.strip()}", advice=advice)
+        raise Failure(f"systemctl {' '.join(words)} failed: {done.stderr.strip()}", advice=advice)
 
 
 def _quoted(path: Path | str) -> str:

@@ -199,7 +199,7 @@ def refuse_existing_node(directory: StateDirectory, mountpoint: str, *, joining:
     if node is not None:
         again = mount_line(node.name, directory, mountpoint)
         raise Failure(
-            f"{path} holds node {node.node_id} of the cluster {node.name!r} already: nothing was changed",
+            f"{path} already holds node {node.node_id} of the cluster {node.name!r}: nothing was changed",
             advice=f"`aspen status` shows whether it is mounted; {again} mounts it; "
             "aspen ticket create lets others join; another node needs another --state-dir",
             name="AlreadyExists",
@@ -209,9 +209,11 @@ def refuse_existing_node(directory: StateDirectory, mountpoint: str, *, joining:
     if remains and not (begun and joining):
         advice = "move them away, or name another --state-dir"
         if begun:
-            advice = f"a join was killed here: the same `aspen join` again completes it; else {advice}"
+            advice = (
+                f"a join was interrupted: repeat the same `aspen join` to complete it; otherwise {advice}"
+            )
         raise Failure(
-            f"{path} has remains of a node ({', '.join(remains)}), but no identity",
+            f"{path} contains leftover files of a node ({', '.join(remains)}), but no identity",
             advice=advice,
             name="AlreadyExists",
         )
@@ -251,7 +253,7 @@ def check_listen(listeners: Sequence[str], option: str = "--listen HOST:PORT") -
             shows = "ss -lun" if where.is_iroh else "ss -ltn"
             raise Failure(
                 f"cannot listen on {text}: {error.strerror or error}",
-                advice=f"name another address with {option}; `{shows}` shows who listens where",
+                advice=f"name another address with {option}; `{shows}` shows which ports are in use",
             ) from None
 
 

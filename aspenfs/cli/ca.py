@@ -23,8 +23,8 @@ def ca() -> None:
     epilog=f"""\b
 Do so when a voter's disk may have been read by others, or its key is old. Run it on a voter. It may be
 interrupted at any point and run again: it resumes where it stopped.
-Earlier tickets become invalid. Connected clients learn the new CA. The others
-need a new line, unless they connect within --overlap; give none after a theft.
+Earlier tickets become invalid. Connected clients learn the new CA. Other clients
+need a new line, unless they connect within --overlap. Do not use --overlap after a theft.
 
 {EXIT_CODES_HELP}"""
 )

@@ -25,28 +25,28 @@ _SILENT_S: Final = TIMEOUT_SECONDS
     epilog=f"""\b
 Examples:
   aspen check                    the running daemon checks itself, while it serves
-  aspen check --cluster          do all members have the same state? Compared now, at one entry of the log
+  aspen check --cluster          compare the states of all members at the same log entry
   aspen check --quick            do not download the objects of an object store
   aspen check --offline          after umount: the log too, and nothing can change meanwhile
   aspen check --offline --repair
 
 \b
 With --json: {{"clean", "findings": [{{"part", "where", "text", "mendable", "mended"}}], "totals"}}.
-Repairing never deletes bytes that a name leads to: inodes without a name go to files/lost+found,
+Repairing never deletes bytes of a named file: inodes without a name go to files/lost+found,
 damaged blobs to blobs/quarantine. On a single node, damaged rows are deleted and listed:
 keys are gone, lost bytes of a file stay EIO, a lost inode is root's, with mode 0600.
 
 \b
 With --cluster --json: {{"clean", "index", "digest", "members": [{{"name", "id", "digest", "differs",
 "cause"}}]}}.
-"digest" is what a majority of the voters has, null if none has one and the same; "cause": why a member
+"digest" is what a majority of the voters has, or null if no majority agrees; "cause" is why a member
 sent nothing. A member that differs from a majority serves nothing until it has fetched the state again.
 
 \b
 With an object store, both online checks download and verify every object, upload damaged chunks again if a
 host has them, and name foreign objects. --cluster then also has "findings" and "totals".
 The same holds where the secrets are unsealed: both open every sealed row with the stored keyring.
-They also list deleted secrets that seem to be copies left by a save ("leftovers"), which are no failure.
+They also list deleted secrets that seem to be copies left by a save ("leftovers"), which are not errors.
 
 {EXIT_CODES_HELP}
 The exit code is 1 if damage remains.
@@ -55,7 +55,7 @@ The exit code is 1 if damage remains.
 @click.option("--offline", is_flag=True, help="Open the state directory itself; no daemon may run on it.")
 @click.option("--cluster", is_flag=True, help="Have all members compare their states.")
 @click.option("--repair", is_flag=True, help="Fix what can be fixed without guessing. With --offline only.")
-@click.option("--quick", is_flag=True, help="Check that objects exist and are not cut off, not their bytes.")
+@click.option("--quick", is_flag=True, help="Only check that objects exist and are not truncated.")
 @json_option
 @click.pass_obj
 def check(
@@ -63,7 +63,9 @@ def check(
 ) -> None:
     """Verify the log, the state and the chunks, and that names, inodes and contents agree."""
     if cluster and (offline or repair):
-        raise click.UsageError("--cluster asks the members that run: without --offline and --repair")
+        raise click.UsageError(
+            "--cluster checks the running members, so it cannot be combined with --offline or --repair"
+        )
     if cluster:
         _compare(settings, quick, as_json)
         return
@@ -86,7 +88,7 @@ def _offline(settings: GlobalOptions, repair: bool) -> tuple[list[dict[str, obje
     directory = settings.directory
     if not directory.path.is_dir():
         raise Failure(
-            f"no node here: {directory.path} does not exist", advice="name another with --state-dir"
+            f"no node found: {directory.path} does not exist", advice="name another with --state-dir"
         )
     totals: list[CheckTotals] = []
     with failures():
@@ -97,7 +99,7 @@ def _offline(settings: GlobalOptions, repair: bool) -> tuple[list[dict[str, obje
         except errors.Busy as error:
             raise Failure(
                 f"{directory.path} is in use by the daemon with pid {holder_pid(directory)}",
-                advice="leave --offline away to have the daemon check itself, or unmount first",
+                advice="omit --offline to have the daemon check itself, or unmount first",
             ) from error
     return findings, totals[0]._asdict() if totals else {}
 
@@ -137,7 +139,9 @@ def _check_objects_and_secrets(
             except errors.NotSupported:  # the daemon runs an older release
                 continue
             except errors.Sealed:
-                click.echo("aspen: the secrets are sealed here, so their rows were not opened", err=True)
+                click.echo(
+                    "aspen: the secrets are sealed on this host, so their rows were not checked", err=True
+                )
                 continue
         findings += _findings(answer.items)
         totals |= answer.result
@@ -210,7 +214,7 @@ def _print_comparison(members: Sequence[Mapping[str, Any]], majority: str | None
     if any(member["differs"] for member in members):
         summary = "PROBLEM: the states differ"
     elif majority is None:
-        summary = "too few members answered: aspen status shows who is missing"
+        summary = "too few members answered: aspen status shows which are missing"
     elif all(member["digest"] for member in members):
         summary = "all members have the same state"
     else:

@@ -28,13 +28,13 @@ from aspenfs.daemon.mount_options import given_options
 _LOOK_S: Final = 0.25
 _STALLED_S: Final = 120.0
 _SLOW_STALLS: Final = 10  # timeout factor if no problem is reported: the link may just be slow
-_GOES_ON: Final = "the cluster continues with the move; `aspen chunks status` shows how far it is"
+_GOES_ON: Final = "the move continues in the background; `aspen chunks status` shows its progress"
 _JSON: Final = """\b
 With --json: {"target", "upload", "chunks", "moved", "left", "cached_bytes", "cache_bytes", "keep_until_ns",
 "stores": [{"url", "endpoint", "region", "is_target", "read_only", "objects", "bytes"}],
 "problems": [{"cause", "advice"}]}. Of all "chunks", "moved" are at the target, and "left" are not and
 are older than the move. When none is left for the target local, "incomplete": [{"name", "missing"}] lists
-the hosts that still lack chunks; "missing" is null for a host that does not say."""
+the hosts that still lack chunks; "missing" is null for a host that does not report it."""
 
 
 @click.group(
@@ -148,7 +148,7 @@ def set_values(settings: GlobalOptions, values: tuple[str, ...], as_json: bool) 
     except errors.InvalidArgument as error:
         raise click.UsageError(str(error)) from None
     if not changes or changes.keys() - {"upload", "cache_bytes"}:
-        raise click.UsageError("the settings are upload and cache_bytes")
+        raise click.UsageError("the setting must be upload or cache_bytes")
     with failures(), settings.client() as client:
         client.call("chunks.set", **changes)
         _show(_status(client), as_json)

@@ -45,7 +45,9 @@ def config(settings: GlobalOptions, prefix: str, mountpoint: str | None, as_json
     """
     scope = prefix.partition(".")[0]
     if prefix and scope not in ("host", "cluster"):
-        raise click.UsageError(f"names begin with host or cluster; to search: aspen config | grep {prefix}")
+        raise click.UsageError(
+            f"setting names begin with host or cluster; to search: aspen config | grep {prefix}"
+        )
     listed = []
     missing = []
     for mount in settings.mounts(mountpoint):
@@ -65,7 +67,9 @@ def config(settings: GlobalOptions, prefix: str, mountpoint: str | None, as_json
     if missing:
         raise Failure(f"some settings are missing: {'; '.join(missing)}", name="Incomplete")
     if not listed:
-        raise Failure(f"no setting begins with {prefix}", advice="`aspen config` lists all", name="NotFound")
+        raise Failure(
+            f"no setting begins with {prefix}", advice="`aspen config` lists all settings", name="NotFound"
+        )
 
 
 def _lines(setting: Mapping[str, Any]) -> Iterator[str]:

@@ -116,7 +116,7 @@ class _DemoCluster:
         `aspen` reaches the member a as the demo's Unix user, or else uses the login of `person`.
         """
         if self._is_ending:
-            raise Failure("the demo is ending")
+            raise Failure("the demo is shutting down")
         environment = self._environment
         if person:
             login = {"HOME": str(self.top / "home" / person), "ASPEN_ADDRESS": self._url(_LOGINS[person])}
@@ -133,7 +133,7 @@ class _DemoCluster:
         )
         if done.returncode:
             cause = done.stderr.strip().removeprefix("aspen: ")
-            raise Failure(cause or f"`{' '.join(command[:2])}` has exited with {done.returncode}")
+            raise Failure(cause or f"`{' '.join(command[:2])}` exited with code {done.returncode}")
         return done.stdout.strip()
 
     def _together(self, *steps: Callable[[], object]) -> None:
@@ -166,7 +166,7 @@ class _DemoCluster:
             self._add_member("a", "init", "demo")
         except (Failure, OSError):
             raise failure from None
-        click.echo(f"The demo goes on without mounts: {failure.message.partition(NO_MOUNT_ADVICE)[0]}")
+        click.echo(f"The demo continues without mounts: {failure.message.partition(NO_MOUNT_ADVICE)[0]}")
 
     def _add_member(self, name: str, *command: str) -> None:
         options = [f"{use}={self._addresses[name, use]}" for use in ("listen", "http")]
@@ -240,7 +240,7 @@ class _DemoCluster:
 
     def _add_forge(self) -> None:
         if not self._has_git:
-            click.echo("The demo goes on without a repository: git is not installed")
+            click.echo("The demo continues without a repository: git is not installed")
             return
         self._run("aspen", "forge", "create", "app", "--description=The team's photo service", "--writer=*")
         self._run("git", "init", "--initial-branch=main", "--object-format=sha1", "app")
@@ -314,7 +314,7 @@ class _DemoCluster:
                 write(leader, "hello"),
                 read(second),
             ],
-            "Stop the leader. The other two go on": [
+            "Stop the leader. The other two keep running": [
                 on(leader, "", "stop"),
                 write(second, "still-here"),
                 on(third, "", "member list"),

@@ -56,7 +56,7 @@ def _verified_key() -> bytes:
             keys = [line.split()[2] for line in file if line.startswith(b"publickey ")]
         if len(keys) == 1:
             return keys[0]
-    sys.exit("aspenfs: sshd names no key: it needs the lines that `aspen forge sshd` prints")
+    sys.exit("aspenfs: sshd did not pass a key: it needs the lines that `aspen forge sshd` prints")
 
 
 def _connect(path: str, uid: int) -> _socket.socket:
@@ -92,7 +92,7 @@ def _write_output(connection: _socket.socket) -> int:
             data = memoryview(frames.read(number))
             while data:
                 data = data[os.write(channel, data) :]
-    raise ConnectionError(0, "it has closed the connection")
+    raise ConnectionError(0, "it closed the connection")
 
 
 if __name__ == "__main__":

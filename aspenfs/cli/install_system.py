@@ -99,7 +99,7 @@ Examples:
   aspen install-system --root ./image      for an image or a package of a distribution
 
 \b
-It makes these links and files, and replaces none that are not its own, or were edited:
+It creates these links and files, and never replaces one that it did not create or that was edited:
 {"".join(f"  /{path}{chr(10)}" for path in LINKS)}\
   /{CONFIGURATION}, an empty directory
   /{NEEDRESTART}, so that needrestart leaves the mounts alone
@@ -122,7 +122,7 @@ The exit code is also 1 if another program's file is in the way.
     default="/",
     envvar="DESTDIR",
     type=click.Path(file_okay=False, path_type=Path),
-    help="In place of /; also $DESTDIR.",
+    help="Install under this directory instead of /; also $DESTDIR.",
 )
 def install_system(remove: bool, root: Path) -> None:
     """Install the mount helper, manual pages, systemd unit and shell completion. For root."""
@@ -177,7 +177,7 @@ def remove_local_files(root: Path) -> None:
         elif is_own:
             _unlink(path)
         else:
-            click.echo(f"left {path}, which hides {packaged}: it was edited, or is not of aspenfs")
+            click.echo(f"left {path}, which hides {packaged}: it was edited, or does not belong to aspenfs")
     if not os.path.lexists(root / UNIT):  # the links that enable instances now have to lead to the package's
         for link in list(root.glob("etc/systemd/system/*/aspenfs@*.service")):
             if link.is_symlink() and link.readlink() == Path("/", UNIT):
@@ -189,7 +189,7 @@ def remove_local_files(root: Path) -> None:
 def _install(root: Path) -> None:
     if changeable := _changeable_by_others(installed.program("mount.aspen")):
         click.echo(
-            f"warning: root runs these programs, and others may change {changeable}; unless you trust "
+            f"warning: root runs these programs, and other users can change {changeable}; unless you trust "
             "them, install aspenfs where only root may write, for instance in /opt/aspenfs",
             err=True,
         )
@@ -200,7 +200,7 @@ def _install(root: Path) -> None:
     _warn_if_closed()
     if left := [str(path) for path in obstacles if path]:
         raise Failure(
-            f"not made, since something else has that name: {', '.join(left)}",
+            f"not created, because another file has that name: {', '.join(left)}",
             advice="move it away if nobody needs it, and run this again",
         )
 
@@ -220,13 +220,14 @@ def _warn_if_closed() -> None:
     if not closed:
         return
     lines = [
-        f"warning: other users and their services cannot run `aspen`, because {closed[0]} is closed to them.",
-        "  Either install it in an open place, with the system's Python; the data stays:",
+        "warning: other users and their services cannot run `aspen`, "
+        f"because {closed[0]} is not accessible to them.",
+        "  Either install it in a world-readable directory, with the system's Python; the data stays:",
         "    (umask 022; git clone REPOSITORY_URL /opt/aspenfs) && /opt/aspenfs/tools/up --install",
-        "  or let them in, which also exposes the other world-readable files there:",
+        "  or give them access, which also exposes the other world-readable files there:",
     ]
     if Path(closed[0]).is_relative_to("/opt"):  # it is in the right place already
-        lines[1:] = ["  Let them in:"]
+        lines[1:] = ["  Give them access:"]
     if impassable:
         lines.append(f"    chmod o+x {shlex.join(impassable)}")
     if unreadable:
@@ -255,7 +256,7 @@ def _link(path: Path, program: Path) -> Path | None:
     if os.path.lexists(path):
         if not _is_our_program(path):
             return path
-        click.echo(f"{path} was of another installation: {os.readlink(path)}")
+        click.echo(f"{path} belonged to another installation: {os.readlink(path)}")
     fresh = _temporary_path(path)
     fresh.symlink_to(program)
     fresh.replace(path)
@@ -330,14 +331,14 @@ def _remove(root: Path) -> None:
         if path.is_symlink() and path.readlink() == installed.program(name):
             _unlink(path)
         elif os.path.lexists(path):
-            click.echo(f"left {path}: it is not of this installation")
+            click.echo(f"left {path}: it does not belong to this installation")
     for copy in copies():
         path = root / copy.path
         if os.path.lexists(path):
             if _is_our_copy(path, copy):
                 _unlink(path)
             else:
-                click.echo(f"left {path}: it was edited, or is not of this command")
+                click.echo(f"left {path}: it was edited, or was not created by this command")
     updatedb.exclude_mounts(root, undo=True)
     with suppress(OSError):  # it stays unless it is empty
         (root / CONFIGURATION).rmdir()

@@ -85,7 +85,7 @@ With --json: {{"cluster", "node", "name", "role", "mountpoint", "state_directory
 @click.argument("ticket")
 @mountpoint_argument
 @click.option("--learner", is_flag=True, help="Keep a full copy of the data, but do not vote.")
-@click.option("--no-unit", is_flag=True, help="With a ticket of --setup: do not mount under systemd.")
+@click.option("--no-unit", is_flag=True, help="With a --setup ticket: do not mount under systemd.")
 @node_options
 @if_missing()
 @json_option
@@ -112,12 +112,13 @@ def join(
         admission = _from_stdin() if ticket == "-" else tickets.decode(ticket)
         skip_if(
             lambda: _has_joined(admission, node.directory(settings), directory),
-            f"this host is a member of {admission.cluster_name} already",
+            f"this host is already a member of {admission.cluster_name}",
         )
         if admission.sets_up and not directory:
             raise Failure(
-                "a ticket of --setup sets up a host with a mount",
-                advice="make one without --setup, and give this member a key file with -o unseal=",
+                "a --setup ticket needs a mount, so it cannot be used with --no-mount",
+                advice="create a ticket without --setup, "
+                "and give this member an auto-unseal key with -o unseal=",
             )
         if admission.sets_up and _resume_setup(settings, admission, directory, node, not no_unit, as_json):
             return
@@ -248,7 +249,7 @@ def _become_member(
     wanted: NodePlan, ticket: JoinTicket, learner: bool, reporter: "_JoinReporter"
 ) -> JoinResult:
     """Joins the cluster, creates the state directory and mounts it. The node may still be far behind."""
-    reporter.say(f"asking {ticket.cluster_name} to let this host in")
+    reporter.say(f"asking {ticket.cluster_name} to admit this host")
     with StateDirectorySetup(wanted.directory) as making:
         joined = trio.run(request_admission, wanted, ticket, learner)
         making.keep()  # admitted: a rollback would leave the cluster with a member that never responds
@@ -260,8 +261,8 @@ def _become_member(
         except Failure as failure:
             again = mount_line(joined.identity.name, wanted.directory, like=LastMount.of(wanted.options))
             failure.advice = (
-                f"this host is a member already: {again} tries again; to give it up, run aspen member remove "
-                f"{joined.identity.node_id} on another member and delete {wanted.directory.path}"
+                f"this host is already a member: {again} tries again; to cancel the join, run aspen member "
+                f"remove {joined.identity.node_id} on another member and delete {wanted.directory.path}"
             )
             raise
     return joined
@@ -312,8 +313,8 @@ def _wait_until_caught_up(
             since = time.monotonic()
         if time.monotonic() - since > _PATIENCE_S:
             raise Failure(
-                f"this host is a member (node {joined.identity.node_id}) and mounted, but does not catch up",
-                advice="it keeps trying by itself: aspen status shows what it is waiting for",
+                f"this host is a member (node {joined.identity.node_id}) and mounted, but is not catching up",
+                advice="it keeps trying in the background: aspen status shows what it is waiting for",
             )
         time.sleep(_LOOK_S)
 
@@ -394,10 +395,10 @@ class _MountMonitor:
             where = " ".join(self._wanted.settings.advertise)
             raise mount.Refused(
                 mount.ExitCode.MOUNT_FAILED,
-                f"no leader has reached this host in {_UNREACHED_S:g} s: the daemon was stopped. The others "
-                f"look for it at {where}; if it is found elsewhere, mount it with -o advertise=HOST:PORT; "
-                "behind NAT it needs members with a release after 0.2.0; "
-                "else see whether a firewall is in the way, and what aspen status says on another member",
+                f"no leader has reached this host in {_UNREACHED_S:g} s: the daemon was stopped. The other "
+                f"members try to reach it at {where}; if its address is different, mount it with -o "
+                "advertise=HOST:PORT; behind NAT it needs members with a release after 0.2.0; otherwise "
+                "check the firewall, and run aspen status on another member",
             )
 
 
@@ -443,7 +444,7 @@ class _JoinReporter(ProgressReporter):
         if transfer:
             self.say("fetching the state", transfer["bytes"], max(transfer["bytes"], transfer["bytes_total"]))
         elif row is not None and row["role"] in ("voter", "leader"):
-            self.say("in step: this host is a voter now")
+            self.say("caught up: this host is a voter now")
         elif row is not None and "copied_bytes" in row:
             self.say("copying the contents of files", detail=f"({format_size(row['copied_bytes'])} so far)")
         elif row is not None and row["lag"] is not None:

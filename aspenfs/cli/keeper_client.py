@@ -75,10 +75,10 @@ class KeptMount:
             return cls(directory, description)
         if (pid := holder_pid(directory)) is not None and Path(f"/proc/{pid}").exists():
             raise errors.NotSupported(
-                f"the daemon with pid {pid} has no keeper: it is of release 0.2.0 or older, has the option "
+                f"the daemon with pid {pid} has no keeper: it runs release 0.2.0 or older, has the option "
                 "nokeeper, or has lost its keeper; unmount it, and mount it again"
             )
-        raise errors.Unreachable(f"no daemon runs on {directory.path}")
+        raise errors.Unreachable(f"no daemon is running on {directory.path}")
 
     def at_same_place(self, options: MountOptions) -> MountOptions:
         """Returns `options` as this mount's keeper would run them. It does not touch the mount."""
@@ -182,7 +182,11 @@ class KeptMount:
             from aspenfs.daemon import start_files  # imported late: it loads trio
 
             if cause := start_files.obstacle(self._directory.path):
-                raise errors.InvalidArgument(f"no new daemon could start, so the old one stays: {cause}")
+                raise errors.InvalidArgument(
+                    f"cannot start a new daemon, so the old one keeps running: {cause}"
+                )
         for path in sorted({*options.files(only_tls=True)} - {*running.files(only_tls=True)}):
             if options.covers(path):
-                raise errors.InvalidArgument(f"{path} is inside the mount, where no starting daemon can read")
+                raise errors.InvalidArgument(
+                    f"{path} is inside the mount, which the daemon cannot read while it starts"
+                )

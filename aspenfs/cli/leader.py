@@ -15,7 +15,7 @@ def leader() -> None:
 @leader.command(
     epilog=f"""\b
 Examples:
-  aspen leader transfer          before maintenance of the host that leads
+  aspen leader transfer          before maintenance of the leader's host
   aspen leader transfer db2
 
 {EXIT_CODES_HELP}"""

@@ -52,7 +52,7 @@ Try:
   aspen member list
   aspen member remove db3        it is permanently lost, or no longer wanted
   aspen ticket create            to have another host join
-  aspen member find 10.1.0.2     all hosts have got other addresses
+  aspen member find 10.1.0.2     all hosts have new addresses
 """
 )
 def member() -> None:
@@ -68,7 +68,7 @@ def member() -> None:
     epilog=f"""\b
 ROLE   leader, voter, learner; none: it is known, but takes no part yet
 STATE  here: the node that answers; connected and unreachable as that node sees it; in trouble: its disk is
-       full, or another thing that `aspen status` names
+       full, or it has another problem that `aspen status` shows
 LAG    how many entries of the log it is behind the leader
 TOPOLOGY  the number of the node's start since which it has had this ADDRESS
 RELEASE   the version of aspenfs that it runs; - while it is not connected
@@ -131,8 +131,8 @@ Examples:
   aspen member find db2.example.net:7421
 
 \b
-A host that gets another address finds the others by itself. Only if all hosts got others at the same time
-does none of them know where another one is: then this, on one host, is enough. The port is 7420 unless given.
+A host whose address changes finds the other members automatically. If all addresses change at the same time,
+run this command on one host. The default port is 7420.
 With --json: {{"found": names, "missing": names}}.
 
 {EXIT_CODES_HELP}

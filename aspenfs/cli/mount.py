@@ -130,12 +130,13 @@ def _parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     parser = _ArgumentParser(
         prog="mount.aspen",
         description="Mounts an aspenfs cluster, as a member or a client, and returns when the mount answers.",
-        epilog="The options, and lines for fstab(5): man mount.aspen "
-        "(from the Debian package or `aspen install-system`). "
-        "Undone by: umount DIR.",
+        epilog="For the options and fstab(5) examples, see man mount.aspen (from the Debian package or "
+        "`aspen install-system`). To unmount, run umount DIR.",
     )
     parser.add_argument(
-        "spec", metavar="NAME[:/SUBTREE]", help="the cluster (. is that of the node), and what of it to mount"
+        "spec",
+        metavar="NAME[:/SUBTREE]",
+        help="the cluster's name (. for the node's own cluster), and the subtree to mount",
     )
     count = "?" if "--no-mount" in arguments else None
     parser.add_argument("mountpoint", metavar="DIR", nargs=count, help="where")
@@ -148,27 +149,34 @@ def _parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
         metavar="OPTIONS",
         action="append",
         default=[],
-        help="ro, noatime, sync, consistency=strict, …: a list with commas",
+        help="ro, noatime, sync, consistency=strict, …: a comma-separated list",
     )
     parser.add_argument(
         "-f", "--foreground", action="store_true", help="stay in the foreground, with the log on stderr"
     )
-    parser.add_argument("--unit", help="with -f: the unit of systemd that runs this; mistakes exit with 78")
     parser.add_argument(
-        "--restart", action="store_true", help="replace the daemon of this mount by one with these options"
+        "--unit", help="with -f: the systemd unit that runs this command; configuration errors exit with 78"
     )
-    parser.add_argument("-s", dest="sloppy", action="store_true", help="pass over unknown options")
+    parser.add_argument(
+        "--restart",
+        action="store_true",
+        help="replace the daemon of this mount with one that has these options",
+    )
+    parser.add_argument("-s", dest="sloppy", action="store_true", help="ignore unknown options")
     parser.add_argument(
         "-n", dest="no_mtab", action="store_true", help="ignored: there is no /etc/mtab to write"
     )
     parser.add_argument(
-        "-N", dest="namespace", metavar="NAMESPACE", help="in the mount namespace of this process, or file"
+        "-N",
+        dest="namespace",
+        metavar="NAMESPACE",
+        help="mount in the namespace of this process ID or namespace file",
     )
-    parser.add_argument("-t", dest="type", metavar="TYPE", help="ignored: there is one type")
-    parser.add_argument("-v", "--verbose", action="store_true", help="say what is done")
+    parser.add_argument("-t", dest="type", metavar="TYPE", help="ignored: there is only one file system type")
+    parser.add_argument("-v", "--verbose", action="store_true", help="print what is being done")
     parsed = parser.parse_intermixed_args(arguments)
     if parsed.no_mount and (parsed.mountpoint is not None or remount.is_requested(parsed.options)):
-        parser.error("--no-mount takes neither DIR nor -o remount")
+        parser.error("--no-mount cannot be combined with DIR or -o remount")
     parsed.mountpoint = NO_MOUNT if parsed.no_mount else os.path.abspath(parsed.mountpoint)
     return parsed
 
@@ -237,7 +245,7 @@ def _run_in_background(options: MountOptions, directory: StateDirectory, *, is_v
     except _InBackground:
         readiness.print_warnings(
             f"{options.mountpoint} is not mounted yet, and its daemon keeps trying in the background; "
-            f"{directory.log} has the cause, and `kill {holder_pid(directory)}` gives up"
+            f"{directory.log} has the cause, and `kill {holder_pid(directory)}` stops it"
         )
         return
     if is_verbose and options.mountpoint:
@@ -299,7 +307,7 @@ def _rejoin(options: MountOptions) -> bool:
     if kept_mount.is_same(options):
         readiness.print_warnings(report.get("warning", ""))
     else:
-        print("mount.aspen: it had other options, so its daemon is replaced once more", file=sys.stderr)
+        print("mount.aspen: it had different options, so its daemon is replaced once more", file=sys.stderr)
         _restart(kept_mount, options)
     return True
 
@@ -432,8 +440,8 @@ def _check_rights(options: MountOptions) -> None:
     if options.allow_other and not user_allow_other(Path(FUSE_CONFIGURATION)):
         raise Refused(
             ExitCode.USAGE,
-            f"option allow_other: {FUSE_CONFIGURATION} permits it only to root; "
-            "have root add the line user_allow_other there, or leave the option out",
+            f"option allow_other: {FUSE_CONFIGURATION} allows it only for root; have root add the line "
+            "user_allow_other there, or leave the option out",
         )
     for name, wanted in (("dev", options.dev), ("suid", options.suid), *options.selinux_labels.items()):
         if wanted:
@@ -466,7 +474,10 @@ def _fuse_obstacle() -> str:
             "a container must be given the device (--device /dev/fuse --cap-add SYS_ADMIN)"
         )
     except PermissionError:
-        return f"{FUSE_DEVICE} is not open to you: root can `chmod 666 {FUSE_DEVICE}`, as it is usual"
+        return (
+            f"cannot access {FUSE_DEVICE}: root can fix that with `chmod 666 {FUSE_DEVICE}`, "
+            "which is the usual mode"
+        )
     except OSError as error:
         return f"{FUSE_DEVICE} cannot be opened: {error.strerror}"
     if os.geteuid() and shutil.which("fusermount3") is None:
@@ -488,7 +499,7 @@ def _prepare_mountpoint(path: str, *, makes_it: bool, is_unit: bool) -> str:
             os.makedirs(resolved)
         is_directory = stat.S_ISDIR(os.stat(resolved).st_mode)
     except FileNotFoundError:
-        text = f"{path}: the mountpoint does not exist; `mkdir -p {shlex.quote(path)}` makes it"
+        text = f"{path}: the mountpoint does not exist; `mkdir -p {shlex.quote(path)}` creates it"
         if is_unit:
             text += "; if you meant a path with a hyphen, name the unit by `systemd-escape --path MOUNTPOINT`"
         raise Refused(ExitCode.MOUNT_FAILED, text) from None
@@ -550,7 +561,7 @@ def _clear_stale_mount(path: str) -> None:
         print(f"mount.aspen: {path}: removed the mount that a killed daemon had left", file=sys.stderr)
         if inside:
             print(
-                f"mount.aspen: what was mounted inside went with it, mount it again: {' '.join(inside)}",
+                f"mount.aspen: the mounts inside it were removed too; mount them again: {' '.join(inside)}",
                 file=sys.stderr,
             )
     match mounts.probe(path):
@@ -604,8 +615,8 @@ def _check_private(directory: StateDirectory, path: Path) -> None:
     if status.st_uid not in (0, os.geteuid()) or status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
         raise Refused(
             ExitCode.SYSTEM,
-            f"{directory.path}: others may change the state directory (owner {status.st_uid}, mode "
-            f"{stat.S_IMODE(status.st_mode):o}); look who has been in there, then: chown {os.geteuid()} "
+            f"{directory.path}: other users can modify the state directory (owner {status.st_uid}, mode "
+            f"{stat.S_IMODE(status.st_mode):o}); check it for tampering, then run: chown {os.geteuid()} "
             f"{directory.path}; chmod 700 {directory.path}",
         )
 
@@ -622,7 +633,7 @@ def _prepare_state(options: MountOptions) -> StateDirectory:
     if options.create:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
     if path.is_dir() and not os.access(path, os.R_OK | os.W_OK | os.X_OK):
-        raise Refused(ExitCode.SYSTEM, f"{directory.path}: the state directory is not writable for you")
+        raise Refused(ExitCode.SYSTEM, f"{directory.path}: you cannot write to the state directory")
     if path.is_dir():
         _check_private(directory, path)
     try:
@@ -636,15 +647,15 @@ def _prepare_state(options: MountOptions) -> StateDirectory:
         # Never a new, empty cluster by accident, just because the disk with the old one is not there.
         raise Refused(
             ExitCode.MOUNT_FAILED,
-            f"{directory.path}: holds no cluster; `aspen init` makes a new one (so does -o create), "
-            "`aspen join` makes this host a member of one; else mount its disk, or name the right place "
-            "with -o state_dir=; a client needs -o client=FILE",
+            f"{directory.path}: does not contain a cluster; `aspen init` creates a new one (so does -o "
+            "create), `aspen join` makes this host a member of one; otherwise mount its disk, or name the "
+            "right directory with -o state_dir=; a client needs -o client=FILE",
         )
     if node is not None and node.name != options.name:
         raise Refused(
             ExitCode.MOUNT_FAILED,
-            f"{directory.path}: holds the cluster {node.name!r}, not {options.name!r}; "
-            "mount that name, or name another place with -o state_dir=",
+            f"{directory.path}: holds the cluster {node.name!r}, not {options.name!r}; mount that name, or "
+            "name another directory with -o state_dir=",
         )
     return directory
 
@@ -658,7 +669,10 @@ def _prepare_client(options: MountOptions, file: Path, directory: StateDirectory
     except errors.InvalidArgument as error:
         raise Refused(ExitCode.MOUNT_FAILED, str(error)) from None
     if cluster != options.name:
-        raise Refused(ExitCode.MOUNT_FAILED, f"{file}: is for the cluster {cluster!r}, not {options.name!r}")
+        raise Refused(
+            ExitCode.MOUNT_FAILED,
+            f"{file}: the credentials are for the cluster {cluster!r}, not {options.name!r}",
+        )
     if file.stat().st_mode & stat.S_IROTH:
         readiness.print_warnings(
             f"every user of this host can read the token in {file}: chmod 600 {shlex.quote(str(file))}"
@@ -670,11 +684,14 @@ def _prepare_client(options: MountOptions, file: Path, directory: StateDirectory
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         if path == shared and (path.is_symlink() or path.stat().st_uid != os.geteuid()):
             raise Refused(
-                ExitCode.SYSTEM, f"{path}: belongs to somebody else; name a directory with -o state_dir="
+                ExitCode.SYSTEM, f"{path}: belongs to another user; name a directory with -o state_dir="
             )
         _check_private(StateDirectory(path), path)
     if _read_identity(directory) is not None:
-        raise Refused(ExitCode.USAGE, f"{directory.path}: holds a member; a client needs no state_dir=")
+        raise Refused(
+            ExitCode.USAGE,
+            f"{directory.path}: this is a member's state directory; omit state_dir= for a client",
+        )
     return directory
 
 
@@ -737,7 +754,9 @@ def _start_daemon(
     try:
         log = logs.open_log(directory.log)
     except OSError as error:
-        readiness.print_warnings(f"{directory.log}: {error.strerror}; the daemon logs there once it can")
+        readiness.print_warnings(
+            f"{directory.log}: {error.strerror}; the daemon will log there as soon as it can"
+        )
         log = os.open(os.devnull, os.O_WRONLY)
     child = subprocess.Popen(
         command,

@@ -31,7 +31,7 @@ With --json: {{"name", "member", "until", "reason"}}, or without WARNING a list 
     "--for",
     "for_ms",
     type=Duration(needs_unit=True, allows_zero=False),
-    help="For this time, such as 2h or 7d; otherwise for good.",
+    help="For this time, such as 2h or 7d; otherwise indefinitely.",
 )
 @click.option("--reason", default="", help="A note for the other operators.")
 @json_option

@@ -75,7 +75,7 @@ def restart_mounts(processes: Sequence[NodeProcess], aspen: Sequence[str]) -> bo
             continue
         _say(f"restarting {mount}")
         if not _run_as(keeper, command):
-            _say(f"FAILED to restart {mount}; when the cause is settled: {shlex.join(command)}")
+            _say(f"FAILED to restart {mount}; fix the cause, then run: {shlex.join(command)}")
             succeeded = False
     for daemon in daemons:
         if daemon.parent not in keepers:

@@ -26,13 +26,13 @@ _WARNING = """\
   Its log ends with entry {last_index} of term {last_term}; {applied_index} are applied.
   Other members: {others}
 
-This makes a NEW cluster of what this node has. Before you say yes:
+This creates a NEW cluster from this node's data. Before you confirm:
 
-  1. Only if a majority of the members is permanently lost. Nodes that can be started again bring the cluster
-     back by themselves, with everything.
-  2. What was acknowledged to someone, and is not in this log, is lost. If several nodes are left, run this
+  1. Do this only if a majority of the members is permanently lost. If the nodes can be started again, the
+     cluster recovers by itself and loses nothing.
+  2. Acknowledged writes that are not in this node's log are lost. If several nodes are left, run this
      without --yes on each, and recover the one with the greatest term, then the greatest entry.
-  3. What is in this log and was never acknowledged becomes part of it.
+  3. Writes in this log that were never acknowledged become part of the new cluster.
   4. The old members must never run again under this name: their clients would write into a dead cluster.
      (They cannot join this one: it has another id, other keys, another CA.) Empty their state directories,
      and let them join again with tickets.
@@ -59,7 +59,7 @@ With --json: {{"cluster", "node", "applied", "last_index", "last_term", "others"
 Without --yes it changes nothing, and exits with 1.
 """
 )
-@click.option("--force-new-cluster", is_flag=True, help="Make a new cluster from this node's data.")
+@click.option("--force-new-cluster", is_flag=True, help="Create a new cluster from this node's data.")
 @click.option("--yes", is_flag=True, help="Confirm it; without this, only show the effect.")
 @click.option(
     "--state-dir", "own_state_dir", metavar="DIR", help="The node's state directory, as aspen --state-dir."
@@ -71,18 +71,18 @@ def recover(
 ) -> None:
     """Recover from the loss of the quorum: offline, on one node, when the others are permanently lost."""
     if not force_new_cluster:
-        raise click.UsageError("there is one way to recover so far: --force-new-cluster")
+        raise click.UsageError("recovery needs --force-new-cluster")
     with failures(), ProgressReporter(quiet=as_json) as reporter:
         directory = settings.directory
         if own_state_dir:
             directory = state_directory(os.environ, os.geteuid(), os.path.abspath(own_state_dir))
         path = directory.path
         if not path.is_dir():
-            raise Failure(f"no node here: {path} does not exist", advice="name another with --state-dir")
+            raise Failure(f"no node found: {path} does not exist", advice="name another with --state-dir")
         try:
             lock = StateLock.acquire(directory, wait_s=ENDING_S)
         except errors.Busy as error:
-            raise Failure(str(error), advice="a node that runs is not recovered: unmount it first") from error
+            raise Failure(str(error), advice="cannot recover a running node: unmount it first") from error
         with lock:
             if not yes:
                 inspection = inspect(path)
@@ -120,7 +120,7 @@ def _warn(found: NodeInspection, path: Path, own_state_dir: str | None, as_json:
             last_index=found.last_index,
             last_term=found.last_term,
             applied_index=found.applied_index,
-            others=", ".join(found.others) or "none that it knows of",
+            others=", ".join(found.others) or "none known",
             state_dir=f" --state-dir {own_state_dir}" if own_state_dir else "",
         ),
         nl=False,
@@ -144,12 +144,14 @@ def _print_result(made: QuorumRecoveryResult, path: Path, as_json: bool) -> None
     click.echo(f"  mount it:    {mount_line(name, StateDirectory(path))}")
     was_set_up = (path / choices.FILE_NAME).exists()
     ticket = "aspen ticket create --setup" if was_set_up else "aspen ticket create"
-    click.echo(f"  more nodes:  {ticket}, once it is mounted; old members must be emptied before")
-    click.echo("  clients:     each is cut off until it gets the line of: aspen client rotate NAME")
+    click.echo(f"  more nodes:  {ticket}, once it is mounted; old members must be emptied first")
+    click.echo(
+        "  clients:     each stays disconnected until it gets a new line from: aspen client rotate NAME"
+    )
     print_borrowed(made.borrowed)
     if made.missing_chunks:
         click.echo(
-            f"LOST: {made.missing_chunks} chunks of files are not on this disk; where they belong, "
-            "reads fail. aspen check names the files",
+            f"LOST: {made.missing_chunks} chunks of files are not on this disk; reading them fails. "
+            "aspen check names the files",
             err=True,
         )

@@ -81,8 +81,8 @@ def change_flags(old: MountOptions, new: MountOptions) -> None:
             if error.errno != errno.EBUSY:
                 raise
             raise errors.Busy(
-                f"{mount.mountpoint} cannot become read-only while files are open for writing, or open "
-                f"without a name; `fuser -vm {mount.mountpoint}` lists the programs"
+                f"{mount.mountpoint} cannot become read-only while files are open for writing, or deleted "
+                f"but still open; `fuser -vm {mount.mountpoint}` lists the programs"
             ) from None
 
 

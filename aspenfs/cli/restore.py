@@ -52,7 +52,7 @@ from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.stored.reader import NO_OWNER, Entry, RepositoryAdvice
 
 _REVIVED: Final = (
-    "WARNING: all that was revoked since the backup is valid again: people, tokens, keys, grants"
+    "WARNING: everything that was revoked since the backup is valid again: people, tokens, keys, grants"
 )
 
 
@@ -77,7 +77,7 @@ With --json: {{"state_directory", "cluster", "cluster_id", "node", "revision", "
 `aspen backup --json` has it.
 
 \b
---path makes no cluster, and needs no daemon. It copies a file or directory of files/, a key or directory of
+--path creates no cluster, and needs no daemon. It copies a file or directory of files/, a key or directory of
 kv/, or a repository of forge/, and replaces nothing. If a name must be left out, the exit code is 1.
 With --json: {{"path", "entries", "bytes", "left_out", "unset", "repositories", "backup"}}; "left_out" are
 {{"path", "cause"}}, and "unset" counts the attributes that could not be set. "repositories" are
@@ -87,7 +87,7 @@ From a bucket it fetches only what the path needs, and "backup" counts only thos
 
 \b
 A path below secrets/ names one KV secret, whose newest version goes to stdout, or with --to into a file that
-only you can read. The command asks for the shares of the backup's time, or reads them from stdin or --keys.
+only you can read. The command asks for the backup's key shares, or reads them from stdin or --keys.
 With --json: {{"path", "bytes"}}, which needs --to; with --list, {{"name"}} for each entry.
 
 {EXIT_CODES_HELP}"""
@@ -97,10 +97,14 @@ With --json: {{"path", "bytes"}}, which needs --to; with --list, {{"name"}} for 
     "--state-dir",
     "own_state_dir",
     metavar="DIR",
-    help="Where the new node keeps its state, as aspen --state-dir; missing, or empty.",
+    help="Where the new node keeps its state, as aspen --state-dir. It must be empty or not exist.",
 )
-@click.option("--name", metavar="NAME", help="What the new cluster is called.  [default: as in the backup]")
-@click.option("--chunks", metavar="s3://BUCKET/PREFIX", help="Put the chunks there, into an empty prefix.")
+@click.option("--name", metavar="NAME", help="The name of the new cluster.  [default: as in the backup]")
+@click.option(
+    "--chunks",
+    metavar="s3://BUCKET/PREFIX",
+    help="Store the chunks in this object store. The prefix must be empty.",
+)
 @click.option(
     "--chunks-profile",
     metavar="NAME",
@@ -111,15 +115,18 @@ With --json: {{"path", "bytes"}}, which needs --to; with --list, {{"name"}} for 
 @at_option
 @stored_before_option
 @series_option
-@click.option("--path", metavar="PATH", help="Take out only this path of the mount, such as files/reports.")
+@click.option("--path", metavar="PATH", help="Extract only this path of the mount, such as files/reports.")
 @click.option(
-    "--to", metavar="DIR", type=click.Path(file_okay=False), help="Where --path puts it.  [default: .]"
+    "--to",
+    metavar="DIR",
+    type=click.Path(file_okay=False),
+    help="The directory into which --path extracts.  [default: .]",
 )
 @click.option(
     "--keys",
     metavar="FILE",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="For a secret: the file with the shares, or with the key of an opener.",
+    help="For a secret: the file with the key shares, or with an auto-unseal key.",
 )
 @click.option("--list", "lists", is_flag=True, help="List the directory that --path names; write nothing.")
 @json_option
@@ -160,7 +167,7 @@ def restore(
         is_secret = names[:1] == [extraction.SECRETS]
         if keys is not None and not is_secret:
             raise click.UsageError(
-                "--keys opens a secret, and goes with --path secrets/…; --identity decrypts"
+                "--keys can only be used with --path secrets/…; to decrypt the backup, use --identity"
             )
         with open_input(file, read_identities(identity_files), choice) as source, interrupted_by_signals():
             if is_secret:
@@ -186,10 +193,10 @@ def _check_mode(path: str | None, to: str | None, *, lists: bool, has_cluster_op
     """Raises UsageError for an option that the chosen mode would ignore."""
     if (lists or path is not None) and has_cluster_option:
         raise click.UsageError(
-            "--path and --list make no cluster: leave out --state-dir, --name, --chunks and --pause-hooks"
+            "--path and --list cannot be combined with --state-dir, --name, --chunks or --pause-hooks"
         )
     if to is not None and lists:
-        raise click.UsageError("--list writes nothing: leave out --to")
+        raise click.UsageError("--list cannot be combined with --to")
     if to is not None and path is None:
         raise click.UsageError("--to needs --path")
 
@@ -214,7 +221,7 @@ def _report_cluster(
         _print_result(restored, state, chunks, pause_hooks)
     # A backup with --keep-objects lacks the chunks of the object store, which keeps them only for a time.
     if 0 < restored.header.kept_until_ns < time.time_ns():
-        click.echo("this backup's objects are not kept any more: aspen check shows what is left", err=True)
+        click.echo("this backup's objects are no longer retained: aspen check shows what is left", err=True)
     if restored.lost:
         sys.exit(EXIT_REFUSED)
 
@@ -238,7 +245,9 @@ def _restore(
         try:
             making = StateDirectorySetup(directory)
         except errors.Busy as error:
-            advice = "--path takes one path out of the backup; --state-dir DIR makes a new cluster elsewhere"
+            advice = (
+                "--path extracts one path from the backup; --state-dir DIR creates a new cluster elsewhere"
+            )
             raise Failure(f"a daemon is using {directory.path}", advice=advice) from error
         with making:
             reporter.say("reading")
@@ -359,7 +368,9 @@ def _print_advice(repositories: list[RepositoryAdvice]) -> None:
     if lines:
         lines.append("`aspen snapshot restore` brings issues and reviews back too, if a snapshot has them")
     if repositories:
-        lines.append("check policy.toml: it lacks later revocations, and a name means whoever has it now")
+        lines.append(
+            "check policy.toml: it lacks later revocations, and each name refers to its current owner"
+        )
         lines.append("then run on a member:")
         lines += [f"  {command}" for repo in repositories for command in repo.commands]
     for line in lines:

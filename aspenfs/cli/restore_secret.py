@@ -43,7 +43,7 @@ def restore_secret(source: Readable, file: str, request: SecretRequest) -> None:
             secrets = SealedSecrets(state, header.created_ns)
         if file == "-" and request.keys is None:
             raise click.UsageError(
-                "the backup comes from standard input, so name the shares' file with --keys"
+                "the backup comes from standard input, so pass the file with the key shares to --keys"
             )
         _unseal(secrets, request.keys)
         if request.lists:
@@ -80,8 +80,8 @@ def _ask_for_shares(secrets: SealedSecrets) -> list[bytes]:
     while len(shares) < needed:
         text = next_share(len(shares), needed)
         if text is None:
-            advice = "give them on standard input, one a line, or name their file with --keys"
-            raise Failure(f"the backup's secrets need {needed} shares", advice=advice, name="Sealed")
+            advice = "give them on standard input, one per line, or name their file with --keys"
+            raise Failure(f"the backup's secrets need {needed} key shares", advice=advice, name="Sealed")
         shares.append(whole_share(text))
         needed = secrets.shares_needed(shares[0])
     return shares
@@ -102,7 +102,7 @@ def _write_private(file: Path, value: bytes) -> None:
         descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:
         advice = "move it away, or name another directory with --to"
-        raise errors.AlreadyExists(f"{file} is there already: nothing was written; {advice}") from None
+        raise errors.AlreadyExists(f"{file} already exists: nothing was written; {advice}") from None
     try:
         with open(descriptor, "wb") as output:
             output.write(value)

@@ -47,7 +47,7 @@ def _source() -> tuple[str, str]:
     """Returns the address that the installer has recorded, and its CA as PEM, or "" for the system's CAs."""
     if not installed.is_portable():
         raise Failure(
-            "this is a full installation, which no cluster updates",
+            "this is a full installation, which cannot be updated from a cluster",
             advice="upgrade it as you installed it: by its package, by pip or in its checkout",
         )
     try:
@@ -68,11 +68,12 @@ def _fetch(client: HttpClient, address: str, path: str) -> bytes:
         raise Failure(cause, advice=_PASTE_AGAIN, exit_code=EXIT_UNREACHABLE, name="Unreachable") from None
     if answer.status != 200:
         raise Failure(
-            f"{address} answers with status {answer.status}, and not with `aspen`",
+            f"{address} returned status {answer.status} instead of the `aspen` program",
             advice="that member may be in the middle of an upgrade, or have a release before 0.9.0",
         )
     if answer.headers.get_content_type() == "text/html":
         raise Failure(
-            f"{address} answers with a page, and not with `aspen`", advice="its proxy must pass /aspen/ on"
+            f"{address} returned a web page instead of the `aspen` program",
+            advice="its proxy must forward /aspen/",
         )
     return answer.body

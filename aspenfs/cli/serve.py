@@ -48,12 +48,12 @@ Examples:
   aspen serve --no-mount --ticket-file /run/secrets/ticket
   aspen serve /mnt/builds -o client=/run/secrets/client,bg
 
-The exit code is 0 after SIGTERM, SIGINT or an unmount, 1 or 2 for a refusal or a mistake, and 32 if the mount
-has failed. docs/containers.md shows it under Docker, Podman and Kubernetes.
+The exit code is 0 after SIGTERM, SIGINT or an unmount, 1 or 2 for a refusal or a usage error, and 32 if the
+mount has failed. docs/containers.md shows it under Docker, Podman and Kubernetes.
 """
 )
 @mountpoint_argument
-@click.option("--create", metavar="NAME", help="If there is no node yet, make the new cluster NAME.")
+@click.option("--create", metavar="NAME", help="If there is no node yet, create the new cluster NAME.")
 @click.option(
     "--ticket-file",
     metavar="FILE",
@@ -161,7 +161,7 @@ def _prepare(
     if (existing := identity.read(path)) is not None:
         if create == existing.name:
             advice = "remove --create, which would make a new cluster if this state directory were lost"
-            click.echo(f"aspen: {create} exists, and continues; {advice}", err=True)
+            click.echo(f"aspen: {create} already exists, and is started with its data; {advice}", err=True)
     elif create is not None:
         plan = NodePlan(settings, create, mountpoint, node)
         signal.pthread_sigmask(signal.SIG_BLOCK, _STOPPING)  # or the next start would find half a node
@@ -173,8 +173,10 @@ def _prepare(
         ticket = tickets.decode(user_files.read_text(ticket_file, tickets.TEXT_BYTES_MAX))
         if ticket.sets_up:
             raise Failure(
-                f"{ticket_file}: a ticket of --setup is for `aspen join`, which sets a whole host up",
-                advice="make one without --setup, and give this member a key file with -o unseal=",
+                f"{ticket_file}: a --setup ticket can only be used with `aspen join`, "
+                "which sets up a whole host",
+                advice="create a ticket without --setup, "
+                "and give this member an auto-unseal key with -o unseal=",
             )
         plan = NodePlan(settings, ticket.cluster_name, mountpoint, node, joining=True)
         with StateDirectorySetup(plan.directory):
@@ -182,7 +184,7 @@ def _prepare(
         click.echo(f"aspen: {joined.name} has admitted this host as node {joined.node_id}", err=True)
     else:
         raise Failure(
-            f"{path} holds no node",
-            advice="mount the volume that has it; or join with --ticket-file FILE; or make a new, empty "
+            f"{path} does not contain a node",
+            advice="mount the volume that has it; or join with --ticket-file FILE; or create a new, empty "
             "cluster with --create NAME",
         )

@@ -30,7 +30,7 @@ _LAST_WORDS: Final = re.compile(r" ERROR (?:aspenfs\.daemon\.process|aspenfs\.da
 _WAITING: Final = re.compile(r" INFO aspenfs\.daemon\.client (not mounted yet: .*)")
 _DISK_FAILURES: Final = (errno.EIO, errno.EUCLEAN, errno.EBADMSG)  # the last two: a damaged file system
 _BOUND: Final = "/ctl.soc~"  # the name under which the daemon binds its socket (control/server.py)
-_MAKE: Final = "make one: aspen init NAME MOUNTPOINT; or join a cluster: aspen join TICKET MOUNTPOINT"
+_MAKE: Final = "create one: aspen init NAME MOUNTPOINT; or join a cluster: aspen join TICKET MOUNTPOINT"
 
 
 def diagnose(directory: StateDirectory) -> ClusterProblem:
@@ -43,14 +43,14 @@ def diagnose(directory: StateDirectory) -> ClusterProblem:
             raise
         return ClusterProblem(
             f"the disk of this node's state has failed: {path} cannot be read ({error.strerror})",
-            "`dmesg` has the cause; repair or mount the disk, and mount again. If it is lost, run "
-            "`aspen member remove NAME` on another member and join anew, or restore a single node's backup",
+            "`dmesg` has the cause; repair or mount the disk, and mount again. If it is lost, run `aspen "
+            "member remove NAME` on another member and join again, or restore a single node's backup",
         )
     if is_locked(directory):
         return _diagnose_unresponsive(directory, holder_pid(directory))
     if cluster is None and path.parent == runtime_path(os.geteuid()):
         words = _last_line(directory.log, _LAST_WORDS)
-        cause = "no daemon runs for this client"
+        cause = "no daemon is running for this client"
         if words:
             cause += f": the last one exited with an error: {words}"
         return ClusterProblem(
@@ -64,10 +64,10 @@ def diagnose(directory: StateDirectory) -> ClusterProblem:
     if words := _last_line(directory.log, _LAST_WORDS):
         return ClusterProblem(
             f"no daemon runs: the last one exited with an error: {words}",
-            f"{directory.log} has more; when that is settled, {start}",
+            f"{directory.log} has the details; fix the cause, then {start}",
         )
     if (pid := holder_pid(directory)) is not None:
-        advice = f"what was written is kept, and {directory.log} has its last messages; {start}"
+        advice = f"written data is safe, and {directory.log} has its last messages; {start}"
         return ClusterProblem(f"no daemon runs: the daemon with pid {pid} was killed or failed", advice)
     if (last := last_mount.find(directory)) and last.unit:
         start += f"; if that fails, `{shlex.join(['systemctl', 'status', last.unit])}` has the cause"
@@ -132,12 +132,12 @@ def _diagnose_unresponsive(directory: StateDirectory, pid: int | None) -> Cluste
     elif pid is not None and Path(f"/proc/{pid}").exists():
         end += ", and a successor takes over"
     else:
-        advice = f"programs wait meanwhile; {directory.log} says why it takes so long"
+        advice = f"programs wait meanwhile; {directory.log} shows why it takes so long"
         return ClusterProblem(f"{who} has exited, and no successor has taken over yet", advice)
     return ClusterProblem(
-        f"{who} is at work on {directory.path} but does not answer",
-        f"it may be starting, or its disk may be slow: read {directory.log} and try again; if it "
-        f"stays so, {end}: what was written is kept",
+        f"{who} is running on {directory.path} but does not answer",
+        f"it may be starting, or its disk may be slow: read {directory.log} and try again; if this "
+        f"persists, {end}: written data is safe",
     )
 
 
@@ -189,10 +189,12 @@ def _diagnose_other_node(missing: str) -> ClusterProblem | None:
             f"no node here: {missing}; one{whose} runs with its state in {path}", _status_command(path)
         )
     who = "root" if not owner else f"root and {_user(owner)}"
-    advice = f"only {who} may ask it: sudo {_status_command(path)}"
+    advice = f"only {who} can query it: sudo {_status_command(path)}"
     if readable := _readable_status(owner):
-        advice += f"; what it tells everybody: cat {shlex.quote(readable)}"
-    return ClusterProblem(f"you have no node ({missing}); one of another user runs on this host", advice)
+        advice += f"; for its public status: cat {shlex.quote(readable)}"
+    return ClusterProblem(
+        f"you have no node ({missing}); another user's node is running on this host", advice
+    )
 
 
 def running_nodes() -> list[Path]:

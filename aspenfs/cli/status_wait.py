@@ -28,7 +28,7 @@ def wait_until_ready(settings: GlobalOptions, wait_s: float) -> bool:
     while obstacle := _find_obstacle(settings):
         now_s = time.monotonic()
         if now_s >= end_s:
-            click.echo(f"not ready, so change no other member yet: {obstacle}", err=True)
+            click.echo(f"not ready, so do not change another member yet: {obstacle}", err=True)
             return False
         if now_s >= next_line_s:
             click.echo(f"waiting: {obstacle}", err=True)

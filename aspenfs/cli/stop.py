@@ -33,7 +33,7 @@ def stop(settings: GlobalOptions) -> None:
     again = f"to start it again: {mount_line(kept_mount.options.name, directory)}"
     if cause:
         raise Failure(
-            f"the daemon has not stopped in order, so unsynced writes may be lost: {cause}",
+            f"the daemon did not stop cleanly, so unsynced writes may be lost: {cause}",
             advice=f"see {directory.log}; {again}",
         )
     click.echo(f"this member has stopped; {again}")

@@ -54,7 +54,7 @@ Examples:
   ssh db2 aspen join "$(aspen ticket create --quiet)" /mnt/aspen
 
 \b
-A node that `tools/up` or `mount -o create` has made has no network until it makes its first ticket. Then
+A node that `tools/up` or `mount -o create` has created has no network until its first ticket. Then
 it gets the cluster's certificate authority, and listens: on every interface, port 7420, unless --listen
 says otherwise.
 With --json: {{"ticket", "id", "expires", "command", "learner", "setup", "began", "listen", "advertise"}}.
@@ -73,16 +73,19 @@ With --json: {{"ticket", "id", "expires", "command", "learner", "setup", "began"
     "--setup",
     "sets_up",
     is_flag=True,
-    help="Give the new host all that `aspen setup` gave this one. The ticket then opens all secrets, and is "
-    "valid for an hour at most.",
+    help="Give the new host everything that `aspen setup` gave this one. The ticket then opens all "
+    "secrets, and is valid for an hour at most.",
 )
 @click.option(
     "--listen", metavar="HOST:PORT", help="If this node has no network yet: the address to listen on."
 )
 @click.option(
-    "--advertise", metavar="HOST:PORT", multiple=True, help="In that case: the address that other nodes use."
+    "--advertise",
+    metavar="HOST:PORT",
+    multiple=True,
+    help="If this node has no network yet: the address that other nodes use.",
 )
-@click.option("-q", "--quiet", is_flag=True, help="Print the ticket alone.")
+@click.option("-q", "--quiet", is_flag=True, help="Print only the ticket.")
 @json_option
 @click.pass_obj
 def create(
@@ -99,7 +102,7 @@ def create(
     ttl_s = -(-ttl // _MS_PER_S)  # rounded up: never shorter than was asked for
     wanted = {"ttl_s": ttl_s, "listen": listen or "", "advertise": list(advertise)}
     if sets_up and ttl_s > _SETUP_TTL_S_MAX:
-        raise click.UsageError("a ticket with --setup opens all secrets, so its --ttl is 1h at most")
+        raise click.UsageError("a ticket with --setup opens all secrets, so its --ttl must be at most 1h")
     with failures(), settings.client() as client:
         if sets_up:
             _share_setup(client, settings)
@@ -137,8 +140,8 @@ def create(
         click.echo(f"  {shlex.join(command)}")
         if all(addresses.parse(address).is_loopback for address in created["advertise"]):
             click.echo(
-                "it works on this host alone: others do not find this node until it is mounted with "
-                "-o listen=HOST:PORT"
+                "it only works on this host: "
+                "other hosts cannot reach this node until it is mounted with -o listen=HOST:PORT"
             )
     flush()
 
@@ -211,7 +214,7 @@ def list_(settings: GlobalOptions, as_json: bool) -> None:
         rows = [
             (row["id"], row["state"], _when(row["expires_ns"]), str(row["node"] or "-")) for row in listed
         ]
-        empty = "no tickets: aspen ticket create makes one"
+        empty = "no tickets: aspen ticket create creates one"
         print_table(("ID", "STATE", "EXPIRES", "USED BY NODE"), rows, empty=empty)
     flush()
 

@@ -33,7 +33,7 @@ def _follow(settings: GlobalOptions, mountpoint: str | None, method: str, **para
     """Yields the items of a streaming method for ever, and reconnects when the daemon restarts."""
     chosen, *others = settings.mounts(mountpoint)
     if others:
-        raise Failure("this host has several client mounts", advice="name the mountpoint of one")
+        raise Failure("this host has several client mounts", advice="specify one by its mountpoint")
     has_begun = is_lost = False
     while True:
         try:
@@ -95,8 +95,8 @@ Examples:
   aspen top
   aspen top --count 1 --interval 10s --json | jq '.callers[0]'
 
-BUSY is the time for which a caller's requests were under way, as a share of the interval. P99 is a bound
-that 99% of the requests have kept. Processes that have ended count for their parent, shown as `script > cat`.
+BUSY is the time for which a caller's requests were under way, as a share of the interval. P99 is an upper
+bound for 99% of the requests. Processes that have exited count towards their parent, shown as `script > cat`.
 A token is shown by its display name and the start of its accessor, and a client mount as NAME@ADDRESS.
 
 \b
@@ -241,7 +241,7 @@ def requests(settings: GlobalOptions, mountpoint: str | None, slower_ms: int, as
                     click.echo(_line(row))
             flush()
             if item["dropped"]:
-                click.echo(f"aspen: {item['dropped']} requests came too fast, and are left out", err=True)
+                click.echo(f"aspen: {item['dropped']} requests arrived too fast to be shown", err=True)
 
 
 def _line(row: Mapping[str, Any]) -> str:

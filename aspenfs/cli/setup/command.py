@@ -51,16 +51,18 @@ With --json: {{"cluster", "name", "mountpoint", "state_directory", "unit", "unse
 @click.option(
     "--keys",
     type=click.Path(dir_okay=False),
-    help="The new file for the shares and the backup key. If the secrets exist and are sealed, the shares "
-    "are read from it.  [default: ~/NAME-keys.txt]",
+    help="The new file for the key shares and the backup key. If the secrets exist and are sealed, the key "
+    "shares are read from it.  [default: ~/NAME-keys.txt]",
 )
-@click.option("--shares", type=int, help=f"How many shares there are.  [default: {SHARES}]")
-@click.option("--threshold", type=int, help=f"How many of them unseal.  [default: {THRESHOLD}]")
+@click.option("--shares", type=int, help=f"The number of key shares.  [default: {SHARES}]")
+@click.option(
+    "--threshold", type=int, help=f"The number of key shares needed to unseal.  [default: {THRESHOLD}]"
+)
 @click.option(
     "--unseal-at-boot/--no-unseal-at-boot",
     "unseals",
     default=None,
-    help="Keep a key on this host that unseals it without shares.  [default: yes]",
+    help="Keep an auto-unseal key on this host, so that it unseals without key shares.  [default: yes]",
 )
 @click.option(
     "--https-name",
@@ -118,7 +120,7 @@ def setup(
             raise Failure(f"{directory.path} holds the cluster {existing.name!r}", advice=advice)
         skip_if(
             lambda: choices.is_finished(directory.path) and mounted_node(directory, mountpoint),
-            "this host is set up already",
+            "this host is already set up",
         )
 
         def check_keys(file: str) -> None:
@@ -242,16 +244,16 @@ def _chosen(
         answer = _answer(question, "", asks, lambda text: _host_names(text.replace(",", " ").split()))
         chosen = chosen._replace(https_names=answer.replace(",", " ").split() or None)
     if asks and "unseals" not in given:
-        click.echo(f"A key on this host can unseal the secrets at boot.\nThen {TRADE}.")
+        click.echo(f"An auto-unseal key on this host can unseal the secrets at boot.\nThen {TRADE}.")
         chosen = chosen._replace(unseals=click.confirm("Unseal at boot?", default=True))
     if asks and "keys" not in given:
-        keys = _answer("File for the shares and the backup key", keys, asks, check_keys)
+        keys = _answer("File for the key shares and the backup key", keys, asks, check_keys)
     if keys == "-":
-        raise click.UsageError("--keys needs a file, since a repetition reads it")
+        raise click.UsageError("--keys must be a regular file, because a repeated run reads it")
     keys = os.path.abspath(keys)
     if before.is_initializing and keys != before.keys and any(map(os.path.exists, (keys, before.keys))):
         advice = f"repeat this command with --keys {before.keys}"
-        raise Failure("an interrupted run had another file for the shares", advice=advice)
+        raise Failure("an interrupted run used a different file for the key shares", advice=advice)
     shares = SHARES if chosen.shares is None else chosen.shares
     threshold = min(THRESHOLD, shares) if chosen.threshold is None else chosen.threshold
     check_shares(shares, threshold)
@@ -282,5 +284,5 @@ def _arrange_network(directory: StateDirectory, node: NodeOptions) -> None:
     for name, flag in {"name": node.node_name, "listen": node.listen, "advertise": node.advertise}.items():
         if flag and getattr(wanted, name) != getattr(network, name):
             advice = f"leave --{name} out, or change it in {directory.path / peer_settings.FILE_NAME}"
-            raise Failure(f"this node was created with another --{name}", advice=advice)
+            raise Failure(f"this node was created with a different --{name}", advice=advice)
     warn_of_loopback_names(network.listen, network.advertise)

@@ -30,7 +30,7 @@ def check_new(file: Path, *closed: str | Path) -> None:
     if os.path.lexists(file):
         raise Failure(f"{file} exists, and is never overwritten", advice=advice, name="AlreadyExists")
     if any(file.resolve().is_relative_to(Path(directory).resolve()) for directory in closed):
-        raise Failure(f"{file} would lie beside the data that it protects", advice=advice)
+        raise Failure(f"{file} would be stored with the data that it protects", advice=advice)
     if not (file.parent.is_dir() and os.access(file.parent, os.W_OK)):
         raise Failure(f"{file.parent} is not a writable directory", advice=advice)
 
@@ -67,8 +67,8 @@ def describe(file: Path, recipients: Sequence[str] = ()) -> str:
     """
     public_keys = _public_keys(file)
     if public_keys and recipients and public_keys.isdisjoint(recipients):
-        return "It may have shares and the key of older backups. New backups need another key: keep both."
+        return "It may have key shares and the key of older backups. New backups need another key: keep both."
     if not public_keys:
-        return "It may have shares, but not the key of the backups: also keep the file with that key."
-    has = "the shares and " if shares(file) else ""
+        return "It may have key shares, but not the key of the backups: also keep the file with that key."
+    has = "the key shares and " if shares(file) else ""
     return f"It has {has}the key of the backups, and nothing can recreate it."

@@ -44,7 +44,7 @@ from aspenfs.host.paths import StateDirectory
 HTTPS_PORT: Final = 8200
 _ROLE_S = 60.0  # how long a change of this member's role may take
 _LOOK_S = 0.2  # the pause between two attempts
-TRADE: Final = "whoever gets this host's disk, or an image of it, can read all secrets without a share"
+TRADE: Final = "anyone who gets this host's disk, or an image of it, can read all secrets without a key share"
 
 
 def backup_recipients(directory: StateDirectory) -> list[str]:
@@ -137,7 +137,9 @@ class HostSetup:
         running = self._running
         keys = self._chosen.keys
         if keys and not os.path.exists(keys):
-            self.notes["keys"] = "the shares and the backup key were handed over earlier, and stay the same"
+            self.notes["keys"] = (
+                "the key shares and the backup key were handed over earlier, and stay the same"
+            )
         if https:
             self.notes["HTTPS"] = f"{https['url']}, with a certificate that renews itself"
             where = f"{running.mountpoint}/secrets/{HTTPS_CA}/ca.pem"
@@ -189,7 +191,7 @@ class HostSetup:
                 self._write_new_shares(file, again=is_lost, **counts)
         elif chosen.shares not in (None, status["n"]) or chosen.threshold not in (None, status["t"]):
             self._save_choices(shares=None, threshold=None)
-            cause = f"the secrets have {status['n']} shares with a threshold of {status['t']} already"
+            cause = f"the secrets already have {status['n']} key shares with a threshold of {status['t']}"
             raise Failure(cause, advice="`aspen secrets rekey --output FILE` changes that")
         self._save_choices(is_initializing=False, shares=None, threshold=None)
 
@@ -201,7 +203,9 @@ class HostSetup:
         except Failure as failure:
             if request["again"] and failure.name == "InvalidArgument":
                 record = self._directory.path / choices.FILE_NAME
-                failure.advice = f"{file} is missing; if you have the shares, delete {record} and repeat this"
+                failure.advice = (
+                    f"{file} is missing; if you have the key shares, delete {record} and repeat this command"
+                )
             raise
         try:
             keys_file.write(file, self._running.name, initialized, with_key=needs_key)

@@ -38,9 +38,9 @@ def check(cluster: str, directory: StateDirectory) -> None:
     if os.geteuid():
         raise Failure("only root can enable the systemd unit", advice=f"run it with sudo; {_WITHOUT}")
     if not systemd.is_running():
-        raise Failure("systemd does not run on this host", advice=_WITHOUT)
+        raise Failure("systemd is not running on this host", advice=_WITHOUT)
     if any(fstab_entries(cluster, directory)):
-        raise Failure(f"{FSTAB} mounts this node already", advice=f"remove that line; or {_WITHOUT}")
+        raise Failure(f"{FSTAB} already mounts this node", advice=f"remove that line; or {_WITHOUT}")
     systemctl("cat", "aspenfs@.service", advice="`aspen install-system` installs the unit")
 
 
