@@ -95,10 +95,10 @@ def _decompressed(pieces: Iterable[bytes], name: str) -> Iterator[bytes]:
                 offset += len(data)
                 yield data
         except EOFError:
-            raise corrupt(name, offset, "the compressed file is cut off") from None
+            raise corrupt(name, offset, "the compressed file is truncated") from None
         except zstd.ZstdError as error:
             if "too much memory" in str(error):
-                advice = "put it through `zstd -dc --long=31`, and name - as the file"
+                advice = "pipe it through `zstd -dc --long=31`, and pass - as the file"
                 raise errors.TooLarge(f"{name} is compressed with a window above 128 MiB; {advice}") from None
             raise corrupt(name, offset, f"the compressed file is damaged ({error})") from None
 
@@ -107,7 +107,7 @@ def _decrypted(pieces: Iterable[bytes], name: str, identities: Sequence["AgeIden
     from aspenfs.crypto.age.file import decrypt
 
     if not identities:
-        raise errors.AccessDenied(f"{name} is encrypted with age; name the file of its key with --identity")
+        raise errors.AccessDenied(f"{name} is encrypted with age; pass its key file with --identity")
     offset = 0
     try:
         for data in decrypt(pieces, identities):
@@ -115,6 +115,6 @@ def _decrypted(pieces: Iterable[bytes], name: str, identities: Sequence["AgeIden
             yield data
     except errors.AccessDenied:
         advice = "use the key of one of its recipients (`age-keygen -y KEY` shows a key's recipient)"
-        raise errors.AccessDenied(f"{name} is encrypted for none of these identities; {advice}") from None
+        raise errors.AccessDenied(f"{name} is not encrypted for any of these identities; {advice}") from None
     except errors.InvalidArgument as error:
-        raise corrupt(name, offset, f"the encrypted file is cut off or damaged ({error})") from None
+        raise corrupt(name, offset, f"the encrypted file is truncated or damaged ({error})") from None

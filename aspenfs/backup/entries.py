@@ -54,6 +54,8 @@ class BackupEntries:
                 above, path = (os.fsdecode(b"/".join(part)) for part in (names[:depth], names))
                 if entry.target:
                     raise errors.NotFound(f"{above} is a link to {os.fsdecode(entry.target)}: name that path")
-                raise errors.NotFound(f"the backup has no {path}; --list --path {above} shows what is there")
+                raise errors.NotFound(
+                    f"the backup does not contain {path}; --list --path {above} shows what is there"
+                )
             entry = below
         return entry

@@ -63,9 +63,9 @@ def split_path(path: str) -> list[bytes]:
     names = [name for name in os.fsencode(path).split(b"/") if name not in (b"", b".")]
     if names and names[0] not in (*PREFIXES, SECRETS):
         raise errors.InvalidArgument(
-            f"{path} does not begin with files/, kv/, secrets/ or forge/: leave out the mountpoint; for "
-            "another tree or a snapshot, restore the backup as a cluster (`aspen restore FILE --state-dir "
-            "DIR`), mount that, and look there"
+            f"{path} must begin with files/, kv/, secrets/ or forge/: leave out the mountpoint; for another "
+            "tree or a snapshot, restore the backup as a cluster (`aspen restore FILE --state-dir DIR`), "
+            "mount that, and look there"
         )
     return names
 
@@ -269,7 +269,7 @@ class _Copy:
     def _require_absent(self) -> None:
         if os.path.lexists(self.result.path):
             advice = "move it away, or name another directory with --to"
-            raise errors.AlreadyExists(f"{self.result.path} is there already: nothing was written; {advice}")
+            raise errors.AlreadyExists(f"{self.result.path} already exists: nothing was written; {advice}")
 
     def begin(self) -> None:
         """Makes all names, and writes the bytes that the rows have. Raises NotFound or AlreadyExists."""
@@ -285,10 +285,13 @@ class _Copy:
     def _make(self, entry: Entry, path: bytes, depth: int) -> None:
         attr = entry.attr
         if entry.name in (b"", b".", b"..") or b"/" in entry.name or b"\0" in entry.name:
-            raise errors.InvalidArgument(f"the backup has the name {entry.name!r}, which no file can have")
+            raise errors.InvalidArgument(f"the backup contains the invalid file name {entry.name!r}")
         if stat.S_ISDIR(attr.mode):
             if depth == _DEPTH_MAX:
-                raise errors.LoopDetected(f"directories lie over {_DEPTH_MAX} deep; name a longer path")
+                raise errors.LoopDetected(
+                    f"directories are nested more than {_DEPTH_MAX} levels deep; "
+                    "extract a subdirectory instead"
+                )
             os.mkdir(path, 0o700)
             for child in entry.children():
                 self._make(child, path + b"/" + child.name, depth + 1)
@@ -353,12 +356,14 @@ class _Copy:
             if entry.name in journals and entry.attr.size and not is_index:
                 raise errors.InvalidArgument(
                     f"{os.fsdecode(name)} is incomplete without its journal {os.fsdecode(entry.name)}: "
-                    f"take both out with --path {os.fsdecode(b'/'.join(above))}"
+                    f"extract both with --path {os.fsdecode(b'/'.join(above))}"
                 )
         for other in (*journals, units.database_of(name)):
             if os.path.lexists(path := self.result.path.parent / os.fsdecode(other)):
                 advice = "name another directory with --to"
-                raise errors.InvalidArgument(f"{path} belongs to a database of another time: {advice}")
+                raise errors.InvalidArgument(
+                    f"{path} belongs to a different version of the database: {advice}"
+                )
 
     def _complete(self, entry: Entry, path: bytes, incomplete: set[bytes]) -> None:
         """Counts an entry and all below it, and sets their attributes. It removes the `incomplete` files."""
@@ -366,7 +371,7 @@ class _Copy:
         result = self.result
         if self._linked.get(attr.ino, path) in incomplete:
             os.unlink(path)
-            result.left_out[self._in_backup(path)] = "the backup lacks a part of its bytes"
+            result.left_out[self._in_backup(path)] = "some of its content is missing from the backup"
         if self._in_backup(path) in result.left_out:
             return
         if stat.S_ISDIR(attr.mode):

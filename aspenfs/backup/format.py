@@ -107,7 +107,7 @@ def unpack_header(frame: BackupFrame, name: str) -> BackupHeader:
             return BackupHeader(
                 cluster_id, cluster, node, index, term, created_ns, release, rows, row_bytes, kept_ns
             )
-    raise corrupt(name, frame.offset, "the header lacks what it should have")
+    raise corrupt(name, frame.offset, "the header has missing or invalid fields")
 
 
 def unpack_end(frame: BackupFrame, name: str) -> BackupTrailer:
@@ -121,14 +121,14 @@ def unpack_end(frame: BackupFrame, name: str) -> BackupTrailer:
             "lost": int(lost),
         }:
             return BackupTrailer(rows, row_bytes, state_digest, blobs, blob_bytes, lost)
-    raise corrupt(name, frame.offset, "the end lacks what it should have")
+    raise corrupt(name, frame.offset, "the end frame has missing or invalid fields")
 
 
 def _unpacked(frame: BackupFrame, name: str) -> Any:
     try:
         return msgpack.unpackb(frame.payload)
     except (ValueError, msgpack.UnpackException) as error:
-        raise corrupt(name, frame.offset, f"not msgpack: {error}") from error
+        raise corrupt(name, frame.offset, f"invalid msgpack: {error}") from error
 
 
 def corrupt(name: str, offset: int, cause: str) -> Corrupt:
@@ -175,7 +175,11 @@ class BackupFrameReader:
         while len(buffer) >= FRAME_HEAD_BYTES:
             length, kind = _FRAME.unpack_from(buffer)
             if length > BACKUP_FRAME_BYTES_MAX:
-                raise corrupt(self.name, self.offset, f"a frame of {length} bytes")
+                raise corrupt(
+                    self.name,
+                    self.offset,
+                    f"a frame is too large: {length} bytes, the limit is {BACKUP_FRAME_BYTES_MAX}",
+                )
             size = FRAME_HEAD_BYTES + length
             if len(buffer) < size:
                 return
@@ -185,9 +189,9 @@ class BackupFrameReader:
         head = bytes(self._buffer[: FILE_HEAD.size])
         magic, level, _ = FILE_HEAD.unpack(head)
         if magic != MAGIC:
-            raise corrupt(self.name, 0, "this is no backup of aspenfs")
+            raise corrupt(self.name, 0, "this is not an aspenfs backup")
         if not levels.FIRST <= level <= levels.KNOWN:
-            cause = f"format {level}, this program reads formats {levels.FIRST} to {levels.KNOWN}"
+            cause = f"unsupported format {level}: this program reads formats {levels.FIRST} to {levels.KNOWN}"
             raise Corrupt(self.name, 8, cause, "use the version of aspenfs that wrote it, or a newer one")
         self._digest = head
         self._drop(FILE_HEAD.size)
@@ -200,7 +204,7 @@ class BackupFrameReader:
         payload_digest = blake3(payload).digest()
         self._digest = blake3(self._digest + head + payload_digest).digest()
         if self._digest != digest:
-            raise corrupt(self.name, self.offset, "the frame here is not what was written")
+            raise corrupt(self.name, self.offset, "the frame does not match its checksum")
         frame = BackupFrame(self.offset, kind, payload, payload_digest)
         self._drop(size)
         return frame

@@ -140,7 +140,7 @@ class OnlineBackup:
         return [
             conditions.BACKUP_STALLED(
                 f"the running `aspen backup` (pid {pid}) is stalled, and deleted files keep their space",
-                "check the disk or the program that it writes to, or stop it; it ends after an hour",
+                "check the disk or the program that it writes to, or stop it; it is aborted after an hour",
                 subject=conditions.HOST,
             )
         ]
@@ -154,8 +154,8 @@ class OnlineBackup:
         finally:
             self._waiting = None
         raise errors.Overloaded(
-            "the backup has ended, since its output took nothing for an hour: "
-            "check the disk or the program that it writes to"
+            "the backup was aborted because its output was blocked for an hour: check the disk or the "
+            "program that it writes to"
         )
 
     def _needs(self, digest: bytes) -> bool:
@@ -178,11 +178,13 @@ class OnlineBackup:
         skip_damaged = call.params.get("skip_damaged") is True
         keep_ms = call.params.get("keep_ms", 0)
         if type(keep_ms) is not int or not 0 <= keep_ms <= _KEEP_MS_MAX or (keep_ms and stale):
-            raise errors.InvalidArgument("objects are kept for at most 100 years, and not for a stale backup")
+            raise errors.InvalidArgument(
+                "--keep-objects must be at most 100 years, and cannot be combined with --stale"
+            )
         now_ns = agreed_clock(self._source.clock).time_ns()
         until_ns = keep_ms and now_ns + keep_ms * 1_000_000  # 0 unless it is thin
         if self.is_running:
-            raise errors.Busy("a backup is under way; wait for it to finish")
+            raise errors.Busy("a backup is in progress; wait for it to finish")
         self._needed_above = b""  # all chunks must stay so far
         try:
             run = _Run(self._source, partial(self._send, call), self._release_up_to, skip_damaged, until_ns)
@@ -202,7 +204,7 @@ async def catch_up(store: BackupSourceStore, commit_delegated: Callable[[], Awai
     with trio.move_on_after(APPLIED_WITHIN_S):
         await store.applied(revision)
         return
-    raise errors.Busy("the state does not follow the log: is the disk full? see aspen status")
+    raise errors.Busy("the state is not catching up with the log: is the disk full? see aspen status")
 
 
 class _Run:
@@ -240,7 +242,7 @@ class _Run:
                 )
             if time_limit.cancelled_caught:
                 raise errors.Overloaded(
-                    f"the rows were not taken within {TRANSFER_AGE_MAX_S} s, and no longer must they wait: "
+                    f"the rows were not read within the limit of {TRANSFER_AGE_MAX_S} s: "
                     "write the backup to a faster disk first"
                 )
             await self._write_chunks(digest_file)
@@ -340,7 +342,7 @@ class _Run:
             if data:
                 actual = blake3(data).digest()
                 if actual != digest:
-                    cause = f"{digest.hex()} became another one"
+                    cause = f"{digest.hex()} no longer matches its digest"
                     raise errors.Corrupt("a chunk in memory", 0, cause, "try again")
                 frames.append(self._writer.frame(BackupFrameKind.CHUNK, data, actual))
                 self._chunks += 1

@@ -155,8 +155,8 @@ def choose(points: Sequence[StoredPoint], choice: PointChoice, url: str) -> Stor
         raise errors.NotFound(f"{url} has no backups; check its prefix, and AWS_ENDPOINT_URL")
     if points and choice.series is None and points[-1].series > 1:
         raise errors.InvalidArgument(
-            f"{url} has {points[-1].series} series of points, since it was emptied and used again, or a "
-            f"stranger has written there; choose one:{_described_series(points)}"
+            f"{url} has {points[-1].series} series of restore points, because it was emptied and used "
+            f"again, or a third party has written to it; choose one:{_described_series(points)}"
         )
     if points and (choice.series or 1) > points[-1].series:
         raise errors.NotFound(f"{url} has no series {choice.series}; it has:{_described_series(points)}")
@@ -165,7 +165,7 @@ def choose(points: Sequence[StoredPoint], choice: PointChoice, url: str) -> Stor
         candidates = [point for point in candidates if point.name.time_s * 10**9 <= choice.at_ns]
         candidates.sort(key=lambda point: point.name.time_s)
     if not candidates:
-        raise errors.NotFound(f"{url} has no point that old; `aspen backup points` lists them")
+        raise errors.NotFound(f"{url} has no restore point that old; `aspen backup points` lists them")
     return candidates[-1]
 
 
@@ -185,11 +185,13 @@ def _described_series(points: Sequence[StoredPoint]) -> str:
 
 def incompleteness(points: Sequence[StoredPoint], chosen: StoredPoint) -> str:
     """Returns a warning for an incomplete point, which names the last complete one before it."""
-    warning = f"the point of {_stamp(chosen.name.time_s * 10**9)} is incomplete, and lacks parts of files"
+    warning = (
+        f"the restore point of {_stamp(chosen.name.time_s * 10**9)} is incomplete, and lacks parts of files"
+    )
     for point in reversed(points):
         if point.series == chosen.series and point.name < chosen.name and point.name.is_complete:
             return f"{warning}; for the last complete one, use --at {_stamp(point.name.time_s * 10**9)}"
-    return f"{warning}; no earlier point is complete"
+    return f"{warning}; no earlier restore point is complete"
 
 
 def _stamp(time_ns: int) -> str:

@@ -36,7 +36,9 @@ _PARTS_AHEAD: Final = 2 * BUCKET_REQUESTS_MAX  # requested or held in memory at 
 _SEALING_BYTES_MAX: Final = MIB  # what zstd and age add to a content
 _OUTAGE_S_MAX: Final = 600  # a restore of hours does not begin again for a shorter outage of the store
 _OUTAGE_PAUSE_S: Final = 1.0
-_OTHER_POINT: Final = "`aspen backup points` lists the points, and --at or --stored-before chooses another"
+_OTHER_POINT: Final = (
+    "`aspen backup points` lists the restore points, and --at or --stored-before chooses another"
+)
 REPAIR: Final = (
     "if the cluster still runs, delete each damaged object from the bucket, and then run "
     "`aspen backup continuous --run`, which uploads it again"
@@ -85,7 +87,7 @@ def open_point(
     BucketError.
     """
     if not identities:
-        raise errors.AccessDenied(f"{bucket.url} is encrypted; name the file of its key with --identity")
+        raise errors.AccessDenied(f"{bucket.url} is encrypted; pass its key file with --identity")
     loop = _BackgroundLoop()
     try:
         lister = VersionLister(bucket, warn)
@@ -109,7 +111,8 @@ async def _read_point(
         return fmt.unpack_point(fmt.unseal(body, identities, url, fmt.POINT_BYTES_MAX), url)
     except errors.AccessDenied:
         raise errors.AccessDenied(
-            f"{url} is encrypted for none of these identities; use the key of its time. {_OTHER_POINT}"
+            f"{url} is not encrypted for any of these identities; "
+            f"use the key that was set when it was taken. {_OTHER_POINT}"
         ) from None
     except (errors.Corrupt, errors.TooLarge) as error:
         advice = "If the cluster still runs, `aspen backup continuous --run` takes a new one"

@@ -125,7 +125,7 @@ def force_new_cluster(
         parts = (state_swap.WAL_DIRECTORY, state_swap.STATE_DIRECTORY, identity.FILE_NAME)
         for part in parts:
             state_swap.sync_tree(disk, part + state_swap.NEW)
-        progress("putting it in place")
+        progress("installing the new state")
         state_swap.commit(disk, state_swap.Swap(parts, _CREDENTIALS))
     except BaseException:
         state_swap.recover(disk)
@@ -143,7 +143,7 @@ def _open_node(directory: Path, segment_bytes: int) -> tuple[NodeIdentity, Wal]:
     index = state_swap.recover(disk)
     node = identity.read(directory)
     if node is None:
-        raise errors.NotFound(f"no node here: {directory} holds no cluster")
+        raise errors.NotFound(f"no node found: {directory} does not contain a cluster")
     identity.check_data_present(directory)
     marker = quarantine.read(directory)
     if marker is not None:
@@ -163,7 +163,9 @@ def _open_node(directory: Path, segment_bytes: int) -> tuple[NodeIdentity, Wal]:
 def _check_continuous(wal: Wal, state: StateDb) -> None:
     applied = state.applied_index
     if not wal.first_index - 1 <= applied <= wal.last_index:
-        cause = f"it has entries {wal.first_index} to {wal.last_index}, the state ends with entry {applied}"
+        cause = (
+            f"it has entries {wal.first_index} to {wal.last_index}, but the state ends with entry {applied}"
+        )
         raise errors.Corrupt(state_swap.WAL_DIRECTORY, 0, cause, _ADVICE)
 
 

@@ -105,7 +105,7 @@ class ClusterRecipients:
         if text is not None:
             named = schedule.parse_recipients(str(text))
             if not named:
-                raise errors.InvalidArgument("there is no recipient")
+                raise errors.InvalidArgument("no recipient was given")
             await self.name(named)
         elif not call.params.get("stale"):
             await self._store.barrier()

@@ -131,7 +131,7 @@ def _require_empty(directory: Path) -> None:
     if identity.FILE_NAME in names:
         node = identity.read(directory)
         assert node is not None
-        raise errors.AlreadyExists(f"{directory} holds a node of the cluster {node.name!r} already")
+        raise errors.AlreadyExists(f"{directory} already holds a node of the cluster {node.name!r}")
     if names:
         raise errors.AlreadyExists(f"{directory} is not empty: it has {', '.join(names[:5])}")
 

@@ -25,7 +25,7 @@ from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.state_machine.state import Listable
 
 PREFIXES: Final = (b"s/c/", ENTRIES)  # of the rows that it reads
-_WRONG_KEYS: Final = "it needs the shares or an opener that were valid when it was taken"
+_WRONG_KEYS: Final = "it needs the key shares or an auto-unseal key that were valid when it was taken"
 
 
 class _BackupClock(SystemClock):
@@ -87,10 +87,10 @@ class SealedSecrets:
             for share in shares:
                 self._holder.offer_share(share, share_set.threshold, share_set.root, self._keyring)
         except errors.AccessDenied:
-            raise errors.AccessDenied(f"these shares do not open the backup: {_WRONG_KEYS}") from None
+            raise errors.AccessDenied(f"these key shares do not open the backup: {_WRONG_KEYS}") from None
         if not self._holder.term:
             raise errors.AccessDenied(
-                f"the secrets need {share_set.threshold} different shares, and got {len(set(shares))}"
+                f"the secrets need {share_set.threshold} different key shares, but got {len(set(shares))}"
             )
 
     def unseal_by_opener(self, identities: bytes) -> None:
@@ -98,7 +98,9 @@ class SealedSecrets:
         try:
             self._holder.unwrap_root(identities, list(self._config.wraps.values()), self._keyring)
         except errors.AccessDenied:
-            raise errors.AccessDenied(f"this key is no opener of the backup: {_WRONG_KEYS}") from None
+            raise errors.AccessDenied(
+                f"this auto-unseal key does not open the backup: {_WRONG_KEYS}"
+            ) from None
 
     def read(self, path: str) -> bytes:
         """Returns a secret's newest version as its file shows it. Raises NotFound or InvalidArgument."""
@@ -124,7 +126,7 @@ class SealedSecrets:
             versions, below = self._route(secret_path)
             if below and versions.has(below):
                 raise errors.InvalidArgument(
-                    f"only a whole secret can be taken out; name --path secrets/{secret_path}, "
+                    f"only a whole secret can be extracted; name --path secrets/{secret_path}, "
                     "which has all its fields"
                 )
 
@@ -139,7 +141,7 @@ class SealedSecrets:
             return names
         if versions.has(below):
             return [os.path.basename(below)]
-        raise errors.NotFound(f"the backup has no secrets/{path}")
+        raise errors.NotFound(f"the backup does not contain secrets/{path}")
 
     def _names_in(self, versions: VersionStore, directory: str) -> list[str]:
         return versions.storage.names(f"{METADATA}{directory}/" if directory else METADATA)
@@ -148,12 +150,14 @@ class SealedSecrets:
         """Returns the secrets of the KV mount that has `path`, and the path below that mount."""
         route = trio.run(self._mount_table().find, path)
         if route is None:
-            raise errors.NotFound(f"the backup has no secrets/{path}; --list --path secrets shows its mounts")
+            raise errors.NotFound(
+                f"the backup does not contain secrets/{path}; --list --path secrets shows its mounts"
+            )
         mount, below = route
         if mount.type != "kv":
             raise errors.InvalidArgument(
-                f"{mount.path}/ has the type {mount.type}, and only KV secrets can be taken out; "
-                "restore the backup as a cluster (`aspen restore FILE --state-dir DIR --pause-hooks`)"
+                f"{mount.path}/ has the type {mount.type}, and only KV secrets can be extracted; restore "
+                "the backup as a cluster (`aspen restore FILE --state-dir DIR --pause-hooks`)"
             )
         return VersionStore(self._storage(mount), self._clock), below
 

@@ -86,7 +86,7 @@ class BackupVerifier:
                     break
         if has_more:  # such as the padding of a tape
             at = self._reader.offset
-            advice = f"the backup itself is whole, so cut the rest off with `head -c {at}`"
+            advice = f"the backup itself is intact, so remove the extra data with `head -c {at}`"
             raise Corrupt(self._reader.name, at, "there is more data after the end", advice)
 
     def finish(self) -> tuple[BackupHeader, BackupTrailer]:
@@ -97,8 +97,8 @@ class BackupVerifier:
         left = self._reader.left
         if self._header is None or self._end is None:
             if left:
-                raise self._corrupt(at, f"the file is cut off: it ends {left} bytes behind this")
-            raise self._corrupt(at, "the file is cut off here" if at else "the file is empty")
+                raise self._corrupt(at, f"the file is truncated: it ends {left} bytes after this offset")
+            raise self._corrupt(at, "the file is truncated at this offset" if at else "the file is empty")
         return self._header, self._end
 
     @property
@@ -138,7 +138,7 @@ class BackupVerifier:
         elif kind == BackupFrameKind.END:
             self._take_end(frame)
         else:
-            raise self._corrupt(at, f"a frame of kind {kind} has no place here")
+            raise self._corrupt(at, f"unexpected frame of kind {kind}")
 
     def _take_rows(self, frame: BackupFrame, is_thin: bool) -> None:
         try:
@@ -147,7 +147,7 @@ class BackupVerifier:
             raise self._corrupt(frame.offset, str(error)) from error
         for key, record in block:
             if key <= self._last_key:
-                raise self._corrupt(frame.offset, f"key {key[:80].hex()} does not come behind the one before")
+                raise self._corrupt(frame.offset, f"key {key[:80].hex()} is out of order")
             self._last_key = key
             if key.startswith(CHUNK_PREFIX) and is_carried(record, is_thin):
                 self._named.update(key[len(CHUNK_PREFIX) :])
@@ -180,9 +180,9 @@ class BackupVerifier:
             lost=len(self._lost),
         )
         if end != seen:
-            raise self._corrupt(frame.offset, f"it should have held {end}, and holds {seen}")
+            raise self._corrupt(frame.offset, f"expected {end}, but found {seen}")
         if self._named.digest() != self._found.digest():
-            raise self._corrupt(frame.offset, "the chunks in it are not those that its rows name")
+            raise self._corrupt(frame.offset, "its chunks do not match those that its rows refer to")
         self._end = end
 
     def _corrupt(self, offset: int, cause: str) -> Corrupt:

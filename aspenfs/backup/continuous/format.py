@@ -46,7 +46,7 @@ _STAMP: Final = "%Y%m%dT%H%M%SZ"
 _INCOMPLETE: Final = "-incomplete"
 _POINT_NAME: Final = re.compile(rf"{POINTS}([0-9a-f]{{16}})-(\d{{8}}T\d{{6}}Z)({_INCOMPLETE})?", re.ASCII)
 _PART_NAME: Final = re.compile(rf"{PARTS}[0-9a-f]{{{2 * _TAG_BYTES}}}-\d+", re.ASCII)
-_ADVICE: Final = "use another point"
+_ADVICE: Final = "use another restore point"
 
 
 class PointName(NamedTuple):
@@ -160,7 +160,7 @@ def unseal(
     except (InvalidArgument, zstd.ZstdError) as error:
         raise _corrupt(name, f"the object is damaged ({error})") from None
     if not decompressor.eof or len(content) > bytes_max:
-        raise _corrupt(name, "its content is cut off or too large")
+        raise _corrupt(name, "its content is truncated or too large")
     return content
 
 
@@ -187,7 +187,7 @@ def unpack_point(content: bytes, name: str) -> Point:
     fields = _unpacked(content, name)
     match fields:
         case {"format": int(number), "level": int(level)} if number > FORMAT or level > levels.KNOWN:
-            cause = f"it has format {number} and feature level {level}, which this program does not read"
+            cause = f"it has format {number} and feature level {level}, which this program cannot read"
             raise Corrupt(name, 0, cause, "use the version of aspenfs that wrote it, or a newer one")
         case {
             "header": {
@@ -214,7 +214,7 @@ def unpack_point(content: bytes, name: str) -> Point:
                     cluster_id, cluster, node, index, term, created_ns, release, rows, row_bytes
                 )
                 return Point(header, level, key, period_s, _entries(lists, name), chunk_count, lost)
-    raise _corrupt(name, "the point lacks what it should have")
+    raise _corrupt(name, "the restore point has missing or invalid fields")
 
 
 def _entries(pairs: Any, name: str) -> list[PartEntry]:
@@ -226,7 +226,7 @@ def _entries(pairs: Any, name: str) -> list[PartEntry]:
             case [bytes(first_key), bytes(digest)]:
                 entries.append(PartEntry(first_key, digest))
             case _:
-                raise _corrupt(name, "its list has an entry that names no part")
+                raise _corrupt(name, "its list of parts has an invalid entry")
     return entries
 
 
@@ -234,7 +234,7 @@ def _unpacked(content: bytes, name: str) -> Any:
     try:
         return msgpack.unpackb(content)
     except (ValueError, msgpack.UnpackException) as error:
-        raise _corrupt(name, f"not msgpack: {error}") from None
+        raise _corrupt(name, f"invalid msgpack: {error}") from None
 
 
 def _corrupt(name: str, cause: str) -> Corrupt:

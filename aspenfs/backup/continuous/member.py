@@ -105,7 +105,7 @@ class MemberRuns:
         except (EOFError, trio.BrokenResourceError):
             await self.stop()
             raise errors.Unavailable(
-                "the process that uploads has exited; daemon.log or the kernel's log may have the cause"
+                "the upload process has exited; daemon.log or the kernel's log may have the cause"
             ) from None
         except BaseException:
             await self.stop()  # it may be waiting for an answer
@@ -199,7 +199,9 @@ class _Run:
                 await self._end_rows()
         with trio.move_on_after(SILENCE_S_MAX):
             return await pipe.receive(stream)
-        raise errors.Unavailable("the run has made no progress for an hour; check the store and the network")
+        raise errors.Unavailable(
+            "the backup has made no progress for an hour; check the store and the network"
+        )
 
     async def _give_way(self, cpu_s: float) -> None:
         """Lets the child rest after each burst of work, if users have made requests meanwhile.

@@ -17,7 +17,7 @@ from aspenfs.host.display import utc
 
 _LATE_S: Final = 600  # beyond the interval: enough for a takeover and its listing
 _FIRST_RUN_S: Final = 86_400  # the first point uploads everything
-_RETRIED: Final = "it is tried again by itself, and `aspen backup continuous --run` tries it now"
+_RETRIED: Final = "it is retried automatically, and `aspen backup continuous --run` retries it now"
 
 
 class BackupMonitor:
@@ -42,8 +42,8 @@ class BackupMonitor:
         if self._backups.is_paused(settings):
             return [
                 conditions.CONTINUOUS_BACKUP_PAUSED(
-                    "continuous backups are paused, since this cluster was restored or recovered, and leaves "
-                    "the backups of the former one alone",
+                    "continuous backups are paused, because this cluster was restored or recovered and "
+                    "must not modify the former cluster's backups",
                     f"run {NEW_PREFIX}, or `aspen backup continuous --off` to do without",
                 )
             ]
@@ -76,23 +76,23 @@ class BackupMonitor:
         last_s = record.point_s or settings.since_s
         if abs(self._now_s() - last_s) <= allowed_s:
             return None
-        cause = f"continuous backups have taken no point since {utc(last_s * 10**9)[:19]}Z"
+        cause = f"continuous backups have taken no restore point since {utc(last_s * 10**9)[:19]}Z"
         advice = "`aspen backup continuous` shows why, and which members could take them"
         if is_running:
-            advice = "a run is under way, and `aspen backup continuous` shows how far it is"
+            advice = "a backup is in progress, and `aspen backup continuous` shows its progress"
         if not record.may_delete:
-            advice += "; meanwhile the bucket's rule goes on deleting old points"
+            advice += "; meanwhile the bucket's lifecycle rule keeps deleting old restore points"
         return conditions.CONTINUOUS_BACKUP_LATE(cause, advice)
 
     def _lost_chunks(self, record: RunRecord) -> Finding | None:
         if not record.lost_chunks:
             return None
         return conditions.CONTINUOUS_BACKUP_INCOMPLETE(
-            f"the newest point of the continuous backups lacks chunks that no member can read "
+            "the newest restore point of the continuous backups lacks chunks that no member can read "
             f"({record.lost_chunks})",
-            "if the chunks' object store is away, bring it back; otherwise `aspen check` names the files: "
-            "restore them from a backup, or delete them with their copies in snapshots and trash; the last "
-            "complete point is kept",
+            "if the chunks' object store is unavailable, bring it back; otherwise `aspen check` names the "
+            "files: restore them from a backup, or delete them with their copies in snapshots and trash; "
+            "the last complete restore point is kept",
         )
 
     def _lost_objects(self, settings: BackupSettings, record: RunRecord) -> Finding | None:
@@ -100,11 +100,11 @@ class BackupMonitor:
             return None
         url = settings.address.url
         return conditions.CONTINUOUS_BACKUP_LOST(
-            f"{url} has lost objects ({record.lost_objects}), so older points may be damaged or gone; what "
-            f"the cluster still has is uploaded again",
-            f"find out who or which rule deletes there, test points with "
-            f"`aspen backup --verify --identity KEY {url}`, and end this warning with "
-            f"`aspen backup continuous --forget-losses`",
+            f"{url} has lost objects ({record.lost_objects}), so older restore points may be damaged or "
+            "gone; the data that the cluster still has is uploaded again",
+            "find out who or which rule deletes objects in the bucket, test the restore points with `aspen "
+            f"backup --verify --identity KEY {url}`, and clear this warning with `aspen backup continuous "
+            "--forget-losses`",
             subject=HOST,
         )
 

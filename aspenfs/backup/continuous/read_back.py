@@ -26,7 +26,9 @@ async def read_back(bucket: S3Bucket, point_name: str) -> list[str]:
 
     async def read(name: str, version_id: str) -> None:
         if not (await bucket.get_version(name, version_id, fmt.POINT_BYTES_MAX)).startswith(fmt.OBJECT_START):
-            raise errors.Unavailable(f"{bucket.url}/{name} is not what was stored; check the store's proxies")
+            raise errors.Unavailable(
+                f"{bucket.url}/{name} differs from what was uploaded; check the store's proxies"
+            )
 
     async def try_object(kind: str, name: str) -> None:
         async def read_versions() -> None:

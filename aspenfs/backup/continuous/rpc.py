@@ -144,7 +144,7 @@ class BackupControl:
         """
         every_s = call.params.get("every_s")
         if every_s is not None and (type(every_s) is not int or not 1 <= every_s <= EVERY_S_MAX):
-            raise errors.InvalidArgument("the time between two points is from a second to a day")
+            raise errors.InvalidArgument("the interval must be between 1s and 1d")
         has_url = call.params.get("url") is not None
         async with self._starting:
             await self._store.barrier()
@@ -221,8 +221,8 @@ class BackupControl:
             recipients = schedule.parse_recipients(str(text))
         if not recipients:
             raise errors.InvalidArgument(
-                "the cluster has no key for backups; give --encrypt-to the public key that "
-                "`age-keygen -o KEY` prints, and keep KEY elsewhere"
+                "the cluster has no key for backups; pass the public key that `age-keygen -o KEY` prints "
+                "to --encrypt-to, and keep KEY elsewhere"
             )
         return recipients
 
@@ -232,7 +232,7 @@ class BackupControl:
         login = login_in(params)
         period_s = params.get("period_s")
         if period_s is not None and (type(period_s) is not int or period_s < 1):
-            raise errors.InvalidArgument("a period is at least a second")
+            raise errors.InvalidArgument("the period must be at least 1s")
         left = self._left()
         if not address.endpoint and not logins.has_credentials(login):
             # The command may be repeated in a shell without the variables.
@@ -268,14 +268,14 @@ class BackupControl:
     def _refuse_overlap(self, address: BucketAddress, former: BackupSettings | None) -> None:
         if former is not None and target.lies_within(address, former.address):
             raise errors.InvalidArgument(
-                f"{address.url} lies within the earlier backups in {former.address.url}, and would be "
-                f"deleted with them; name a prefix beside it, such as {former.address.url}-2"
+                f"{address.url} is inside the earlier backups in {former.address.url}, and would be deleted "
+                f"with them; name a prefix beside it, such as {former.address.url}-2"
             )
         for place in chunk_settings.read(self._store).places.values():
             if target.overlaps(address, place.address):
                 raise errors.InvalidArgument(
                     f"{address.url} shares its prefix with the cluster's chunks in {place.address.url}; "
-                    "name another bucket, so that one loss does not take both"
+                    "name another bucket, so that one failure cannot destroy both"
                 )
 
     async def _with_saved_credentials(self, address: BucketAddress, login: Login) -> Login:

@@ -116,8 +116,8 @@ async def check_return(bucket: S3Bucket, record: RunRecord) -> None:
     points = await list_points(VersionLister(bucket, warn=lambda _: None))
     if any(point.name.generation > record.generation for point in points):
         raise errors.BucketRefused(
-            f"{bucket.url} has a later point than this cluster has left there, so a copy of the cluster or a "
-            f"stranger has written there; {_ANOTHER}"
+            f"{bucket.url} has a restore point newer than this cluster's last one, so a copy of the cluster "
+            f"or a third party has written to it; {_ANOTHER}"
         )
 
 
@@ -152,7 +152,7 @@ async def confirm(bucket: Bucket, settings: BackupSettings) -> TargetMarker:
         )
     if marker != marker_of(settings, marker.cluster):
         raise errors.BucketRefused(
-            f"the marker {bucket.url}/{MARKER} is that of other backups, of the cluster {marker.cluster!r}; "
+            f"the marker {bucket.url}/{MARKER} belongs to other backups, of the cluster {marker.cluster!r}; "
             f"check the endpoint, or run {NEW_PREFIX}"
         )
     return marker
@@ -172,8 +172,9 @@ def check_generation(url: str, recorded: int, stored: int) -> None:
     """Raises BucketRefused if the bucket has a point that this state has never begun."""
     if stored > recorded:
         raise errors.BucketRefused(
-            f"{url} has a newer point than this state knows, so this is a copy of the cluster, or a copy or "
-            f"a stranger writes there; nothing is written or deleted until you run {NEW_PREFIX}"
+            f"{url} has a restore point newer than this cluster's last one, so either this cluster is a "
+            "copy, or a copy or a third party writes to the bucket; nothing is written or deleted until "
+            f"you run {NEW_PREFIX}"
         )
 
 

@@ -157,7 +157,7 @@ class PointWriter:
                 if content is None:
                     lost.append(digest)
                 elif blake3(content).digest() != digest:
-                    cause = f"{digest.hex()} became another one"
+                    cause = f"{digest.hex()} no longer matches its digest"
                     raise errors.Corrupt("a chunk in memory", 0, cause, "check this host's memory")
                 else:
                     try:
