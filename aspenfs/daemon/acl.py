@@ -98,8 +98,8 @@ class ClusterAcl:
             return None
         how = "without noacl" if self._options.acl is False else "to turn it on"
         return conditions.MOUNT_WITHOUT_ACL(
-            f"{self._options.mountpoint} on {node_name()} is mounted without acl, which the "
-            "cluster uses: files that an ACL closes may be open to their group there",
+            f"{self._options.mountpoint} on {node_name()} is mounted without acl, which the cluster uses: "
+            "on that host, a file's group may have access that its ACL denies",
             f"unmount it, and mount it again {how}",
         )
 

@@ -65,7 +65,10 @@ def warnings(has_other_users: bool, *, has_hidden_callers: bool = True) -> list[
     """
     able = callers.abilities()
     if not able.has_proc:
-        cause = f"/proc is not that of the daemon's PID namespace, so it sees no caller: {_UNKNOWN}"
+        cause = (
+            "/proc does not belong to the daemon's PID namespace, "
+            f"so the daemon cannot see callers: {_UNKNOWN}"
+        )
         return [
             conditions.CALLERS_HIDDEN(cause, f"mount /proc in that namespace (unshare --mount-proc), {_SYNC}")
         ]

@@ -125,8 +125,10 @@ class Inotify:
     def warnings(self) -> list[conditions.Finding]:
         if not self._failure:
             return []
-        advice = "they follow once the cause is fixed; the mount must be writable and at its mountpoint"
-        return [conditions.INOTIFY_INCOMPLETE(f"inotify events are held up: {self._failure}", advice)]
+        advice = (
+            "they are delivered once the cause is fixed; the mount must be writable and at its mountpoint"
+        )
+        return [conditions.INOTIFY_INCOMPLETE(f"inotify events are delayed: {self._failure}", advice)]
 
     async def run(self, echo: Echo, stop: trio.Event) -> None:
         """Raises events until `stop` is set. Call it when the mount answers."""

@@ -144,7 +144,7 @@ class Keeper:
             else:
                 self._has_crashed = True
                 self._fail_stops(self._daemon.cause())
-                self._log("ERROR", f"the daemon has exited, a successor starts: {self._daemon.cause()}")
+                self._log("ERROR", f"the daemon has exited, so a successor starts: {self._daemon.cause()}")
                 if cause := self._replace(time.monotonic() + self._plan["pause_max_s"]):
                     return self._give_up(cause)
 
@@ -172,7 +172,7 @@ class Keeper:
         if successor.serves_since_s:
             return True
         if not successor.is_gone:
-            successor.report = {"error": "it did not serve within the time of the option pause_max"}
+            successor.report = {"error": "it did not start serving within pause_max"}
             self._kill(successor)
         return False
 
@@ -213,13 +213,17 @@ class Keeper:
         if successor.format != self._format or successor.is_gone:
             self._kill(successor)
             if successor.format in (0, self._format):
-                return {"error": f"the new daemon does not load, so the old one stays: {successor.cause()}"}
+                return {
+                    "error": (
+                        f"the new daemon failed to load, so the old one keeps running: {successor.cause()}"
+                    )
+                }
             return {"error": "the installed release cannot take this mount over: unmount, and mount again"}
         begun_s = time.monotonic()
-        self._log("INFO", "the daemon hands over")
+        self._log("INFO", "the daemon is handing over")
         send(old.channel, {"do": "hand over"})
         if not self._wait(lambda: old.is_gone or not self._kept, begun_s + third_s):
-            self._log("ERROR", "the daemon has not handed over in time, and is killed")
+            self._log("ERROR", "the daemon did not hand over in time, and is being killed")
             self._kill(old)
         if not (self._kept and old.is_gone):
             self._kill(successor)
@@ -262,7 +266,9 @@ class Keeper:
             return 0
         is_unmounted = self._is_unmounted()
         if not is_unmounted:
-            self._log("ERROR", f"the mount is given up, and gives ENOTCONN until the next mount: {cause}")
+            self._log(
+                "ERROR", f"the mount is given up, and returns ENOTCONN until it is mounted again: {cause}"
+            )
         self._fail_stops(cause)
         for name in ("keeper", "keeper.pid", "daemon.pid"):
             with suppress(OSError):
@@ -334,7 +340,7 @@ class Keeper:
             self._notify(readiness.ALIVE)
             silent_s = now_s - daemon.heard_s
             if daemon.serves_since_s and not daemon.is_gone and silent_s > timeout_s:
-                self._log("ERROR", f"the daemon has shown no sign of life for {silent_s:.0f} s")
+                self._log("ERROR", f"the daemon has been unresponsive for {silent_s:.0f} s")
                 # With SIGABRT it logs where its threads are. A stopped process needs SIGKILL.
                 daemon.signal(signal.SIGABRT if silent_s < timeout_s + 2 * period_s else signal.SIGKILL)
         return self._pinged_s + period_s - now_s

@@ -48,7 +48,7 @@ class RateLimitFilter(logging.Filter):
         began, count = self._kinds.get(kind) or (now, 0)
         if now - began >= PERIOD_S:
             if count > RECORDS_MAX:
-                record.msg = f"{record.getMessage()} ({count - RECORDS_MAX} like this were left out before)"
+                record.msg = f"{record.getMessage()} ({count - RECORDS_MAX} similar messages were suppressed)"
                 record.args = None
             began = now
             count = 0

@@ -162,7 +162,7 @@ def _log_cause(error: BaseException, options: MountOptions, directory: StateDire
     """Logs and returns why the daemon exits, with advice. Call it while `error` is being handled."""
     cause = _first_error(error)
     if not isinstance(cause, errors.AspenError | OSError):
-        log.exception("the daemon exits because of a bug")
+        log.exception("the daemon is exiting because of a bug")
     if isinstance(cause, OSError) and cause.errno in FULL_ERRNOS:
         cause = errors.NoSpace(f"{cause}: free some space or inodes on the disk of {directory.path}")
     if isinstance(cause, MountFailed):

@@ -120,7 +120,7 @@ def _busy_message(directory: StateDirectory, connection: int) -> str:
     pid = holder_pid(directory)
     holder = "another daemon" if pid is None else f"the daemon with pid {pid}"
     text = f"{directory.path}: this state directory is in use by {holder}"
-    advice = "unmount that one first"
+    advice = "unmount that daemon's mount first"
     other = "name another directory with -o state_dir="
     if not connection and is_serving(directory):
         return f"{text}, which runs without a mount; run `aspen stop` first, or {other}"

@@ -70,8 +70,8 @@ log = logging.getLogger(__name__)
 _CRASH_WARNING_NS: Final = 3600 * 10**9
 _EXIT_SYSTEM: Final = 2  # of mount(8)
 _NO_MEMORY: Final = (
-    "the memory that outlives the daemon cannot be made: {}; it is sparse, but counts as 25 GiB for "
-    "`ulimit -f` and `ulimit -v`: lift those, or mount with -o nokeeper"
+    "cannot create the shared memory that outlives the daemon: {}; it is sparse, but counts as 25 GiB for "
+    "`ulimit -f` and `ulimit -v`: raise those limits, or mount with -o nokeeper"
 )
 _KEEPER_GONE: Final = conditions.KEEPER_GONE(
     "the keeper of this mount has exited, so the mount cannot outlive its daemon",

@@ -91,4 +91,4 @@ class BackgroundTasks:
         try:
             await work()
         except Exception:
-            log.exception("work in the background failed")
+            log.exception("a background task failed")

@@ -216,7 +216,7 @@ class OnlineCheck:
         time.
         """
         if self._running:
-            raise errors.Busy("a check is under way; wait for it to finish")
+            raise errors.Busy("a check is in progress; wait for it to finish")
         self._running = True
         try:
             return await self._check(call)
@@ -229,7 +229,7 @@ class OnlineCheck:
         with trio.move_on_after(APPLIED_WITHIN_S) as waiting:
             await self.store.applied(revision)
         if waiting.cancelled_caught:
-            raise errors.Busy("the state does not follow the log: is the disk full? see aspen status")
+            raise errors.Busy("the state is not catching up with the log: is the disk full? see aspen status")
         call.report("checking the state")
         try:
             summary, findings = await trio.to_thread.run_sync(self._verify_checksums)
@@ -291,7 +291,7 @@ class OnlineCheck:
         """
         is_uploaded = location_in(self.store.get(CHUNK_PREFIX + digest)) is not None
         if not self.replicas.is_clustered and not is_uploaded:
-            return otherwise or "this node is alone"
+            return otherwise or "there is no other member to repair it from"
         try:
             if not self.chunk_store.has(digest):  # a good copy may lie beside a damaged one
                 await self.replicas.fetch(digest)

@@ -49,7 +49,7 @@ from aspenfs.limits import WAL_SEGMENT_BYTES
 from aspenfs.state_machine import records
 
 _NAMED_MAX: Final = 20  # doubtful rows that are named one by one
-_ELSEWHERE: Final = "other nodes have what is damaged here"
+_ELSEWHERE: Final = "other nodes have intact copies of the damaged data"
 
 RepairNote = tuple[str, str]  # where, and what was done or given up
 
@@ -84,12 +84,12 @@ def repair_state(directory: Path, open_store: Callable[[], NodeStore]) -> Iterat
         last = wal.last_index
     is_log_gone = not last and salvaged.index
     if is_log_gone and (directory / identity.NODE_CERTIFICATE_FILE).exists():
-        advice = f"mount its disk if that is missing; else {_rejoin_advice(directory)}"
+        advice = f"mount its disk if that is missing; otherwise {_rejoin_advice(directory)}"
         raise Corrupt(
             state_swap.WAL_DIRECTORY, 0, "the log that the node's certificate names is gone", advice
         )
     if last < salvaged.index:  # the log is missing, or damage of its last frames looks like a torn end
-        cause = f"it ends with entry {last}, the state has entry {salvaged.index}"
+        cause = f"it ends with entry {last}, but the state has entry {salvaged.index}"
         yield from _replace_log(directory, node, Corrupt(state_swap.WAL_DIRECTORY, 0, cause, LOG_ADVICE))
         yield from repair_state(directory, open_store)
         return
@@ -130,14 +130,14 @@ def _replace_log(directory: Path, node: NodeIdentity, damage: Corrupt) -> Iterat
         _write_log(directory, node, salvaged, remains)
         old_log = _keep_log(directory)
     except OSError as error:
-        raise storage_error(error, f"making a new log in {directory}") from error
+        raise storage_error(error, f"creating a new log in {directory}") from error
     state_swap.commit(disk, state_swap.Swap((state_swap.WAL_DIRECTORY,)))
     state_swap.carry_out(disk)
     state_swap.finish(disk)
     last = remains.base + len(remains.entries)
     lost = f"entries {last + 1} to {remains.last_index}" if remains.last_index > last else "any later ones"
     yield state_swap.WAL_DIRECTORY, f"{damage.file}: {damage.finding}"
-    outcome = f"a new log was made. All entries up to {last} are kept, {lost} are given up"
+    outcome = f"a new log was created. All entries up to {last} are kept, and {lost} are discarded"
     advice = f"The old log is kept as {old_log}: delete it when you no longer need it"
     yield state_swap.WAL_DIRECTORY, f"{outcome}. {advice}"
 
@@ -223,7 +223,10 @@ def _member_error(directory: Path, node: int, salvaged: SalvagedRows, damage: Co
     try:
         salvage.quarantined(directory, node, damage)
     except Corrupt:
-        cause = "too little is left to tell whether other nodes are members and have what is damaged here"
+        cause = (
+            "too little is left to tell whether other nodes are members and have intact copies of the "
+            "damaged data"
+        )
         return Corrupt(str(file), 0, cause, _rejoin_advice(directory))
     cause = (
         f"{_ELSEWHERE}; {len(salvaged.rows)} rows were copied into a new state, and the old file is kept "
@@ -263,7 +266,7 @@ def _replace(
     file = str(salvage.file_of(directory))
     index = max(salvaged.index, wal.first_index - 1)
     if index > wal.last_index:
-        cause = f"it ends with entry {wal.last_index}, the state has entry {index}"
+        cause = f"it ends with entry {wal.last_index}, but the state has entry {index}"
         raise Corrupt(
             state_swap.WAL_DIRECTORY, 0, cause, "put the log of this state back, or restore a backup"
         )
@@ -288,7 +291,8 @@ def _replace(
         yield file, damage.finding
     is_whole = salvaged.is_whole and index == salvaged.index
     outcome = (
-        f"a new state was made of {len(salvaged.rows)} rows and {wal.last_index - index} entries of the log"
+        f"a new state was built from {len(salvaged.rows)} rows and {wal.last_index - index} entries of the "
+        "log"
     )
     if is_whole:
         outcome += ", and nothing is lost"
@@ -320,7 +324,7 @@ def _loss_notes(
     for low, high in salvaged.gaps:
         yield file, f"pages are lost, and rows may be missing: {key_range(low, high)}"
     if salvaged.gaps:
-        yield file, "what is missing can only come from a backup (aspen restore)"
+        yield file, "the missing data can only be restored from a backup (aspen restore)"
     for key in salvaged.doubtful[:_NAMED_MAX]:
         place = descriptions[key]
         yield place.where or place.what, f"{place.what}: kept, but it may have been changed or deleted since"

@@ -28,9 +28,11 @@ def config_commands(
         wanted = call.params.get("scope")
         missing = set[str]()
         if wanted not in (None, "host", "cluster"):
-            raise errors.InvalidArgument("scope is host or cluster")
+            raise errors.InvalidArgument("scope must be host or cluster")
         if wanted == "cluster" and barrier is None:
-            raise errors.NotSupported("a client lacks the cluster's settings: run this command on a member")
+            raise errors.NotSupported(
+                "a client does not have the cluster's settings: run this command on a member"
+            )
 
         async def send(scope: str, sources: Sequence[Source]) -> None:
             for source in sources:

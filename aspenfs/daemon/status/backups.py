@@ -146,7 +146,9 @@ class ClusterSchedules:
                 )
         except (OSError, trio.TooSlowError) as error:
             cause = f"the backups in {plan.directory} cannot be listed: {str(error) or 'it does not answer'}"
-            unknown = conditions.BACKUP_MISSING(cause, "check its disk or share", subject=conditions.HOST)
+            unknown = conditions.BACKUP_MISSING(
+                cause, "check its disk or network file system", subject=conditions.HOST
+            )
             self.files = BackupFiles(plan, warnings=[unknown])
 
     def counted(self, last_ns: int) -> int:
@@ -214,7 +216,7 @@ class ClusterSchedules:
         if (ending := active.pop(self._key(node), None)) is None:
             return []
         if active:
-            rest = "other members still take some"
+            rest = "other members still take backups"
         elif self._has_continuous_backups():
             rest = "no other member does, but the continuous backups go on"
         else:
@@ -315,7 +317,7 @@ class BackupStatus:
         except errors.InvalidArgument as error:
             return [
                 conditions.BACKUP_FAILED(
-                    "the schedule of backups is damaged", str(error), subject=conditions.HOST
+                    "the backup schedule is damaged", str(error), subject=conditions.HOST
                 )
             ]
         files = self._schedules.files if self._schedules else BackupFiles()
@@ -327,7 +329,7 @@ class BackupStatus:
 
     def _late(self, plan: schedule.BackupSchedule | None) -> list[conditions.Finding]:
         now_ns = self._clock.time_ns()
-        advice = "fix that; `aspen backup schedule --run` tries it again, and --off ends the schedule"
+        advice = "fix that; `aspen backup schedule --run` tries it again, and --off removes the schedule"
         if plan is not None and plan.failure:
             return [
                 conditions.BACKUP_FAILED(

@@ -29,8 +29,9 @@ from aspenfs.host.problem import ClusterProblem
 from aspenfs.state_machine import levels
 
 _EXPIRY_WAITING: Final = EXPIRY_WAITING(
-    "no majority of the voters agrees on the time, so expired tokens, trash, snapshots and histories stay",
-    "set the wrong clock right, or bring the absent voters back; renewals go by the earliest clock",
+    "no majority of the voters agrees on the time, so expired tokens, trash, "
+    "snapshots and histories are not deleted",
+    "correct the wrong clock, or bring the absent voters back; renewals use the earliest clock",
 )
 _TWO_VOTERS: Final = TWO_VOTERS(
     "the cluster has two voters, so the failure of either stops it",
@@ -237,7 +238,7 @@ def _middle(rate: RateBounds) -> int:
 
 def _unavailable(count: int) -> ClusterProblem:
     return CHUNKS_UNAVAILABLE(
-        f"{count} chunks of files are on no node that is reached: reading those files gives EIO",
+        f"{count} chunks of files are not on any reachable node: reading those files gives EIO",
         "start the nodes that are down: one of them has the chunks. If those are lost, `aspen check` names "
         "the files: restore them from a backup, or delete them with their copies in snapshots and trash",
     )

@@ -19,12 +19,13 @@ log = logging.getLogger(__name__)
 
 _SHOWN: Final = 3
 _ALONE: Final = (
-    "reading that gives EIO, the rest works. Restore a backup (aspen restore), or give it up: unmount, "
-    "then aspen check --offline --repair. Look at the disk too: it changes what it stores"
+    "reading the damaged data gives EIO, and everything else works. Restore a backup (aspen restore), or "
+    "discard that data: unmount, then aspen check --offline --repair. Check the disk too, because it is "
+    "corrupting data"
 )
 _SHARED: Final = (
-    "reading that gives EIO here until this node has fetched the state of another one, which it does by "
-    "itself. Look at the disk: it changes what it stores"
+    "reading the damaged data gives EIO on this node until it has fetched the state from another member, "
+    "which it does automatically. Check the disk, because it is corrupting data"
 )
 
 
@@ -51,7 +52,11 @@ class DamagedRows:
             try:
                 new_places = await trio.to_thread.run_sync(self._find, new)
             except errors.AspenError as error:  # the state is being replaced, or is too damaged to read
-                log.error("damaged on disk: %d rows of the state; they have no names: %s", len(new), error)
+                log.error(
+                    "damaged on disk: %d rows of the state; their names cannot be determined: %s",
+                    len(new),
+                    error,
+                )
                 continue
             self._places |= new_places
             for place in new_places.values():

@@ -50,10 +50,10 @@ class DiskUsage:
         kept = f"the last {_mebibytes(headroom.size_bytes)}, which are kept for keys and secrets"
         remedy = f"{self._largest_user}delete some data, or enlarge the disk"
         if headroom.is_reached():
-            advice = f"{remedy}; until then those get ENOSPC, and leave {kept}"
+            advice = f"{remedy}; until then those writes get ENOSPC, to protect {kept}"
             return [conditions.DISK_FULL(f"{disk} is full for files, pushes and messages", advice)]
         if not headroom.is_enforced:
-            advice = f"{remedy}; until then files may take even {kept}"
+            advice = f"{remedy}; until then files can even use up {kept}"
             return [conditions.DISK_SPACE_LOW(f"{disk} has less free space than its headroom", advice)]
         advice = f"{remedy}; files, pushes and messages get ENOSPC after {_mebibytes(headroom.room_bytes())}"
         return [conditions.DISK_SPACE_LOW(f"{disk} is running out of space", advice)]

@@ -58,10 +58,10 @@ class PacedCheck:
         except (errors.Corrupt, errors.Diverged):  # these are conditions of their own
             self.found = []
         except Exception as error:
-            cause = f"a check of the status fails with {type(error).__name__}, so conditions may be missing"
+            cause = f"a health check failed with {type(error).__name__}, so conditions may be missing"
             failed = [conditions.TASK_FAILING(cause, "daemon.log has the cause")]
             if self.found != failed:
-                log.exception("a check of the status failed")
+                log.exception("a health check failed")
             self.found = failed
         cost_s = time.thread_time() - began_s
         usual_s = min(cost_s, self._cost_s)  # a single slow run may be an import
@@ -136,7 +136,7 @@ class HealthChecks:
             # The count changes all the time; the cause is the same as long as it lasts.
             problems.append(
                 conditions.DISK_FULL(
-                    "the disk is full: chunks of files are to be fetched when there is space",
+                    "the disk is full: chunks of files cannot be fetched until there is space",
                     f"free some space on it: {waiting} are waiting; meanwhile those files are read "
                     "from the other nodes",
                 )

@@ -33,7 +33,7 @@ _MARKER: Final = "nowsync"
 _UNCLEAN: Final = "the last mount had the option nowsync, and stopped before it could commit everything"
 _CRASHED: Final = "the previous daemon exited before it saw the last changes of these files committed"
 _PROBLEM: Final = conditions.CHANGES_LOST(
-    "changes in files/ were lost after they had returned (mount option nowsync)",
+    "changes in files/ were lost after they were acknowledged (mount option nowsync)",
     "`aspen status` on that host lists the paths: repeat the work; `aspen sync` then fails once and clears "
     "this problem",
 )
@@ -107,7 +107,7 @@ class LostChanges:
                 f"{loss_text(count)} since the last `aspen sync`: `aspen status` lists the paths"
             )
         if cause is not None:
-            raise errors.Lost(f"a write that had returned has failed since the last `aspen sync`: {cause}")
+            raise errors.Lost(f"an acknowledged write has failed since the last `aspen sync`: {cause}")
 
     def _add(self, count: int | None, cause: str) -> dict[str, Any]:
         row: dict[str, Any] = {"time": utc(self._volume.now()), "count": count, "cause": cause, "paths": []}

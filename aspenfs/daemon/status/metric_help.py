@@ -20,17 +20,21 @@ HELP: Final = {
     "task_last_success_timestamp_seconds": "When a recurring task last succeeded on this node.",
     "task_failing": "1 if the last run of a recurring task has failed on this node.",
     "listeners_down": "Addresses that this node cannot listen on, and keeps retrying.",
-    "next_start_failures": "Things that would fail at this node's next start or boot.",
+    "next_start_failures": "Checks that would fail at this node's next start or boot.",
     "certificates_expiring": "Certificates of HTTPS and etcd's API that expire soon, or have expired.",
     "certificate_expiry_timestamp_seconds": "When the certificate of http, etcd or the node expires.",
     "backup_last_timestamp_seconds": "When the last good backup of any member was taken; 0 if never.",
     "backup_overdue": "1 if a scheduled backup failed, is late or lost its host, or the last is 8 days old.",
-    "continuous_backup_point_timestamp_seconds": "When the newest point was taken; 0 before the first.",
-    "continuous_backup_stored_bytes": "What the run of the newest point has uploaded.",
-    "continuous_backup_running": "1 while a member takes a point.",
+    "continuous_backup_point_timestamp_seconds": (
+        "When the newest restore point was taken; 0 before the first."
+    ),
+    "continuous_backup_stored_bytes": "Bytes uploaded for the newest restore point.",
+    "continuous_backup_running": "1 while a member takes a restore point.",
     "continuous_backup_failing": "1 if the last run of the continuous backups has failed.",
     "continuous_backup_paused": "1 while continuous backups need a new prefix, after a restore or recovery.",
-    "continuous_backup_lost_chunks": "Chunks that the newest point lacks, since no member can read them.",
+    "continuous_backup_lost_chunks": (
+        "Chunks that the newest restore point lacks, since no member can read them."
+    ),
     "continuous_backup_lost_objects": "Objects that the bucket of the continuous backups has lost.",
     "disk_bytes": "Size of the file system that holds the state directory.",
     "disk_free_bytes": "Free space of the file system that holds the state directory.",
@@ -148,9 +152,9 @@ HELP: Final = {
     # --- secrets and the forge ---
     "secrets_initialized": "1 if the cluster has secrets.",
     "secrets_sealed": "1 if the cluster has secrets and this node cannot read them.",
-    "secrets_unseal_failed": "1 if the mount option unseal= has failed and the node is still sealed.",
+    "secrets_unseal_failed": "1 if auto-unseal has failed and the node is still sealed.",
     "secrets_resealing": "1 while rows are re-encrypted after a rotation of the key.",
-    "secrets_unseal_file_unusable": "1 if the file of unseal= would not open the secrets at the next start.",
+    "secrets_unseal_file_unusable": "1 if the auto-unseal key would not open the secrets at the next start.",
     "secrets_tokens_expiring": "Tokens that were issued for a week or more, and expire soon.",
     "secrets_issuers_expiring": "PKI engines whose default issuer expires soon, or has expired.",
     "secrets_certificates_unrenewed": "Certificates in the mount that will expire unrenewed, or have.",

@@ -175,7 +175,7 @@ class Mutes:
         if for_ms is None:
             return None
         if type(for_ms) is not int or not 0 < for_ms <= _FOR_MS_MAX:
-            raise errors.InvalidArgument("a mute lasts from 1ms to 3650d; without --for it lasts for good")
+            raise errors.InvalidArgument("--for must be between 1ms and 3650d; omit it to mute indefinitely")
         return self._time_ns() + for_ms * 1_000_000
 
     def _node_of(self, member: object) -> int:
@@ -184,7 +184,7 @@ class Mutes:
             return _ALL
         nodes = [node for node, name in self._members().items() if member in (name, str(node))]
         if not nodes:
-            raise errors.NotFound(f"no member {member!r}: `aspen member list` shows them")
+            raise errors.NotFound(f"there is no member {member!r}: `aspen member list` shows the members")
         if len(nodes) > 1:
             raise errors.InvalidArgument(f"{len(nodes)} members are called {member!r}: name one by its id")
         return nodes[0]
@@ -196,10 +196,10 @@ def _warning_named(name: object) -> conditions.ConditionKind:
     if kind is None:
         near = difflib.get_close_matches(str(name), conditions.KINDS, n=1)
         hint = f"did you mean {near[0]}?" if near else "`aspen status` shows the name below each one"
-        raise errors.NotFound(f"no warning is called {name!r}: {hint}")
+        raise errors.NotFound(f"unknown warning {name!r}: {hint}")
     if kind.severity != conditions.WARNING:
         raise errors.InvalidArgument(
-            f"{name} is a problem, and only warnings can be muted: `aspen status` shows how to end it"
+            f"{name} is a problem, and only warnings can be muted: `aspen status` shows how to fix it"
         )
     if kind.name.startswith("client_"):
         raise errors.InvalidArgument(f"only clients have {name}, and their warnings cannot be muted")
@@ -209,6 +209,6 @@ def _warning_named(name: object) -> conditions.ConditionKind:
 def _checked_reason(reason: object) -> str:
     if not isinstance(reason, str) or not reason.isprintable() or len(reason) > _REASON_CHARS_MAX:
         raise errors.InvalidArgument(
-            f"a reason is one line of up to {_REASON_CHARS_MAX} printable characters"
+            f"the reason must be one line of at most {_REASON_CHARS_MAX} printable characters"
         )
     return reason

@@ -75,12 +75,15 @@ class NextStart:
             yield f"the node would not mount: {cause}", "take a backup now, and put that file back"
         elif self._state.stat().st_mode & 0o022:
             yield (
-                "the node would not mount: others may change its state directory",
+                "the node would not mount: other users can modify its state directory",
                 f"chmod 700 {self._state}",
             )
         last = last_mount.find(StateDirectory(self._state))
         if {*self._options.words} - {*(last.options if last else ())}:
-            yield "the options would be lost: mount.json lacks them", "check its disk; then `aspen restart`"
+            yield (
+                "the options would be lost: they are missing from mount.json",
+                "check its disk; then `aspen restart`",
+            )
 
     def _of_listeners(self) -> Iterator[_Finding]:
         wanted = {name: getattr(self._options, name) for name in ("listen", "http", "etcd", "metrics")}

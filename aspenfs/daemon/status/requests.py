@@ -358,7 +358,7 @@ class RequestMonitor:
 
 def _milliseconds(call: Call, name: str) -> int:
     if type(value := call.params.get(name)) is not int or value < 0:
-        raise errors.InvalidArgument(f"{name} is a number of milliseconds")
+        raise errors.InvalidArgument(f"{name} must be a non-negative number of milliseconds")
     return value
 
 
