@@ -322,12 +322,17 @@ class ChunksControl:
             if place != current.target and current.places[place].address.url == url
         ]
         if not former:
-            raise errors.NotFound(f"{url} is no former store; leave it first, with `aspen chunks move`")
+            raise errors.NotFound(
+                f"{url} is not a former object store; first move away from it with `aspen chunks move`"
+            )
         failing = [
             place for place in former if current.places[place].is_abandoned or await self.probes.probe(place)
         ]
         if not failing:
-            raise errors.InvalidArgument(f"{url} works; `aspen chunks status` shows how far its move is")
+            raise errors.InvalidArgument(
+                f"{url} still works, so it cannot be abandoned; "
+                "`aspen chunks status` shows the progress of the move"
+            )
 
         def abandoned(latest: ChunkSettings) -> ChunkSettings:
             for place in set(failing) - {latest.target}:
@@ -386,11 +391,11 @@ def address_in(params: Mapping[str, Any]) -> BucketAddress:
     match params:
         case {"url": str(url), "endpoint": str(endpoint), "region": str(region)}:
             return parse_url(url)._replace(endpoint=endpoint, region=region)
-    raise errors.InvalidArgument("url, endpoint and region are text")
+    raise errors.InvalidArgument("url, endpoint and region must be strings")
 
 
 def login_in(params: Mapping[str, Any]) -> Login:
     login = params.get("login", {})
     if not isinstance(login, dict) or not all(type(text) is str for text in (*login, *login.values())):
-        raise errors.InvalidArgument("login maps the names of variables to their values")
+        raise errors.InvalidArgument("login must map variable names to their values")
     return login

@@ -92,9 +92,7 @@ async def confirm(bucket: Bucket, place: BucketPlace) -> None:
     """Checks by the marker that `bucket` is still `place`, with the same owner. Raises BucketError."""
     marker = await read_marker(bucket)
     if marker is None or (marker.cluster_id, marker.mark) != (place.owner.hex(), place.mark):
-        mismatch = (
-            "missing" if marker is None else f"that of another prefix, of the cluster {marker.cluster!r}"
-        )
+        mismatch = "missing" if marker is None else f"from another prefix, of the cluster {marker.cluster!r}"
         raise errors.BucketRefused(
             f"the marker {bucket.url}/{MARKER} is {mismatch}; check the endpoint, and whether the objects "
             "were deleted or moved"

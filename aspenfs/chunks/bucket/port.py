@@ -41,8 +41,8 @@ def parse_url(url: str) -> BucketAddress:
     match = _URL.fullmatch(url)
     if match is None or len(match[2]) > _PREFIX_BYTES_MAX or {".", ".."} & {*match[2].split("/")}:
         raise errors.InvalidArgument(
-            "write the object store as s3://BUCKET/PREFIX, with letters, digits and . _ - = / in the prefix; "
-            "the server's address belongs in AWS_ENDPOINT_URL"
+            "the object store must have the form s3://BUCKET/PREFIX, with letters, digits and . _ - = / in "
+            "the prefix; the server's address belongs in AWS_ENDPOINT_URL"
         )
     return BucketAddress(match[1], match[2][1:])
 

@@ -85,5 +85,5 @@ class BucketProbes:
     async def _answer(self, sender: int, place: Any) -> str:
         await self._store.barrier()
         if type(place) is not int or place not in self._buckets.settings.places:
-            raise errors.ProtocolError("bucket.probe: no such place")
+            raise errors.ProtocolError("bucket.probe: unknown object store")
         return await self.probe(place)

@@ -170,7 +170,7 @@ class S3Requests:
             self.get(name, 0, None)
         except errors.NotFound:
             return
-        raise errors.AlreadyExists(f"{self._address.url}/{name} exists already")
+        raise errors.AlreadyExists(f"{self._address.url}/{name} already exists")
 
     def _is_stored(self, name: str, data: bytes | bytearray, crc32: str, answer: Mapping[str, Any]) -> bool:
         """Whether the store really has an upload, judging by its checksum, its ETag, or by reading it back.
@@ -206,7 +206,7 @@ class S3Requests:
         def read(count: int) -> bytes:
             piece: bytes = body.read(count)
             if len(piece) < count:
-                raise self._unavailable("breaks off its answers")
+                raise self._unavailable("closes the connection before its response is complete")
             return piece
 
         with self._download(name, offset, length) as (body, size):
@@ -228,12 +228,12 @@ class S3Requests:
                 if "ContentRange" in answer:
                     is_placed = answer["ContentRange"].startswith(f"bytes {offset}-")
                 elif _is_page(answer):
-                    raise self._unavailable("sends answers that are not S3", _LOOK_AT_PROXIES)
+                    raise self._unavailable("sends responses that are not valid S3", _LOOK_AT_PROXIES)
                 else:
                     is_placed = not offset and length in (None, size)
                 if not is_placed or (size or 0) > most:
                     raise self._unavailable(
-                        "sends other bytes than were requested",
+                        "returns a different byte range than was requested",
                         "check that the store and its proxies support range requests",
                     )
                 yield answer["Body"], size
@@ -291,7 +291,9 @@ class S3Requests:
             with answer["Body"]:
                 size = answer.get("ContentLength")
                 if (size or 0) > bytes_max:
-                    raise errors.TooLarge(f"{self._address.url}/{name} has over {bytes_max} bytes")
+                    raise errors.TooLarge(
+                        f"{self._address.url}/{name} is too large: the limit is {bytes_max} bytes"
+                    )
                 begun()
                 return bytes(answer["Body"].read(bytes_max if size is None else None))
 
@@ -404,11 +406,11 @@ class S3Requests:
         if is_expected and code in _ABSENT:  # another 404 may be a proxy's, whose store is down
             return errors.NotFound(f"{path} does not exist")
         if code in _LOCKED and 412 not in expected:
-            advice = "wait until that lock ends"
+            advice = "wait until that lock expires"
             error = errors.BucketRefused(f"{path} is under the bucket's lock ({answer}); {advice}")
             return error.because(errors.Reason.OBJECT_LOCKED)
         if code in _LOCKED or (is_expected and status == 412):  # R2 checks its lock before the condition
-            return errors.AlreadyExists(f"{path} exists already")
+            return errors.AlreadyExists(f"{path} already exists")
         if is_expected and status == 416:
             return errors.OutOfRange(f"{path} is too short")
         # Garage answers AccessDenied, and names its quota only in the text.
@@ -418,7 +420,7 @@ class S3Requests:
         if code in _EXPIRED and isinstance(self._made.credentials, RefreshableCredentials):
             # The retry then makes a new client, which fetches fresh credentials.
             self.is_spent = True
-            return self._unavailable(f"answers {answer}", "check the supplier of the credentials")
+            return self._unavailable(f"answers {answer}", "check the credential provider")
         if _is_transient(status, code):
             return self._passing_failure(response, answer)
         return self._refusal(response, answer, is_expected=is_expected)
@@ -481,8 +483,8 @@ class S3Requests:
             self.is_spent = can_pass
             if can_pass:
                 raise errors.BucketUnavailable(
-                    f"the supplier of credentials for {self._address} fails with {cause}; "
-                    "check the credential_process, token file or service that the AWS configuration names"
+                    f"the credential provider for {self._address} fails with {cause}; check the "
+                    "credential_process, token file or service that the AWS configuration names"
                 ) from None
             raise errors.BucketRefused(
                 f"the AWS configuration for {self._address} fails with {cause}; {_LOG_IN_AGAIN}"
@@ -495,7 +497,7 @@ class S3Requests:
                     f"the certificate of {self._address} is not trusted; name its CA in AWS_CA_BUNDLE"
                 )
             case boto.SSLError():
-                return self._unavailable("fails in TLS")
+                return self._unavailable("fails with a TLS error")
             case boto.ReadTimeoutError() | boto.ConnectTimeoutError():
                 return self._unavailable("does not answer in time")
             case boto.ProxyConnectionError():
@@ -503,11 +505,11 @@ class S3Requests:
             case boto.ConnectionError():
                 return self._unavailable("cannot be reached")
             case boto.HTTPClientError() | boto.IncompleteReadError() | urllib3.exceptions.HTTPError():
-                return self._unavailable("breaks off its answers")
+                return self._unavailable("closes the connection before its response is complete")
             case ResponseParserError() | KeyError() | ValueError() | RecursionError():
-                return self._unavailable("sends answers that are not S3", _LOOK_AT_PROXIES)
+                return self._unavailable("sends responses that are not valid S3", _LOOK_AT_PROXIES)
             case boto.CredentialRetrievalError():
-                return self._unavailable("has no valid credentials", "check the supplier of the credentials")
+                return self._unavailable("has no valid credentials", "check the credential provider")
         # Only the type is shown: the text may be the output of a credential_process.
         return errors.BucketRefused(
             f"the AWS configuration for {self._address} fails with {type(error).__name__}; {_LOG_IN_AGAIN}"

@@ -171,4 +171,4 @@ class NoReplicas:
 
     async def fetch(self, digest: bytes, ahead: Sequence[bytes] = ()) -> bytes:
         advice = "`aspen check` names the files; restore them from a backup"
-        raise errors.Unavailable(f"chunk {digest.hex()}, which a file names, can not be read: {advice}")
+        raise errors.Unavailable(f"chunk {digest.hex()}, which a file refers to, cannot be read: {advice}")

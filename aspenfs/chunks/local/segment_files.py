@@ -112,7 +112,9 @@ class SegmentFiles:
         chunk = self._pread(segment, header.length, offset + fmt.RECORD_HEADER_BYTES)
         if fmt.digest_of(chunk) != header.digest:
             name = header.digest.hex()
-            raise Corrupt(segment.path, offset, f"the data of chunk {name} does not match it", _ADVICE)
+            raise Corrupt(
+                segment.path, offset, f"the data of chunk {name} does not match its digest", _ADVICE
+            )
         return chunk
 
     def raw(self, segment: ChunkSegment, offset: int, size: int) -> bytes:
@@ -124,7 +126,7 @@ class SegmentFiles:
         except OSError as error:
             if error.errno not in (errno.EIO, errno.ENOENT):  # out of handles or memory: try again
                 raise StorageError(f"{segment.path}: {error.strerror}") from error
-            raise Corrupt(segment.path, offset, f"can not be read: {error.strerror}", _ADVICE) from error
+            raise Corrupt(segment.path, offset, f"cannot be read: {error.strerror}", _ADVICE) from error
 
     # --- handles ---
 

@@ -148,7 +148,9 @@ class ObjectService:
         stalled_s = int(uploader.stalled_s)
         if uploader.failure is None and stalled_s < _STALLED_S:
             return []
-        cause = f"{uploader.waiting_bytes:,} bytes wait, and no upload has succeeded for {stalled_s:,} s"
+        cause = (
+            f"{uploader.waiting_bytes:,} bytes are waiting, and no upload has succeeded for {stalled_s:,} s"
+        )
         return [
             conditions.UPLOADS_STALLED(
                 cause, "they stay on the nodes' disks; check the object store and the link to it"

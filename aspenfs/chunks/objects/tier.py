@@ -223,8 +223,10 @@ class BucketTier:
                 await cache.wait_for_round()
         has_advanced = uploader.is_advancing or progress != (cache.evicted_bytes, self.catalog.uploads)
         if self.must_wait() and not has_advanced:
-            cause = uploader.failure or "`aspen status` says why"
-            raise errors.NoSpace(f"the cache is full of chunks that the object store has not taken: {cause}")
+            cause = uploader.failure or "`aspen status` shows why"
+            raise errors.NoSpace(
+                f"the cache is full of chunks that the object store has not accepted yet: {cause}"
+            )
 
     async def secure(self, digests: Sequence[bytes]) -> bool:
         return await self.uploader.secure(digests)

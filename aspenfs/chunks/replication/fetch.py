@@ -106,8 +106,8 @@ class ChunkFetcher:
         if want.data is None:
             answers = "; ".join(want.answers) or "no other node is connected"
             raise errors.Unavailable(
-                f"chunk {digest.hex()} can not be read here, and nowhere else: {answers}; "
-                "start the node that wrote it, or restore the file from a backup (`aspen check` names it)"
+                f"chunk {digest.hex()} cannot be read on this node or any other: {answers}; start the node "
+                "that wrote it, or restore the file from a backup (`aspen check` names it)"
             )
         return want.data
 
@@ -219,8 +219,8 @@ class ChunkFetcher:
             want.answers.append(f"node {node} does not have it")
             return
         if digest_of(data) != want.digest:
-            want.answers.append(f"node {node} sends other bytes")
-            logger.error("node=%d chunk=%s is not what it sent", node, want.digest.hex())
+            want.answers.append(f"node {node} sent data that does not match the digest")
+            logger.error("node=%d chunk=%s was received with a wrong digest", node, want.digest.hex())
             return
         self.fetched_bytes += len(data)
         if want.waiting:

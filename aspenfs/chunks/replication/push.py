@@ -551,9 +551,9 @@ class ChunkPusher:
                 self._settle(chunk, self._configuration())
             else:
                 peer.progress.note_failure()
-                logger.error("node=%d chunk=%s was damaged on its way", peer.node, chunk.digest.hex())
+                logger.error("node=%d chunk=%s was damaged in transit", peer.node, chunk.digest.hex())
         if busy:
-            self._failed(peer, busy, False, errors.Overloaded("it spares as much as it can"))
+            self._failed(peer, busy, False, errors.Overloaded("the node is too busy to accept more chunks"))
         else:
             peer.failures = 0
 

@@ -58,7 +58,7 @@ class ChunkReceiver:
 
     def _put(self, node: int, digest: bytes, data: bytes) -> PutResult:
         if digest_of(data) != digest:
-            logger.error("node=%d sent bytes that are not chunk %s", node, digest.hex())
+            logger.error("node=%d sent bytes that do not match chunk %s", node, digest.hex())
             return PutResult.DAMAGED
         if not self._has_room(digest):
             return PutResult.FULL
@@ -102,6 +102,6 @@ class ChunkReceiver:
         except errors.NotFound:
             return None
         except errors.Corrupt as error:
-            logger.warning("a chunk is damaged here: %s", error)
+            logger.warning("a chunk is damaged on this node: %s", error)
             self._damaged(digest)
             return None

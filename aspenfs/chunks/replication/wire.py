@@ -34,7 +34,7 @@ class PutResult(IntEnum):
 def digests_of(body: Any) -> list[bytes]:
     """Validates the body of a HAVE or GET request, and returns its digests."""
     if type(body) not in (list, tuple) or len(body) > CHUNK_ASK_MAX:
-        raise ProtocolError("blobs: not a list of digests, or too long a one")
+        raise ProtocolError(f"blobs: expected a list of at most {CHUNK_ASK_MAX} digests")
     for digest in body:
         _check_digest(digest)
     return list(body)
@@ -43,11 +43,11 @@ def digests_of(body: Any) -> list[bytes]:
 def chunks_of(body: Any) -> list[tuple[bytes, bytes]]:
     """Validates the body of a PUT request, and returns its (digest, data) pairs."""
     if type(body) not in (list, tuple) or len(body) > BATCH_CHUNKS_MAX:
-        raise ProtocolError("blobs: not a list of chunks, or too long a one")
+        raise ProtocolError(f"blobs: expected a list of at most {BATCH_CHUNKS_MAX} chunks")
     chunks = []
     for item in body:
         if type(item) not in (list, tuple) or len(item) != 2:
-            raise ProtocolError("blobs: a chunk is a digest and bytes")
+            raise ProtocolError("blobs: a chunk must be a pair of digest and data")
         digest, data = item
         _check_digest(digest)
         _check_data(data)
@@ -57,7 +57,7 @@ def chunks_of(body: Any) -> list[tuple[bytes, bytes]]:
 
 def verdicts_of(answer: Any, count: int) -> list[PutResult]:
     if type(answer) not in (list, tuple) or len(answer) != count:
-        raise ProtocolError("blobs: not a verdict for each chunk")
+        raise ProtocolError("blobs: expected a verdict for each chunk")
     try:
         return [PutResult(verdict) for verdict in answer]
     except ValueError as error:
@@ -66,14 +66,14 @@ def verdicts_of(answer: Any, count: int) -> list[PutResult]:
 
 def flags_of(answer: Any, count: int) -> bytes:
     if type(answer) is not bytes or len(answer) != count:
-        raise ProtocolError("blobs: not a flag for each chunk")
+        raise ProtocolError("blobs: expected a flag for each chunk")
     return answer
 
 
 def found_of(answer: Any, count: int) -> list[bytes | None]:
     """Validates the answer to a GET for `count` digests: the data or None for at least the first of them."""
     if type(answer) not in (list, tuple) or not 1 <= len(answer) <= count:
-        raise ProtocolError("blobs: not the bytes of the first chunks")
+        raise ProtocolError("blobs: expected a list with the data of the requested chunks")
     for data in answer:
         if data is not None:
             _check_data(data)
@@ -86,20 +86,20 @@ def lack_of(answer: Any) -> tuple[int, bool]:
         missing, all_known = answer[:2]
         if type(missing) is int and missing >= 0 and type(all_known) is bool:
             return missing, all_known
-    raise ProtocolError("blobs: not what a node lacks")
+    raise ProtocolError("blobs: malformed report of missing chunks")
 
 
 def room_of(answer: Any) -> int:
     if type(answer) is not int:
-        raise ProtocolError("blobs: not a number of free bytes")
+        raise ProtocolError("blobs: the free space must be an integer")
     return answer
 
 
 def _check_digest(digest: Any) -> None:
     if type(digest) is not bytes or len(digest) != DIGEST_BYTES:
-        raise ProtocolError("blobs: a digest has 32 bytes")
+        raise ProtocolError("blobs: a digest must be 32 bytes long")
 
 
 def _check_data(data: Any) -> None:
     if type(data) is not bytes or not 1 <= len(data) <= CHUNK_BYTES_MAX:
-        raise ProtocolError("blobs: a chunk has 1 byte to 1 MiB")
+        raise ProtocolError("blobs: a chunk must be between 1 byte and 1 MiB")
