@@ -27,7 +27,9 @@ def decode_text(data: bytes) -> str:
     try:
         return data.decode(encoding)
     except UnicodeDecodeError as error:
-        raise errors.InvalidArgument(f"not text: byte {error.start} is not {encoding.upper()}") from None
+        raise errors.InvalidArgument(
+            f"invalid text: byte {error.start} is not valid {encoding.upper()}"
+        ) from None
 
 
 def json_bytes(name: str, data: bytes) -> dict[str, str]:
@@ -51,7 +53,7 @@ def from_json_bytes(body: Mapping[str, Any], name: str) -> bytes:
     if encoding == "base64":
         return binascii.a2b_base64(data, strict_mode=True)
     if encoding != "utf-8":
-        raise ValueError(f'"{name}_encoding" is "base64" or absent')
+        raise ValueError(f'"{name}_encoding" must be "base64" or absent')
     try:
         return data.encode("utf-8")
     except UnicodeEncodeError:

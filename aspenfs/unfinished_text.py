@@ -25,7 +25,7 @@ def decode_start(data: bytes) -> str:
         with suppress(errors.InvalidArgument):
             if "\0" not in (text := decode_text(data + rest)):
                 return text[:-1] if rest else text
-    raise errors.InvalidArgument("this is no text in UTF-8: convert it with iconv(1)")
+    raise errors.InvalidArgument("the text is not valid UTF-8: convert it with iconv(1)")
 
 
 def settled_toml(text: str) -> str | None:

@@ -20,7 +20,7 @@ class StreamRecord(NamedTuple):
 
 async def open_stream(stream: EventStream) -> OpenFile:
     if stream.guest_count >= WATCHERS_MAX:
-        raise errors.Overloaded(f"this node has {WATCHERS_MAX} watchers of events already")
+        raise errors.Overloaded(f"this node has reached its limit of {WATCHERS_MAX} event watchers")
     return _StreamFile(stream, await stream.join())
 
 

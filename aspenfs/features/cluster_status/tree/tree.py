@@ -315,7 +315,7 @@ class ClusterTree(Tree):
             raise errors.ReadOnly("read-only tree")  # for root, whom modes do not stop
         if ino == _STREAM_INO:
             if caller.uid not in (0, self._uid):  # -o uid= shows the kernel another owner
-                raise errors.AccessDenied("events name what only root and the daemon's user may see")
+                raise errors.AccessDenied("only root and the daemon's user may read events")
             return await open_stream(self.stream)
         if ino == _LOCKS_INO and self._fetch_locks is not None:
             await self._fetch_locks()

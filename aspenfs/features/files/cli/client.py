@@ -13,7 +13,7 @@ from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure, failures
 from aspenfs.text import json_bytes
 
-PATHS_HELP: Final = "A path is one in this host's mount, or begins with files/."
+PATHS_HELP: Final = "A path must be in this host's mount, or begin with files/."
 _IN_CLUSTER: Final = re.compile("(files|#[0-9]+)(/|$)")
 
 

@@ -41,7 +41,7 @@ from aspenfs.stored.undo_commands import command_line
 from aspenfs.text import json_bytes
 
 _PATH: Final = click.Path(readable=False)
-_PATHS_HELP: Final = "PATH is a path in this host's mount. It may be deleted."
+_PATHS_HELP: Final = "PATH is a path in this host's mount. It need not exist any more."
 _SECOND_NS: Final = 10**9
 _LINES: Final = 20  # that `history` prints by default
 _NAMES_SHOWN: Final = 6  # in one of them
@@ -112,7 +112,11 @@ Examples:
     help="Only what has changed since this time: 2h, 14:30, yesterday.",
 )
 @click.option(
-    "--limit", type=click.IntRange(min=0), default=_LINES, show_default=True, help="Lines at most; 0 for all."
+    "--limit",
+    type=click.IntRange(min=0),
+    default=_LINES,
+    show_default=True,
+    help="The maximum number of lines; 0 for all.",
 )
 @json_option
 def history(path: str, since_ns: int | None, limit: int, as_json: bool) -> None:
@@ -263,8 +267,15 @@ Examples:
     type=Moment(Edge.THROUGH),
     help="Go back to the state at a time: 14:30, 10m, 'yesterday 9:00'.",
 )
-@click.option("--delete", "deletes", is_flag=True, help="Also delete your names that are newer.")
-@click.option("--force", is_flag=True, help="Also restore others' files that can only return as yours.")
+@click.option(
+    "--delete",
+    "deletes",
+    is_flag=True,
+    help="Also delete your files and directories that were created since.",
+)
+@click.option(
+    "--force", is_flag=True, help="Also restore other users' files, even if you become their owner."
+)
 @dry_run_option
 @json_option
 def rollback(
@@ -382,7 +393,7 @@ class _Printer:
         elif is_complete and not self.counts.total():
             self._say("nothing has changed since then")
         if self.counts[KEPT]:
-            self._say("newer names stay unless you add --delete")
+            self._say("newer files are kept unless you add --delete")
         if command:
             self._say(f"to undo this rollback, run:\n  {command}")
 

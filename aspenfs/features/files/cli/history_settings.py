@@ -28,7 +28,7 @@ def _keep_s(ctx: click.Context, param: click.Parameter, text: str | None) -> int
         return None
     time_ms = 0 if text == _OFF else RETENTION.convert(text, param, ctx)
     if 0 < time_ms < 60_000:
-        raise click.BadParameter("the history lasts at least 1m; `off` ends it")
+        raise click.BadParameter("the retention must be at least 1m; `off` turns the history off")
     return time_ms // 1000
 
 
@@ -36,7 +36,7 @@ def _keep_s(ctx: click.Context, param: click.Parameter, text: str | None) -> int
 @click.command(
     epilog=f"""\b
 Examples:
-  aspen files keep                  shows the reach and the size
+  aspen files keep                  shows the retention and the size
   aspen files keep 7d               turns the history on, as in a new cluster
   aspen files keep --budget 20G
   aspen files keep off              deletes all versions
@@ -73,7 +73,9 @@ def _print_history(result: Mapping[str, Any]) -> None:
     else:
         click.echo(f"  reach:   {_since(result['oldest_s'])}")
     if result["complete_s"] != result["oldest_s"]:
-        click.echo(f"  intact:  {_since(result['complete_s'])}; earlier versions gave way for lack of space")
+        click.echo(
+            f"  intact:  {_since(result['complete_s'])}; earlier versions were deleted for lack of space"
+        )
     counted = f"of which {format_size(result['counted_bytes'])} count against the budget"
     click.echo(f"  size:    {format_size(result['bytes'])}, {counted}")
     origin = ", the default" if result["is_default_budget"] else ""
@@ -137,5 +139,7 @@ def _other_places(result: Mapping[str, Any]) -> list[str]:
     if result["last_backup_s"]:
         places.append(f"each backup up to that of {local_time(result['last_backup_s'] * 10**9)}")
     if result["last_point_s"]:
-        places.append(f"each continuous backup's point up to {local_time(result['last_point_s'] * 10**9)}")
+        places.append(
+            f"each restore point of the continuous backups up to {local_time(result['last_point_s'] * 10**9)}"
+        )
     return places

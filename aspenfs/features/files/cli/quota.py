@@ -34,7 +34,10 @@ Examples:
     "--bytes", "size_bytes", type=SIZE, help="The total size of the files, without holes; 0 for no limit."
 )
 @click.option(
-    "--inodes", type=click.IntRange(min=0), metavar="N", help="Files and directories; 0 for no limit."
+    "--inodes",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help="The number of files and directories; 0 for no limit.",
 )
 @json_option
 @click.pass_obj
@@ -96,4 +99,4 @@ def _print(quotas: Sequence[Mapping[str, Any]]) -> None:
             row += [text(used), text(limit), f"{100 * used // limit}%"] if limit else [text(used), "-", "-"]
         rows.append(row)
     head = "DIRECTORY", "BYTES", "LIMIT", "USE", "INODES", "LIMIT", "USE"
-    print_table(head, rows, empty="no quotas: `aspen quota set` makes one")
+    print_table(head, rows, empty="no quotas: `aspen quota set` creates one")

@@ -127,7 +127,7 @@ class AttributeOperations:
         """
         record = self.store.get(inode_key(ino))
         if record is None:
-            raise errors.Stale(f"inode {ino} is gone")
+            raise errors.Stale(f"inode {ino} no longer exists")
         return record, unpack_inode(record.value)
 
     async def change(self, ino: int, change: AttributeChange, owner: int | None = None) -> Inode:
@@ -140,7 +140,7 @@ class AttributeOperations:
         while retry.attempt():
             record, inode = self._row(ino)
             if owner is not None and inode.uid != owner:
-                raise errors.NotPermitted(f"inode {ino} is not that user's any more")
+                raise errors.NotPermitted(f"inode {ino} no longer belongs to that user")
             timed = {"ctime": self.volume.now(), **change}
             operations = [
                 merge(key, *row_edits(inode, timed)),
@@ -202,7 +202,9 @@ class AttributeOperations:
     def get(self, ino: int, name: bytes) -> bytes:
         """Returns an extended attribute. Raises NoAttribute, or NotSupported for an unknown namespace."""
         if not name.startswith(NAMESPACES) and name not in (acl.ACCESS, acl.DEFAULT):
-            raise errors.NotSupported(f"extended attributes are kept in {NAMESPACES}")
+            raise errors.NotSupported(
+                f"the name of an extended attribute must begin with one of {NAMESPACES}"
+            )
         if not self._row(ino)[1].flags & HAS_XATTRS:
             raise errors.NoAttribute(name)
         record = self.store.get(xattr_key(ino, name))
@@ -230,11 +232,15 @@ class AttributeOperations:
         ACLs, and NoSpace if the names would exceed 64 KiB or the values 1 MiB.
         """
         if not name.startswith(NAMESPACES) and name not in (acl.ACCESS, acl.DEFAULT):
-            raise errors.NotSupported(f"extended attributes are kept in {NAMESPACES}")
+            raise errors.NotSupported(
+                f"the name of an extended attribute must begin with one of {NAMESPACES}"
+            )
         if name in NAMESPACES:
-            raise errors.InvalidArgument("a namespace is no name")
+            raise errors.InvalidArgument("an extended attribute needs a name after its namespace")
         if len(value) > XATTR_VALUE_BYTES_MAX:
-            raise errors.ArgumentTooLong(f"a value has at most {XATTR_VALUE_BYTES_MAX} bytes")
+            raise errors.ArgumentTooLong(
+                f"the value is too large: {len(value)} bytes, the limit is {XATTR_VALUE_BYTES_MAX}"
+            )
         retry = Retry()
         while retry.attempt():
             record, inode = self._row(ino)
@@ -248,7 +254,7 @@ class AttributeOperations:
                     edits.append(patch(MODE, U32(inode.mode & kept_bits | acl.mode_bits(entries))))
                     is_stored = not acl.is_minimal(entries)
                 elif inode.mode & 0o170000 != 0o040000:
-                    raise errors.AccessDenied("only a directory has a default access control list")
+                    raise errors.AccessDenied("only a directory can have a default access control list")
             key = xattr_key(ino, name)
             if is_stored:
                 edits.append(patch(FLAGS, bytes([inode.flags | HAS_XATTRS])))

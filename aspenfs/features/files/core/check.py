@@ -88,7 +88,7 @@ class FilesystemCheck:
         last_id = self._stored_integer(layout.COUNTER_KEY)
         for key, record in self._rows(layout.INODE_PREFIX):
             if len(record.value) < layout.INODE.size or record.value[80] != layout.FORMAT:
-                yield Problem(repr(key), "not an inode of a known format", None)
+                yield Problem(repr(key), "the inode has an unknown format", None)
                 has_unknown = True
                 continue
             ino = int.from_bytes(key[3:11], "big")
@@ -145,12 +145,14 @@ class FilesystemCheck:
                 yield Problem(self._entry(key), text, [delete(key)])
                 continue
             if len(record.value) != layout.DIRENT.size:
-                yield Problem(self._entry(key), "not an entry of a known format", None)
+                yield Problem(self._entry(key), "the entry has an unknown format", None)
                 continue
             child, kind = layout.DIRENT.unpack(record.value)
             child_row = table.find(child)
             if child_row < 0:
-                yield Problem(self._entry(key), f"names inode {child}, which is not there", [delete(key)])
+                yield Problem(
+                    self._entry(key), f"refers to inode {child}, which does not exist", [delete(key)]
+                )
                 continue
             table.entries[parent_row] += 1
             table.names[child_row] += 1
@@ -158,7 +160,7 @@ class FilesystemCheck:
             inode_kind = table.kinds[child_row]
             if inode_kind != kind:
                 repair = [put(key, layout.DIRENT.pack(child, inode_kind))]
-                yield Problem(self._entry(key), "the entry's type is not the inode's", repair)
+                yield Problem(self._entry(key), "the entry's type differs from the inode's", repair)
             if inode_kind == DIRECTORY:
                 table.directories[parent_row] += 1
                 yield from self._directory(key, parent, child, child_row)
@@ -177,7 +179,7 @@ class FilesystemCheck:
         table = self.table
         orphans = {int.from_bytes(key[3:11], "big") for key, _ in self._rows(layout.ORPHAN_PREFIX)}
         for gone in sorted(orphan for orphan in orphans if table.find(orphan) < 0):
-            yield Problem(f"orphan {gone}", "its inode is not there", [delete(orphan_key(gone))])
+            yield Problem(f"orphan {gone}", "its inode does not exist", [delete(orphan_key(gone))])
         ends = bytearray(self.inodes)
         ends[table.find(layout.ROOT)] = ROOTED
         for row, ino in enumerate(table.ids):
@@ -261,12 +263,12 @@ class FilesystemCheck:
                 end = 0
                 size = self._inode(ino).size if row >= 0 else 0
             if row < 0:
-                yield Problem(f"inode {ino}", "bytes of an inode that is not there", [delete(key)])
+                yield Problem(f"inode {ino}", "bytes of an inode that does not exist", [delete(key)])
                 continue
             try:
                 extent = layout.unpack_extent(key, record.value)
             except (struct.error, IndexError):
-                yield Problem(self.path(ino), f"not an extent of a known format: {key.hex()}", None)
+                yield Problem(self.path(ino), f"an extent has an unknown format: {key.hex()}", None)
                 continue
             if extent.offset < end:
                 yield Problem(self.path(ino), f"extents overlap at {extent.offset}", None)
@@ -316,7 +318,7 @@ class FilesystemCheck:
             ino = int.from_bytes(key[3:11], "big")
             if self.table.find(ino) < 0:
                 if not self._has_item(ino):  # a directory in the trash keeps them
-                    text = "attribute of an inode that is not there"
+                    text = "attribute of an inode that does not exist"
                     yield Problem(f"inode {ino}", text, [delete(key)])
                 continue
             if ino != last_ino:
@@ -368,13 +370,13 @@ class FilesystemCheck:
         if usage != self.inodes:
             makes_lost_and_found = self._home > self.table.ids[-1]  # an earlier repair adds that inode
             repair = [_set(layout.USAGE_KEY, self.inodes + (1 if makes_lost_and_found else 0))]
-            yield Problem("usage", f"{usage} inodes counted, {self.inodes} are there", repair)
+            yield Problem("usage", f"{usage} inodes counted, {self.inodes} exist", repair)
         greatest = self.table.ids[-1]
         counter = self._stored_integer(layout.COUNTER_KEY)
         if greatest > counter:
             yield Problem(
                 "counter",
-                f"inode {greatest} beyond the last handed out {counter}",
+                f"inode {greatest} is above the last allocated number, {counter}",
                 [_set(layout.COUNTER_KEY, max(greatest, self._home))],
             )
 

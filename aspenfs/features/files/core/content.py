@@ -126,7 +126,9 @@ class FileContent:
             if isinstance(error, errors.Corrupt):
                 raise
             advice = "`aspen check` names the files; restore them from a backup"
-            raise errors.Corrupt("blobs", 0, f"there is no {error}, which a file names", advice) from error
+            raise errors.Corrupt(
+                "blobs", 0, f"{error} is missing, but a file refers to it", advice
+            ) from error
 
     async def read_through(
         self, ino: int, offset: int, size: int, problem: errors.Corrupt
@@ -230,7 +232,7 @@ class FileContent:
         and the new one.
         """
         if size > FILE_BYTES_MAX:
-            raise errors.TooLarge(f"a file has at most {FILE_BYTES_MAX} bytes")
+            raise errors.TooLarge(f"the file is too large: the limit is {FILE_BYTES_MAX} bytes")
 
         def plan(inode: Inode, _: int, references: References) -> FreeStep:
             operations: list[Operation] = []
@@ -263,11 +265,11 @@ class FileContent:
         Returns the inode before the last step, and that step. Raises Stale if the inode is gone.
         """
         key = inode_key(ino)
-        retry = Retry(f"{what} inode {ino}: changed by others all the time")
+        retry = Retry(f"{what} inode {ino}: too many concurrent changes")
         while True:
             record = self.store.get(key)
             if record is None:
-                raise errors.Stale(f"inode {ino} is gone")
+                raise errors.Stale(f"inode {ino} no longer exists")
             inode = unpack_inode(record.value)
             references = References()
             step = plan(inode, offset, references)

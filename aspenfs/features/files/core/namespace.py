@@ -79,7 +79,7 @@ Identify = Callable[[int], Remover]  # gives the remover of a name of this inode
 
 def check_name_length(name: bytes) -> None:
     if len(name) > NAME_BYTES_MAX:
-        raise errors.NameTooLong(f"a name has at most {NAME_BYTES_MAX} bytes")
+        raise errors.NameTooLong(f"the name is too long: the limit is {NAME_BYTES_MAX} bytes")
 
 
 class DirectoryEntry(NamedTuple):
@@ -200,7 +200,9 @@ class Namespace:
         """Returns a new inode, and the compares and operations that create it."""
         check_name_length(name)
         if len(target) > SYMLINK_BYTES_MAX:
-            raise errors.NameTooLong(f"a symbolic link's target has at most {SYMLINK_BYTES_MAX} bytes")
+            raise errors.NameTooLong(
+                f"the symbolic link's target is too long: the limit is {SYMLINK_BYTES_MAX} bytes"
+            )
         name_key = dirent_key(parent, name)
         parent_key = inode_key(parent)
         compares, new_mode, new_gid, quota, inherited = self.inheritance(parent, ino, mode, gid, maker)
@@ -310,9 +312,9 @@ class Namespace:
             inode = unpack_inode(record.value)
             kind = inode.mode >> 12
             if kind == DIRECTORY:
-                raise errors.NotPermitted("a directory has one name")
+                raise errors.NotPermitted("cannot create a hard link to a directory")
             if inode.nlink == 0 and not first:
-                raise errors.NotFound("the file has no name any more")
+                raise errors.NotFound("cannot create a hard link to a deleted file")
             now = self.volume.now()
             change = Transaction()
             self.add_name(change, parent, name, ino, inode, now)
@@ -330,7 +332,7 @@ class Namespace:
         key = inode_key(ino)
         name_key = dirent_key(parent, name)
         if inode.nlink >= LINKS_MAX:
-            raise errors.TooManyLinks(f"an inode has at most {LINKS_MAX} names")
+            raise errors.TooManyLinks(f"too many hard links: the limit is {LINKS_MAX}")
         if self.store.get(name_key) is not None:
             raise errors.AlreadyExists(name)
         tags.on_link(self.volume, change, ino, inode, parent)
@@ -488,7 +490,7 @@ class Namespace:
         key = inode_key(ino)
         # Adding 0 changes no field, but gives the row a new revision, which the deletion compares.
         if not (await self.volume.txn([exists(key)], [merge(key, add(NLINK, 0))])).succeeded:
-            raise errors.Stale(f"inode {ino} is gone")
+            raise errors.Stale(f"inode {ino} no longer exists")
 
 
 def _same(key: bytes, inode: Inode, offset: int) -> Compare:

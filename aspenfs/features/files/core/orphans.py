@@ -224,7 +224,7 @@ class Orphans:
         operations += [delete(hold_key(ino, holder)) for ino in released]
         for at in range(0, len(operations), HOLDS_A_STEP):
             if not (await self.volume.txn([], operations[at : at + HOLDS_A_STEP])).succeeded:
-                raise errors.OutcomeUnknown("this client has gone on in another connection")
+                raise errors.OutcomeUnknown("this client has continued on another connection")
 
     async def hold_anew(self, ino: int) -> None:
         """Lets this node open an orphan that it has given up, if that is still whole. Open it at once."""
@@ -233,7 +233,7 @@ class Orphans:
         if self.store.get(key) is None or self.may_open(ino):
             return
         if not session.created:
-            raise errors.NoQuorum("this node has no session yet, and so cannot hold a file without a name")
+            raise errors.NoQuorum("this node has no session yet, so it cannot keep a deleted file open")
         self._letting_go.discard(ino)
         try:
             compares = [session.is_ours, compare_value(key, EQUAL, ORPHAN_LIVE)]

@@ -70,7 +70,7 @@ class FileRanges:
         Raises Stale or TooLarge.
         """
         if extends and end > FILE_BYTES_MAX:
-            raise errors.TooLarge(f"a file has at most {FILE_BYTES_MAX} bytes")
+            raise errors.TooLarge(f"the file is too large: the limit is {FILE_BYTES_MAX} bytes")
 
         def plan(inode: Inode, start: int, references: References) -> FreeStep:
             operations, freed, reached = self._cleared(ino, inode, start, end, references)
@@ -135,7 +135,7 @@ class FileRanges:
         if start >= end:
             return 0
         if at + end - start > FILE_BYTES_MAX:
-            raise errors.TooLarge(f"a file has at most {FILE_BYTES_MAX} bytes")
+            raise errors.TooLarge(f"the file is too large: the limit is {FILE_BYTES_MAX} bytes")
         done = start
         while done < end:
             try:

@@ -274,5 +274,5 @@ def _refuse_loop(names: Namespace, ino: int, new_parent: int) -> None:
     at = new_parent
     while at != ROOT:
         if at == ino:
-            raise errors.InvalidArgument("a directory cannot move into itself")
+            raise errors.InvalidArgument("cannot move a directory into itself")
         at = names.volume.inode(at).parent

@@ -109,7 +109,7 @@ class _Request:
     async def keep(self) -> Any:
         if (retention_ms := self._int_param("retention_ms")) is not None:
             if retention_ms > TRASH_RETENTION_MS_MAX:
-                raise errors.InvalidArgument("the trash keeps files for 100 years at most")
+                raise errors.InvalidArgument("the retention of the trash must be at most 100 years")
             await self._tree.trash.keep(retention_ms * _NS_PER_MS)
         return self._retention()
 
@@ -204,20 +204,20 @@ class _Request:
         if path is None and is_optional:
             return b""
         if type(path) is not bytes or b"\0" in path or {b"", b".", b".."} & set(path.split(b"/")):
-            raise errors.InvalidArgument(f"{name!r} is a path like files/a/b, as bytes")
+            raise errors.InvalidArgument(f"{name!r} must be a path like files/a/b, as bytes")
         return path
 
     def _int_param(self, name: str) -> int | None:
         number = self._call.params.get(name)
         if number is None or (type(number) is int and 0 <= number <= _NUMBER_MAX):
             return number
-        raise errors.InvalidArgument(f"{name!r} is a number from 0 to {_NUMBER_MAX}")
+        raise errors.InvalidArgument(f"{name!r} must be a number from 0 to {_NUMBER_MAX}")
 
     def _bool_param(self, name: str) -> bool:
         flag = self._call.params.get(name)
         if flag is None or type(flag) is bool:
             return bool(flag)
-        raise errors.InvalidArgument(f"{name!r} is true or false")
+        raise errors.InvalidArgument(f"{name!r} must be true or false")
 
     def _ago_ns(self, name: str) -> int | None:
         age_ms = self._int_param(name)

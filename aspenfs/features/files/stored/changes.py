@@ -116,7 +116,7 @@ class FileChanges:
             if isinstance(error.__cause__, type(error)):  # an inner `_temporary` has reworded it already
                 cause = error.__cause__
             if isinstance(error, errors.QuotaExceeded):
-                both = ", and for the present one until it is replaced" if target.ino else ""
+                both = ", and for the current version until it is replaced" if target.ino else ""
                 raise type(error)(f"{path} was not restored: {cause}; make room for it{both}") from cause
             if isinstance(
                 error, errors.NoSpace | errors.TooManyLinks | errors.CrossTree | errors.NotSupported

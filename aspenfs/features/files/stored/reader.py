@@ -184,7 +184,7 @@ class OldFile(OpenFile):
             return await ranges.seek_hole(ino, offset, size)
         if offset < size and (data_offset := ranges.seek_data(ino, offset, size)) < size:
             return data_offset
-        raise errors.NoDevice(f"inode {ino} has no data behind {offset}")
+        raise errors.NoDevice(f"inode {ino} has no data after offset {offset}")
 
     async def copy(
         self, offset: int, target: OpenFile, target_offset: int, length: int, unprivileged: bool

@@ -28,10 +28,10 @@ from aspenfs.stored.job import HeldReport, PresentRows, Restore, shown
 from aspenfs.vfs.filesystem import FileSystem
 
 _ONLY_WHOLE: Final = (
-    "it has changed, and a repository or database returns only whole: restore this path beside it with --to, "
-    "or in its place with --overwrite --delete"
+    "it has changed, and a repository or database can only be restored as a whole: restore this path "
+    "beside it with --to, or in its place with --overwrite --delete"
 )
-_NOT_LINKED: Final = "it is there as a separate file, because its hard link would cross the border of a quota"
+_NOT_LINKED: Final = "it was restored as a separate file, because its hard link would cross a quota boundary"
 
 
 class _Member(NamedTuple):
@@ -266,7 +266,7 @@ class FilesRestore(_Pass):
             unit = next((names for names in above if _is_unit(live, live.walk(names))), [])
         if unit:
             raise errors.InvalidArgument(
-                f"{shown(KIND, to)} is a part of {shown(KIND, unit)}, which returns only whole: "
+                f"{shown(KIND, to)} is part of {shown(KIND, unit)}, which can only be restored as a whole: "
                 "restore that, or put the part elsewhere with --to"
             )
 

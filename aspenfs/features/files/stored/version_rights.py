@@ -75,7 +75,7 @@ class VersionRights:
         if caller.uid in (0, user.shown(version).uid):
             return
         if not user.may(os.R_OK | os.W_OK, version):
-            raise errors.AccessDenied("only those who could write a version may read it")
+            raise errors.AccessDenied("only users who could write a version may read it")
         if name is None:
             raise errors.Stale("the name of this version is not known")
         is_readable = (
@@ -85,7 +85,7 @@ class VersionRights:
             and self._may_reach(user, name.parent)
         )
         if not is_readable:
-            raise errors.AccessDenied("only those who can still read a file may read its versions")
+            raise errors.AccessDenied("only users who can still read a file may read its versions")
 
     def _user(self, caller: Caller) -> _User:
         groups_at_client = getattr(caller, "groups", None)  # the kernel's callers have no such field

@@ -69,7 +69,9 @@ class FilesScope:
                 inode = self.tree.volume.inode(ino)
             except errors.NotFound:
                 return False
-        raise errors.NameTooLong(f"a client reaches {_DEPTH_MAX} levels of directories")
+        raise errors.NameTooLong(
+            f"directories are nested too deeply for a client: the limit is {_DEPTH_MAX} levels"
+        )
 
     def contains_at(self, change: Invalidation, path: ExportedPath, ino: int) -> bool:
         """Like `contains`, for the directory of a change. It caches the answer for the other clients."""

@@ -154,11 +154,11 @@ class TrashSpace:
         steps = []
         with suppress(errors.Corrupt, errors.Diverged):  # the status must work without the state
             if not trash_rows.expires_early(self._store):
-                steps.append("`aspen trash expire-early on` lets replaced versions go first")
+                steps.append("`aspen trash expire-early on` lets replaced versions expire first")
             if self._is_paused():
                 steps.append("nothing expires until `aspen pruning resume`")
         steps.append("`aspen trash list` shows what it holds, and `aspen trash empty PATH` deletes that")
-        steps.append("if the space does not return, see `aspen snapshot list`")
+        steps.append("if the space is not freed, see `aspen snapshot list`")
         return "; ".join(steps)
 
 

@@ -32,7 +32,7 @@ from aspenfs.host.times import parse_time_ns
 from aspenfs.stored.actions import ADDED, DIFFERS, LEASED, MODIFIED, REMOVED, RENAMED, SKIPPED
 from aspenfs.text import json_bytes
 
-_PATHS_HELP: Final = "A path is one in this host's mount, or begins with files/, kv/ or forge/."
+_PATHS_HELP: Final = "A path must be in this host's mount, or begin with files/, kv/ or forge/."
 _NAMES_HELP: Final = (
     "In place of a name, @TIME is the latest snapshot at or before that time: @yesterday, @14:30."
 )
@@ -140,7 +140,7 @@ def create(settings: GlobalOptions, name: str | None, as_json: bool) -> None:
 
 @snapshot.command("list", epilog=EXIT_CODES_HELP)
 @click.option(
-    "--no-space", is_flag=True, help="Leave out the space, whose count takes longer the more has changed."
+    "--no-space", is_flag=True, help="Do not compute the space used, which is slow if much has changed."
 )
 @json_option
 @click.pass_obj
@@ -163,7 +163,10 @@ def list_(settings: GlobalOptions, no_space: bool, as_json: bool) -> None:
         )
         for entry in result["snapshots"]
     ]
-    empty = "there are no snapshots: `aspen snapshot create` takes one, `aspen snapshot schedule` many"
+    empty = (
+        "there are no snapshots: `aspen snapshot create` takes one, "
+        "and `aspen snapshot schedule` takes them regularly"
+    )
     print_table(
         ("NAME", "TAKEN", "SCHEDULE", "FREES")[:columns], [row[:columns] for row in rows], empty=empty
     )
@@ -182,7 +185,7 @@ def list_(settings: GlobalOptions, no_space: bool, as_json: bool) -> None:
 def delete(settings: GlobalOptions, names: tuple[str, ...], everything: bool, as_json: bool) -> None:
     """Delete snapshots permanently. It works on a full disk, and continues if you interrupt it."""
     if everything == bool(names):
-        raise click.UsageError("give the names of snapshots, or else --all")
+        raise click.UsageError("give the names of snapshots, or --all")
     result = _request(settings, "delete", names=list(map(_text, names)), all=everything)
     if as_json:
         print_json(result)
@@ -202,7 +205,7 @@ Examples:
 )
 @click.argument("name", shell_complete=_complete_name)
 @click.argument("later", required=False, shell_complete=_complete_name)
-@click.option("--path", type=_PATH, help="Only what is at and below this path.")
+@click.option("--path", type=_PATH, help="Only compare this path and everything below it.")
 @json_option
 @click.pass_obj
 def diff(settings: GlobalOptions, name: str, later: str | None, path: str | None, as_json: bool) -> None:
@@ -211,7 +214,7 @@ def diff(settings: GlobalOptions, name: str, later: str | None, path: str | None
     Each line has + for added, - for removed, M for modified or R for renamed, and a path.
     """
     if later is not None and "/" in later:
-        raise click.UsageError(f"{later} is no name of a snapshot: a path goes after --path")
+        raise click.UsageError(f"{later} is not a snapshot name: use --path for a path")
     changes: list[Any] = []
 
     def receive(item: Any) -> None:
@@ -247,8 +250,8 @@ Examples:
 @click.option("--to", type=_PATH, help="Restore it under this path, beside the present one.")
 @click.option("--overwrite", is_flag=True, help="Replace what differs from the snapshot.")
 @click.option("--delete", "deletes", is_flag=True, help="Remove what the snapshot does not have.")
-@click.option("--dry-run", is_flag=True, help="Name what would be done, and change nothing.")
-@click.option("-v", "--verbose", is_flag=True, help="Name each path that is changed.")
+@click.option("--dry-run", is_flag=True, help="Show what would be done, and change nothing.")
+@click.option("-v", "--verbose", is_flag=True, help="Print each path that is changed.")
 @json_option
 @click.pass_obj
 def restore(settings: GlobalOptions, /, deletes: bool, as_json: bool, **params: Any) -> None:
@@ -291,7 +294,7 @@ def restore(settings: GlobalOptions, /, deletes: bool, as_json: bool, **params: 
         dry_run_note = "a dry run " if params["dry_run"] else ""
         click.echo(f"{dry_run_note}from {result['snapshot']}: {_counts_in_words(counts)}")
         if DIFFERS in reasons:
-            click.echo("aspen: --overwrite replaces what differs; --to restores it beside", err=True)
+            click.echo("aspen: --overwrite replaces what differs; --to restores it to another path", err=True)
             click.echo("aspen: --overwrite discards later edits: run `aspen snapshot create` first", err=True)
     for warning in result.get("warnings", ()):
         click.echo(f"aspen: {warning}", err=True)
@@ -337,5 +340,6 @@ def schedule(settings: GlobalOptions, periods: tuple[str, ...], as_json: bool) -
         click.echo("pruning is paused, so none is deleted until you run `aspen pruning resume`")
     if unscheduled := len(result["no_longer_expiring"]):
         click.echo(
-            f"no longer expiring: {_count(unscheduled, 'snapshot')} of periods that the schedule has lost"
+            "no longer expiring: "
+            f"{_count(unscheduled, 'snapshot')} of periods that are no longer in the schedule"
         )

@@ -96,13 +96,13 @@ class Catalog:
         """
         if not _NAME.fullmatch(name):
             raise errors.InvalidArgument(
-                f"{name!r:.140} cannot be the name of a snapshot: use up to 128 letters, digits and "
-                ". _ : + -, and begin with a letter or digit"
+                f"{name!r:.140} is not a valid snapshot name: use up to 128 letters, digits and . _ : + -, "
+                "and begin with a letter or digit"
             )
         await self.store.require_level(LEVEL)
         await self.settle()
         if len(self.all()) >= SNAPSHOTS_MAX:
-            raise errors.OutOfRange(f"there are {SNAPSHOTS_MAX:,} snapshots, which is the most: delete some")
+            raise errors.OutOfRange(f"the limit of {SNAPSHOTS_MAX:,} snapshots is reached: delete some")
         key = NAMED + name.encode()
         time_ns = self.clock.time_ns()
         row = put(key, msgpack.packb((time_ns, period)))

@@ -51,7 +51,7 @@ def problems(state: Scannable) -> Iterator[Problem]:
                 lost_in_history += 1
                 last_damaged_moment = holders(moments, entry.birth, death)[-1]
         if is_settled and not needed:
-            yield Problem(f"revision {death}", "lists rows of no snapshot", [delete(key)])
+            yield Problem(f"revision {death}", "lists rows that belong to no snapshot", [delete(key)])
     for revision, count in sorted(lost.items()):
         advice = "restore what you need from it, and delete it"
         yield Problem(f".snapshots/{names[revision]}", f"has lost {count} of its rows: {advice}", None)
@@ -62,7 +62,7 @@ def problems(state: Scannable) -> Iterator[Problem]:
     for stored, row in state.scan(KEPT, prefix_end(KEPT)) if is_settled else ():
         key, death = split_kept_key(stored)
         if not is_needed(key, row.mod_revision, death):
-            yield Problem(f"revision {death}", "has kept a row for no snapshot", [delete(stored)])
+            yield Problem(f"revision {death}", "has kept a row that no snapshot needs", [delete(stored)])
 
 
 def _names(state: Scannable, prefix: bytes) -> dict[int, str]:

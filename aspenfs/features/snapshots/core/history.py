@@ -112,8 +112,8 @@ class FileHistory:
         """Raises InvalidArgument, or UpgradeNeeded if a member is too old for the history."""
         if not 0 <= settings.keep_s <= KEEP_S_MAX:
             raise errors.InvalidArgument(
-                f"the history of files lasts at most {KEEP_S_MAX // 86_400}d. To go further back, keep "
-                "snapshots: `aspen snapshot schedule`"
+                f"the retention of the history of files must be at most {KEEP_S_MAX // 86_400}d. To go "
+                "further back, keep snapshots: `aspen snapshot schedule`"
             )
         if settings.budget_bytes and settings.budget_bytes < MIB:
             raise errors.InvalidArgument("the budget must be at least 1M, or 0 for the default")
@@ -195,7 +195,7 @@ class FileHistory:
         on a full disk, where the versions that the caller is about to replace would be lost at once.
         """
         if self._is_disk_full():
-            raise errors.NoSpace("the disk is too full for the history of files to keep the present state")
+            raise errors.NoSpace("the disk is too full for the history of files to save the current state")
         newest = self.newest()
         if newest is not None and newest.name > known_name and newest.revision > after:
             return newest  # it came after the caller's first look
@@ -210,7 +210,7 @@ class FileHistory:
             for moment in last_two
         )
         if is_too_soon or (moment := await self._take(_REQUESTED)) is None:
-            raise errors.WouldBlock("the history of files gets one extra state each ten seconds")
+            raise errors.WouldBlock("the history of files can save only one extra state every ten seconds")
         return moment
 
     def _up_to_date(self, after: int = 0) -> Snapshot | None:

@@ -80,12 +80,12 @@ def parse(text: str) -> dict[str, int]:
         period, _, count = part.partition("=")
         if period not in PERIODS or period in keep or not re.fullmatch("[1-9][0-9]{0,8}", count):
             raise errors.InvalidArgument(
-                f"{part!r:.40} does not fit a schedule like hourly=24,daily=7: name each of "
-                f"{', '.join(PERIODS)} at most once, with the number to keep, from 1; or say off"
+                f"{part!r:.40} is not valid in a schedule such as hourly=24,daily=7: name each of "
+                f"{', '.join(PERIODS)} at most once, with a number to keep of at least 1, or use off"
             )
         keep[period] = int(count)
     if sum(keep.values()) > _KEPT_MAX:
-        raise errors.InvalidArgument(f"a schedule keeps at most {_KEPT_MAX} snapshots in all")
+        raise errors.InvalidArgument(f"a schedule can keep at most {_KEPT_MAX} snapshots in total")
     return {period: keep[period] for period in PERIODS if period in keep}
 
 

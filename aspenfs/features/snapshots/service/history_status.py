@@ -53,10 +53,13 @@ class HistoryStatus:
             reason = f"to stay within its budget of {self._space.budget_bytes() // MIB:,} MiB"
             remedy = "raise the budget with `aspen files keep --budget SIZE`"
         else:
-            reason = "to a member's disk, which has under a quarter free"
+            reason = "because a member's disk has less than a quarter free"
             remedy = "free space on that disk, or enlarge it"
         cause = (
             f"the history of files is complete only since {utc(cut.until_s * 10**9)[:19]}Z: it lost {lost}"
         )
-        advice = f"{remedy}; `aspen trash exempt DIR` lets a directory of caches or dumps give way first"
+        advice = (
+            f"{remedy}; "
+            "`aspen trash exempt DIR` lets the versions in a directory of caches or dumps be deleted first"
+        )
         return [conditions.FILE_HISTORY_SHORT(f"{cause}, {reason}", advice, subject=conditions.HOST)]

@@ -31,7 +31,8 @@ _UNREADABLE: Final = errors.Corrupt, errors.Diverged  # the status reports those
 def _paused(row: Record) -> conditions.Finding:
     reason = "by `aspen pruning pause`" if row.value else "since this cluster was restored from a backup"
     return conditions.PRUNING_PAUSED(
-        f"pruning is paused, {reason}: old snapshots, expired trash and old versions of files stay",
+        f"pruning is paused, {reason}: old snapshots, "
+        "expired trash and old versions of files are not deleted",
         "take what you need from them, and then run `aspen pruning resume`",
     )
 
@@ -96,7 +97,7 @@ class SnapshotsMonitor:
             period, due_s = missed[0]
             advice = "it needs a quorum, free disk space and correct clocks; try `aspen snapshot create`"
             if count >= SNAPSHOTS_MAX:
-                advice = f"there are {count:,} snapshots, which is the most: delete some"
+                advice = f"the limit of {count:,} snapshots is reached: delete some"
             due = f"{datetime.fromtimestamp(due_s, UTC):%Y-%m-%d %H:%M} UTC"
             findings.append(
                 conditions.SNAPSHOT_OVERDUE(

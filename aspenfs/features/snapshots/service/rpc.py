@@ -46,14 +46,16 @@ from aspenfs.stored.job import Diff, PresentRows, Report, Restore, shown
 
 T = TypeVar("T")
 _RESTORE_FLAGS: Final = "overwrite", "delete", "dry_run", "verbose"
-_NO_SECRETS: Final = "no snapshot has secrets: `aspen secrets get --version` reads an earlier version of one"
+_NO_SECRETS: Final = (
+    "snapshots do not include secrets: `aspen secrets get --version` reads an earlier version of one"
+)
 
 
 def param(call: Call, name: str, kind: type[T], *, is_optional: bool = True) -> T | None:
     value = call.params.get(name)
     if (value is None and is_optional) or type(value) is kind:
         return value
-    raise errors.InvalidArgument(f"{name!r} is of the type {kind.__name__}")
+    raise errors.InvalidArgument(f"{name!r} must be of type {kind.__name__}")
 
 
 def _described(snapshot: Snapshot) -> dict[str, Any]:
@@ -141,7 +143,7 @@ class SnapshotControl:
         names = param(call, "names", list) or ()
         report = Report(call)
         if not all(type(name) is str and not name.startswith("@") for name in names):
-            raise errors.InvalidArgument("name the snapshots to delete: @TIME might lead to another one")
+            raise errors.InvalidArgument("name the snapshots to delete: @TIME could select the wrong one")
         chosen = self._catalog.all() if param(call, "all", bool) else map(self._catalog.find, names)
         snapshots = sorted(set(chosen))
         for snapshot in snapshots:
@@ -185,7 +187,8 @@ class SnapshotControl:
         to_tree, to = (tree, names) if call.params.get("to") is None else self._path(call, "to")
         if to_tree != tree:
             raise errors.CrossTree(
-                f"a path of {tree.decode()}/ is restored within it: use cp to take it elsewhere"
+                f"a path in {tree.decode()}/ can only be restored within that tree: "
+                "use cp to copy it elsewhere"
             )
         if self._is_restoring:
             raise errors.Busy("another restore is running on this node: wait for it to finish")

@@ -40,7 +40,7 @@ class SnapshotsScope:
 
     def resolve(self, description: bytes) -> int:
         if not description.startswith(self._digest):
-            raise errors.Stale("the export has other paths now")
+            raise errors.Stale("the export's paths have changed")
         revision, kind, key = msgpack.unpackb(description[len(self._digest) :])
         key = self._window.key if kind == TOP else (self._window.key, key) if kind == STEM else key
         return self.tree.number((revision, kind, key))

@@ -32,7 +32,9 @@ from aspenfs.vfs.rename_flags import RENAME_EXCHANGE, RENAME_NOREPLACE
 
 _COPY_BYTES: Final = 64 * MIB  # between two reports of progress
 _REPLACED: Final = "its directory was replaced during the rollback"
-_HAS_QUOTA: Final = "it has a quota, which only `aspen snapshot restore` can pass on: remove that first"
+_HAS_QUOTA: Final = (
+    "it has a quota, which only `aspen snapshot restore` can carry over: remove the quota first"
+)
 
 
 class Changes:
@@ -253,7 +255,7 @@ class Changes:
             return 0
         with self._live.pin(copy.path) as inode:
             if os.fstat(inode).st_ino != copy.ino:
-                raise Skip("another of its names has changed during the rollback")
+                raise Skip("another hard link to it has changed during the rollback")
             try:
                 os.link(path_of(inode), name, dst_dir_fd=parent, follow_symlinks=True)
             except OSError as error:

@@ -149,7 +149,7 @@ class Comparison:
             unit = next((path for path in above if _is_unit(self.live, path)), ())
         if unit:
             raise Failure(
-                f"{_shown(top)} is a part of {_shown(unit)}, which returns only whole",
+                f"{_shown(top)} is part of {_shown(unit)}, which can only be rolled back as a whole",
                 advice="roll that back, or copy the part out of .snapshots/~TIME/",
                 name="InvalidArgument",
             )

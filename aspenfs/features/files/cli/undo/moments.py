@@ -96,7 +96,7 @@ class History:
             except OSError as error:
                 if error.errno != errno.EAGAIN or time.monotonic() > deadline_s:
                     raise Failure(
-                        f"nothing was rolled back, since the history cannot keep the present state: "
+                        "nothing was rolled back, since the history cannot save the current state: "
                         f"{error.strerror}",
                         advice="`aspen status` shows what is wrong; you can still copy files out of "
                         f"{self.mountpoint}/.snapshots/~TIME/",
@@ -120,8 +120,8 @@ class History:
                 raise
             raise Failure(
                 "the history of files is off",
-                advice="root on a member turns it on with `aspen files keep 7d`; "
-                f"a snapshot in {self.mountpoint}/.snapshots/ or the trash may have the file",
+                advice="root can turn it on, on a member, with `aspen files keep 7d`; a snapshot in "
+                f"{self.mountpoint}/.snapshots/ or the trash may have the file",
                 name="NotSupported",
             ) from None
         return int(datetime.fromisoformat(name.removeprefix("~")).timestamp())
@@ -138,7 +138,7 @@ def locate(given: str) -> tuple[History, Names]:
     around = [mount for mount in mounts if f"{path}/".startswith(mount.mountpoint.rstrip("/") + "/")]
     if not around:
         advice = _advice_outside(given, mounts)
-        raise Failure(f"{shown} is not in a mount of aspenfs", advice=advice, name="InvalidArgument")
+        raise Failure(f"{shown} is not in an aspenfs mount", advice=advice, name="InvalidArgument")
     mount = max(reversed(around), key=lambda mount: len(mount.mountpoint))
     if mount.root != "/":
         advice = "use the path in the mount that it was bound from"

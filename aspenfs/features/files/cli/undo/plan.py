@@ -29,7 +29,9 @@ from aspenfs.features.files.cli.undo.trees import (
 )
 
 _MENDED_IN_PLACE: Final = Difference.NONE, Difference.ATTRIBUTES
-_ONLY_WHOLE: Final = "it has newer files, and a repository or database returns only whole: add --delete"
+_ONLY_WHOLE: Final = (
+    "it has newer files, and a repository or database can only be rolled back as a whole: add --delete"
+)
 _IS_DIRECTORY: Final = "it is a directory now, which only --delete removes"
 
 
@@ -334,4 +336,4 @@ def about(pair: Pair, unit: Names, reason: str) -> str:
     if pair.path == unit:
         return reason
     name = escape_bytes(b"/".join(pair.path[len(unit) :] or pair.path[-1:]))
-    return f"it returns only whole, and {name} cannot: {reason}"
+    return f"it can only be rolled back as a whole, and {name} cannot be rolled back: {reason}"

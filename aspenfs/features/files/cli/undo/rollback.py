@@ -24,7 +24,7 @@ OPENED: Final = "opened"
 # After one of these, the next name would fail too.
 _ENDS_ALL: Final = errno.ENOSPC, errno.ENOTCONN, errno.ECONNABORTED, errno.ETIMEDOUT, errno.EROFS
 _RACES: Final = errno.EEXIST, errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENOTEMPTY, errno.ESTALE
-_NOT_LINKED: Final = "it is there as a separate file, because its hard link would cross the border of a quota"
+_NOT_LINKED: Final = "it was restored as a separate file, because its hard link would cross a quota boundary"
 
 
 class Outcome(NamedTuple):
@@ -166,7 +166,7 @@ class Rollback:
         if step.action is Action.SKIP:
             return outcome._replace(note=step.reason)
         if is_deletion and step.path in self._not_empty:
-            return outcome._replace(note="a name in it was skipped")
+            return outcome._replace(note="an entry in it was skipped")
         try:
             attempt(step)
         except Skip as skip:
@@ -203,7 +203,7 @@ class Rollback:
         self._progress.count("comparing:", f"{count:,} names")
 
     def _on_wait(self) -> None:
-        self._progress.say("aspen: waiting up to ten seconds for the history to keep the present state")
+        self._progress.say("aspen: waiting up to ten seconds for the history to save the current state")
 
     def _on_bytes(self, count: int) -> None:
         self._copied_bytes += count

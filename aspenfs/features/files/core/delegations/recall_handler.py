@@ -69,7 +69,7 @@ class RecallHandler:
 
         async def recall(sender: int, ino: Any) -> int:
             if type(ino) is not int or not 0 < ino < 1 << 63:
-                raise errors.InvalidArgument("a recall of locks names a file")
+                raise errors.InvalidArgument("a recall of locks must name a file")
             self.recalls += 1
             return await self._in_time(partial(locks.give_back, ino))
 
@@ -195,4 +195,4 @@ def _parse(body: Any) -> tuple[int, Sequence[int]]:
     match body:
         case (number, [*inodes]) if all(type(n) is int and 0 < n < 1 << 48 for n in (number, *inodes)):
             return number, inodes
-    raise errors.InvalidArgument("a request about a delegation names a grant and a list of inodes")
+    raise errors.InvalidArgument("a delegation request must name a grant and a list of inodes")

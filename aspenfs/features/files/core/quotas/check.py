@@ -22,7 +22,7 @@ def faults(state: Scannable, parent_of: Callable[[int], int]) -> Iterator[Fault]
     for quota, _ in _rows(state, layout.QUOTA_PREFIX):
         inode = _inode(state, quota)
         if inode is None or inode.mode >> 12 != DIRECTORY:
-            yield quota, "has a quota, but is no directory", [delete(quota_rows.limits_key(quota))]
+            yield quota, "has a quota, but is not a directory", [delete(quota_rows.limits_key(quota))]
         else:
             quotas.add(quota)
     sums: dict[int, QuotaAmount] = {quota: NOTHING for quota, _ in _rows(state, layout.QUOTA_USAGE_PREFIX)}

@@ -61,7 +61,7 @@ class Quotas:
         quotas would nest.
         """
         await self._store.require_level(levels.QUOTAS)
-        retry = Retry("setting a quota: changed by others all the time")
+        retry = Retry("setting a quota: too many concurrent changes")
         while retry.attempt():
             change = self._begin()
             before = limits_of(self._store, directory)
@@ -79,7 +79,7 @@ class Quotas:
 
     async def remove(self, directory: int) -> None:
         """Removes a directory's quota. Raises NotFound if it has none."""
-        retry = Retry("removing a quota: changed by others all the time")
+        retry = Retry("removing a quota: too many concurrent changes")
         while retry.attempt():
             if limits_of(self._store, directory) is None:
                 raise errors.NotFound("this directory has no quota: `aspen quota list` shows those with one")
@@ -148,7 +148,7 @@ class Quotas:
                 failures = 0
                 await progress(len(entries))
             elif failures == TXN_ATTEMPTS_MAX:
-                raise errors.Conflict("counting a quota's usage: changed by others all the time")
+                raise errors.Conflict("counting a quota's usage: too many concurrent changes")
             else:
                 count = 1
                 failures += 1

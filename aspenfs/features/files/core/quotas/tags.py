@@ -54,7 +54,7 @@ def on_rename(volume: Volume, change: Transaction, ino: int, parent: int, new_pa
         return
     crosses = parent != new_parent and quota_over(volume, parent) != quota_over(volume, new_parent)
     if crosses and inode.nlink > 1:
-        raise errors.CrossTree("only a file with one name can be renamed across the border of a quota")
+        raise errors.CrossTree("only a file with a single hard link can be renamed across a quota boundary")
     inherit_tag(volume, change, ino, inode, new_directory.quota, is_limited=crosses)
 
 
@@ -69,7 +69,7 @@ def on_link(volume: Volume, change: Transaction, ino: int, inode: Inode, parent:
     if inode.nlink:
         file_quota = inode.quota if limits_of(volume.store, inode.quota) else 0
         if file_quota != quota_over(volume, parent):
-            raise errors.CrossTree("a hard link cannot cross the border of a quota")
+            raise errors.CrossTree("a hard link cannot cross a quota boundary")
     inherit_tag(volume, change, ino, inode._replace(nlink=inode.nlink + 1), directory.quota, is_limited=True)
 
 

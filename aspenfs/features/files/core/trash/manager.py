@@ -151,7 +151,7 @@ class Trash:
         if len(items) > 1 and sum(map(_has_attribute_rows, items)) > 1:
             # Together they may have more attributes than one transaction can delete.
             return sum([await self.delete_items([item]) for item in items])
-        retry = Retry("emptying the trash: changed by others all the time")
+        retry = Retry("emptying the trash: too many concurrent changes")
         while retry.attempt():
             items = [trash_rows.unpack(item.key, row) for item in items if (row := self._store.get(item.key))]
             count = sum(trash_rows.inode_of(self._store, item) is not None for item in items)
