@@ -158,7 +158,7 @@ def test_a_reader_that_takes_nothing_is_reported_and_loses_its_backup_after_an_h
                 clock.jump(3600)
                 await trio.lowlevel.checkpoint()
 
-        with pytest.raises(errors.Overloaded, match="took nothing for an hour"):
+        with pytest.raises(errors.Overloaded, match="was blocked for an hour"):
             await taken(backup, hang)
         assert (reported, backup.warnings()) == (["backup_stalled"], [])
         assert not any(map(node.volume.chunks.garbage.is_protected, node.chunk_store.digests()))
@@ -267,7 +267,7 @@ def test_it_is_refused_while_the_state_lacks_committed_writes(
     async def test(node: Node) -> None:
         monkeypatch.setattr(online_backup, "APPLIED_WITHIN_S", 0)
         monkeypatch.setattr(node.store, "applied", lambda revision: trio.Event().wait())
-        with pytest.raises(errors.Busy, match="does not follow the log"):
+        with pytest.raises(errors.Busy, match="is not catching up with the log"):
             await taken(backup_of(node, tmp_path))
 
     on_a_node(tmp_path, test)
@@ -276,7 +276,7 @@ def test_it_is_refused_while_the_state_lacks_committed_writes(
 def test_a_chunk_that_changed_in_memory_ends_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(node: Node) -> None:
         monkeypatch.setattr(node.chunk_store, "read", lambda digest: b"other bytes")
-        with pytest.raises(errors.Corrupt, match="became another one"):
+        with pytest.raises(errors.Corrupt, match="no longer matches its digest"):
             await taken(backup_of(node, tmp_path))
 
     on_a_node(tmp_path, test)

@@ -134,7 +134,7 @@ def test_a_damaged_or_foreign_object_gives_a_clear_error():
         fmt.unseal(body, [X25519Identity(b"x" * 32)], "a part")
     with pytest.raises(errors.Corrupt, match="a newer one"):
         fmt.unpack_point(msgpack.packb({"format": 2, "level": 1}), "a point")
-    with pytest.raises(errors.Corrupt, match="lacks"):
+    with pytest.raises(errors.Corrupt, match="missing or invalid fields"):
         fmt.unpack_point(msgpack.packb({"format": 1, "level": 1}), "a point")
 
 

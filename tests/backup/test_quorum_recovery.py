@@ -233,7 +233,7 @@ def test_a_state_in_quarantine_founds_no_cluster(tmp_path: Path) -> None:
 
 def test_an_interrupt_before_the_last_step_leaves_the_node_as_it_was(tmp_path: Path) -> None:
     def interrupt(step: str) -> None:
-        if step == "putting it in place":
+        if step == "installing the new state":
             raise KeyboardInterrupt
 
     a_survivor(tmp_path)

@@ -62,7 +62,7 @@ def test_a_backup_is_read_in_pieces_of_any_size(backup: bytes, size: int) -> Non
     if size > 7:
         assert checker.finish() == verify(backup)
     else:
-        with pytest.raises(Corrupt, match="cut off"):
+        with pytest.raises(Corrupt, match="truncated"):
             checker.finish()
 
 
@@ -85,20 +85,20 @@ def test_a_file_that_is_cut_off_is_found(backup: bytes) -> None:
     bounds = [frame.offset for frame in frames(backup)]
     sizes = [0, 1, 15, 16, 17, *bounds, *(draw.randrange(len(backup)) for _ in range(50)), len(backup) - 1]
     for size in sizes:
-        with pytest.raises(Corrupt, match=r"cut off|empty") as caught:
+        with pytest.raises(Corrupt, match=r"truncated|empty") as caught:
             verify(backup[:size])
         assert caught.value.offset <= size
 
 
 @pytest.mark.parametrize("more", [b"x", b"x" * 1000, bytes(fmt.FRAME_HEAD_BYTES)])
 def test_what_follows_the_end_is_no_part_of_a_backup(backup: bytes, more: bytes) -> None:
-    with pytest.raises(Corrupt, match=f"is whole.*head -c {len(backup)}`"):
+    with pytest.raises(Corrupt, match=f"is intact.*head -c {len(backup)}`"):
         verify(backup + more)
 
 
 def test_another_file_is_no_backup() -> None:
     for data in (b"PK\x03\x04" * 100, bytes(5000), b"text\n" * 50):
-        with pytest.raises(Corrupt, match="no backup of aspenfs"):
+        with pytest.raises(Corrupt, match="not an aspenfs backup"):
             verify(data)
 
 
@@ -164,20 +164,20 @@ def _unknown(found: list[BackupFrame]) -> Iterator[tuple[int, bytes]]:
     ("edit", "cause"),
     [
         (all_but(lambda frame: frame.kind == BackupFrameKind.HEADER), "the first frame is not the header"),
-        (all_but(lambda frame: frame.kind == BackupFrameKind.END), "cut off"),
-        (all_but(lambda frame: frame.kind == BackupFrameKind.ROWS), "should have held"),
+        (all_but(lambda frame: frame.kind == BackupFrameKind.END), "truncated"),
+        (all_but(lambda frame: frame.kind == BackupFrameKind.ROWS), ", but found"),
         (
             all_but(lambda frame: frame.kind == BackupFrameKind.CHUNK and len(frame.payload) > 90_000),
-            "should have held",
+            ", but found",
         ),
-        (_twice(BackupFrameKind.HEADER), "has no place here"),
-        (_twice(BackupFrameKind.ROWS), "does not come behind"),
+        (_twice(BackupFrameKind.HEADER), "unexpected frame"),
+        (_twice(BackupFrameKind.ROWS), "is out of order"),
         (_twice(BackupFrameKind.CHUNK), "out of order"),
         (_twice(BackupFrameKind.END), "after the end"),
         (_swapped, "out of order"),
-        (_rows_last, "has no place here"),
-        (_another_row, "should have held"),
-        (_unknown, "has no place here"),
+        (_rows_last, "unexpected frame"),
+        (_another_row, ", but found"),
+        (_unknown, "unexpected frame"),
     ],
 )
 def test_frames_that_make_no_backup_are_refused(backup: bytes, edit: Edit, cause: str) -> None:
@@ -196,7 +196,7 @@ def test_a_chunk_that_no_row_names_and_one_that_is_not_there_are_noticed(backup:
         for frame in found:
             yield frame.kind, chunks.pop(0) if frame.kind == BackupFrameKind.CHUNK else frame.payload
 
-    with pytest.raises(Corrupt, match="not those that its rows name"):
+    with pytest.raises(Corrupt, match="do not match those that its rows refer to"):
         verify(rewritten(backup, edit))
 
 
@@ -209,13 +209,13 @@ def test_a_header_or_an_end_without_sense_is_refused(
         for frame in found:
             yield frame.kind, payload if frame.kind == kind else frame.payload
 
-    with pytest.raises(Corrupt, match=r"lacks what it should have|not msgpack"):
+    with pytest.raises(Corrupt, match=r"missing or invalid fields|invalid msgpack"):
         verify(rewritten(backup, edit))
 
 
 def test_a_frame_too_large_is_refused_before_it_is_held_in_memory() -> None:
     length = (BACKUP_FRAME_BYTES_MAX + 1).to_bytes(4, "little")
-    with pytest.raises(Corrupt, match="a frame of"):
+    with pytest.raises(Corrupt, match="a frame is too large"):
         verify(fmt.file_head() + length + bytes(fmt.FRAME_HEAD_BYTES))
 
 

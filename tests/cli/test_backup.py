@@ -212,7 +212,7 @@ def test_verifying_names_offset_and_cause(place: Path, tmp_path: Path, whole: by
     result = run(place, "backup", "--verify", str(path))
     assert result.exit_code == REFUSED
     assert f"{path}: corrupt at offset" in result.stderr
-    assert "cut off" in result.stderr
+    assert "truncated" in result.stderr
     assert run(place, "backup", "--verify", str(tmp_path / "never")).exit_code == REFUSED
 
 
@@ -275,9 +275,9 @@ def test_a_recipient_that_is_missing_or_wrong_writes_nothing(
 ) -> None:
     recipient = a_key(key := tmp_path / "key")
     for option, value, cause in (
-        ("--encrypt-to", "", "there is no recipient"),
+        ("--encrypt-to", "", "no recipient was given"),
         ("--encrypt-to", recipient[:-1], "a damaged recipient"),
-        ("--recipients-file", os.devnull, "there is no recipient"),
+        ("--recipients-file", os.devnull, "no recipient was given"),
         ("--recipients-file", str(key), "a secret key where a recipient belongs"),
     ):
         result = run(place, "backup", option, value, "-")
@@ -298,14 +298,14 @@ def test_a_wrong_key_or_a_damaged_layer_is_named_and_leaves_nothing(tmp_path: Pa
     key, other, packed = tmp_path / "key", tmp_path / "other", through(whole, "zstd")
     sealed, _ = through(packed, "age", "-r", a_key(key)), a_key(other)
     for data, keys, cause in (
-        (sealed, [], "encrypted with age; name the file of its key with --identity"),
-        (sealed, [other], "encrypted for none of these identities; use the key"),
-        (sealed[:-1], [other, key], "the encrypted file is cut off or damaged"),
-        (sealed[:100], [key], "the encrypted file is cut off or damaged"),
-        (packed[:-1], [], "the compressed file is cut off; this backup cannot be used"),
+        (sealed, [], "encrypted with age; pass its key file with --identity"),
+        (sealed, [other], "not encrypted for any of these identities; use the key"),
+        (sealed[:-1], [other, key], "the encrypted file is truncated or damaged"),
+        (sealed[:100], [key], "the encrypted file is truncated or damaged"),
+        (packed[:-1], [], "the compressed file is truncated; this backup cannot be used"),
         (packed[:-4] + b"????", [], "the compressed file is damaged"),
         (through(whole, "zstd", "--long=28"), [], "zstd -dc --long=31"),
-        (through(whole[:-1], "zstd"), [], "the file is cut off"),
+        (through(whole[:-1], "zstd"), [], "the file is truncated"),
     ):
         options = [f"--identity={each}" for each in keys]
         for words in (["--state-dir", str(tmp_path / "a/b")], ["--path=files", f"--to={tmp_path}/a/b"]):
@@ -366,7 +366,7 @@ def test_without_a_yes_it_warns_and_changes_nothing(tmp_path: Path) -> None:
     before = identity.read(tmp_path)
     result = run(tmp_path, "recover", "--force-new-cluster")
     assert result.exit_code == REFUSED
-    for words in ("node4711 (4711)", f"entry {last} of term 8", "is lost", "must never run again", "--yes"):
+    for words in ("node4711 (4711)", f"entry {last} of term 8", "are lost", "must never run again", "--yes"):
         assert words in result.stdout
     assert identity.read(tmp_path) == before
     told = json.loads(run(tmp_path, "recover", "--force-new-cluster", "--json").stdout)
@@ -395,7 +395,7 @@ def test_where_no_node_is_there_is_nothing_to_recover(tmp_path: Path) -> None:
     for place in (tmp_path, tmp_path / "never"):
         result = run(place, "recover", "--force-new-cluster", "--yes")
         assert result.exit_code == REFUSED
-        assert "no node here" in result.stderr
+        assert "no node found" in result.stderr
     assert not (tmp_path / "never").exists()
 
 
@@ -500,4 +500,4 @@ def test_a_restore_warns_of_a_thin_backup_whose_time_is_over(tmp_path: Path) -> 
     on_a_node(tmp_path / "old", take)
     result = run(tmp_path / "new", "restore", str(backup))
     assert result.exit_code == 0, result.output
-    assert "objects are not kept any more" in result.stderr
+    assert "objects are no longer retained" in result.stderr

@@ -80,7 +80,7 @@ def test_a_run_prunes_only_its_own_oldest_backups_and_leftovers(host):
         (host.folder / name).touch()
     newest = Path(json.loads(host("--run --json"))["backups"][-1]).name
     assert host.names() == {*foreign, OLD.format(2), newest}
-    assert "2 of other or former members" in host("")
+    assert "2 from other or former members" in host("")
 
 
 @pytest.mark.parametrize("address", ["s3://bucket/backups", "root@nas:/srv/backups", "nas:backups"])
@@ -128,7 +128,7 @@ def test_an_incomplete_backup_is_kept_and_fails_and_never_displaces_the_last_com
     on_a_node(tmp_path / "node", take)
     (host.folder / OLD.format(0)).touch()
     (host.folder / OLD.format(2).replace("Z.", "Z.incomplete.")).touch()
-    assert "everything but 1 chunks" in host("--run", 1)
+    assert "complete except for 1 chunks" in host("--run", 1)
     assert "aspen check" in host("--keep 1", 1)
     (incomplete,) = host.names() - {OLD.format(1)}
     assert (".incomplete." in incomplete, len(host.names()), len(host.reported)) == (True, 2, 1)

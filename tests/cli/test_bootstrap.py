@@ -84,6 +84,6 @@ def test_a_join_that_was_killed_is_gone_on_with_by_a_join_only(tmp_path: Path, l
 def test_what_is_left_of_a_node_is_not_used(tmp_path: Path, left: str, joining: bool) -> None:
     (tmp_path / left).parent.mkdir()
     (tmp_path / left).touch()
-    with pytest.raises(Failure, match="remains of a node") as refusal:
+    with pytest.raises(Failure, match="leftover files of a node") as refusal:
         refuse_existing_node(StateDirectory(tmp_path), "/mnt", joining=joining)
     assert "aspen join" not in refusal.value.advice

@@ -160,7 +160,7 @@ def test_ticket_create_says_where_a_node_listens_that_did_not_before(answers: An
 
 def test_ticket_of_a_node_that_no_other_host_finds_says_so(answers: Answers) -> None:
     answers.ticket["advertise"] = ["127.0.0.1:7420"]
-    assert "it works on this host alone" in run(answers, "ticket", "create")
+    assert "it only works on this host" in run(answers, "ticket", "create")
 
 
 def test_ticket_list_tells_what_became_of_each(answers: Answers) -> None:

@@ -64,7 +64,7 @@ def mountpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     [
         (0, STRANGER, f"one of uid {STRANGER} runs"),
         (0, 1, f"one of {pwd.getpwuid(1).pw_name} runs"),
-        (0, None, "one of another user runs"),
+        (0, None, "another user's node is running"),
         (STRANGER, 0, "mnt/cluster/status"),
     ],
 )
@@ -275,7 +275,7 @@ def test_an_import_tells_a_failing_git_from_a_missing_one(
         (["--help"], "", 0, "git clone aspen://"),
         ([], "", 2, "git clone aspen://"),
         (["origin", "aspen://r"], "capabilities\n\n", 0, "connect\n"),
-        (["origin", "aspen://r"], "connect git-upload-archive\n", 1, "is not offered"),
+        (["origin", "aspen://r"], "connect git-upload-archive\n", 1, "is not supported"),
     ],
 )
 def test_the_remote_helper_answers_without_a_daemon(

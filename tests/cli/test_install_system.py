@@ -59,7 +59,7 @@ def test_files_of_others_stay(tmp_path: Path) -> None:
     (tmp_path / "bin/aspen").write_text("#!/bin/sh\n# plans gardens\n")
     program.symlink_to(tmp_path / "bin/aspen")
     before = files(tmp_path)
-    assert f"something else has that name: {program}, {edited}\n" in install(tmp_path, code=1).output
+    assert f"another file has that name: {program}, {edited}\n" in install(tmp_path, code=1).output
     assert files(tmp_path) == before
     install(tmp_path, "--remove")
     assert files(tmp_path).keys() == {UNIT, "usr/local/bin/aspen", "bin/aspen"}
@@ -75,7 +75,7 @@ def test_files_of_an_earlier_release_are_renewed(tmp_path: Path, monkeypatch: py
     newer = copies()
     older = [copy._replace(text=f"{copy.text}older edition\n") for copy in newer]
     monkeypatch.setattr("aspenfs.cli.install_system.copies", lambda: older)
-    assert "was of another installation: /gone/.venv/bin/mount.aspen" in install(tmp_path).output
+    assert "belonged to another installation: /gone/.venv/bin/mount.aspen" in install(tmp_path).output
     assert "older edition" in page.read_text()
     monkeypatch.setattr("aspenfs.cli.install_system.copies", lambda: newer)
     install(tmp_path)
@@ -106,7 +106,7 @@ def test_programs_of_root_that_others_may_change_are_named(
     for program, is_named in ((place / "mount.aspen", True), (Path("/usr/bin/env"), False)):
         monkeypatch.setattr(installed, "program", lambda name, program=program: program)
         said = install(tmp_path / program.name).stderr
-        assert ("others may change /" in said) is is_named
+        assert ("other users can change /" in said) is is_named
 
 
 def test_an_installation_in_a_closed_home_prints_the_commands_that_open_it(tmp_path, monkeypatch):

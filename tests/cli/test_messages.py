@@ -65,7 +65,7 @@ def test_a_terminal_gets_whole_lines_and_neither_escapes_nor_a_backup(
         diff = aspen("patch diff r 1")
         assert "title" in diff
         assert "\x1b" not in diff
-        assert "no place for a backup" in aspen("backup -", USAGE)
+        assert "cannot write a backup to a terminal" in aspen("backup -", USAGE)
 
 
 class Crowded(MemoryStore):
@@ -131,7 +131,7 @@ def test_a_join_that_stops_waiting_says_that_the_host_is_a_member(
 ) -> None:
     monkeypatch.setattr(join, "_PATIENCE_S", -1)
     monkeypatch.setattr(join, "_show_status", Mock(side_effect=[None, KeyboardInterrupt]))
-    with pytest.raises(Failure, match=r"is a member .* does not catch up"):
+    with pytest.raises(Failure, match=r"is a member .* is not catching up"):
         join._wait_until_caught_up(Mock(), Mock(), False, Mock())
     with pytest.raises(SystemExit, match="130"):
         join._wait_until_caught_up(Mock(), Mock(), False, Mock())

@@ -29,8 +29,8 @@ def place(tmp_path: Path) -> Place:
         (["demo", "MNT", "extra"], "unrecognized arguments: extra"),
         (["demo", "MNT", "-x"], "unrecognized arguments: -x"),
         (["demo", "MNT", "-o"], "argument -o: expected one argument"),
-        (["de mo", "MNT"], "a cluster's name is"),
-        (["demo:files", "MNT"], "the subtree starts with a slash"),
+        (["de mo", "MNT"], "a cluster's name must have"),
+        (["demo:files", "MNT"], "the subtree must start with a slash"),
         (["demo", "MNT", "-o", "ro,nosiud"], "unknown option 'nosiud' (did you mean nosuid"),
         (["-o", "umask=8", "demo", "MNT"], "option umask is octal"),
         (["demo", "MNT", "-o", "ro", "-o", "state_dir=here"], "option state_dir is an absolute path"),
@@ -71,7 +71,7 @@ def test_missing_state_directory_is_not_made_unasked(place: Place, tmp_path: Pat
     elsewhere = tmp_path / "elsewhere"
     done = place.mount("demo", str(place.mountpoint), "-o", f"state_dir={elsewhere}")
     assert done.returncode == MOUNT_FAILED
-    assert f"{elsewhere}: holds no cluster; `aspen init` makes a new one" in done.stderr
+    assert f"{elsewhere}: does not contain a cluster; `aspen init` creates a new one" in done.stderr
     assert not elsewhere.exists()
 
 
@@ -80,7 +80,7 @@ def test_state_directory_without_a_cluster_gets_none_unasked(place: Place, tmp_p
     empty.mkdir()
     done = place.mount("demo", str(place.mountpoint), "-o", f"state_dir={empty}")
     assert done.returncode == MOUNT_FAILED
-    assert f"{empty}: holds no cluster" in done.stderr
+    assert f"{empty}: does not contain a cluster" in done.stderr
     assert not list(empty.iterdir())
 
 
@@ -165,7 +165,7 @@ def test_state_directory_that_others_may_change_is_refused(place: Place, owner: 
     before = list(place.state.path.iterdir())
     done = place.mount("demo", str(place.mountpoint), "-o", f"create,state_dir={place.state.path}")
     assert done.returncode == SYSTEM
-    assert "others may change the state directory" in done.stderr
+    assert "other users can modify the state directory" in done.stderr
     assert "chmod 700" in done.stderr
     assert list(place.state.path.iterdir()) == before
 
@@ -173,7 +173,7 @@ def test_state_directory_that_others_may_change_is_refused(place: Place, owner: 
 def test_state_directory_of_somebody_else_is_refused(capfd: pytest.CaptureFixture[str]) -> None:
     # Neither is ever created or changed: a user may not write to /etc.
     assert run_as_nobody(["demo", "/tmp", "-o", "state_dir=/etc"]) == SYSTEM
-    assert "/etc: the state directory is not writable for you" in capfd.readouterr().err
+    assert "/etc: you cannot write to the state directory" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -72,7 +72,10 @@ def restore(backup, *words):
 def test_a_database_neither_leaves_its_journal_nor_gets_another(backups):
     assert "with --path files/bad" in restore(backups["whole"], "--path", "files/bad/running").stderr
     Path("closed-wal").touch()
-    assert "of another time" in restore(backups["whole"], "--path", "files/bad/closed").stderr
+    assert (
+        "a different version of the database"
+        in restore(backups["whole"], "--path", "files/bad/closed").stderr
+    )
     assert os.listdir() == ["closed-wal"]
     assert restore(backups["whole"], "--path", "files/bad/closed", "--to", "other").exit_code == 0
 
@@ -83,7 +86,7 @@ def test_a_file_is_taken_out_once_and_replaces_nothing(backups):
     Path("two").symlink_to("nowhere")
     for name in ("one", "two"):
         result = restore(backups["whole"], "--path", f"files/{name}")
-        assert (result.exit_code, "is there already" in result.stderr) == (REFUSED, True)
+        assert (result.exit_code, "already exists" in result.stderr) == (REFUSED, True)
     assert sorted(os.listdir()) == ["one", "two"]
 
 
@@ -101,7 +104,7 @@ def test_keys_have_the_names_and_attributes_of_the_mount(backups):
 def test_names_that_no_mount_makes_are_refused(backups, name):
     result = restore(backups["whole"], "--path", f"files/bad/{name}", "--to", "a/b")
     assert result.exit_code == REFUSED
-    assert ("deep" if name == "loop" else "which no file can have") in result.stderr
+    assert ("deep" if name == "loop" else "invalid file name") in result.stderr
     assert os.listdir() == []
 
 
@@ -109,11 +112,11 @@ def test_names_that_no_mount_makes_are_refused(backups, name):
     ("path", "cause"),
     [
         ("secrets/secret/app", "the backup has no secrets"),
-        ("topics", "does not begin with files/, kv/, secrets/ or forge/"),
+        ("topics", "must begin with files/, kv/, secrets/ or forge/"),
         ("files/good/never", "--list --path files/good shows"),
-        ("files/..", "the backup has no files/.."),
+        ("files/..", "the backup does not contain files/.."),
         ("files/good/link/small", "files/good/link is a link to .."),
-        ("forge/demo", "the backup has no forge/demo"),
+        ("forge/demo", "the backup does not contain forge/demo"),
     ],
 )
 def test_a_path_that_cannot_be_had_is_explained(backups, path, cause):
@@ -126,7 +129,7 @@ def test_a_path_that_cannot_be_had_is_explained(backups, path, cause):
 def test_a_file_with_a_lost_chunk_is_left_out_under_all_its_names(backups):
     result = restore(backups["lost"], "--path", "files/good")
     assert result.exit_code == REFUSED
-    assert "LEFT OUT: files/good/b: the backup lacks" in result.stderr
+    assert "LEFT OUT: files/good/b: some of its content is missing" in result.stderr
     assert sorted(os.listdir("good")) == ["c\n", "link"]
     assert restore(backups["lost"], "--path", "files/two").exit_code == REFUSED
     assert os.listdir() == ["good"]

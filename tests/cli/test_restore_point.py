@@ -170,7 +170,7 @@ def test_each_listed_time_chooses_its_point_and_the_newest_does_not_depend_on_cl
     assert (target.app(), target.app("--at", str(TIME_S + 299))) == (b"3", b"1")
     first_line = target.run("backup", "points").stdout.splitlines()[1]
     assert target.app("--at", first_line[:19]) == b"1"
-    assert "no point that old" in target.verify("--at", str(TIME_S - 301), code=1).stderr
+    assert "no restore point that old" in target.verify("--at", str(TIME_S - 301), code=1).stderr
 
 
 def test_a_path_fetches_only_what_it_needs(target, history, monkeypatch):
@@ -252,7 +252,7 @@ def test_a_missing_chunk_costs_only_its_file_and_missing_rows_the_point(target, 
         verification = target.verify(code=1)
         assert f"{target.url} is incomplete" in verification.stdout
         assert "no member could read it" in verification.stderr
-        assert "no earlier point is complete" in verification.stderr
+        assert "no earlier restore point is complete" in verification.stderr
         assert "delete each" not in verification.stderr
         with open_point(target.bucket, [IDENTITY], PointChoice(), pytest.fail) as reader:
             (chunk_of_two,) = map(reader.point.names.of, reader.point.lost)
@@ -373,13 +373,13 @@ def test_a_refused_part_is_an_error_and_not_a_loss(target, monkeypatch):
 def test_mistakes_are_explained(target, monkeypatch):
     assert "--identity" in target.run("restore", code=1).stderr
     Path("key").write_text(secret_text(X25519Identity, bytes(32)))
-    assert "use the key of its time" in target.verify(code=1).stderr
+    assert "use the key that was set when it was taken" in target.verify(code=1).stderr
     target.url = f"s3://{LOCKED}/typo"
     assert "has no backups" in target.verify(code=1).stderr
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
     assert "SignatureDoesNotMatch" in target.run("backup", "points", code=1).stderr
     target.url = "key"
-    assert "choose a point" in target.verify("--at", "1h", code=2).stderr
+    assert "select a restore point" in target.verify("--at", "1h", code=2).stderr
 
 
 def test_a_copy_in_a_store_without_versions_restores(target, history, monkeypatch):

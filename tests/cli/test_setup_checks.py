@@ -15,7 +15,7 @@ from aspenfs.cli.ticket import warn_of_loopback_names
     ("words", "cause"),
     [
         ("--keys kept", "is never overwritten"),
-        ("--keys mnt/keys", "beside the data"),
+        ("--keys mnt/keys", "stored with the data"),
         ("--keys none/keys", "not a writable directory"),
         ("--shares 2 --threshold 3", "threshold"),
         ("--https-name a.example.org:443", "without a port"),
@@ -45,7 +45,7 @@ def test_a_wrong_answer_is_asked_again(tmp_path, monkeypatch):
 
 def test_a_ticket_that_opens_the_secrets_cannot_last_long(tmp_path):
     done = CliRunner().invoke(aspen, f"--state-dir {tmp_path} ticket create --setup --ttl 61m")
-    assert "1h at most" in done.output
+    assert "at most 1h" in done.output
 
 
 def test_the_instance_is_escaped_as_by_systemd():

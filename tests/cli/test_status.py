@@ -213,7 +213,7 @@ def test_what_the_daemon_complains_about_is_told_with_the_next_step(directory: P
 def test_a_daemon_whose_mount_is_gone_is_not_healthy(directory: Path) -> None:
     with Daemon(directory / "ctl.sock", lambda: {"mountpoint": "/nonexistent/mount", "pid": 4711}):
         output = status(directory, code=NOT_HEALTHY).output
-    assert "/nonexistent/mount is not its mount any more" in output
+    assert "no longer mounted at /nonexistent/mount" in output
     assert "kill 4711" in output
 
 
@@ -258,8 +258,8 @@ def test_who_has_no_node_is_told_of_the_one_that_runs(
         monkeypatch.setattr(os, "geteuid", lambda: 65534)
         monkeypatch.setattr(status_diagnosis, "_owner", lambda path: 0)  # whoever runs the tests
         (problem,) = json.loads(status(none, "--json", code=NOT_RUNNING).output)["problems"]
-    assert "one of another user runs on this host" in problem["cause"]
-    assert problem["advice"].startswith(f"only root may ask it: sudo aspen --state-dir {directory} status")
+    assert "another user's node is running on this host" in problem["cause"]
+    assert problem["advice"].startswith(f"only root can query it: sudo aspen --state-dir {directory} status")
     assert "aspen init" not in problem["advice"]
 
 
@@ -317,7 +317,7 @@ def test_what_a_daemon_ended_with_is_told(directory: Path, logger: str) -> None:
 def test_a_daemon_at_work_that_does_not_answer_is_told_from_one_that_ended(directory: Path) -> None:
     with StateLock.acquire(StateDirectory(directory)):
         output = status(directory, code=NOT_RUNNING).output
-        assert f"pid {os.getpid()} is at work" in output
+        assert f"pid {os.getpid()} is running" in output
         assert "does not answer" in output
         assert output.startswith("not healthy\n"), "it runs"
 

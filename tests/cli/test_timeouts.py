@@ -170,4 +170,4 @@ def test_a_huge_number_is_wrong_usage(path: Path, line: str) -> None:
 def test_an_endless_timeout_is_a_long_one(path: Path) -> None:
     with Daemon(path):
         assert Aspen(path.parent)("--timeout inf kv ls") == ""
-        assert "not a number" in Aspen(path.parent)("--timeout nan kv ls", USAGE)
+        assert "must be a number" in Aspen(path.parent)("--timeout nan kv ls", USAGE)

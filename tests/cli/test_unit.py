@@ -46,7 +46,7 @@ def test_it_requires_locked_memory_unless_its_configuration_says_otherwise(place
     ("configuration", "cause"),
     [
         ({"ASPEN_SPEC": "other"}, "holds the cluster 'demo'"),
-        ({"ASPEN_OPTIONS": "state_dir=/nonexistent"}, "holds no cluster"),
+        ({"ASPEN_OPTIONS": "state_dir=/nonexistent"}, "does not contain a cluster"),
         ({"ASPEN_OPTIONS": "nosiud"}, "unknown option"),
     ],
 )

@@ -56,7 +56,7 @@ def test_a_repair_gives_up_no_row_that_other_members_have(
     a_survivor(tmp_path)
     spoil(tmp_path / "state", b"the old CA")
     found = check(tmp_path, repair=True)
-    assert "other nodes have what is damaged here" in found[-1].text
+    assert "other nodes have intact copies of the damaged data" in found[-1].text
     assert not any(finding.mended for finding in found)
 
 

@@ -75,7 +75,7 @@ def test_a_flood_is_cut_and_counted_and_other_messages_pass() -> None:
     log.logger.error("read: %d", 1000)
     log.logger.error("read: %d", 1001)
     left_out = 1000 - RECORDS_MAX
-    assert log.lines() == [f"read: 1000 ({left_out} like this were left out before)", "read: 1001"]
+    assert log.lines() == [f"read: 1000 ({left_out} similar messages were suppressed)", "read: 1001"]
 
 
 def test_messages_without_end_take_bounded_memory() -> None:

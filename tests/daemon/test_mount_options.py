@@ -145,7 +145,7 @@ def test_other_hosts_are_served_over_tls_alone() -> None:
     secured = parse("http=*:8200,http_cert=/etc/a.crt,http_key=/etc/a.key")
     assert (secured.http, secured.http_cert, secured.http_key) == ("*:8200", "/etc/a.crt", "/etc/a.key")
     for where in ("*:8200", "192.0.2.7:8200", "db1.example.net:8200", "[2001:db8::1]:8200"):
-        with pytest.raises(errors.InvalidArgument, match="in clear"):
+        with pytest.raises(errors.InvalidArgument, match="unencrypted"):
             parse(f"http={where}")
 
 
@@ -341,7 +341,7 @@ def test_a_node_remembers_the_options_that_configure_it(last: str, now: str, sam
 
 
 def test_a_remembered_address_is_never_served_in_clear() -> None:
-    with pytest.raises(errors.InvalidArgument, match=r"in clear.*this node remembers http=\*:8200"):
+    with pytest.raises(errors.InvalidArgument, match=r"unencrypted.*this node remembers http=\*:8200"):
         parse_mount("demo", "/mnt/aspen", ["http_key="], environ={}, uid=0, last_words=parse(HTTPS).words)
 
 

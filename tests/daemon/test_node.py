@@ -27,8 +27,14 @@ def causes(node: Node) -> str:
     ("fault", "cause"),
     [
         ((ClockRates, "doubts", {2: RateBounds(90_000, 91_000, 1)}), "clocks run apart"),
-        ((ChunkParts, "facts", lambda _: ChunkFacts(unavailable=3)), "3 chunks of files are on no node"),
-        ((ChunkParts, "facts", lambda _: ChunkFacts(waiting_for_room=3)), "fetched when there is space"),
+        (
+            (ChunkParts, "facts", lambda _: ChunkFacts(unavailable=3)),
+            "3 chunks of files are not on any reachable node",
+        ),
+        (
+            (ChunkParts, "facts", lambda _: ChunkFacts(waiting_for_room=3)),
+            "cannot be fetched until there is space",
+        ),
         ((ChunkStore, "stats", lambda _: Mock(damaged=2)), "2 blobs are damaged"),
         ((NodeStore, "condition", "failed"), "the store has stopped"),
     ],

@@ -90,7 +90,7 @@ def test_the_end_of_a_tree_comes_after_its_work_and_in_spite_of_other_trees(
     trio.run(main)
     assert sorted(steps[:2]) == ["run a", "run b"]
     assert steps[2:] == ["end a", "end b"]
-    assert "a: left to the next start" in caplog.text
+    assert "a: postponed until the next start" in caplog.text
 
 
 def test_no_further_tree_ends_after_a_failed_sync(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -56,7 +56,7 @@ def test_an_online_check_reports_a_state_that_is_damaged_or_stands_still() -> No
     assert call.item.await_args.args[0][:2] == ["state", "data.mdb"]
     store.damage.note.assert_called_once()
     store.applied = stand_still
-    with pytest.raises(errors.Busy, match="does not follow the log"):
+    with pytest.raises(errors.Busy, match="is not catching up with the log"):
         trio.run(OnlineCheck(store, Mock())._check, call, clock=MockClock(autojump_threshold=0))
 
 
@@ -67,7 +67,7 @@ def test_a_damaged_row_whose_name_cannot_be_read_is_shown_by_its_key(
         rows = DamagedRows(Mock(read_view=damaged, damage=Mock(rows=[b"k/a"])))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(rows.run)
-            await until(lambda: "they have no names" in caplog.text)
+            await until(lambda: "their names cannot be determined" in caplog.text)
             nursery.cancel_scope.cancel()
         assert "the row 6b2f61" in str(rows.problem())
 

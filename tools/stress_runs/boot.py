@@ -254,7 +254,7 @@ def mistakes(box: Container) -> None:
     for line, cause in {
         "ASPEN_SPEC=other": "holds the cluster 'demo'",
         "ASPEN_SPEC=.:/nowhere": "does not exist",
-        "ASPEN_STATE_DIR=/srv/empty": "holds no cluster",
+        "ASPEN_STATE_DIR=/srv/empty": "does not contain a cluster",
         "ASPEN_OPTIONS=nosiud": "unknown option",
         "ASPEN_OPTIONS=metrics=127.0.0.1:8200": "cannot serve",
         "ASPEN_OPTIONS=http_cert=/none.crt,http_key=/none.key": "No such file",

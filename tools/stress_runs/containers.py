@@ -225,7 +225,7 @@ def run(arguments: argparse.Namespace) -> int:
     start = block("--create demo")
     once = start.replace("--restart always", "")  # for members that are to stay dead
     refusal = a(once.replace("-d --name aspen", "--rm").replace("--create demo", "2>&1"), check=False)
-    expect("an empty volume makes no cluster", "holds no node" in refusal, True)
+    expect("an empty volume makes no cluster", "does not contain a node" in refusal, True)
     a(start)
     a.await_("mounted, without a key file", lambda: "unseal.key" in (a.mount / "cluster/health").read_text())
     a(block("secrets init"))

@@ -144,7 +144,7 @@ def test_a_credential_process_has_the_path_of_the_shell_and_may_fail_once(
 
 def test_a_credential_process_that_hangs_is_ended(store: Rclone, tmp_path: Path) -> None:
     login = logins.from_environment(_with_process(tmp_path, "exec sleep 100"))
-    with pytest.raises(errors.BucketUnavailable, match=r"supplier of credentials .* TimeoutExpired"):
+    with pytest.raises(errors.BucketUnavailable, match=r"credential provider .* TimeoutExpired"):
         S3Requests(store.address("p"), login, 0.05)
 
 

@@ -323,7 +323,7 @@ def test_a_listing_without_names_is_not_taken_for_an_answer(proxy: Proxy) -> Non
     body = b"<ListBucketResult><Contents><Size>1</Size></Contents></ListBucketResult>"
     proxy.once.append(page(200, body))
     single = S3Requests(BucketAddress(BUCKET, "p", proxy.endpoint), LOGIN, 50)
-    with closing(single), pytest.raises(errors.BucketUnavailable, match="not S3"):
+    with closing(single), pytest.raises(errors.BucketUnavailable, match="not valid S3"):
         single.list("", "", lambda: None)
 
 
@@ -349,7 +349,7 @@ def test_tls_needs_a_trusted_certificate(store: Rclone, tmp_path: Path) -> None:
             trio.run(bucket.put, "tls", DATA * 50)
             assert trio.run(bucket.get, "tls") == DATA * 50
     plain = S3Requests(BucketAddress(BUCKET, "p", store.endpoint.replace("http", "https")), LOGIN, 50)
-    with closing(plain), pytest.raises(errors.BucketUnavailable, match="fails in TLS"):
+    with closing(plain), pytest.raises(errors.BucketUnavailable, match="fails with a TLS error"):
         plain.get("x", 0, None)
 
 

@@ -133,7 +133,7 @@ def test_a_chunk_that_can_be_read_after_all_counts_as_damaged_no_longer() -> Non
     disk = SimDisk()
     store, digests = filled(disk)
     disk.fail("pread", 5)
-    with pytest.raises(Corrupt, match="can not be read"):
+    with pytest.raises(Corrupt, match="cannot be read"):
         store.get(digests[3])
     assert not store.has(digests[3])
     assert store.get(digests[3]) == chunk(3)
@@ -271,7 +271,7 @@ def test_a_renamed_segment_is_refused_with_advice() -> None:
     filled(disk)[0].close()
     disk.rename(FIRST, "blobs/00000007.segment")
     disk.unlink(TABLE)
-    with pytest.raises(Corrupt, match="give it its name back"):
+    with pytest.raises(Corrupt, match="restore its original name"):
         open_store(disk)
 
 
@@ -383,7 +383,7 @@ def test_recovery_stops_at_a_failing_disk_but_not_at_a_full_one() -> None:
     disk.kill()
     disk.restart()
     disk.fail("pwrite", errno.EIO)
-    with pytest.raises(StorageError, match="can not be opened"):
+    with pytest.raises(StorageError, match="cannot be opened"):
         open_store(disk)
     disk.fail("pwrite", errno.ENOSPC)
     assert sorted(open_store(disk).digests()) == sorted(digests)

@@ -132,7 +132,7 @@ async def test_only_the_leader_lists_the_store():
 async def test_a_probe_of_an_unknown_place_is_refused():
     async with site(3) as s:
         probes.BucketProbes(s[2].store, s[2].objects.tier.catalog.buckets, s.network.ports[2], list)
-        with pytest.raises(errors.ProtocolError, match="no such place"):
+        with pytest.raises(errors.ProtocolError, match="unknown object store"):
             await s.network.ports[1].request(2, probes.KIND, 0, timeout_s=1)
 
 

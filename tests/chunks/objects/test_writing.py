@@ -75,7 +75,7 @@ async def test_chunks_that_cannot_be_uploaded_show_until_they_are():
         await s[1].create(b"f", *LARGE[:2])
         await trio.sleep(60)
         figures, [(cause, _)] = objects.figures(), objects.warnings()
-        assert cause.startswith("131,072 bytes wait, and no upload has succeeded for ")
+        assert cause.startswith("131,072 bytes are waiting, and no upload has succeeded for ")
         assert figures["objects_upload_failing"] == 1 < figures["objects_upload_failures_total"]
         assert 55 <= figures["objects_upload_stalled_seconds"] <= 60
         assert figures.keys() <= HELP.keys()

@@ -498,4 +498,4 @@ def test_a_chunk_that_arrives_damaged_is_logged_and_sent_again(caplog: pytest.Lo
             assert holders(nodes, chunk(1)) == {1, 2}
 
     run(test)
-    assert f"node=2 chunk={digest_of(chunk(1)).hex()} was damaged on its way" in caplog.text
+    assert f"node=2 chunk={digest_of(chunk(1)).hex()} was damaged in transit" in caplog.text

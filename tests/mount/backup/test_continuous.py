@@ -133,7 +133,7 @@ def test_wrong_targets_are_refused_and_a_missing_lock_is_named(node, target, sto
     shell = target.shell
     assert "are off" in continuous(node)
     assert "are off" in continuous(node, "--run", exit_code=1)
-    assert "not into a directory" in continuous(node, "/srv/backups", exit_code=1)
+    assert "not a directory" in continuous(node, "/srv/backups", exit_code=1)
     assert "no key for backups" in continuous(node, target.url, shell=shell, exit_code=1)
     assert "no credentials" in continuous(
         node, target.url, "--encrypt-to", KEY, shell={"AWS_ENDPOINT_URL": store.endpoint}, exit_code=1
@@ -154,7 +154,7 @@ def test_wrong_targets_are_refused_and_a_missing_lock_is_named(node, target, sto
     create_locked(store, "governed", "GOVERNANCE")
     assert "governance mode" in continuous(node, "s3://governed/demo", shell=shell)
     assert "earlier backups" in continuous(node, f"{target.url}/open", shell=shell, exit_code=1)
-    assert "keeps its points" in continuous(node, "--off")
+    assert "keeps its restore points" in continuous(node, "--off")
     assert "continuous_backup_running" not in node.call("status")["figures"]
     assert "taken by n1" in continuous(node, f"s3://{LOCKED}/demo", shell=shell)
     node.assert_healthy()
@@ -216,7 +216,7 @@ def test_the_backups_return_to_the_target_that_they_have_left_unless_it_has_a_la
     way_back = re.search(
         "to return, run: aspen backup continuous (.*)", continuous(node, typo, shell=target.shell)
     )
-    assert f"have left {typo}" in continuous(node, way_back[1], shell=target.shell)
+    assert f"no longer go to {typo}" in continuous(node, way_back[1], shell=target.shell)
     assert node.figure("continuous_backup_stored_bytes") < 100_000
     assert len(target.names(fmt.POINTS)) == 2
     assert not warnings(node)
@@ -224,7 +224,7 @@ def test_the_backups_return_to_the_target_that_they_have_left_unless_it_has_a_la
     continuous(node, typo, shell=target.shell)
     newest = fmt.parse_point_name(target.names(fmt.POINTS)[-1])
     trio.run(target.bucket.put, str(newest._replace(generation=newest.generation + 1)), b"of a clone")
-    assert "has a later point" in continuous(node, target.url, shell=target.shell, exit_code=1)
+    assert "has a restore point newer than" in continuous(node, target.url, shell=target.shell, exit_code=1)
     assert node.call("backup.continuous")["url"] == typo
 
 
@@ -360,7 +360,7 @@ def test_a_copy_of_the_cluster_leaves_the_backups_of_its_source_alone(node, targ
     shutil.rmtree(node.state)
     clone.rename(node.state)
     node.start()
-    assert "this is a copy" in wait_for_warnings(node, ("failed", None))
+    assert "this cluster is a copy" in wait_for_warnings(node, ("failed", None))
     assert "NEW-PREFIX" in continuous(node, "--run", exit_code=1)
     node.stop()
 
@@ -369,7 +369,7 @@ def test_a_copy_of_the_cluster_leaves_the_backups_of_its_source_alone(node, targ
         assert "NEW-PREFIX" in wait_for_warnings(node, ("paused", None))
         assert "former cluster" in continuous(node, "--run", exit_code=1)
         assert "another cluster" in continuous(node, target.url, shell=target.shell, exit_code=1)
-        assert "lies within" in continuous(node, f"{target.url}/new", shell=target.shell, exit_code=1)
+        assert "is inside" in continuous(node, f"{target.url}/new", shell=target.shell, exit_code=1)
         return node.figure("continuous_backup_paused")
 
     node.aspen("recover", "--force-new-cluster", "--yes")

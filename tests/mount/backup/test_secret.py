@@ -65,7 +65,7 @@ def test_a_secret_goes_into_a_private_file_that_replaces_nothing(restore, saved)
     assert json.loads(restore(*words, "--json").stdout) == {"path": "found/binary", "bytes": 256}
     copy = Path("found/binary")
     assert (copy.read_bytes(), stat.S_IMODE(copy.stat().st_mode)) == (BINARY, 0o600)
-    assert "is there already" in restore(*words, code=1).stderr
+    assert "already exists" in restore(*words, code=1).stderr
 
 
 def test_the_names_of_secrets_are_listed(restore, saved):
@@ -95,5 +95,5 @@ def test_too_few_or_wrong_shares_open_nothing(restore, saved):
     lines = [line for line in (saved / "shares").read_text().splitlines() if "share " in line]
     path = "secrets/secret/app/db"
     assert "need 3 shares" in restore(path, stdin="\n".join(lines[:2]), code=1).stderr
-    assert "and got 2" in restore(path, stdin="\n".join([*lines[:2], lines[0]]), code=1).stderr
+    assert "but got 2" in restore(path, stdin="\n".join([*lines[:2], lines[0]]), code=1).stderr
     assert "do not open" in restore(path, stdin="\n".join([*lines[:2], "ab" * 33]), code=1).stderr

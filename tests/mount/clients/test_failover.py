@@ -238,7 +238,7 @@ def check_table(scene: Scene, fault: Callable[[Scene], None], column: str) -> No
             host.call("sync")
     host.call("sync")
     if column == DISMISSAL:
-        assert "lost with a member" in host.aspen("status", check=False).decode()
+        assert "a member was lost" in host.aspen("status", check=False).decode()
 
 
 USUAL: Final = {Scene.kill: DEATH, Scene.restart: RESTART}
@@ -278,7 +278,9 @@ def test_a_write_before_an_unlock_is_not_repeated_without_its_lock(scene: Scene)
     assert (caller.result(), caller("fsync(f)")) == ("ok", "EIO")
     assert scene.other.sh("cat files/a") == "old"
     scene.host.restart()
-    assert "unsynced changes of 1 files, locks of 1" in scene.host.aspen("status", check=False).decode()
+    assert (
+        "unsynced changes of 1 files and the locks on 1" in scene.host.aspen("status", check=False).decode()
+    )
 
 
 @pytest.mark.parametrize("is_locked", cases(False, long=[True]))

@@ -168,7 +168,7 @@ def test_state_directory_that_holds_a_node_is_not_joined_or_founded_anew(cluster
     elsewhere.mkdir(exist_ok=True)
     for command in (("init", NAME), ("join", cluster.ticket())):
         said = node.refused(*command, str(elsewhere), "--listen", "127.0.0.1:0", "--advertise", "127.0.0.1:9")
-        assert f"of the cluster '{NAME}' already: nothing was changed" in said
+        assert f"of the cluster '{NAME}': nothing was changed" in said
         assert f" {NAME} {elsewhere} mounts it" in said
     assert {path.name for path in node.state.iterdir()} == before
     assert node.sh("ls") == "cluster\nfiles\nforge\nkv\nsecrets\ntopics\n"
@@ -268,7 +268,7 @@ def test_node_whose_log_is_lost_is_refused_and_can_be_replaced(cluster: Cluster)
     assert "not the log that belongs to it" in said
     assert "aspen member remove" in said
     shutil.rmtree(third.state)
-    assert "holds no cluster" in third.start_refused()
+    assert "does not contain a cluster" in third.start_refused()
     first.insist("member", "remove", "n3")
     third.join(cluster.ticket())
     assert third.sh("cat files/after-loss") == "kept\n"

@@ -249,7 +249,7 @@ def test_stale_mount_of_a_killed_daemon_is_removed_at_the_next_start(own_mount: 
     own_mount.pid = read_pid(own_mount.state / "daemon.pid")
     assert done.returncode == 0, done.stderr
     assert "removed the mount that a killed daemon had left" in done.stderr
-    assert f"what was mounted inside went with it, mount it again: {inside}\n" in done.stderr
+    assert f"the mounts inside it were removed too; mount them again: {inside}\n" in done.stderr
     table = Path("/proc/self/mountinfo").read_text()
     assert table.count(f" {own_mount.mountpoint} ") == 1
     assert (own_mount.mountpoint / "files" / "f").read_bytes() == b"kept"

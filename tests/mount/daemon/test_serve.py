@@ -48,7 +48,7 @@ def children(pid):
 def test_an_empty_state_directory_makes_no_cluster(node):
     done = subprocess.run(command(node), capture_output=True, text=True, timeout=START_S, check=False)
     assert (done.returncode, node.state.exists()) == (1, False)
-    assert "holds no node" in done.stderr
+    assert "does not contain a node" in done.stderr
 
 
 @pytest.mark.timeout(900)

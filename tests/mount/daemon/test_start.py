@@ -55,7 +55,7 @@ def test_listeners_that_fail_at_a_boot_are_reported_and_come_up_later(tmp_path):
         node.aspen("backup", str(tmp_path / "backup"))
         assert b"last backup: " in node.aspen("status", check=False)
         (node.state / "node.key").unlink()
-        with pytest.raises(AssertionError, match=r"the old one stays.*node\.key"):
+        with pytest.raises(AssertionError, match=r"the old one keeps running.*node\.key"):
             node.restart()
 
 

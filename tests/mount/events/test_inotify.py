@@ -281,7 +281,7 @@ def test_events_wait_while_the_mount_is_remounted_read_only():
         node = cluster[1]
         remount(str(node.mountpoint), ["remount,ro"])
         node.aspen("kv", "put", "a", "1")
-        assert wait_for(lambda: "events are held up" in str(node.status()["warnings"]))
+        assert wait_for(lambda: "events are delayed" in str(node.status()["warnings"]))
         remount(str(node.mountpoint), ["remount,rw"])
         watcher.until("CREATE kv/a", "CLOSE_WRITE kv/a")
 

@@ -216,7 +216,9 @@ def test_a_colleagues_file_keeps_its_owner_unless_forced(anywhere: Folder) -> No
     after = anywhere.state()
     assert after["shared"]._replace(mtime_ns=0) == before["shared"]._replace(mtime_ns=0)
     assert after["d/f"] == before["d/f"]
-    assert "you could not bring back" in anywhere.rollback(ANN, "edited", "--before", good, code=1).err
+    assert (
+        "you could not restore afterwards" in anywhere.rollback(ANN, "edited", "--before", good, code=1).err
+    )
     forced = anywhere.rollback(BOB, ".", "--before", good, "--delete", "--force", code=1)
     assert "removed: it is yours now" in forced.out
     assert anywhere.state()["removed"] == before["removed"]._replace(uid=BOB)
@@ -374,10 +376,13 @@ def test_a_git_directory_returns_whole_or_not_at_all(anywhere: Folder) -> None:
     before = anywhere.state()
     anywhere.sh(ANN, f"cd r; echo 2 > f; {commit} two")
     newer = anywhere.state("r/.git")
-    assert "returns only whole" in anywhere.rollback(ANN, "r/.git/refs", "--before", good, code=1).err
-    assert "returns only whole" in anywhere.rollback(ANN, "r", "--before", good, code=1).err
+    assert (
+        "only be rolled back as a whole"
+        in anywhere.rollback(ANN, "r/.git/refs", "--before", good, code=1).err
+    )
+    assert "only be rolled back as a whole" in anywhere.rollback(ANN, "r", "--before", good, code=1).err
     anywhere.sh(BOB, "touch r/.git/objects/bobs")
-    assert "newer work" in anywhere.rollback(ANN, "r", "--before", good, "--delete", code=1).err
+    assert "is newer and belongs to" in anywhere.rollback(ANN, "r", "--before", good, "--delete", code=1).err
     anywhere.sh(BOB, "rm r/.git/objects/bobs")
     assert anywhere.state("r/.git") == newer
     result = anywhere.rollback(ANN, "r", "--before", good, "--delete")
@@ -396,7 +401,9 @@ def test_a_database_returns_with_its_journals_and_not_while_it_is_open(folder: F
         good = folder.now()
     with closing(insert(2)):
         assert "is locked" in folder.rollback(ROOT, "app.db", "--before", good, code=1).err
-    assert "returns only whole" in folder.rollback(ROOT, "app.db-wal", "--before", good, code=1).err
+    assert (
+        "only be rolled back as a whole" in folder.rollback(ROOT, "app.db-wal", "--before", good, code=1).err
+    )
     folder.rollback(ROOT, "app.db", "--before", good)
     with closing(sqlite3.connect(folder.truth / "app.db")) as database:
         assert database.execute("SELECT name FROM sqlite_master").fetchall() == [("t1",)]
@@ -410,7 +417,7 @@ def test_a_unit_keeps_its_quota_and_links_do_not_cross_one(folder: Folder) -> No
         folder.member.aspen("quota", "set", str(folder.truth / name), "--bytes", "1M")
     errors = folder.rollback(ROOT, ".", "--before", good, "--delete", code=1).err
     assert "r/: it has a quota" in errors
-    assert "q/b: it is there as a separate file" in errors
+    assert "q/b: it was restored as a separate file" in errors
     assert folder.sh(ROOT, "cat a q/b") == "1\n1\n"
 
 
@@ -463,7 +470,7 @@ def test_refusals_say_what_to_do(folder: Folder) -> None:
     folder.sh(ANN, "mkdir d; ln -s d link")
     cases = {
         (folder.member.mountpoint / "kv/a",): "aspen kv rollback",
-        ("/etc/passwd",): "not in a mount",
+        ("/etc/passwd",): "not in an aspenfs mount",
         ("",): "empty",
         (f"{folder.path}/link/",): "ambiguous",
         (folder.path, "--before", "2020-01-01"): "reaches back only to",

@@ -129,7 +129,7 @@ class Place:
         pid = self.state / "daemon.pid"
         if pid.exists():
             self.network.started(self.number, int(pid.read_text()))
-        printed = re.sub(r"it works on this host alone: .*\n", "", printed)  # true of a loopback address
+        printed = re.sub(r"it only works on this host: .*\n", "", printed)  # true of a loopback address
         printed = printed.replace(f"{self.base}/mnt", MOUNTPOINT).replace(str(self.state), STATE)
         printed = printed.replace(self.network.listen(self.number), f"*:{PORT}")
         return printed.replace(self.network.advertise(self.number), f"host:{PORT}")

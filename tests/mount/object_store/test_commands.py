@@ -163,7 +163,7 @@ def test_check_mends_objects_and_names_foreign_ones(hosts: Cluster, bucket: Buck
     trio.run(bucket.put, "owner", marker)
     hosts.wait_for(lambda: "object store" not in problems(node))
 
-    assert "no former store" in refused(node, "chunks", "abandon", URL)
+    assert "not a former object store" in refused(node, "chunks", "abandon", URL)
     aspen(node, "backup", "-", "--keep-objects", "1d")  # so the move leaves its objects
     aspen(node, "chunks", "move", "local")
     assert "works" in refused(node, "chunks", "abandon", URL)
@@ -224,7 +224,7 @@ def test_a_complete_backup_needs_no_old_object(hosts: Cluster, store: Rclone, bu
     node.stop()
     lose_objects(bucket)
     restore = ("restore", "-", "--chunks", "s3://chunks/own")
-    assert "cut off" in refused(remote, *restore, stdin=backup[:-10])
+    assert "truncated" in refused(remote, *restore, stdin=backup[:-10])
     aspen(remote, *restore, stdin=backup)
     recovered = remote.run("aspen", "recover", "--force-new-cluster", "--yes")
     assert b"only read" in recovered.stdout

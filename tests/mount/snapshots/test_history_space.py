@@ -204,7 +204,7 @@ def test_the_history_gives_way_before_the_trash_expires_early(small_cluster: Clu
     assert wait_for(lambda: free_bytes(node) > 200 * MIB, DEADLINE_S)
     assert "-" in kept(node, moments, "dump")
     assert kept(node, moments, "notes") == "++++"
-    assert wait_for(lambda: "to a member's disk" in shortened(node), DEADLINE_S)
+    assert wait_for(lambda: "because a member's disk" in shortened(node), DEADLINE_S)
     assert aspen(node, "trash", "list").count(b"(replaced)") == 3
 
 

@@ -83,7 +83,9 @@ def test_a_snapshot_stays_as_it_was_and_other_programs_copy_it(node: Node, tmp_p
     for script in ("touch files/new", "echo >> files/sparse", "rm kv/app/a", "chmod 0 files", "mkdir ../two"):
         assert "Read-only file system" in failure(node, f"cd {old}; {script}")
     assert "No such file" in failure(node, f"ls {old}/secrets")
-    assert "no snapshot has secrets" in refused(node, "snapshot", "restore", "one", "secrets/secret/db")
+    assert "snapshots do not include secrets" in refused(
+        node, "snapshot", "restore", "one", "secrets/secret/db"
+    )
 
 
 def test_the_manuals_incremental_backup_copies_only_what_has_changed(node: Node, tmp_path: Path) -> None:
@@ -114,7 +116,7 @@ def test_a_time_leads_to_the_latest_snapshot_before_it(node: Node) -> None:
     ago = "aspen snapshot diff \"@$(date '+%F %T' -d '1 hour ago')\""
     assert "+14:00: `aspen" in failure(node, f"export TZ=EAST-14 PATH={BIN}:$PATH; {ago}")
     assert "already" in refused(node, "snapshot", "create", "first")
-    assert "cannot be the name" in refused(node, "snapshot", "create", "../x")
+    assert "not a valid snapshot name" in refused(node, "snapshot", "create", "../x")
     words = {"_ASPEN_COMPLETE": "bash_complete", "COMP_WORDS": "aspen snapshot restore s", "COMP_CWORD": "3"}
     assert node.run("env", *map("=".join, words.items()), str(BIN / "aspen")).stdout == b"plain,second\n"
 

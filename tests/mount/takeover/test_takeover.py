@@ -207,7 +207,7 @@ def test_a_small_pause_max_does_not_end_a_slow_handover() -> None:
     with started("pause_max=5") as mount, ThreadPoolExecutor() as pool:
         os.kill(old := mount.pid, signal.SIGSTOP)
         restarting = pool.submit(mount.restart)
-        assert wait_for(lambda: "hands over" in (mount.state / "daemon.log").read_text(), 60)
+        assert wait_for(lambda: "is handing over" in (mount.state / "daemon.log").read_text(), 60)
         assert not wait_for(lambda: not alive(old), 3)
         os.kill(old, signal.SIGCONT)
         restarting.result()
@@ -349,7 +349,7 @@ def test_sigterm_to_a_successor_unmounts_and_ends_the_keeper(kept: Mount) -> Non
     ("fault", "cause"),
     [
         ("start bug 9", "3 daemons in a row have failed; the last: a bug at the start"),
-        ("start hang", "it did not serve within the time of the option pause_max"),
+        ("start hang", "it did not start serving within pause_max"),
     ],
 )
 def test_without_a_successor_calls_end_with_enotconn(fault: str, cause: str) -> None:

@@ -89,7 +89,7 @@ def test_the_lines_show_a_failover_and_ctrl_c_removes_everything(may_mount, tmp_
     with demo(environment, *(() if may_mount else WITHOUT_FUSE)) as (top, output):
         text, lines = read_guide(output)
         has_mounts = os.path.ismount(top / "b")
-        assert ("goes on without mounts" in text) != has_mounts
+        assert ("continues without mounts" in text) != has_mounts
         assert has_mounts == may_mount or "fuse" in lacking()
         shown = paste(*lines, environment=environment)
         assert re.search(FAILOVER_AND_SAMPLES, shown), shown
@@ -154,7 +154,7 @@ def test_without_git_the_other_samples_are_there(tmp_path):
             (tmp_path / program.name).symlink_to(program)
     with demo(os.environ | {"PATH": str(tmp_path)}) as (_, output):
         text, lines = read_guide(output)
-        assert "goes on without a repository" in text
+        assert "continues without a repository" in text
         assert re.search(r"(?s)hunter2.*resize a.*\+upload_timeout = 3\n", paste(*lines))
 
 

@@ -130,7 +130,7 @@ def test_a_stop_fails_if_the_daemon_dies_meanwhile(stranger: Node, with_keeper):
         for pid in [keeper] * with_keeper + [stranger.pid]:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        assert "has not stopped in order" in stop.result()
+        assert "did not stop cleanly" in stop.result()
     assert with_keeper or not (stranger.state / "daemon.pid").exists()  # it has waited for the successor
 
 

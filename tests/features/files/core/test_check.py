@@ -53,12 +53,12 @@ MENDABLE = {
     f"counter: inode {FILE} beyond": put(layout.COUNTER_KEY, I64(TOP)),
 }
 UNMENDABLE = {
-    "not an inode of a known format": [merge(inode_key(FILE), patch(layout.FORMAT_AT, b"\x09"))],
+    "the inode has an unknown format": [merge(inode_key(FILE), patch(layout.FORMAT_AT, b"\x09"))],
     "/: the root directory is missing": [delete(inode_key(ROOT))],
-    "/top/x: not an entry of a known format": [put(dirent_key(TOP, b"x"), b"?")],
+    "/top/x: the entry has an unknown format": [put(dirent_key(TOP, b"x"), b"?")],
     "/top/x: a directory with a second name": [put(dirent_key(TOP, b"x"), DIRENT.pack(SUB, 4))],
     "is in a loop": [delete(dirent_key(ROOT, b"top")), put(dirent_key(SUB, b"top"), DIRENT.pack(TOP, 4))],
-    "/top/sub/f: not an extent of a known format": [put(extent_key(FILE, 30_000), b"\1")],
+    "/top/sub/f: an extent has an unknown format": [put(extent_key(FILE, 30_000), b"\1")],
     "/top/sub/f: extents overlap at 7": [put(extent_key(FILE, 7), b"\0y")],
 }
 
