@@ -43,9 +43,11 @@ def blocks(text: str, field: str) -> list[PemBlock]:
     messages.
     """
     if len(text) > TEXT_CHARS_MAX:
-        raise errors.InvalidArgument(f"{field}: {len(text)} characters; {TEXT_CHARS_MAX} are possible")
+        raise errors.InvalidArgument(
+            f"{field} is too long: {len(text)} characters, the limit is {TEXT_CHARS_MAX}"
+        )
     if _BEGIN not in text:
-        return [PemBlock("", _decoded(text.lstrip("\ufeff"), f"{field}: is neither PEM nor DER in base64"))]
+        return [PemBlock("", _decoded(text.lstrip("\ufeff"), f"{field}: must be PEM, or DER in base64"))]
     parsed: list[PemBlock] = []
     start = text.find(_BEGIN)
     while start >= 0:
@@ -53,9 +55,9 @@ def blocks(text: str, field: str) -> list[PemBlock]:
         body_at = start + len(_BEGIN) + len(label) + len(_DASHES)
         end = text.find(f"{_DASHES}END {label}{_DASHES}", body_at) if dashes else -1
         if end < 0:
-            raise errors.InvalidArgument(f"{field}: a PEM block that begins has no end")
+            raise errors.InvalidArgument(f"{field}: a PEM block has no END line")
         if len(parsed) == BLOCKS_MAX:
-            raise errors.InvalidArgument(f"{field}: more than {BLOCKS_MAX} PEM blocks")
+            raise errors.InvalidArgument(f"{field}: at most {BLOCKS_MAX} PEM blocks are allowed")
         parsed.append(
             PemBlock(label, _decoded(_body(text[body_at:end]), f"{field}: the {label} is not base64"))
         )
@@ -82,7 +84,7 @@ def certificates(text: str, field: str) -> list[x509.Certificate]:
     """Returns the certificates of a PEM bundle in order, and ignores its other blocks."""
     encodings = [block.der for block in blocks(text, field) if block.label in _CERTIFICATES]
     if not encodings:
-        raise errors.InvalidArgument(f"{field}: holds no certificate")
+        raise errors.InvalidArgument(f"{field}: contains no certificate")
     return [certificate_of(der, field) for der in encodings]
 
 
@@ -113,7 +115,7 @@ def request(text: str, field: str = "csr") -> x509.CertificateSigningRequest:
     encodings = [block.der for block in blocks(text, field) if block.label in _REQUESTS]
     if len(encodings) != 1:
         raise errors.InvalidArgument(
-            f"{field}: holds {len(encodings) or 'no'} certificate requests; one is needed"
+            f"{field}: must contain exactly one certificate request, but has {len(encodings) or 'none'}"
         )
     try:
         csr = x509.load_der_x509_csr(encodings[0])

@@ -26,8 +26,8 @@ def split(secret: bytes, shares: int, threshold: int, entropy: Entropy) -> list[
         raise errors.InvalidArgument("there is no secret to split")
     if not 2 <= threshold <= shares <= SHARES_MAX:
         raise errors.InvalidArgument(
-            f"{shares} shares of which {threshold} suffice: 2 to {SHARES_MAX} shares are possible, "
-            "and a threshold from 2 to their number"
+            f"cannot create {shares} key shares with a threshold of {threshold}: there must be 2 to "
+            f"{SHARES_MAX} shares, and the threshold must be between 2 and their number"
         )
     random = entropy.random_bytes(len(secret) * (threshold - 1))
     # One polynomial for each byte: the byte is its constant term, and the other coefficients are random.
@@ -43,14 +43,16 @@ def combine(shares: Sequence[bytes]) -> bytes:
     Raises InvalidArgument for shares that cannot belong together.
     """
     if len(shares) < 2:
-        raise errors.InvalidArgument(f"{len(shares)} shares: at least 2 are needed")
+        raise errors.InvalidArgument(f"at least 2 key shares are needed, got {len(shares)}")
     if len(shares[0]) < 2 or any(len(share) != len(shares[0]) for share in shares):
-        raise errors.InvalidArgument("the shares differ in length, or are too short: one is not whole")
+        raise errors.InvalidArgument(
+            "a key share is incomplete: the shares differ in length, or are too short"
+        )
     points = [share[-1] for share in shares]
     if 0 in points:
-        raise errors.InvalidArgument("one of these is not a share: it ends in a zero byte")
+        raise errors.InvalidArgument("a key share is invalid: it ends in a zero byte")
     if len(set(points)) < len(points):
-        raise errors.InvalidArgument("one share is there twice")
+        raise errors.InvalidArgument("the same key share was given twice")
     weights = [_weight(x, points) for x in points]
     return bytes(
         _sum(_multiply(y, weight) for y, weight in zip(column, weights, strict=True))

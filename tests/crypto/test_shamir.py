@@ -74,7 +74,9 @@ def test_255_shares_are_possible() -> None:
 
 @pytest.mark.parametrize(("shares", "threshold"), [(1, 1), (5, 1), (5, 0), (5, -3), (2, 3), (256, 3), (0, 0)])
 def test_wrong_counts_are_refused(shares: int, threshold: int) -> None:
-    with pytest.raises(errors.InvalidArgument, match=f"^{shares} shares of which {threshold} suffice"):
+    with pytest.raises(
+        errors.InvalidArgument, match=f"^cannot create {shares} key shares with a threshold of {threshold}:"
+    ):
         split(b"secret", shares, threshold, SystemEntropy())
     with pytest.raises(errors.InvalidArgument, match="no secret"):
         split(b"", 5, 3, SystemEntropy())

@@ -23,7 +23,7 @@ _BOM: Final = b"\xef\xbb\xbf"
 
 
 def _malformed(cause: str) -> errors.InvalidArgument:
-    return errors.InvalidArgument(f"armor of an age file: {cause}")
+    return errors.InvalidArgument(f"invalid age armor: {cause}")
 
 
 def encode(pieces: Iterable[bytes]) -> Iterator[bytes]:
@@ -47,17 +47,17 @@ def decode(source: ByteStreamReader) -> Iterator[bytes]:
     start = source.peek(_BLANK_BYTES_MAX)
     source.read(len(start) - len(start.removeprefix(_BOM).lstrip()))
     if _line(source) != BEGIN:
-        raise _malformed("its first line is not that of an age file")
+        raise _malformed("the first line is not the BEGIN line of an age file")
     while full := _FULL_LINES.match(source.peek(_LINES * (_COLUMNS + 2))):
         yield base64.b64decode(source.read(full.end()).translate(None, b"\r\n"))
     line = _line(source)
     if line != END:
         yield _decoded(line)
         if _line(source) != END:
-            raise _malformed("a short line in the middle, or its last line is missing")
+            raise _malformed("a line in the middle is too short, or the END line is missing")
     after = source.read(_BLANK_BYTES_MAX + 1)
     if after.strip() or len(after) > _BLANK_BYTES_MAX:
-        raise _malformed("something follows its end")
+        raise _malformed("there is data after the END line")
 
 
 def _line(source: ByteStreamReader) -> bytes:
@@ -66,7 +66,7 @@ def _line(source: ByteStreamReader) -> bytes:
     text = line.removesuffix(b"\n").removesuffix(b"\r")
     # Only the END line may lack its line end.
     if len(text) > _COLUMNS or (text == line and text != END):
-        raise _malformed("a line is too long" if line else "its end is missing")
+        raise _malformed("a line is too long" if line else "the END line is missing")
     return text
 
 

@@ -28,9 +28,9 @@ def encrypt(
     Raises InvalidArgument if there is no recipient, or if a passphrase is combined with another recipient.
     """
     if not recipients:
-        raise errors.InvalidArgument("nobody to encrypt for")
+        raise errors.InvalidArgument("no recipients were given")
     if len(recipients) > 1 and any(isinstance(recipient, scrypt.ScryptRecipient) for recipient in recipients):
-        raise errors.InvalidArgument("a passphrase goes with no other recipient")
+        raise errors.InvalidArgument("a passphrase cannot be combined with other recipients")
     file_key = entropy.random_bytes(FILE_KEY_BYTES)
     head = header.encode([recipient.wrap(file_key, entropy) for recipient in recipients], file_key)
     body = payload.encrypt(pieces, file_key, entropy.random_bytes(payload.NONCE_BYTES))
@@ -54,15 +54,15 @@ def decrypt(pieces: Iterable[bytes], identities: Sequence[AgeIdentity]) -> Itera
         source = ByteStreamReader(armor.decode(source))
     head = header.read(source)
     if len(head.stanzas) > 1 and any(stanza.arguments[0] == scrypt.TYPE for stanza in head.stanzas):
-        raise malformed("a passphrase and another recipient")
+        raise malformed("a passphrase cannot be combined with other recipients")
     for identity in identities:
         file_key = identity.unwrap(head.stanzas)
         if file_key is not None:
             break
     else:
-        raise errors.AccessDenied("none of the identities opens this age file")
+        raise errors.AccessDenied("none of the identities can decrypt this age file")
     head.verify(file_key)
     nonce = source.read(payload.NONCE_BYTES)
     if len(nonce) < payload.NONCE_BYTES:
-        raise malformed("the file ends behind it")
+        raise malformed("the file is truncated after the header")
     return payload.decrypt(source, file_key, nonce)

@@ -33,7 +33,7 @@ class Stanza(NamedTuple):
 
 
 def malformed(cause: str) -> errors.InvalidArgument:
-    return errors.InvalidArgument(f"header of an age file: {cause}")
+    return errors.InvalidArgument(f"invalid age header: {cause}")
 
 
 def encode_base64(data: bytes) -> str:
@@ -47,11 +47,11 @@ def decode_base64(text: str, size: int | None = None) -> bytes:
     try:
         data = base64.b64decode(text + "=" * (-len(text) % 4), validate=True)
     except (binascii.Error, ValueError):
-        raise malformed("what should be base64 is not") from None
+        raise malformed("malformed base64") from None
     if encode_base64(data) != text:
-        raise malformed("base64 that nobody writes so")
+        raise malformed("non-canonical base64")
     if size is not None and len(data) != size:
-        raise malformed(f"{len(data)} bytes where {size} belong")
+        raise malformed(f"expected {size} bytes, got {len(data)}")
     return data
 
 
@@ -82,15 +82,17 @@ class AgeHeader(NamedTuple):
 
     def verify(self, file_key: bytes) -> None:
         if not hmac.compare_digest(mac(file_key, self.signed), self.mac):
-            raise errors.InvalidArgument("header of an age file: its MAC is wrong: it was changed")
+            raise errors.InvalidArgument(
+                "invalid age header: the MAC does not match, so the header was modified"
+            )
 
 
 def read(source: ByteStreamReader) -> AgeHeader:
     """Parses the header, and leaves `source` at the start of the payload."""
     if source.peek(len(_VERSION)) != _VERSION:
         if source.peek(len(INTRO)) == INTRO:
-            raise malformed("a version that this release does not know")
-        raise malformed("this is none")
+            raise malformed("this release does not support the file's version")
+        raise malformed("this is not an age file")
     signed = bytearray(source.read(len(_VERSION)))
     stanzas = []
     while source.peek(3) != b"---":
@@ -98,10 +100,10 @@ def read(source: ByteStreamReader) -> AgeHeader:
         stanzas.append(stanza)
         signed += lines
     if not stanzas:
-        raise malformed("it names no recipient")
+        raise malformed("it has no recipients")
     end = source.line(_COLUMNS)
     if not (end.startswith(b"--- ") and end.endswith(b"\n")):
-        raise malformed("the line of its MAC is damaged")
+        raise malformed("the MAC line is malformed")
     mac_text = end[4:-1].decode("latin-1")  # between "--- " and the line end
     return AgeHeader(stanzas, signed=bytes(signed) + b"---", mac=decode_base64(mac_text, 32))
 
@@ -110,13 +112,19 @@ def _read_stanza(source: ByteStreamReader, limit: int) -> tuple[Stanza, bytes]:
     """Parses one stanza of at most `limit` bytes. Returns it and its raw lines, which the MAC covers."""
     first = source.line(limit)
     if not _ARGUMENTS.fullmatch(first):
-        raise malformed("too long" if len(first) == limit else "a line that no recipient begins with")
+        raise malformed(
+            "it is too long" if len(first) == limit else "a recipient stanza has a malformed first line"
+        )
     lines = [first]
     while True:
         line = source.line(_COLUMNS + 1)
         limit -= len(line)
         if not _BODY.fullmatch(line) or limit < len(first):
-            raise malformed("too long" if limit < len(first) else "a line that is not base64, or too long")
+            raise malformed(
+                "it is too long"
+                if limit < len(first)
+                else "a line of a recipient stanza is too long, or is not base64"
+            )
         lines.append(line)
         if len(line) <= _COLUMNS:  # a line that is not full ends the body
             break

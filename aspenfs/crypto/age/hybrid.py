@@ -36,7 +36,7 @@ def _suite() -> Suite:
 class HybridRecipient:
     def __init__(self, key: bytes) -> None:
         if len(key) != _MLKEM_BYTES + 32:
-            raise errors.InvalidArgument(f"a post-quantum recipient that has not {_MLKEM_BYTES + 32} bytes")
+            raise errors.InvalidArgument(f"a post-quantum recipient must be {_MLKEM_BYTES + 32} bytes long")
         self._bytes = key
         try:
             self._key = MLKEM768X25519PublicKey(
@@ -44,7 +44,7 @@ class HybridRecipient:
                 X25519PublicKey.from_public_bytes(key[_MLKEM_BYTES:]),
             )
         except ValueError:
-            raise errors.InvalidArgument("a post-quantum recipient that is no key") from None
+            raise errors.InvalidArgument("the post-quantum recipient is not a valid public key") from None
 
     def __str__(self) -> str:
         return bech32.encode(RECIPIENT_PREFIX, self._bytes)
@@ -58,7 +58,7 @@ class HybridIdentity:
     def __init__(self, seed: bytes) -> None:
         """Derives both private keys from a `seed` of 32 bytes, as X-Wing does."""
         if len(seed) != 32:
-            raise errors.InvalidArgument("a secret key that has not 32 bytes")
+            raise errors.InvalidArgument("the secret key must be 32 bytes long")
         shake = hashes.Hash(hashes.SHAKE256(96))
         shake.update(seed)
         derived = shake.finalize()
@@ -80,7 +80,7 @@ class HybridIdentity:
         for arguments, body in stanzas:
             if arguments[0] == TYPE:
                 if len(arguments) != 2 or len(body) != WRAPPED_BYTES:
-                    raise malformed("a post-quantum recipient that is not whole")
+                    raise malformed("a post-quantum recipient stanza is malformed")
                 encapsulated = decode_base64(arguments[1], _ENCAPSULATED_BYTES)
                 self._check_share(encapsulated[-32:])
                 try:
@@ -96,4 +96,4 @@ class HybridIdentity:
         try:
             self._x25519.exchange(X25519PublicKey.from_public_bytes(share))
         except ValueError:
-            raise malformed("a post-quantum recipient that anybody could have made") from None
+            raise malformed("a post-quantum recipient stanza has an insecure low-order point") from None

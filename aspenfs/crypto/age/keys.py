@@ -34,17 +34,21 @@ def read_identities(data: bytes, passphrase: Callable[[], str] | None = None) ->
     given.
     """
     if len(data) > KEYS_BYTES_MAX:
-        raise errors.InvalidArgument(f"{len(data)} bytes are no list of keys")
+        raise errors.InvalidArgument(
+            f"the identity file is too large: {len(data)} bytes, the limit is {KEYS_BYTES_MAX}"
+        )
     if data.startswith(header.INTRO) or armor.is_armored(ByteStreamReader([data])):
         if passphrase is None:
-            raise errors.AccessDenied("the identities are protected by a passphrase, and nobody can be asked")
+            raise errors.AccessDenied(
+                "the identities are protected by a passphrase, and it is not possible to prompt for it"
+            )
         try:
             data = b"".join(file.decrypt([data], [scrypt.ScryptIdentity(passphrase())]))
         except errors.AccessDenied:
-            raise errors.AccessDenied("this passphrase does not open the identities") from None
+            raise errors.AccessDenied("wrong passphrase for the identities") from None
     identities = [identity(text, number) for number, text in _lines(decode_text(data))]
     if not identities:
-        raise errors.InvalidArgument("there is no identity in it")
+        raise errors.InvalidArgument("no age identity was found")
     return identities
 
 
@@ -67,24 +71,28 @@ def _lines(text: str) -> Iterator[tuple[int, str]]:
 def identity(text: str, line: int = 1) -> KeyIdentity:
     lowered = text.lower()
     if lowered.startswith("age-plugin-"):
-        raise errors.InvalidArgument(f"line {line}: identities of plugins are not supported")
+        raise errors.InvalidArgument(f"line {line}: plugin identities are not supported")
     if not lowered.startswith("age-secret-key-"):
-        cause = "a recipient, which can not decrypt" if lowered.startswith("age1") else "no identity of age"
-        raise errors.InvalidArgument(f"line {line}: {cause}: an identity begins with AGE-SECRET-KEY-")
+        cause = (
+            "this is a recipient, which cannot decrypt"
+            if lowered.startswith("age1")
+            else "not an age identity"
+        )
+        raise errors.InvalidArgument(f"line {line}: {cause}; an identity must begin with AGE-SECRET-KEY-")
     prefix, secret = _decoded(text, line, "identity")
     if prefix not in _IDENTITIES:
-        raise errors.InvalidArgument(f"line {line}: a kind of identity that this release does not know")
+        raise errors.InvalidArgument(f"line {line}: this release does not support this type of identity")
     return _IDENTITIES[prefix](secret)
 
 
 def recipient(text: str, line: int = 1) -> KeyRecipient:
     if text.lower().startswith("age-secret-key-"):
-        raise errors.InvalidArgument(f"line {line}: a secret key where a recipient belongs (age1…)")
+        raise errors.InvalidArgument(f"line {line}: expected a recipient (age1…), got a secret key")
     if not text.lower().startswith("age1"):
-        raise errors.InvalidArgument(f"line {line}: no recipient of age: these begin with age1")
+        raise errors.InvalidArgument(f"line {line}: not an age recipient; a recipient must begin with age1")
     prefix, key = _decoded(text, line, "recipient")
     if prefix not in _RECIPIENTS:
-        raise errors.InvalidArgument(f"line {line}: a kind of recipient that this release does not know")
+        raise errors.InvalidArgument(f"line {line}: this release does not support this type of recipient")
     return _RECIPIENTS[prefix](key)
 
 
@@ -92,7 +100,7 @@ def _decoded(text: str, line: int, kind: str) -> tuple[str, bytes]:
     try:
         return bech32.decode(text)
     except errors.InvalidArgument as error:
-        raise errors.InvalidArgument(f"line {line}: a damaged {kind}: {error}") from None
+        raise errors.InvalidArgument(f"line {line}: malformed {kind}: {error}") from None
 
 
 def secret_text(kind: type[KeyIdentity], secret: bytes) -> str:

@@ -47,13 +47,13 @@ def decrypt(source: ByteStreamReader, file_key: bytes, nonce: bytes) -> Iterator
         sealed = source.read(CHUNK_BYTES + _TAG_BYTES)
         at_end = not source.peek(1)
         if not sealed:
-            raise _damaged("cut off")
+            raise _damaged("it is truncated")
         chunk, last = _open(cipher, number, sealed, at_end)
         if not chunk and number:
-            raise _damaged("an empty chunk at its end")
+            raise _damaged("its last chunk is empty")
         yield chunk
         if last and not at_end:
-            raise _damaged("something follows its end")
+            raise _damaged("there is data after its last chunk")
         number += 1
 
 
@@ -65,8 +65,8 @@ def _open(cipher: ChaCha20Poly1305, number: int, sealed: bytes, at_end: bool) ->
             return cipher.decrypt(_nonce(number, last), sealed, None), last
         except InvalidTag:
             pass
-    raise _damaged(f"damaged in the 64 KiB from byte {number * CHUNK_BYTES}")
+    raise _damaged(f"the 64 KiB chunk at byte {number * CHUNK_BYTES} is damaged")
 
 
 def _damaged(cause: str) -> errors.InvalidArgument:
-    return errors.InvalidArgument(f"payload of an age file: {cause}")
+    return errors.InvalidArgument(f"invalid age payload: {cause}")

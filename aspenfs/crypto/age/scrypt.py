@@ -29,7 +29,7 @@ def _wrap_key(passphrase: str, salt: bytes, work_factor: int) -> bytes:
 class ScryptRecipient:
     def __init__(self, passphrase: str, work_factor: int = WORK_FACTOR) -> None:
         if not passphrase:
-            raise errors.InvalidArgument("an empty passphrase")
+            raise errors.InvalidArgument("the passphrase must not be empty")
         assert 0 < work_factor <= WORK_FACTOR_MAX
         self._passphrase = passphrase
         self._work_factor = work_factor
@@ -51,10 +51,10 @@ class ScryptIdentity:
             if arguments[0] == TYPE:
                 # The arguments: type, salt, work factor.
                 if len(arguments) != 3 or len(body) != WRAPPED_BYTES:
-                    raise malformed("a passphrase recipient that is not whole")
+                    raise malformed("the passphrase stanza is malformed")
                 salt = decode_base64(arguments[1], _SALT_BYTES)
                 if not re.fullmatch("[1-9][0-9]*", arguments[2]):
-                    raise malformed("a work factor that is no number")
+                    raise malformed("the work factor is not a valid number")
                 if len(arguments[2]) > 2 or int(arguments[2]) > WORK_FACTOR_MAX:
                     limit = f"its work factor is above {WORK_FACTOR_MAX}"
                     raise malformed(f"its passphrase would take too much time and memory: {limit}")

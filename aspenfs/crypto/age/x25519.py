@@ -29,7 +29,7 @@ _NONCE: Final = bytes(12)
 class X25519Recipient:
     def __init__(self, point: bytes) -> None:
         if len(point) != 32:
-            raise errors.InvalidArgument("a recipient that has not 32 bytes")
+            raise errors.InvalidArgument("a recipient must be 32 bytes long")
         self._point = point
 
     def __str__(self) -> str:
@@ -41,7 +41,9 @@ class X25519Recipient:
         try:
             shared = ephemeral.exchange(X25519PublicKey.from_public_bytes(self._point))
         except ValueError:
-            raise errors.InvalidArgument("a recipient that everybody could read for") from None
+            raise errors.InvalidArgument(
+                "the recipient is an insecure low-order point: anybody could decrypt the file"
+            ) from None
         key = derive_key(shared, share + self._point, _INFO)
         return Stanza((TYPE, encode_base64(share)), ChaCha20Poly1305(key).encrypt(_NONCE, file_key, None))
 
@@ -49,7 +51,7 @@ class X25519Recipient:
 class X25519Identity:
     def __init__(self, secret: bytes) -> None:
         if len(secret) != 32:
-            raise errors.InvalidArgument("a secret key that has not 32 bytes")
+            raise errors.InvalidArgument("the secret key must be 32 bytes long")
         self._key = X25519PrivateKey.from_private_bytes(secret)
         self._point = self._key.public_key().public_bytes_raw()
 
@@ -65,7 +67,7 @@ class X25519Identity:
         for arguments, body in stanzas:
             if arguments[0] == TYPE:
                 if len(arguments) != 2 or len(body) != WRAPPED_BYTES:
-                    raise malformed("an X25519 recipient that is not whole")
+                    raise malformed("an X25519 recipient stanza is malformed")
                 key = self._wrap_key(decode_base64(arguments[1], 32))
                 try:
                     return ChaCha20Poly1305(key).decrypt(_NONCE, body, None)
@@ -77,5 +79,5 @@ class X25519Identity:
         try:
             shared = self._key.exchange(X25519PublicKey.from_public_bytes(share))
         except ValueError:
-            raise malformed("an X25519 recipient that anybody could have made") from None
+            raise malformed("an X25519 recipient stanza has an insecure low-order point") from None
         return derive_key(shared, share + self._point, _INFO)

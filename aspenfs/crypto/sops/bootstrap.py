@@ -23,5 +23,8 @@ def bootstrap(
     """
     opened = open_file(text.encode() if isinstance(text, str) else text, format, identities)
     if opened.metadata.selection.mac_only_encrypted and not allow_mac_only_encrypted:
-        raise errors.InvalidArgument("sops.mac_only_encrypted: values in clear could have been changed")
+        raise errors.InvalidArgument(
+            "sops.mac_only_encrypted is not allowed here, since the "
+            "unencrypted values could have been changed"
+        )
     return opened.data

@@ -25,20 +25,20 @@ def for_file(path: str, rules: bytes, groups: Sequence[Group] = ()) -> SopsMetad
     # Anything but a list becomes one invalid rule, for the error below.
     for number, rule in enumerate(listed if isinstance(listed, list) else [None], 1):
         if not isinstance(rule, Mapping):
-            raise errors.InvalidArgument(f"creation_rules: number {number} is not a mapping")
+            raise errors.InvalidArgument(f"creation_rules: rule {number} must be a mapping")
         pattern = str(rule.get("path_regex") or rule.get("filename_regex") or "")
         if not pattern or matches("path_regex", pattern, path):
             try:
                 return metadata(groups, EncryptionRule.of(rule)) if groups else _metadata(rule)
             except (errors.InvalidArgument, errors.NotSupported) as error:
-                raise type(error)(f"creation_rules: number {number}: {error}") from None
-    raise errors.NotFound(f"no creation rule fits {path}")
+                raise type(error)(f"creation_rules: rule {number}: {error}") from None
+    raise errors.NotFound(f"no creation rule matches {path}")
 
 
 def _metadata(rule: Mapping[str, Any]) -> SopsMetadata:
     listed = rule.get("key_groups") or [rule]
     if not isinstance(listed, list) or not all(isinstance(group, Mapping) for group in listed):
-        raise errors.InvalidArgument("key_groups: is not a list of mappings")
+        raise errors.InvalidArgument("key_groups: must be a list of mappings")
     return metadata(
         [_group(group) for group in listed], EncryptionRule.of(rule), rule.get("shamir_threshold")
     )
@@ -49,11 +49,11 @@ def metadata(groups: Sequence[Group], selection: EncryptionRule, threshold: Any 
     threshold.
     """
     if not groups or not all(groups):
-        raise errors.InvalidArgument("there is nobody to encrypt for")
+        raise errors.InvalidArgument("no recipients were given")
     needed = len(groups) if len(groups) == 1 or not threshold else threshold
     if not isinstance(needed, int) or not min(len(groups), 2) <= needed <= len(groups):
         raise errors.InvalidArgument(
-            f"shamir_threshold: has to be from 2 to {len(groups)}, the number of groups"
+            f"shamir_threshold: must be between 2 and {len(groups)}, the number of groups"
         )
     return SopsMetadata(groups, needed, selection)
 

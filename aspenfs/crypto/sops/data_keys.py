@@ -34,7 +34,9 @@ def data_key(
         raise errors.AccessDenied(_access_denied_message(metadata, len(shares), len(identities)))
     key = shares[0] if len(metadata.groups) == 1 else shamir.combine(shares)
     if len(key) != DATA_KEY_BYTES:
-        raise errors.InvalidArgument(f"sops: a data key of {len(key)} bytes, not {DATA_KEY_BYTES}")
+        raise errors.InvalidArgument(
+            f"sops: the data key must be {DATA_KEY_BYTES} bytes long, not {len(key)}"
+        )
     return key
 
 
@@ -61,8 +63,11 @@ def _access_denied_message(metadata: SopsMetadata, opened: int, tried: int) -> s
     more = f" and {len(names) - _SHOWN_MAX} more" if len(names) > _SHOWN_MAX else ""
     who = f"it is encrypted for {', '.join(name[:80] for name in names[:_SHOWN_MAX])}{more}"
     if len(metadata.groups) > 1:
-        return f"{opened} of {len(metadata.groups)} key groups open, {metadata.threshold} are needed; {who}"
-    had = "there is no identity" if not tried else f"none of the {tried} identities opens it"
+        return (
+            f"only {opened} of {len(metadata.groups)} key groups could be decrypted, and "
+            f"{metadata.threshold} are needed; {who}"
+        )
+    had = "no identity was found" if not tried else f"none of the {tried} identities can decrypt it"
     return f"{had}; {who}"
 
 

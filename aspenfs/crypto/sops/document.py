@@ -100,7 +100,7 @@ class SopsDocument(ABC):
 
     def add(self, slot: Slot) -> None:
         if len(self.slots) == SLOTS_MAX:
-            raise errors.InvalidArgument(f"more than {SLOTS_MAX:,} values")
+            raise errors.InvalidArgument(f"the file has too many values: the limit is {SLOTS_MAX:,}")
         self.slots.append(slot)
 
     def render(self, values: Sequence[Value], metadata: Mapping[str, Any] | None = None) -> str:
@@ -147,7 +147,7 @@ def _put(parent: Any, slot: Slot, value: Any) -> None:
     if isinstance(parent, list):
         parent.append(value)
     elif slot.place[-1] in parent:
-        raise errors.InvalidArgument(f"{slot.name} is there twice")
+        raise errors.InvalidArgument(f"{slot.name} appears twice")
     else:
         parent[slot.place[-1]] = value
 

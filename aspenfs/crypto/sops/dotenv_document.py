@@ -42,7 +42,7 @@ def read(text: str) -> DotenvDocument:
         elif equals:
             sheet.add(Slot(end - len(value), end, (name,), value.replace("\\n", "\n")))
         elif line.strip():
-            raise errors.InvalidArgument(f"line {number}: neither NAME=value nor a comment")
+            raise errors.InvalidArgument(f"line {number}: expected NAME=value or a comment")
         elif line:
             sheet.cuts.append(TextEdit(at, end, ""))  # `sops` rejects lines that have only blanks
         at = end + 1

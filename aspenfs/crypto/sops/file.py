@@ -104,10 +104,10 @@ def open_file(
     """
     sheet = formats.read_encrypted(format, data)
     if sheet.metadata is None:
-        raise errors.InvalidArgument("not encrypted: there is no metadata of SOPS in it")
+        raise errors.InvalidArgument("the file is not encrypted: it has no SOPS metadata")
     metadata = SopsMetadata.of(sheet.metadata)
     if not metadata.mac:
-        raise errors.InvalidArgument("sops.mac: missing: nobody can tell whether the file was changed")
+        raise errors.InvalidArgument("sops.mac is missing, so the file's integrity cannot be verified")
     key = data_keys.data_key(metadata, identities, unwrap)
     values = _decrypted(sheet, metadata, key)
     return DecryptedSopsFile(format, sheet, values, metadata, key)
@@ -159,7 +159,7 @@ def _decrypted(sheet: SopsDocument, metadata: SopsMetadata, key: bytes) -> Seque
         values.append(value)
     expected = unseal_mac(metadata, key)
     if not hmac.compare_digest(mac.digest().encode(), expected):
-        raise errors.InvalidArgument("sops.mac: does not fit: the file was changed since it was encrypted")
+        raise errors.InvalidArgument("sops.mac does not match: the file was changed since it was encrypted")
     return values
 
 

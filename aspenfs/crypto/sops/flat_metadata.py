@@ -37,7 +37,7 @@ def unflatten(flat: Mapping[str, str]) -> dict[str, Any]:
     for name, value in flat.items():
         first, *rest = _PARTS.split(name)
         if len(rest) > _LEVELS_MAX * 2:
-            raise errors.InvalidArgument(f"sops: {name[:80]}: too many levels")
+            raise errors.InvalidArgument(f"sops: {name[:80]}: nested too deeply")
         steps: list[Any] = [first]
         # `rest` alternates between a kind, "map" or "list", and its key or index.
         for kind, part in zip(rest[::2], rest[1::2], strict=True):
@@ -50,7 +50,7 @@ def unflatten(flat: Mapping[str, str]) -> dict[str, Any]:
 
 def _position(name: str, part: str) -> int:
     if not part.isdecimal() or len(part) > 4 or int(part) >= _ITEMS_MAX:
-        raise errors.InvalidArgument(f"sops: {name[:80]}: no place in a list")
+        raise errors.InvalidArgument(f"sops: {name[:80]}: invalid list index")
     return int(part)
 
 
@@ -69,6 +69,6 @@ def _listed(node: Any) -> Any:
         return node
     if any(isinstance(key, int) for key in node):
         if not all(isinstance(key, int) for key in node):
-            raise errors.InvalidArgument("sops: a list that is a mapping too")
+            raise errors.InvalidArgument("sops: the metadata uses one name for both a list and a mapping")
         return [_listed(node[key]) for key in sorted(node)]
     return {key: _listed(value) for key, value in node.items()}

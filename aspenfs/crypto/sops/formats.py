@@ -71,7 +71,7 @@ def read_plain(format: str, data: bytes, *, keeps_cr: bool = False) -> SopsDocum
         return sheet
     sheet = read_encrypted(format, data, keeps_cr=keeps_cr)
     if sheet.metadata is not None:
-        raise errors.InvalidArgument(f"encrypted already: it has the metadata of SOPS ({METADATA})")
+        raise errors.InvalidArgument(f"the file is already encrypted: it has SOPS metadata ({METADATA})")
     return sheet
 
 
@@ -108,13 +108,13 @@ def write(format: str, found: Any) -> bytes:
         case "json":
             return (json.dumps(found, indent="\t", ensure_ascii=False) + "\n").encode()
         case _ if isinstance(found, list):
-            raise errors.InvalidArgument(f"a list has no place in a file of the format {format}")
+            raise errors.InvalidArgument(f"a list cannot be written in the {format} format")
         case "binary":
             return _binary(found)
     # INI needs a mapping for each section, and dotenv only scalars.
     for name, value in found.items():
         if isinstance(value, Mapping | list) != (format == "ini") or isinstance(value, list):
-            raise errors.InvalidArgument(f"{name}: has no place in a file of the format {format}")
+            raise errors.InvalidArgument(f"{name}: cannot be written in the {format} format")
     if format == "ini":
         text = ini_document.write(found)
     else:

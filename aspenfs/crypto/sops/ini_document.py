@@ -66,7 +66,7 @@ def _quoted(name: str, text: str, former: str = "") -> str:
             continue
         if written.clear is None or (quote and quote == former):
             return f"{quote}{text}{quote}"
-    raise errors.InvalidArgument(f"{name}: INI has no way to write this value")
+    raise errors.InvalidArgument(f"{name}: this value cannot be written in the INI format")
 
 
 class _ParsedValue(NamedTuple):
@@ -161,7 +161,7 @@ class _Reader:
     def _begin(self, section: str, at: int) -> None:
         """Starts the section whose heading is at offset `at`."""
         if section in self.keys and (section != _DEFAULT or self.keys[section]):
-            raise self._refused(at, f"the section {section[:80]!r} is there twice")
+            raise self._refused(at, f"the section {section[:80]!r} appears twice")
         self.keys[section] = set()
         if section == METADATA:
             self._place_comments()  # those at the end of the file, before it had metadata
@@ -182,14 +182,14 @@ class _Reader:
         """Parses a key and its value at offset `at`. Returns the offset of the next line."""
         name = _KEY.match(self.text, at)
         if name is None:
-            raise self._refused(at, "neither a section, a key with a value, nor a comment")
+            raise self._refused(at, "expected a section, a key with a value, or a comment")
         key = name[1]
         start = name.end()
         parsed = _read_value(self.text, start)
         if parsed is None:
-            raise self._refused(at, f"the value of {key[:80]!r}: something follows its quotes")
+            raise self._refused(at, f"the value of {key[:80]!r} has text after its closing quote")
         if key in self.keys[self.section]:
-            raise self._refused(at, f"the key {key[:80]!r} is there twice")
+            raise self._refused(at, f"the key {key[:80]!r} appears twice")
         self.keys[self.section].add(key)
         if self.section == METADATA:
             self.metadata[key] = parsed.value
@@ -200,7 +200,9 @@ class _Reader:
             start, parsed.end, (self.section, key), parsed.value, above, parsed.quote, clear=parsed.clear
         )
         if parsed.clear is not None and not parsed.quote:
-            slot.doubt = "holds # or ;, where a comment begins for some readers: put the value in quotes"
+            slot.doubt = (
+                "contains # or ;, which some parsers take for the start of a comment: put the value in quotes"
+            )
         self.sheet.add(slot)
         if parsed.comment:
             comment = SopsComment(self.text[slice(*parsed.comment)])

@@ -25,7 +25,7 @@ class JsonDocument(SopsDocument):
 
     def edit(self, slot: Slot, value: Value) -> TextEdit:
         if isinstance(value, str) and join_surrogates(value) != value:
-            raise errors.InvalidArgument(f"{slot.name}: holds bytes that are no text")
+            raise errors.InvalidArgument(f"{slot.name}: contains bytes that are not valid text")
         return TextEdit(slot.start, slot.end, write(value))
 
     def attach(self, metadata: Mapping[str, Any]) -> Sequence[TextEdit]:
@@ -94,18 +94,18 @@ class _Reader:
             value, self.at = _scanstring(self.text, self.at + 1, True)
         except JSONDecodeError as error:
             self.at = error.pos
-            raise self._refused(f"no JSON: {error.msg}") from None
+            raise self._refused(f"invalid JSON: {error.msg}") from None
         return join_surrogates(value)
 
     def read(self) -> JsonDocument:
         if self._next() != "{":
-            raise self._refused("no JSON object: SOPS needs one at the top, in braces")
+            raise self._refused("the top level must be a JSON object")
         self._open()
         while self.stack:
             self._step(self.stack[-1])
         self.sheet.end = len(self.text[: self.at - 1].rstrip())
         if self._next():
-            raise self._refused("something follows the end of the JSON object")
+            raise self._refused("there is data after the end of the JSON object")
         if self.metadata:
             section = tree(self.metadata, [slot.value for slot in self.metadata])[METADATA]
             self.sheet.metadata = section if isinstance(section, Mapping) else {}
@@ -113,7 +113,7 @@ class _Reader:
 
     def _open(self) -> None:
         if len(self.stack) == DEPTH_MAX:
-            raise self._refused(f"more than {DEPTH_MAX} levels")
+            raise self._refused(f"the document is nested more than {DEPTH_MAX} levels deep")
         place = self.stack[-1].next if self.stack else ()
         self.stack.append(_Container(place, self.text[self.at] == "[", self.at))
         self.at += 1
@@ -126,7 +126,7 @@ class _Reader:
             return
         if container.count:
             if char != ",":
-                raise self._refused("no JSON: a comma or the end is missing")
+                raise self._refused("invalid JSON: expected a comma or a closing bracket")
             self.at += 1
             char = self._next()
         if not container.is_list:
@@ -142,16 +142,16 @@ class _Reader:
     def _key(self, container: _Container, char: str) -> str:
         """Parses a key and its colon. Returns the first character of the value."""
         if char != '"':
-            raise self._refused("no JSON: a key in quotes is missing")
+            raise self._refused("invalid JSON: expected a key in quotes")
         start = self.at
         container.key = self._string()
         if container.key in container.keys:
-            raise self._refused(f"the key {container.key[:80]!r} is there twice")
+            raise self._refused(f"the key {container.key[:80]!r} appears twice")
         container.keys.add(container.key)
         if len(self.stack) == 1 and container.key == METADATA:
             self.metadata_from = start
         if self._next() != ":":
-            raise self._refused("no JSON: a colon is missing")
+            raise self._refused("invalid JSON: a colon is missing")
         self.at += 1
         return self._next()
 
@@ -161,18 +161,18 @@ class _Reader:
         """
         match = _WORD.match(self.text, self.at)
         if match is None:
-            raise self._refused("no JSON: a value is missing")
+            raise self._refused("invalid JSON: a value is missing")
         self.at = match.end()
         text = match[0]
         if text in _WORDS:
             return _WORDS[text], None, ""
         number = float(text)
         if abs(number) == float("inf"):
-            raise self._refused("a number that is too large")
+            raise self._refused("a number is too large")
         if not text.lstrip("-").isdigit() or text == "-0":
             return number, None, ""
         doubt = (
-            "a number with more digits than readers keep: put it in quotes"
+            "a number has more digits than parsers preserve: put it in quotes"
             if abs(int(text)) > INT_MAX
             else ""
         )

@@ -68,12 +68,16 @@ class SopsMetadata:
             listed = _list(data, "key_groups", "sops")
             groups = [_group(group, f"sops.key_groups.{at}") for at, group in enumerate(listed)]
         if not any(groups):
-            raise errors.InvalidArgument("sops: there is nobody who could open the file")
+            raise errors.InvalidArgument(
+                "sops: the metadata lists no master keys, so the file cannot be decrypted"
+            )
         if sum(map(len, groups)) > KEYS_MAX:
-            raise errors.InvalidArgument(f"sops: more than {KEYS_MAX} master keys")
+            raise errors.InvalidArgument(f"sops: at most {KEYS_MAX} master keys are allowed")
         threshold = _whole(data.get("shamir_threshold")) or len(groups)
         if not min(len(groups), 2) <= threshold <= len(groups):
-            raise errors.InvalidArgument(f"sops.shamir_threshold: {threshold} of {len(groups)} groups")
+            raise errors.InvalidArgument(
+                f"sops.shamir_threshold: {threshold} is not a valid threshold for {len(groups)} key groups"
+            )
         # _TEXTS gives `mac`, `modified` and `version`, in that order.
         return cls(groups, threshold, EncryptionRule.of(data), *(_text(data, name) for name in _TEXTS))
 
@@ -106,12 +110,12 @@ def _listed(group: Group) -> dict[str, Any]:
 
 def _group(data: Any, where: str) -> Group:
     if not isinstance(data, Mapping):
-        raise errors.InvalidArgument(f"{where}: is not a mapping")
+        raise errors.InvalidArgument(f"{where}: must be a mapping")
     keys = []
     for kind in KINDS:
         for fields in _list(data, kind, where):
             if not isinstance(fields, Mapping):
-                raise errors.InvalidArgument(f"{where}.{kind}: is not a list of mappings")
+                raise errors.InvalidArgument(f"{where}.{kind}: must be a list of mappings")
             keys.append(MasterKey(kind, fields))
     return keys
 
@@ -119,14 +123,14 @@ def _group(data: Any, where: str) -> Group:
 def _list(data: Mapping[str, Any], name: str, where: str) -> Sequence[Any]:
     value = data.get(name) or []
     if not isinstance(value, list):
-        raise errors.InvalidArgument(f"{where}.{name}: is not a list")
+        raise errors.InvalidArgument(f"{where}.{name}: must be a list")
     return value
 
 
 def _text(data: Mapping[str, Any], name: str) -> str:
     value = data.get(name)
     if value is not None and not isinstance(value, str):
-        raise errors.InvalidArgument(f"sops.{name}: is not a text")
+        raise errors.InvalidArgument(f"sops.{name}: must be a string")
     return value or ""
 
 
@@ -135,4 +139,4 @@ def _whole(value: Any) -> int:
     try:
         return int(value or 0)
     except (TypeError, ValueError, OverflowError):
-        raise errors.InvalidArgument("sops.shamir_threshold: is not a whole number") from None
+        raise errors.InvalidArgument("sops.shamir_threshold: must be an integer") from None

@@ -43,10 +43,12 @@ class EncryptionRule:
         """
         chosen = [(name, data[name]) for name in RULES if data.get(name)]
         if len(chosen) > 1:
-            raise errors.InvalidArgument(f"{chosen[0][0]} and {chosen[1][0]} do not go together")
+            raise errors.InvalidArgument(f"{chosen[0][0]} and {chosen[1][0]} cannot be combined")
         rule, pattern = chosen[0] if chosen else (RULES[0], DEFAULT_SUFFIX)
         if not isinstance(pattern, str) or len(pattern) > _PATTERN_CHARS_MAX:
-            raise errors.InvalidArgument(f"{rule}: is not a text of up to {_PATTERN_CHARS_MAX} characters")
+            raise errors.InvalidArgument(
+                f"{rule}: must be a string of at most {_PATTERN_CHARS_MAX} characters"
+            )
         if rule.endswith("regex"):
             _compiled(rule, pattern)
         return cls(rule, pattern, data.get("mac_only_encrypted") in (True, "true"))
@@ -83,7 +85,7 @@ def _compiled(rule: str, pattern: str) -> Any:
     try:
         return regex.compile(pattern)
     except (regex.error, RecursionError) as error:
-        raise errors.InvalidArgument(f"{rule}: is no regular expression: {error}") from None
+        raise errors.InvalidArgument(f"{rule}: invalid regular expression: {error}") from None
 
 
 @lru_cache(maxsize=4096)

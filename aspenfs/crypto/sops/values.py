@@ -133,7 +133,9 @@ def unseal(text: str, key: bytes, path: str) -> Value:
         plain = AESGCM(key).decrypt(iv, data + tag, path.encode("utf-8", "surrogateescape"))
         return _typed(plain.decode("utf-8", "surrogateescape"), match[4])
     except (InvalidTag, binascii.Error, ValueError, KeyError):
-        raise errors.InvalidArgument("does not open: it was changed, or moved from another place") from None
+        raise errors.InvalidArgument(
+            "cannot be decrypted: it was changed, or moved from another place"
+        ) from None
 
 
 def _typed(text: str, kind: str) -> Value:

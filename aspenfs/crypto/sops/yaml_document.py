@@ -149,7 +149,7 @@ class _Reader:
     def finish(self) -> YamlDocument:
         sheet = self.sheet
         if not sheet.ends:
-            raise errors.InvalidArgument("an empty file")
+            raise errors.InvalidArgument("the file is empty")
         sheet.documents = len(sheet.ends)
         if self.metadata:
             section = tree(self.metadata, [slot.value for slot in self.metadata])[METADATA]
@@ -187,12 +187,12 @@ class _Reader:
     def _open(self, event: MappingStartEvent | SequenceStartEvent, start: int, end: int) -> None:
         is_list = isinstance(event, SequenceStartEvent)
         if not self.stack and is_list:
-            raise line_error(self.text, start, "a list at the top: SOPS needs a mapping there")
+            raise line_error(self.text, start, "the top level must be a mapping, not a list")
         parent = self.stack[-1] if self.stack else None
         in_braces = event.flow_style or (parent and parent.column < 0)
         column = -1 if in_braces else column_of(self.text, event)
         if parent and not parent.is_list and parent.key is None:
-            raise line_error(self.text, start, "a key that is no text")
+            raise line_error(self.text, start, "a key must be a string")
         self.stack.append(_Container(parent.next if parent else (), column, is_list))
         # The first container below a key, outside the metadata, shows how the file is indented.
         if parent and not parent.is_list and not self.sheet.indent and self.metadata_from < 0:
@@ -227,7 +227,7 @@ class _Reader:
         value = value_of(event)
         if not self.stack:
             if value is not None or end > start:
-                raise line_error(self.text, start, "a single value: SOPS needs a mapping")
+                raise line_error(self.text, start, "the top level must be a mapping, not a single value")
             return
         container = self.stack[-1]
         self.around = [*self.stack]
@@ -247,9 +247,9 @@ class _Reader:
 
     def _key(self, container: _Container, key: Value, start: int) -> None:
         if not isinstance(key, str) or isinstance(key, YamlTime):
-            raise line_error(self.text, start, "a key that is no text: put it in quotes")
+            raise line_error(self.text, start, "a key must be a string: put it in quotes")
         if key in container.keys:
-            raise line_error(self.text, start, f"the key {key[:80]!r} is there twice")
+            raise line_error(self.text, start, f"the key {key[:80]!r} appears twice")
         container.key = key
         container.item = len(self.sheet.slots)
         container.keys.add(key)

@@ -49,7 +49,11 @@ def events(text: str) -> Iterator[Event]:
             elif isinstance(event, MappingEndEvent | SequenceEndEvent):
                 depth -= 1
             if number > _EVENTS_MAX or depth > DEPTH_MAX:
-                cause = f"more than {DEPTH_MAX} levels" if depth > DEPTH_MAX else "too many values"
+                cause = (
+                    f"the document is nested more than {DEPTH_MAX} levels deep"
+                    if depth > DEPTH_MAX
+                    else "the document has too many values"
+                )
                 raise line_error(text, event.start_mark.index, cause)
             yield event
     except MarkedYAMLError as error:
@@ -58,15 +62,15 @@ def events(text: str) -> Iterator[Event]:
         mark = error.context_mark if is_late else error.problem_mark
         line = mark.line + 1 if mark else 1
         problem = re.split(", but| '!", str(error.problem or ""))[0]  # what follows may show the text
-        raise errors.InvalidArgument(f"line {line}: no YAML: {problem}") from None
+        raise errors.InvalidArgument(f"line {line}: invalid YAML: {problem}") from None
     except (YAMLError, ValueError, RecursionError):
-        raise errors.InvalidArgument("no YAML: there are characters that it does not allow") from None
+        raise errors.InvalidArgument("invalid YAML: it contains characters that are not allowed") from None
 
 
 def expand_aliases(text: str) -> tuple[str, Sequence[Event]]:
     """Replaces each alias in `text` by its anchor's value. Returns the new text and its parser events."""
     if len(text) > TEXT_CHARS_MAX:
-        raise errors.InvalidArgument(f"more than {TEXT_CHARS_MAX:,} characters of YAML")
+        raise errors.InvalidArgument(f"the YAML text is too long: the limit is {TEXT_CHARS_MAX:,} characters")
     parsed = list(events(text))
     edits = [*_expansions(text, parsed), *_header_comments(text, parsed)]
     if not edits:
@@ -145,12 +149,12 @@ def _expansions(text: str, found: Sequence[Event]) -> Iterator[TextEdit]:
             case AliasEvent():
                 at = event.start_mark.index
                 if event.anchor not in anchors:
-                    raise line_error(text, at, "an alias to what is not above it")
+                    raise line_error(text, at, "an alias must refer to an anchor that is defined before it")
                 value, size, depth = anchors[event.anchor]
                 anchor = None
                 total += size
                 if total > SLOTS_MAX or chars > TEXT_CHARS_MAX or len(stack) + depth > DEPTH_MAX:
-                    raise line_error(text, at, "its aliases stand for too many values, levels or characters")
+                    raise line_error(text, at, "its aliases expand to too many values, levels or characters")
                 expanded = scalars.below(value, stack[-1].column, isinstance(stack[-1].data, list))
                 chars += len(expanded)
                 # A value that begins on a new line also replaces the blank before the alias.

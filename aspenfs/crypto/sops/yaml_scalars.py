@@ -81,9 +81,9 @@ def ambiguity(text: str) -> str:
     would.
     """
     if _LEADING_ZERO.fullmatch(text):
-        return "a number that begins with 0, which is octal to some readers: put it in quotes"
+        return "a number begins with 0, which some parsers take for octal: put it in quotes"
     if _MANY_DIGITS.fullmatch(text) and abs(int(text)) > INT_MAX:
-        return "a number with more digits than readers keep: put it in quotes"
+        return "a number has more digits than parsers preserve: put it in quotes"
     return ""
 
 
@@ -140,7 +140,7 @@ def quoted(text: str) -> str:
     escaped too.
     """
     if re.search("[\ud800-\udfff]", text):
-        raise errors.InvalidArgument("holds bytes that are no text")
+        raise errors.InvalidArgument("contains bytes that are not valid text")
     return _UNPRINTABLE.sub(lambda match: f"\\u{ord(match[0]):04x}", json.dumps(text, ensure_ascii=False))
 
 

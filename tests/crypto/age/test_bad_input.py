@@ -12,10 +12,10 @@ from tests.support.secrets.sops_sealing import IDENTITIES
 @pytest.mark.parametrize(
     ("call", "cause"),
     [
-        (lambda: keys.identity(bech32.encode("age-secret-key-new-", bytes(32)).upper()), "does not know"),
-        (lambda: hybrid.HybridRecipient(b"\xff" * 1216), "is no key"),
-        (lambda: scrypt.ScryptRecipient(""), "empty passphrase"),
-        (lambda: list(file.decrypt([b"age-encryption.org/v1\n--- A\n"], IDENTITIES)), "no recipient"),
+        (lambda: keys.identity(bech32.encode("age-secret-key-new-", bytes(32)).upper()), "does not support"),
+        (lambda: hybrid.HybridRecipient(b"\xff" * 1216), "not a valid public key"),
+        (lambda: scrypt.ScryptRecipient(""), "passphrase must not be empty"),
+        (lambda: list(file.decrypt([b"age-encryption.org/v1\n--- A\n"], IDENTITIES)), "has no recipients"),
     ],
 )
 def test_the_error_names_the_cause(call: Any, cause: str) -> None:

@@ -107,7 +107,7 @@ def test_a_header_without_end_is_refused_early() -> None:
         raise AssertionError("all of it was read")
 
     for line in (b"A", b"A" * 64 + b"\n", b"\n-> X25519 a\n"):
-        with pytest.raises(errors.InvalidArgument, match="header of an age file: "):
+        with pytest.raises(errors.InvalidArgument, match="invalid age header: "):
             file.decrypt(endless(line), [CLASSIC])
 
 
@@ -125,7 +125,7 @@ def test_nobody_and_a_passphrase_among_others_are_refused() -> None:
 
 
 def test_a_recipient_that_everybody_could_read_for_is_refused() -> None:
-    with pytest.raises(errors.InvalidArgument, match="everybody could read"):
+    with pytest.raises(errors.InvalidArgument, match="anybody could decrypt"):
         sealed(b"x", x25519.X25519Recipient(bytes(32)))
 
 

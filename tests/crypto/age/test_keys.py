@@ -54,17 +54,17 @@ def test_a_file_of_several_kinds() -> None:
 @pytest.mark.parametrize(
     ("data", "cause"),
     [
-        (b"", "no identity in it"),
-        (b"# nothing\n", "no identity in it"),
-        (f"# mine\n{RECIPIENT}\n".encode(), "line 2: a recipient, which can not decrypt"),
-        (SECRET[:-1].encode(), "line 1: a damaged identity: the checksum"),
-        (SECRET.replace("1", "1B", 1).encode(), "line 1: a damaged identity: there are characters"),
-        (f"\n{SECRET[:-3]}abc".encode(), "line 2: a damaged identity: capitals"),
-        (b"password: hunter2", "line 1: no identity of age"),
-        (b"AGE-PLUGIN-YUBIKEY-1QQQ", "plugins are not supported"),
+        (b"", "no age identity"),
+        (b"# nothing\n", "no age identity"),
+        (f"# mine\n{RECIPIENT}\n".encode(), "line 2: this is a recipient, which cannot decrypt"),
+        (SECRET[:-1].encode(), "line 1: malformed identity: the checksum"),
+        (SECRET.replace("1", "1B", 1).encode(), "line 1: malformed identity: it contains invalid characters"),
+        (f"\n{SECRET[:-3]}abc".encode(), "line 2: malformed identity: capitals"),
+        (b"password: hunter2", "line 1: not an age identity"),
+        (b"AGE-PLUGIN-YUBIKEY-1QQQ", "plugin identities are not supported"),
         (b"\xff\xfe\x00", "not text"),
         (b"\x80abc", "not text: byte 0"),
-        (b"#" * (keys.KEYS_BYTES_MAX + 1), "no list of keys"),
+        (b"#" * (keys.KEYS_BYTES_MAX + 1), "identity file is too large"),
     ],
 )
 def test_what_is_no_identity_is_refused_by_line_and_never_shown(data: bytes, cause: str) -> None:
@@ -77,10 +77,10 @@ def test_what_is_no_identity_is_refused_by_line_and_never_shown(data: bytes, cau
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        (SECRET, "line 1: a secret key where a recipient belongs"),
-        (f"{RECIPIENT},{RECIPIENT[:-1]}", "line 1: a damaged recipient"),
-        ("ssh-ed25519 AAAA", "line 1: no recipient of age"),
-        ("age1tag1qt8lw0ual6avlwmwatk888yqnmdamm7xfd0wak53ut6elz5c4swx2yqdj4e", "does not know"),
+        (SECRET, "line 1: expected a recipient"),
+        (f"{RECIPIENT},{RECIPIENT[:-1]}", "line 1: malformed recipient"),
+        ("ssh-ed25519 AAAA", "line 1: not an age recipient"),
+        ("age1tag1qt8lw0ual6avlwmwatk888yqnmdamm7xfd0wak53ut6elz5c4swx2yqdj4e", "does not support"),
     ],
 )
 def test_what_is_no_recipient_is_refused(text: str, cause: str) -> None:
@@ -99,9 +99,9 @@ def test_identities_behind_a_passphrase() -> None:
 
     [identity] = keys.read_identities(protected, ask)
     assert (str(identity.recipient), asked) == (RECIPIENT, [1])
-    with pytest.raises(errors.AccessDenied, match="this passphrase does not open"):
+    with pytest.raises(errors.AccessDenied, match="wrong passphrase"):
         keys.read_identities(protected, lambda: "another")
-    with pytest.raises(errors.AccessDenied, match="nobody can be asked"):
+    with pytest.raises(errors.AccessDenied, match="not possible to prompt"):
         keys.read_identities(protected)
 
 
@@ -127,5 +127,5 @@ def test_any_bytes_are_identities_or_refused(data: bytes) -> None:
     "kind", [x25519.X25519Identity, x25519.X25519Recipient, hybrid.HybridIdentity, hybrid.HybridRecipient]
 )
 def test_a_key_of_the_wrong_length_is_refused(kind: Any) -> None:
-    with pytest.raises(errors.InvalidArgument, match=r"has not \d+ bytes"):
+    with pytest.raises(errors.InvalidArgument, match=r"must be \d+ bytes long"):
         kind(bytes(31))

@@ -17,9 +17,9 @@ def outcome(error: errors.AspenError) -> str:
     if isinstance(error, errors.AccessDenied):
         return "no match"
     assert isinstance(error, errors.InvalidArgument)
-    if "MAC is wrong" in str(error):
+    if "MAC does not match" in str(error):
         return "HMAC failure"
-    return f"{str(error).partition(' of an age file: ')[0]} failure"
+    return f"{str(error).partition(': ')[0].removeprefix('invalid age ')} failure"
 
 
 def test_all_vectors_are_there() -> None:

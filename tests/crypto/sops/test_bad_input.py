@@ -69,33 +69,33 @@ def test_what_an_alias_stands_for_is_encrypted_in_its_place() -> None:
 @pytest.mark.parametrize(
     ("format", "plain", "cause"),
     [
-        ("json", '{"a" "hunter2"}', "line 1: no JSON: a colon is missing"),
-        ("ini", '[s]\na = """hunter2""" b\n', "line 2: the value of 'a': something follows its quotes"),
-        ("yaml", "", "an empty file"),
-        ("yaml", "- a\n", "line 1: a list at the top"),
+        ("json", '{"a" "hunter2"}', "line 1: invalid JSON: a colon is missing"),
+        ("ini", '[s]\na = """hunter2""" b\n', "line 2: the value of 'a' has text after its closing quote"),
+        ("yaml", "", "the file is empty"),
+        ("yaml", "- a\n", "line 1: the top level must be a mapping, not a list"),
         ("yaml", "hunter2\n", "line 1: a single value"),
-        ("yaml", "a: 1\nb: hunter2: 3\n", "line 2: no YAML"),
-        ("yaml", "a: 1\n1: x\n", "line 2: a key that is no text"),
-        ("yaml", "[a]: x\n", "line 1: a key that is no text"),
-        ("yaml", "a: 1\nb: 2\na: hunter2\n", "line 3: the key 'a' is there twice"),
-        ("yaml", "a: *b\n", "line 1: an alias to what is not above it"),
-        ("yaml", "a: &a [*a]\n", "line 1: an alias to what is not above it"),
-        ("yaml", "a: \0\n", "no YAML"),
-        ("yaml", "zip: 01234\n", "zip: a number that begins with 0"),
-        ("yaml", "id: 12345678901234567890\n", "id: a number with more digits"),
-        ("yaml", "a: 1\nsops: {mac: x}\n", "encrypted already"),
-        ("json", "[1]", "line 1: no JSON object"),
-        ("json", '{"a": 1,\n"a": 2}', "line 2: the key 'a' is there twice"),
-        ("json", '{"a": 1,\n}', "line 2: no JSON: a key"),
+        ("yaml", "a: 1\nb: hunter2: 3\n", "line 2: invalid YAML"),
+        ("yaml", "a: 1\n1: x\n", "line 2: a key must be a string"),
+        ("yaml", "[a]: x\n", "line 1: a key must be a string"),
+        ("yaml", "a: 1\nb: 2\na: hunter2\n", "line 3: the key 'a' appears twice"),
+        ("yaml", "a: *b\n", "line 1: an alias must refer to an anchor"),
+        ("yaml", "a: &a [*a]\n", "line 1: an alias must refer to an anchor"),
+        ("yaml", "a: \0\n", "invalid YAML"),
+        ("yaml", "zip: 01234\n", "zip: a number begins with 0"),
+        ("yaml", "id: 12345678901234567890\n", "id: a number has more digits"),
+        ("yaml", "a: 1\nsops: {mac: x}\n", "already encrypted"),
+        ("json", "[1]", "line 1: the top level must be a JSON object"),
+        ("json", '{"a": 1,\n"a": 2}', "line 2: the key 'a' appears twice"),
+        ("json", '{"a": 1,\n}', "line 2: invalid JSON: expected a key"),
         ("json", '{"a": "hunter2}', "line 1: no JSON"),
-        ("json", '{"a": 1} hunter2', "line 1: something follows"),
-        ("json", '{"a": 12345678901234567890}', "a: a number with more digits"),
-        ("json", '{"a": 1e999}', "line 1: a number that is too large"),
-        ("json", "", "line 1: no JSON object"),
-        ("dotenv", "A=1\nhunter2\n", "line 2: neither"),
-        ("ini", "[s]\nhunter2\n", "line 2: neither"),
-        ("ini", "[s]\na=1\na=2\n", "line 3: the key 'a' is there twice"),
-        ("ini", "[s]\n[t]\n[s]\n", "line 3: the section 's' is there twice"),
+        ("json", '{"a": 1} hunter2', "line 1: there is data after"),
+        ("json", '{"a": 12345678901234567890}', "a: a number has more digits"),
+        ("json", '{"a": 1e999}', "line 1: a number is too large"),
+        ("json", "", "line 1: the top level must be a JSON object"),
+        ("dotenv", "A=1\nhunter2\n", "line 2: expected"),
+        ("ini", "[s]\nhunter2\n", "line 2: expected"),
+        ("ini", "[s]\na=1\na=2\n", "line 3: the key 'a' appears twice"),
+        ("ini", "[s]\n[t]\n[s]\n", "line 3: the section 's' appears twice"),
         ("ini", "[s]\na=hunter;2\n", "s.a: holds # or ;"),
     ],
 )
@@ -162,7 +162,7 @@ def test_bytes_that_are_no_text_come_back_where_a_format_has_room_for_them() -> 
     assert opened(encrypted, "dotenv").plain == latin
     for format in ("json", "yaml"):
         encrypted = sealed(latin, "binary")
-        with pytest.raises(errors.InvalidArgument, match=r"^data: holds bytes that are no text"):
+        with pytest.raises(errors.InvalidArgument, match=r"^data: contains bytes that are not valid text"):
             assert opened(encrypted, format).plain
 
 
@@ -183,9 +183,9 @@ def test_an_expression_that_never_ends_is_refused() -> None:
 @pytest.mark.parametrize(
     ("rules", "cause"),
     [
-        ({"encrypted_regex": "("}, "encrypted_regex: is no regular expression"),
-        ({"encrypted_regex": "a", "encrypted_suffix": "b"}, "do not go together"),
-        ({"encrypted_regex": 5}, "encrypted_regex: is not a text"),
+        ({"encrypted_regex": "("}, "encrypted_regex: invalid regular expression"),
+        ({"encrypted_regex": "a", "encrypted_suffix": "b"}, "cannot be combined"),
+        ({"encrypted_regex": 5}, "encrypted_regex: must be a string"),
     ],
 )
 def test_wrong_rules_are_refused(rules: dict[str, object], cause: str) -> None:
@@ -199,15 +199,18 @@ RULE = f"age: {RECIPIENTS[0]}"
 @pytest.mark.parametrize(
     ("rules", "cause"),
     [
-        ("creation_rules: [5]", "number 1 is not a mapping"),
-        ("creation_rules: 5", "number 1 is not a mapping"),
-        ("creation_rules: [{path_regex: '('}]", "path_regex: is no regular expression"),
+        ("creation_rules: [5]", "rule 1 must be a mapping"),
+        ("creation_rules: 5", "rule 1 must be a mapping"),
+        ("creation_rules: [{path_regex: '('}]", "path_regex: invalid regular expression"),
         ("creation_rules: [{age: age1xyz}]", "number 1: line 1: a damaged recipient"),
-        ("creation_rules: [{path_regex: x}]", "no creation rule fits a.yaml"),
-        ("creation_rules: [{}]", "number 1: there is nobody to encrypt for"),
-        (f"creation_rules: [{{key_groups: [{{{RULE}}}, {{{RULE}}}], shamir_threshold: 3}}]", "from 2 to 2"),
-        ("creation_rules: [{key_groups: [5]}]", "key_groups: is not a list of mappings"),
-        ("other: 1", "no creation rule fits a.yaml"),
+        ("creation_rules: [{path_regex: x}]", "no creation rule matches a.yaml"),
+        ("creation_rules: [{}]", "rule 1: no recipients were given"),
+        (
+            f"creation_rules: [{{key_groups: [{{{RULE}}}, {{{RULE}}}], shamir_threshold: 3}}]",
+            "between 2 and 2",
+        ),
+        ("creation_rules: [{key_groups: [5]}]", "key_groups: must be a list of mappings"),
+        ("other: 1", "no creation rule matches a.yaml"),
     ],
 )
 def test_wrong_creation_rules_are_refused(rules: str, cause: str) -> None:

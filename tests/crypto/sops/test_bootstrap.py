@@ -31,8 +31,8 @@ def test_the_values_of_a_file() -> None:
 @pytest.mark.parametrize(
     ("change", "cause"),
     [
-        ((r" +mac: .*\n", ""), r"^sops\.mac: missing"),
-        ((r"app: read", "app: root"), r"^sops\.mac: does not fit"),
+        ((r" +mac: .*\n", ""), r"^sops\.mac is missing"),
+        ((r"app: read", "app: root"), r"^sops\.mac does not match"),
         ((r"(?s)\nsops:.*", "\n"), "^not encrypted"),
         ((r"unseal: \[.*", "unseal: [one]"), r"^unseal\.0: is not encrypted"),
         ((r"-----BEGIN AGE", "-----BEGIN PGP"), f"^sops: the data key for {RECIPIENTS[0]}: armor"),
@@ -64,5 +64,5 @@ def test_a_mac_that_covers_everything_can_not_be_declared_to_leave_something_out
         .decode()
         .replace("    version:", "    mac_only_encrypted: true\n    version:")
     )
-    with pytest.raises(errors.InvalidArgument, match=r"^sops\.mac: does not fit"):
+    with pytest.raises(errors.InvalidArgument, match=r"^sops\.mac does not match"):
         bootstrap(encrypted, IDENTITIES, allow_mac_only_encrypted=True)

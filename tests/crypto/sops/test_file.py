@@ -47,20 +47,20 @@ def test_a_missing_mac_is_refused() -> None:
     encrypted = sealed("a: 1").decode()
     for without in (re.sub(r" +mac: .*\n", "", encrypted), re.sub(r"mac: .*", 'mac: ""', encrypted)):
         assert without != encrypted
-        with pytest.raises(errors.InvalidArgument, match=r"^sops\.mac: missing"):
+        with pytest.raises(errors.InvalidArgument, match=r"^sops\.mac is missing"):
             opened(without.encode())
 
 
 def test_a_changed_value_in_clear_is_noticed() -> None:
     encrypted = sealed("level_unencrypted: 1\nname: x").replace(b"unencrypted: 1", b"unencrypted: 2")
-    with pytest.raises(errors.InvalidArgument, match=r"^sops\.mac: does not fit"):
+    with pytest.raises(errors.InvalidArgument, match=r"^sops\.mac does not match"):
         opened(encrypted)
 
 
 def test_a_value_that_was_removed_or_added_is_noticed() -> None:
     encrypted = sealed("a: 1\nb: x\n").decode()
     for changed in (re.sub(r"^b: .*\n", "", encrypted, flags=re.M), "c_unencrypted: 1\n" + encrypted):
-        with pytest.raises(errors.InvalidArgument, match=r"^sops\.mac: does not fit"):
+        with pytest.raises(errors.InvalidArgument, match=r"^sops\.mac does not match"):
             opened(changed.encode())
 
 
@@ -109,9 +109,11 @@ def test_no_changed_byte_gives_another_value(draw: st.DataObject, format: str) -
 
 
 def test_errors_name_the_recipients_of_a_file() -> None:
-    with pytest.raises(errors.AccessDenied, match=f"none of the 1 identities opens it; .*{RECIPIENTS[0]}"):
+    with pytest.raises(
+        errors.AccessDenied, match=f"none of the 1 identities can decrypt it; .*{RECIPIENTS[0]}"
+    ):
         file.open_file(sealed("a: 1"), "yaml", IDENTITIES[1:2])
-    with pytest.raises(errors.AccessDenied, match=f"there is no identity; .*{RECIPIENTS[0]}"):
+    with pytest.raises(errors.AccessDenied, match=f"no identity was found; .*{RECIPIENTS[0]}"):
         file.open_file(sealed("a: 1"), "yaml", [])
 
 
@@ -120,7 +122,9 @@ def test_key_groups_need_as_many_as_the_threshold_says() -> None:
     for chosen in (IDENTITIES, IDENTITIES[:2], IDENTITIES[1:], IDENTITIES[::2]):
         assert file.open_file(encrypted, "yaml", chosen).data == {"a": "secret"}
     for identity in IDENTITIES:
-        with pytest.raises(errors.AccessDenied, match="1 of 3 key groups open, 2 are needed"):
+        with pytest.raises(
+            errors.AccessDenied, match="1 of 3 key groups could be decrypted, and 2 are needed"
+        ):
             file.open_file(encrypted, "yaml", [identity])
 
 

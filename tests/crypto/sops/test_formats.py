@@ -34,9 +34,9 @@ def test_converted_values_come_back_unchanged(format: str, data: Any) -> None:
     ("format", "data", "cause"),
     [
         ("binary", {"a": "b"}, "`data` is missing"),
-        ("binary", ["a"], "a list has no place"),
-        ("dotenv", ["a"], "a list has no place"),
-        ("ini", {"s": {"a": '`\n""" x\n`'}}, "INI has no way"),
+        ("binary", ["a"], "a list cannot be written"),
+        ("dotenv", ["a"], "a list cannot be written"),
+        ("ini", {"s": {"a": '`\n""" x\n`'}}, "cannot be written in the INI format"),
     ],
 )
 def test_values_that_a_format_cannot_hold_are_refused(format: str, data: Any, cause: str) -> None:
@@ -67,13 +67,13 @@ def test_ini_has_continued_lines_and_its_metadata_anywhere() -> None:
 @pytest.mark.parametrize(
     ("change", "cause"),
     [
-        ({"age": []}, "nobody who could open"),
-        ({"age": "x"}, "age: is not a list"),
-        ({"age": ["x"]}, "not a list of mappings"),
+        ({"age": []}, "lists no master keys"),
+        ({"age": "x"}, "age: must be a list"),
+        ({"age": ["x"]}, "must be a list of mappings"),
         ({"age": [{}] * (KEYS_MAX + 1)}, "master keys"),
-        ({"age": [], "key_groups": ["x"]}, "0: is not a mapping"),
-        ({"mac": 1}, "mac: is not a text"),
-        ({"age": [], "key_groups": [{"age": [{}]}] * 2, "shamir_threshold": "x"}, "not a whole number"),
+        ({"age": [], "key_groups": ["x"]}, "0: must be a mapping"),
+        ({"mac": 1}, "mac: must be a string"),
+        ({"age": [], "key_groups": [{"age": [{}]}] * 2, "shamir_threshold": "x"}, "must be an integer"),
     ],
 )
 def test_damaged_metadata_is_named(change: Any, cause: str) -> None:
@@ -85,7 +85,11 @@ def test_damaged_metadata_is_named(change: Any, cause: str) -> None:
 
 @pytest.mark.parametrize(
     ("name", "cause"),
-    [("mac__map_a", "contradicts"), ("age__map_a", "a mapping too"), ("a" + "__map_a" * 11, "many levels")],
+    [
+        ("mac__map_a", "contradicts"),
+        ("age__map_a", "both a list and a mapping"),
+        ("a" + "__map_a" * 11, "nested too deeply"),
+    ],
 )
 def test_damaged_flat_metadata_is_named(name: str, cause: str) -> None:
     with pytest.raises(errors.InvalidArgument, match=cause):
