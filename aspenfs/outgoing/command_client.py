@@ -140,7 +140,7 @@ class HttpClient:
                 else:
                     content = response.read(bytes_max + 1)
             if len(content) > bytes_max:
-                raise errors.TooLarge(f"{self._origin}: an answer has more than {bytes_max} bytes")
+                raise errors.TooLarge(f"{self._origin}: the response exceeds the limit of {bytes_max} bytes")
             if response.length:  # this many bytes of the announced body are missing
                 raise http.client.IncompleteRead(content, response.length)
             unless_whole.pop_all()

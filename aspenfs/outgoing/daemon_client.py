@@ -84,7 +84,7 @@ async def request(
     except trio.BrokenResourceError as error:
         raise errors.PeerUnreachable(f"{url.authority}: {error.__cause__ or error}") from None
     except h11.RemoteProtocolError:  # the texts of these errors may quote a header
-        raise errors.PeerUnreachable(f"{url.authority} gave no answer in HTTP") from None
+        raise errors.PeerUnreachable(f"{url.authority} did not send a valid HTTP response") from None
     except (h11.LocalProtocolError, UnicodeError):
         raise errors.PeerUnreachable(f"the request to {url.authority} is not valid HTTP") from None
 
@@ -109,7 +109,7 @@ async def _tunnel(stream: trio.abc.Stream, route: Route, proxy: Url) -> None:
     place = f"[{host}]:{route.url.port}" if ":" in host else f"{host}:{route.url.port}"
     answer = await _send(stream, "CONNECT", place, {"host": place, **proxy.basic("proxy-authorization")}, b"")
     if answer.status >= 300:
-        raise errors.PeerUnreachable(f"the proxy refuses the connection: HTTP {answer.status}")
+        raise errors.PeerUnreachable(f"the proxy refused the connection: HTTP {answer.status}")
 
 
 async def _send(
@@ -132,4 +132,4 @@ async def final_response(stream: trio.abc.ReceiveStream, peer: h11.Connection) -
     for _ in range(_INTERIM_MAX):
         if isinstance(response := await next_event(stream, peer), h11.Response):
             return response
-    raise h11.RemoteProtocolError("no final answer")
+    raise h11.RemoteProtocolError("the server sent no final response")

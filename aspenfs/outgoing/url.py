@@ -34,7 +34,7 @@ def parse_url(text: str) -> Url:
         host, port = parts.hostname or "", parts.port
         host.encode("idna")  # as the resolver does, which refuses empty and long labels
     except ValueError:
-        raise ValueError("has no valid host and port") from None
+        raise ValueError("must have a valid host and port") from None
     if not re.fullmatch(r"https?://[!-~]+", text) or not re.fullmatch(r"[a-z0-9_.:-]+", host):
         raise ValueError("must be https://HOST/PATH or http://HOST/PATH, in ASCII and without spaces")
     has_tls = parts.scheme == "https"

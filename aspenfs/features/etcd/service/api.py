@@ -234,7 +234,7 @@ class EtcdApi:
         if ttl_s * 1000 > LEASE_TTL_MS_MAX:
             raise EtcdError(StatusCode.OUT_OF_RANGE, "etcdserver: too large lease TTL")
         if request.ID < 0:
-            raise unimplemented("a negative id of a lease")
+            raise unimplemented("a negative lease ID")
         result = await self._link.call("etcd.grant", {"ttl_ms": ttl_s * 1000, "lease": request.ID})
         return pb.LeaseGrantResponse(
             header=self._link.header(result["revision"]), ID=result["lease"], TTL=ttl_s

@@ -79,7 +79,7 @@ class _Connection(asyncio.Protocol):
         self.is_lost = True
         while self.receivers:
             _, receive = self.receivers.popitem()
-            receive({"error": protocol.encode_error(errors.Closed("no daemon"))})
+            receive({"error": protocol.encode_error(errors.Closed("the connection to the daemon is closed"))})
 
 
 class _Pool:
@@ -114,7 +114,7 @@ class _Pool:
                 return connection
         self._connections = [other for other in self._connections if not other.is_lost]
         if len(self._connections) >= self._count_max:
-            raise errors.Overloaded("all connections to the daemon are full")
+            raise errors.Overloaded("all connections to the daemon are busy")
         self._connections.append(_Connection(self._path))
         return self._connections[-1]
 

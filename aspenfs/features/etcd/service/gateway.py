@@ -73,7 +73,7 @@ def _parse(body: bytes, kind: Any) -> Iterator[Any]:
         while text:
             fields, end = decoder.raw_decode(text)
             if not isinstance(fields, dict):
-                raise ValueError("a request is a JSON object")
+                raise ValueError("the request must be a JSON object")
             message = json_format.ParseDict(fields, kind())
             _check_base64(fields, message)
             yield message
@@ -97,7 +97,9 @@ def _check_base64(fields: dict[str, Any], message: Any) -> None:
                 elif isinstance(value, bytes):
                     text = encoded.translate(_PLAIN_BASE64)
                     if text + "=" * (-len(text) % 4) != base64.b64encode(value).decode():
-                        raise ValueError(f"illegal base64 data in {field.name}: encode keys and values")
+                        raise ValueError(
+                            f"illegal base64 data in {field.name}: keys and values must be encoded in base64"
+                        )
 
 
 async def _each(messages: Iterator[Any]) -> AsyncIterator[Any]:
@@ -203,7 +205,7 @@ class GatewayConnection:
             return await self._while_connected(self._stream(name, _each(messages), caller))
         message = next(messages)
         if next(messages, None) is not None:
-            raise invalid("this method takes one request")
+            raise invalid("this method takes exactly one request")
         if method.streams_responses:
             return await self._while_connected(self._stream(name, message, caller))
         call = api.call(name, message, caller)

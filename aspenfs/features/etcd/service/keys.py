@@ -274,7 +274,10 @@ class KeyService:
         try:
             return await self._range_of_parts(request, plan.parts(number, result))
         except errors.AspenError as error:  # its own code would mean that nothing was written
-            text = f"aspenfs: the transaction ran at revision {revision}, but its range is unread: {error}"
+            text = (
+                f"aspenfs: the transaction ran at revision {revision}, but its "
+                f"range could not be read: {error}"
+            )
             raise EtcdError(StatusCode.UNKNOWN, text) from None
 
     # --- planning ---

@@ -118,7 +118,7 @@ class _Stream:
                         if self._progress is None or self._progress.done():
                             self._progress = asyncio.create_task(self._report_progress())
                     case _:
-                        raise unimplemented("this kind of request to a watch")
+                        raise unimplemented("this kind of watch request")
         except Exception as error:  # `next_response` raises it
             self.fail(error)
 
