@@ -41,7 +41,7 @@ async def ssh_authority(core: AccessCore, path: str) -> SshAuthority:
     mounts = core.opened().mounts
     mount = (await mounts.table()).get(path)
     if mount is None or not isinstance(engine := mounts.engine(mount), SshEngine):
-        raise errors.InvalidArgument(f"{path}/ is no secrets engine of the type ssh")
+        raise errors.InvalidArgument(f"{path}/ is not an SSH secrets engine")
     for name in engine.role_names():
         role = await engine.role(name)
         if role.allow_user_certificates and "*" in fields.texts({"": role.allowed_users}, ""):

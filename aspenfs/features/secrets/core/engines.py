@@ -12,7 +12,7 @@ from aspenfs.features.secrets.core.transit import TransitEngine
 from aspenfs.state_machine.levels import SSH_ENGINE
 
 _OF_AUTHORITY: Final = (
-    ExposedRows("ca", "keys of certificate authorities", "make new authorities, and stop trusting these"),
+    ExposedRows("ca", "keys of certificate authorities", "create new authorities, and stop trusting these"),
     ExposedRows("files/", "keys and certificates in the mount, as UID/ROLE/NAME", "rmdir and mkdir them"),
 )
 ENGINES: Final = {

@@ -102,9 +102,11 @@ class PlainKeys:
         `source`, `fence`, `lock_number` and `attributes` are as in `StoredFields`.
         """
         if not path:
-            raise errors.InvalidArgument("a key needs a name")
+            raise errors.InvalidArgument("the key name must not be empty")
         if len(value) > limits.VALUE_BYTES_MAX:
-            raise errors.TooLarge(f"{path}: {len(value)} bytes; {limits.VALUE_BYTES_MAX} are possible")
+            raise errors.TooLarge(
+                f"{path} is too large: {len(value)} bytes, the limit is {limits.VALUE_BYTES_MAX}"
+            )
         key = _key(path)
         unchanged = [] if seen is None else [compare_mod_revision(key, EQUAL, seen)]
         changes = as_regular_file(self._store, key)
@@ -226,5 +228,5 @@ def _value_in(data: JSON) -> bytes:
     """
     encoding = fields.text(data, "encoding", "")
     if encoding not in ("", "base64"):
-        raise errors.InvalidArgument("encoding: can only be base64")
+        raise errors.InvalidArgument("encoding: must be base64")
     return fields.decoded(data, "value") if encoding else fields.text(data, "value").encode()

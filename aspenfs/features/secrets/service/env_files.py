@@ -53,7 +53,9 @@ class EnvDifference(Enum):
     COLON = "Compose would end the name at its colon; write NAME=VALUE"
     CARRIAGE_RETURN = "Compose would keep the carriage return as text; save the file with Unix line ends"
     SYSTEMD = "systemd reads a backslash here differently; join continued lines, and use single quotes"
-    CONTINUED_COMMENT = "systemd may take this for a part of the comment above; remove that one's backslash"
+    CONTINUED_COMMENT = (
+        "systemd may take this for a part of the comment above; remove the comment's backslash"
+    )
     REPEATED = "an earlier line has the same name, and the last one wins; remove one of them"
 
     def warning(self, lines: Sequence[int]) -> str:

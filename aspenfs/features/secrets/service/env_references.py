@@ -34,7 +34,7 @@ def parse_references(value: str) -> list[str | EnvReference]:
 def _parts(tokens: Iterator[re.Match[str]], depth: int) -> list[str | EnvReference]:
     """Takes all tokens, or inside a reference those up to its closing brace."""
     if depth > _DEPTH_MAX:
-        raise errors.InvalidArgument(f"more than {_DEPTH_MAX} references lie inside each other")
+        raise errors.InvalidArgument(f"references are nested more than {_DEPTH_MAX} levels deep")
     parts: list[str | EnvReference] = []
     for token in tokens:
         if token["name"]:

@@ -37,7 +37,9 @@ def parse_yaml(text: str, former: Mapping[str, Any] | None = None) -> dict[str, 
     for event in events:
         if isinstance(event, yaml.NodeEvent):
             if fields is not None:
-                raise _error(_line(event), "a second document begins; a secret takes one")
+                raise _error(
+                    _line(event), "a second YAML document begins here, but a secret must be a single document"
+                )
             if not isinstance(event, yaml.MappingStartEvent):
                 raise _error(_line(event), "it is not NAME: VALUE, with a space after the colon")
             fields = _mapping(events, text, former)[0]

@@ -257,7 +257,7 @@ class CertificateRenewer:
                 line = (*facts, now_s // _LOG_AGAIN_S)
                 self._logged.add(line)
                 if line not in logged:
-                    log.warning("the certificate %s expires unrenewed: %r: %r", *facts)
+                    log.warning("the certificate %s will expire without renewal: %r: %r", *facts)
         return sorted(unrenewed, key=lambda pair: pair[0].expires_s)
 
     def warnings(self) -> list[ClusterProblem]:
@@ -267,7 +267,7 @@ class CertificateRenewer:
         ]
         problems: list[ClusterProblem] = []
         if descriptions:
-            cause = f"certificates expire unrenewed: {first_few(descriptions)}"
+            cause = f"certificates will expire without renewal: {first_few(descriptions)}"
             problems.append(conditions.RENEWAL_FAILING(cause, _ADVICE))
         outlooks = self._outlooks.values() if self._core.seal.is_open else ()
         if early := [f"{one.id} of uid {one.uid}" for one in outlooks if self._is_from_future(one)]:

@@ -40,7 +40,8 @@ class EmptyDirectories:
     def make(self, path: str) -> None:
         if not self._make_room():
             raise errors.NoSpace(
-                f"{self._count_max} directories of secrets are empty: write something into them"
+                f"the limit of {self._count_max} empty directories in secrets/ is "
+                "reached: write something into them"
             )
         self.shown[path] = None
 

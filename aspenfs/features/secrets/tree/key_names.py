@@ -41,7 +41,7 @@ def target_of(path: str) -> paths.ChildTarget:
 def key_of(path: str) -> str:
     """Returns the key of a file. Raises InvalidArgument if only a directory can have its name."""
     if (key := target_of(path).key) is None:
-        raise errors.InvalidArgument(f"not the name of a key: {path!r}")
+        raise errors.InvalidArgument(f"invalid key name: {path!r}")
     return as_text(key)
 
 

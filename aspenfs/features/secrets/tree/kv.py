@@ -674,7 +674,7 @@ class KvSecretsView(EngineView, WrittenView):
         transaction. Editors save files this way.
         """
         if flags & ~RENAME_NOREPLACE:
-            raise errors.InvalidArgument("flags of renameat2(2)")
+            raise errors.InvalidArgument("renameat2(2) with these flags is not supported")
         secret = secret_of(path)
         target = secret_of(new_path)
         if await self._is_directory(path):
@@ -682,7 +682,7 @@ class KvSecretsView(EngineView, WrittenView):
                 self.check_write(who, target)
             who.require(SecretsOperation.LIST, self._directory(path))  # or mv(1) would move only a part
             self._moves.appendleft((path, new_path))
-            raise errors.CrossTree("a folder is moved secret by secret, as mv(1) does after this error")
+            raise errors.CrossTree("a folder must be moved secret by secret, as mv(1) does after this error")
         if await self._is_directory(new_path):
             self.check_write(who, target)
             raise errors.IsADirectory(new_path)

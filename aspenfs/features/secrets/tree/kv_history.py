@@ -173,7 +173,7 @@ def _settings(text: bytes) -> dict[str, Any]:
     """Parses a metadata file. Unknown fields are refused, since a write cannot return a warning."""
     data = {name: value for name, value in _object(text).items() if name not in _SHOWN_ONLY}
     if unknown := [name for name in data if name not in METADATA_FIELDS]:
-        raise errors.InvalidArgument(f"{unknown[0][:80]!r} is no setting of a secret")
+        raise errors.InvalidArgument(f"{unknown[0][:80]!r} is not a setting of a secret")
     return data
 
 

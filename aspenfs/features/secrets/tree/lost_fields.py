@@ -46,7 +46,7 @@ class LostFields:
         """
         # A list with one object on each line is no typo. It has had fields only while it had a single line.
         if await self.version_replaced_by(target, value) and not value.is_json_lines():
-            cause = "the new text is no valid JSON object, and would remove the fields"
+            cause = "the new text is not a valid JSON object, and would remove the fields"
             advice = "correct the text, or remove the secret first"
             log.warning("refused a rename over %s uid=%s: %s; %s", self._shown(target), uid, cause, advice)
             raise errors.NotPermitted(f"{cause}: {advice}")
@@ -59,7 +59,7 @@ class LostFields:
             advice = f"correct the text, or run: {rollback}"
         else:
             advice = "correct the text, since the former version is not kept"
-        cause = "its new text is no valid JSON object"
+        cause = "its new text is not a valid JSON object"
         log.warning("%s has lost its fields uid=%s: %s; %s", self._shown(secret), uid, cause, advice)
 
     def _path(self, secret: str) -> bytes:

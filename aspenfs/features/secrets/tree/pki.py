@@ -267,7 +267,9 @@ class PkiView(EngineView):
             case ["roles", role, "csr", file] if file.endswith(".pem"):
                 await self._storage.commit({self._row(who, role, SIGNED + file.removesuffix(".pem")): None})
             case _:
-                raise errors.AccessDenied(f"{path}: rmdir(1) its directory revokes the certificate")
+                raise errors.AccessDenied(
+                    f"{path}: cannot be removed on its own; rmdir(1) on its directory revokes the certificate"
+                )
 
     async def truncate(self, who: Authorizer, path: str, size: int) -> None:
         """Does nothing, so that a shell's `>`, which truncates first, works."""

@@ -394,7 +394,7 @@ class PlainKeysView(EngineView, WrittenView):
     async def make_directory(self, who: Authorizer, path: str) -> None:
         """Makes a directory. It is stored like those of secrets, so kv/ shows it only while it has a key."""
         if (prefix := target_of(path).directory) is None:
-            raise errors.InvalidArgument(f"{path} can only be a key")
+            raise errors.InvalidArgument(f"{path} can only be a key, not a directory")
         policy_path = self._listing_path(prefix)[:-1]
         if not who.may_create_below(policy_path):
             who.require(SecretsOperation.CREATE, ExactPath(policy_path))
@@ -439,10 +439,10 @@ class PlainKeysView(EngineView, WrittenView):
     async def rename(self, who: Authorizer, path: str, new_path: str, flags: int) -> None:
         """Moves the value in one transaction. An existing target keeps its owner, and gets no wider mode."""
         if flags & ~RENAME_NOREPLACE:
-            raise errors.InvalidArgument("flags of renameat2(2)")
+            raise errors.InvalidArgument("renameat2(2) with these flags is not supported")
         if self._is_emptied(path) or self._has_below(path) or self._has_below(new_path):
             self.check_write(who, key_of(new_path))  # or the error would confirm a guessed name
-            raise errors.NotSupported("directories of keys are renamed in kv/")
+            raise errors.NotSupported("directories of keys must be renamed in kv/")
         key = key_of(path)
         target = key_of(new_path)
         who.require(SecretsOperation.DELETE, self._policy_path(key))

@@ -22,7 +22,7 @@ REQUEST_BYTES_MAX: Final = 1 << 20
 
 
 def _new_request() -> Buffer:
-    return Buffer(b"", REQUEST_BYTES_MAX, f"a request has {REQUEST_BYTES_MAX} bytes at most")
+    return Buffer(b"", REQUEST_BYTES_MAX, f"the request is too large: the limit is {REQUEST_BYTES_MAX} bytes")
 
 
 class RequestFile(OpenFile):

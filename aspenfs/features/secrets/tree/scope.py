@@ -44,4 +44,4 @@ class SecretsScope:
     def resolve(self, description: bytes) -> int:
         with suppress(UnicodeDecodeError):
             return self.tree.inodes.number(UserPath(description.decode(), self._export.uid, self._export.gid))
-        raise errors.Stale("not the path of a secret")
+        raise errors.Stale("invalid secret path")

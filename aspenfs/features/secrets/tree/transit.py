@@ -115,7 +115,9 @@ class TransitView(EngineView):
             known = await self._ask(who, SecretsOperation.READ, f"keys/{key}", {})
             return FrozenFile(json.dumps(known, indent=2).encode() + b"\n")
         if flags & os.O_ACCMODE == os.O_WRONLY:
-            raise errors.InvalidArgument("the answer comes by the same open file: open it for reading, too")
+            raise errors.InvalidArgument(
+                "the response is read from the same open file: open it for both reading and writing"
+            )
         ask = partial(self._ask, who, SecretsOperation.UPDATE, _PATHS[name].format(key))
         return ExchangeFile(partial(_ANSWERS[name], ask))
 

@@ -54,8 +54,8 @@ INVALID = [
     (ROLE, {"token_type": "other"}, "token_type"),
     (f"{ROLE}/token-ttl", {}, "missing token_ttl"),
     (f"{ROLE}/custom-secret-id", {}, "missing secret_id"),
-    ("secret/config", {"max_versions": -1}, "less than 0"),
-    ("keys", {"value": "x"}, "needs a name"),
+    ("secret/config", {"max_versions": -1}, "must not be negative"),
+    ("keys", {"value": "x"}, "name must not be empty"),
     ("transit/restore/a/b", {"backup": "x"}, "cannot be paths"),
     ("pki/root/generate/internal", {**CA, "permitted_uri_domains": "ä"}, "permitted_uri_domains"),
     ("pki/root/generate/internal", {**CA, "uri_sans": "spiffe://ä"}, "alternative name"),
@@ -70,7 +70,7 @@ CASES = [
     ("read transit/export/encryption-key/k", {}, errors.InvalidArgument, "encryption not supported"),
     ("update auth/token/revoke-self", {}, errors.AccessDenied, "needs a token"),
     ("update sys/policies/acl/a", {"policy": "#" * (POLICY_BYTES_MAX + 1)}, errors.TooLarge, "a policy has"),
-    ("update keys/a", {"value": "x" * (limits.VALUE_BYTES_MAX + 1)}, errors.TooLarge, "are possible"),
+    ("update keys/a", {"value": "x" * (limits.VALUE_BYTES_MAX + 1)}, errors.TooLarge, "the limit is"),
     (f"read secret/data/{'a' * PATH_BYTES_MAX}", {}, errors.NameTooLong, "are possible"),
 ]
 

@@ -62,7 +62,7 @@ class StoredDirectories:
         row = f"{_MADE}{path}/"
         while (entry := await self._storage.get(row)) is not None:
             if only_of is not None and entry.value != _holder(only_of):
-                raise errors.AccessDenied(f"permission denied: somebody else has made {path}")
+                raise errors.AccessDenied(f"permission denied: somebody else has created {path}")
             try:
                 with slots.completing():
                     changes = {row: None, _REMOVED + path: b"" if has_history else None}

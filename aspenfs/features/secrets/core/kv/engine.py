@@ -91,7 +91,7 @@ class KvEngine(FolderEngine):
         # A list of data/PATH matches a route, but gets the hint about metadata/PATH too.
         if matched is None or (is_list and SecretsOperation.LIST not in matched.route.verbs):
             if request.path.rstrip("/") == "data" and not is_list:
-                raise errors.InvalidArgument("the path of a secret is missing behind data/")
+                raise errors.InvalidArgument("the path of a secret is missing after data/")
             raise errors.NotFound(
                 "no handler for this path: KV version 2 has secrets at data/PATH and lists at metadata/PATH; "
                 "for version 1, which Vault's type kv means, mount the type kv-v1"
@@ -213,7 +213,7 @@ class KvEngine(FolderEngine):
         values, for the versions that the previous response reported as missing.
         """
         if "root" not in caller.policies:
-            raise errors.AccessDenied("permission denied: only root imports versions")
+            raise errors.AccessDenied("permission denied: only root can import versions")
         source = _object(data, "metadata")
         now_ns = self.versions.clock.time_ns()
         imported = SecretMetadata(now_ns, now_ns)
@@ -264,14 +264,14 @@ def _skeleton(value: Any, depth: int) -> Any:
 def _object(data: JSON, name: str) -> JSON:
     value = data.get(name)
     if not isinstance(value, Mapping):
-        raise errors.InvalidArgument(f"no {name} provided" if value is None else f"{name}: is not an object")
+        raise errors.InvalidArgument(f"no {name} provided" if value is None else f"{name}: must be an object")
     return value
 
 
 def _cas(data: JSON) -> int | None:
     options = data.get("options") or {}
     if not isinstance(options, Mapping):
-        raise errors.InvalidArgument("options: is not an object")
+        raise errors.InvalidArgument("options: must be an object")
     return fields.integer(options, "cas") if options.get("cas") is not None else None
 
 
@@ -289,7 +289,7 @@ def _settings(data: JSON, former: KvSettings) -> KvSettings:
         fields.duration_s(data, "delete_version_after", former.delete_after_s),
     )
     if settings.max_versions < 0:
-        raise errors.InvalidArgument(f"max_versions: {settings.max_versions} is less than 0")
+        raise errors.InvalidArgument(f"max_versions: must not be negative, got {settings.max_versions}")
     return settings
 
 
@@ -305,7 +305,7 @@ def _change_metadata(metadata: SecretMetadata, data: JSON, patches: bool) -> Non
         return
     requested = data["custom_metadata"]
     if requested is not None and not isinstance(requested, Mapping):
-        raise errors.InvalidArgument("custom_metadata: is not an object of texts")
+        raise errors.InvalidArgument("custom_metadata: must be an object whose values are strings")
     if requested is None:
         custom = {}  # null removes all fields, also in a patch
     elif patches:
@@ -314,13 +314,18 @@ def _change_metadata(metadata: SecretMetadata, data: JSON, patches: bool) -> Non
         custom = dict(requested)
     for name, value in custom.items():
         if not isinstance(value, str) or not name:
-            raise errors.InvalidArgument(f"custom_metadata: {name[:40]!r} is not a name with a text")
+            raise errors.InvalidArgument(
+                f"custom_metadata: {name[:40]!r}: the name must not be empty, and the value must be a string"
+            )
         if len(name.encode()) > CUSTOM_NAME_MAX or len(value.encode()) > CUSTOM_VALUE_MAX:
             raise errors.InvalidArgument(
-                f"custom_metadata: {name[:40]!r}: {CUSTOM_NAME_MAX} bytes with {CUSTOM_VALUE_MAX} may be"
+                f"custom_metadata: {name[:40]!r}: a name may have {CUSTOM_NAME_MAX} "
+                f"bytes, and a value {CUSTOM_VALUE_MAX}"
             )
     if len(custom) > CUSTOM_MAX:
-        raise errors.InvalidArgument(f"custom_metadata: {len(custom)} fields; {CUSTOM_MAX} are possible")
+        raise errors.InvalidArgument(
+            f"custom_metadata has too many fields: {len(custom)}, the limit is {CUSTOM_MAX}"
+        )
     metadata.custom = custom
 
 

@@ -74,7 +74,7 @@ def _refusal(name: str, text: str) -> str:
     if _SHELL_NAME.fullmatch(name) or (name == "ENV" and re.search("[$`]", text)):
         return "has the name of a variable that shells set or evaluate, such as UID or PS1: rename it"
     if _NO_TEXT.search(text):
-        return "contains NUL or a code point that is no Unicode character: store it in base64"
+        return "contains NUL or a code point that is not a Unicode character: store it in base64"
     if len(f"{name}={text}".encode()) > VARIABLE_BYTES_MAX:
         return "exceeds the 128 KiB that Linux allows for a variable: move it to a secret of its own"
     return ""

@@ -71,5 +71,5 @@ def _version(options: Options, default: str) -> str:
         raise errors.InvalidArgument("options.leased_passthrough: is not supported by aspenfs; leave it out")
     version = options.get("version") or default
     if version not in ("1", "2"):
-        raise errors.InvalidArgument(f"options.version: KV has the versions 1 and 2, not {version[:40]!r}")
+        raise errors.InvalidArgument(f"options.version: must be 1 or 2, not {version[:40]!r}")
     return version

@@ -74,7 +74,7 @@ def subject(names: CertificateNames, attributes: Mapping[str, Sequence[str]]) ->
 
 def _attribute(field: str, oid: x509.ObjectIdentifier, text: str) -> x509.NameAttribute[str]:
     if any(character < " " or character == "\x7f" for character in text):
-        raise errors.InvalidArgument(f"{field}: {text!a:.80} has control characters")
+        raise errors.InvalidArgument(f"{field}: {text!a:.80} must not contain control characters")
     try:
         return x509.NameAttribute(oid, text)
     except ValueError as error:

@@ -141,19 +141,19 @@ def _read_crl(data: Mapping[str, Any], present: CrlConfig) -> CrlConfig:
     config = replace(present, **changes)
     expiry_s = seconds(config, "expiry")
     if expiry_s < 1:
-        raise errors.InvalidArgument("expiry: a CRL must be valid for a second at least")
+        raise errors.InvalidArgument("expiry: a CRL must be valid for at least one second")
     if config.auto_rebuild and seconds(config, "auto_rebuild_grace_period") >= expiry_s:
         raise errors.InvalidArgument(
-            f"auto_rebuild_grace_period: {config.auto_rebuild_grace_period} is not shorter than the expiry, "
-            f"{config.expiry}"
+            f"auto_rebuild_grace_period: {config.auto_rebuild_grace_period} must be "
+            f"shorter than the expiry, {config.expiry}"
         )
     if config.enable_delta and seconds(config, "delta_rebuild_interval") >= expiry_s:
         raise errors.InvalidArgument(
-            f"delta_rebuild_interval: {config.delta_rebuild_interval} is not shorter than the expiry, "
-            f"{config.expiry}"
+            f"delta_rebuild_interval: {config.delta_rebuild_interval} must be "
+            f"shorter than the expiry, {config.expiry}"
         )
     if config.enable_delta and not config.auto_rebuild:
         raise errors.InvalidArgument(
-            "enable_delta: needs auto_rebuild; without it each CRL is complete at once"
+            "enable_delta: requires auto_rebuild, since without it every revocation rebuilds the complete CRL"
         )
     return config

@@ -48,7 +48,7 @@ def children(content: bytes) -> list[tuple[bytes, int]]:
             at += count
         at += size
         if size < 0 or at > len(content):
-            raise ValueError("an element is longer than what it is in")
+            raise ValueError("a DER element is longer than its container")
         elements.append((content[start:at], size))
     return elements
 

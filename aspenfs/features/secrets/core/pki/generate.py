@@ -33,9 +33,7 @@ from aspenfs.features.secrets.core.pki.lifetime import LifetimeLimits, rfc3339, 
 from aspenfs.features.secrets.core.pki.mount import PkiMount, certificate_rows, serial_text
 from aspenfs.features.secrets.core.pki.state import Issuer, PkiKey, PkiState
 
-NO_URLS: Final = (
-    "config/urls is empty: certificates of this issuer will not say where its CRL and OCSP answers are"
-)
+NO_URLS: Final = "config/urls is empty: certificates of this issuer will have no CRL or OCSP URLs"
 
 
 class _IssuerKey(NamedTuple):
@@ -63,15 +61,15 @@ async def _key(mount: PkiMount, data: Mapping[str, Any], exported: str) -> _Issu
         )
     if exported not in ("internal", "exported"):
         raise errors.InvalidArgument(
-            f"{exported} keys are not possible; internal, exported and existing ones are"
+            f"unknown type {exported} in the path: it must be internal, exported or existing"
         )
     wanted = keys.kind(fields.text(data, "key_type", "rsa"), fields.integer(data, "key_bits"))
     if wanted.type == "any":
-        raise errors.InvalidArgument("unknown key type any; rsa, ec and ed25519 are possible")
+        raise errors.InvalidArgument("unknown key type any; must be rsa, ec or ed25519")
     name = checked_name(data, "key")
     private = await mount.make_key(wanted)
     shown = private if exported == "exported" else None
-    warnings = unused(data, "key_ref", f"the path says {exported}, not existing", key_ref=authority.DEFAULT)
+    warnings = unused(data, "key_ref", f"the path has {exported}, not existing", key_ref=authority.DEFAULT)
     warnings += output_formats.unused_key_format(data, shown)
     return _IssuerKey(state.new_key(private, mount.new_id(), name), private, shown, warnings)
 
@@ -104,7 +102,7 @@ def path_length(data: Mapping[str, Any]) -> int | None:
     """
     length = fields.integer(data, "max_path_length", -1)
     if length > 255:
-        raise errors.InvalidArgument(f"max_path_length: {length} is not -1, or from 0 to 255")
+        raise errors.InvalidArgument(f"max_path_length: must be -1 or between 0 and 255, not {length}")
     return length if length >= 0 else None
 
 

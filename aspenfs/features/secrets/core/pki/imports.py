@@ -39,8 +39,8 @@ async def set_signed(mount: PkiMount, request: SecretsRequest) -> SecretsRespons
     present = await mount.authority()
     if not any(present.key_for(keys.public_der(certificate.public_key())) for certificate in certificates):
         raise errors.InvalidArgument(
-            "the certificate belongs to none of the keys of this mount: set-signed takes the answer to a CSR "
-            "of intermediate/generate"
+            "the certificate matches none of this mount's keys: set-signed needs a certificate that was "
+            "signed for a CSR from intermediate/generate"
         )
     return await _import(mount, certificates, [])
 
@@ -62,7 +62,7 @@ async def import_bundle(mount: PkiMount, request: SecretsRequest) -> SecretsResp
 async def import_key(mount: PkiMount, request: SecretsRequest) -> SecretsResponse:
     certificates, private = await _split_bundle(mount, fields.text(request.data, "pem_bundle"))
     if len(private) != 1 or certificates:
-        raise errors.InvalidArgument("pem_bundle: one private key is needed, and nothing else")
+        raise errors.InvalidArgument("pem_bundle: must contain exactly one private key, and nothing else")
     key = state.new_key(private[0], mount.new_id(), checked_name(request.data, "key"))
 
     def decide(present: PkiAuthority) -> tuple[PkiState, PkiKey]:
@@ -70,7 +70,7 @@ async def import_key(mount: PkiMount, request: SecretsRequest) -> SecretsRespons
         return (present.state, known) if known else (state.with_key(present.state, key), key)
 
     stored = await mount.change(decide)
-    warnings = unused(request.data, "key_name", "the key was here already", key_name=stored.name)
+    warnings = unused(request.data, "key_name", "the key already exists in this mount", key_name=stored.name)
     return SecretsResponse(
         data={"key_id": stored.id, "key_name": stored.name, "key_type": stored.type}, warnings=warnings
     )
@@ -103,7 +103,7 @@ async def _import(
     for certificate in found:
         if not pem.is_issuer(certificate):
             raise errors.InvalidArgument(
-                f"the certificate of {certificate.subject.rfc4514_string():.200} is not one of an issuer (CA)"
+                f"the certificate of {certificate.subject.rfc4514_string():.200} is not a CA certificate"
             )
     new = [Issuer(id=mount.new_id(), der=certificate.public_bytes(Encoding.DER)) for certificate in found]
     public = [keys.public_der(certificate.public_key()) for certificate in found]

@@ -103,7 +103,7 @@ def _subject_key_id(data: Mapping[str, Any]) -> bytes:
     try:
         return bytes.fromhex(fields.text(data, "skid", "").replace(":", "").replace("-", ""))
     except ValueError:
-        raise errors.InvalidArgument("skid: is not hexadecimal, such as 3f:0a:92") from None
+        raise errors.InvalidArgument("skid: must be hexadecimal, such as 3f:0a:92") from None
 
 
 def _path_length(asked: int | None, issuer: x509.Certificate) -> int | None:

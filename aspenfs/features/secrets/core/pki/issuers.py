@@ -147,7 +147,7 @@ def _changed(authority: PkiAuthority, issuer: Issuer, data: Mapping[str, Any]) -
     behavior = fields.text(data, "leaf_not_after_behavior", issuer.leaf_not_after_behavior)
     if behavior not in _BEHAVIORS:
         raise errors.InvalidArgument(
-            f"leaf_not_after_behavior: {behavior!r:.40} is not err, truncate or permit"
+            f"leaf_not_after_behavior: must be err, truncate or permit, not {behavior!r:.40}"
         )
     chain = issuer.manual_chain
     if data.get("manual_chain") is not None:
@@ -180,10 +180,10 @@ def _usage(authority: PkiAuthority, issuer: Issuer, data: Mapping[str, Any]) -> 
             f"Unable to parse specified usages: {sorted(unknown)} - valid values are {', '.join(USAGES)}"
         )
     if issuer.revoked_s and "issuing-certificates" in requested:
-        raise errors.InvalidArgument("usage: the issuer was revoked, and signs no certificates any more")
+        raise errors.InvalidArgument("usage: the issuer was revoked, so it cannot sign certificates")
     if "crl-signing" in requested and not _may_sign_crls(authority.certificate(issuer)):
         raise errors.InvalidArgument(
-            "usage: the certificate of the issuer has no key usage CRLSign, so it can not sign CRLs"
+            "usage: the certificate of the issuer has no key usage CRLSign, so it cannot sign CRLs"
         )
     return [usage for usage in USAGES if usage in requested]
 
@@ -247,7 +247,7 @@ async def replace_root(mount: PkiMount, request: SecretsRequest) -> SecretsRespo
 
 async def _write_default(mount: PkiMount, request: SecretsRequest, reference: str) -> SecretsResponse:
     if reference in ("", DEFAULT):
-        raise errors.InvalidArgument("default: the name or id of an issuer is needed")
+        raise errors.InvalidArgument("default: the name or id of an issuer is required")
 
     def decide(authority: PkiAuthority) -> tuple[PkiState, Issuer]:
         try:
@@ -263,5 +263,7 @@ async def _write_default(mount: PkiMount, request: SecretsRequest, reference: st
     answer = _defaults((await mount.authority()).state)
     if issuer.key_id:
         return answer
-    warning = "the key of this issuer is not held here: nothing can be signed by default until it is imported"
+    warning = (
+        "the key of this issuer is not in this mount: nothing can be signed by default until it is imported"
+    )
     return replace(answer, warnings=[warning])

@@ -72,10 +72,10 @@ async def delete_key(mount: PkiMount, request: SecretsRequest, reference: str) -
 async def generate_key(mount: PkiMount, request: SecretsRequest, exported: str) -> SecretsResponse:
     data = request.data
     if exported not in ("internal", "exported"):
-        raise errors.InvalidArgument(f"{exported} keys are not possible; internal and exported ones are")
+        raise errors.InvalidArgument(f"unknown type {exported} in the path: it must be internal or exported")
     wanted = kind(fields.text(data, "key_type", "rsa"), fields.integer(data, "key_bits"))
     if wanted.type == "any":
-        raise errors.InvalidArgument("unknown key type any; rsa, ec and ed25519 are possible")
+        raise errors.InvalidArgument("unknown key type any; must be rsa, ec or ed25519")
     name = checked_name(data, "key")
     chosen_format(data)  # an unknown format is refused before a key is generated
     private = await mount.make_key(wanted)
@@ -93,7 +93,7 @@ async def read_default_key(mount: PkiMount, request: SecretsRequest) -> SecretsR
 async def write_default_key(mount: PkiMount, request: SecretsRequest) -> SecretsResponse:
     reference = fields.text(request.data, DEFAULT, "")
     if reference in ("", DEFAULT):
-        raise errors.InvalidArgument("default: the name or id of a key is needed")
+        raise errors.InvalidArgument("default: the name or id of a key is required")
 
     def decide(authority: PkiAuthority) -> tuple[PkiState, str]:
         try:

@@ -57,7 +57,7 @@ def kind(key_type: str, bits: int) -> KeyKind:
             return KeyKind(key_type, 0)
         case "rsa" | "ec":
             raise errors.InvalidArgument(f"unsupported bit length for {key_type.upper()} key: {bits}")
-    raise errors.InvalidArgument(f"unknown key type {key_type}; rsa, ec and ed25519 are possible")
+    raise errors.InvalidArgument(f"unknown key type {key_type}; must be rsa, ec or ed25519")
 
 
 def kind_of(key: PublicKeyTypes) -> KeyKind:
@@ -71,7 +71,7 @@ def kind_of(key: PublicKeyTypes) -> KeyKind:
     if isinstance(key, ed25519.Ed25519PublicKey):
         return KeyKind("ed25519", 0)
     raise errors.InvalidArgument(
-        "unknown key type: keys can be RSA, Ed25519, or on the curves P-224 to P-521"
+        "unknown key type: a key must be RSA, Ed25519, or on the curves P-224 to P-521"
     )
 
 
@@ -82,7 +82,7 @@ def new_key(wanted: KeyKind) -> PrivateKey:
             return rsa.generate_private_key(public_exponent=65537, key_size=wanted.bits)
         case "ec":
             return ec.generate_private_key(_CURVES[wanted.bits]())
-    assert wanted.type == "ed25519", "a role for any type can not make keys"
+    assert wanted.type == "ed25519", "a role with key_type=any cannot generate keys"
     return ed25519.Ed25519PrivateKey.generate()
 
 
@@ -104,7 +104,7 @@ def load_and_validate(der: bytes) -> PrivateKey:
     unsupported.
     """
     if len(der) > _DER_BYTES_MAX:
-        raise errors.InvalidArgument("the private key is too large: RSA keys of 8192 bits are the largest")
+        raise errors.InvalidArgument("the private key is too large: the limit for RSA is 8192 bits")
     key = load_der_private_key(der, None)
     kind_of(key.public_key())  # raises for an unsupported type or curve
     assert isinstance(key, PrivateKey)

@@ -53,7 +53,7 @@ def moment_s(text: str, field: str) -> int:
         return int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp())
     except (ValueError, OverflowError):
         raise errors.InvalidArgument(
-            f"{field}: {text!r:.40} is not a time, such as 2030-01-31T12:00:00Z"
+            f"{field}: {text!r:.40} is not a valid time; use the form 2030-01-31T12:00:00Z"
         ) from None
 
 
@@ -92,7 +92,7 @@ def validity(
     if end_s <= now_s:
         raise errors.InvalidArgument(
             f"the certificate would have expired already, at {rfc3339(end_s)}"
-            + (": the issuer has" if issuer is not None and end_s == issuer.not_after_s else "")
+            + (": the issuer has expired" if issuer is not None and end_s == issuer.not_after_s else "")
         )
     return Validity(start_s, end_s, warnings)
 

@@ -27,7 +27,7 @@ def chosen_format(data: Mapping[str, Any]) -> str:
     if form not in _FORMATS:
         raise errors.InvalidArgument('the "format" path parameter must be "pem", "der", or "pem_bundle"')
     if fields.text(data, "private_key_format", "der") not in ("der", "pkcs8", "pem", ""):
-        raise errors.InvalidArgument("private_key_format: der and pkcs8 are possible")
+        raise errors.InvalidArgument("private_key_format: must be der or pkcs8")
     return form
 
 
@@ -64,7 +64,7 @@ def unused_key_format(data: Mapping[str, Any], key: PrivateKey | None) -> list[s
     """Returns a warning if the request sets `private_key_format` although the response has no
     private `key`.
     """
-    reason = "the answer has no private key"
+    reason = "the response has no private key"
     return unused(data, "private_key_format", reason, private_key_format="der") if key is None else []
 
 

@@ -136,7 +136,7 @@ class Renewal:
     async def _check_key(self) -> None:
         """Raises InvalidArgument if the key was revoked, may have been, or cannot be certified again."""
         if self.owned.is_revoked or self.is_newly_revoked:
-            raise errors.InvalidArgument("it was revoked, or a former certificate of its key")
+            raise errors.InvalidArgument("it was revoked, or an earlier certificate for its key was")
         if await tidy.may_have_removed(self._mount, self._certificates[0]):
             raise errors.InvalidArgument("it has expired, and tidy may have removed its revocation")
         if not (self.owned.key or self.owned.csr):

@@ -217,7 +217,9 @@ async def _given(mount: PkiMount, text: str) -> tuple[x509.Certificate, Rows]:
     stored = await mount.storage.get(f"cert/{serial_path(certificate.serial_number)}")
     if stored is not None:
         if stored.value != certificate.public_bytes(Encoding.DER):
-            raise errors.InvalidArgument("certificate: another one with its serial number is stored here")
+            raise errors.InvalidArgument(
+                "certificate: a different certificate with its serial number is stored in this mount"
+            )
         return certificate, {}
     authority = await mount.authority()
     if authority.parent(certificate) is None:
@@ -234,7 +236,7 @@ def read_serial(text: str) -> str:
             return serial_path(int(digits, 16))
     except ValueError:
         pass
-    raise errors.InvalidArgument(f"serial_number: {text!r:.80} is not one, such as 3f:0a:92")
+    raise errors.InvalidArgument(f"serial_number: {text!r:.80} is not valid; use the form 3f:0a:92")
 
 
 async def list_revoked(mount: PkiMount, request: SecretsRequest) -> SecretsResponse:
@@ -272,11 +274,13 @@ async def revoke_issuer(mount: PkiMount, request: SecretsRequest, reference: str
     certificate = authority.certificate(issuer)
     warnings = []
     if has_signed(certificate, certificate):
-        warnings.append("the issuer is a root: it is on no CRL, and who trusts it has to remove it")
+        warnings.append("the issuer is a root, so it appears on no CRL: remove it from every trust store")
     else:
         await record(mount, serial_path(certificate.serial_number), signer_of(authority, certificate), {})
         if authority.parent(certificate) is None:
-            warnings.append("the issuer of this issuer is not here: it has to be revoked there too")
+            warnings.append(
+                "this issuer's parent is not in this mount: revoke the certificate at the parent too"
+            )
     if authority.state.default_issuer == issuer.id:
         warnings.append("this issuer is the default: choose another one in config/issuers")
     return SecretsResponse(data=issuers.issuer_data(authority, issuer), warnings=warnings)

@@ -29,7 +29,7 @@ async def read_role(mount: PkiMount, request: SecretsRequest, name: str) -> Secr
 async def write_role(mount: PkiMount, request: SecretsRequest, name: str) -> SecretsResponse:
     """Creates or replaces a role. Omitted fields get their defaults, even if the role existed."""
     if not is_name(name):
-        raise errors.InvalidArgument(f"{name!r:.80} can not be the name of a role")
+        raise errors.InvalidArgument(f"invalid role name {name!r:.80}")
     role = roles.read(request.data, PkiRole())
     await mount.storage.commit({f"role/{name}": roles.packed(role)})
     return SecretsResponse(data=role.shown(), warnings=await _warnings(mount, request, role))

@@ -141,7 +141,8 @@ def _cn_validations(validations: Texts) -> Texts:
             raise errors.InvalidArgument(f"cn_validations value incorrect: unknown type: `{word}`")
     if len(set(chosen)) != len(chosen) or ("disabled" in chosen and len(chosen) > 1):
         raise errors.InvalidArgument(
-            "cn_validations value incorrect: `disabled` alone, or `email` and `hostname` once each"
+            "cn_validations value incorrect: give `disabled` alone, or "
+            "`email` and `hostname` at most once each"
         )
     return chosen
 

@@ -50,7 +50,7 @@ class CertificateNames:
             general += [x509.IPAddress(address) for address in self.addresses]
             general += [x509.UniformResourceIdentifier(uri) for uri in self.uris]
         except ValueError as error:
-            raise errors.InvalidArgument(f"a subject alternative name is not possible: {error}") from None
+            raise errors.InvalidArgument(f"invalid subject alternative name: {error}") from None
         return x509.SubjectAlternativeName(general) if general else None
 
 
@@ -131,9 +131,7 @@ def in_csr(csr: x509.CertificateSigningRequest) -> CertificateNames:
         others=tuple(_other(name) for name in general.get_values_for_type(x509.OtherName)),
     )
     if _count(names) != len(list(general)):
-        raise errors.InvalidArgument(
-            "csr: has a subject alternative name of a kind that is not possible here"
-        )
+        raise errors.InvalidArgument("csr: has a subject alternative name of an unsupported type")
     _check(names)
     return names
 
@@ -186,9 +184,11 @@ def _check(found: CertificateNames) -> None:
     """
     for name in (*found.dns, *found.emails, *found.uris):
         if not name.isprintable() or " " in name or not name.isascii():
-            raise errors.InvalidArgument(f"{names.for_message(name)} can not be a subject alternative name")
+            raise errors.InvalidArgument(f"{names.for_message(name)} cannot be a subject alternative name")
     if _count(found) > NAMES_MAX:
-        raise errors.InvalidArgument(f"{_count(found)} subject alternative names; {NAMES_MAX} are possible")
+        raise errors.InvalidArgument(
+            f"too many subject alternative names: {_count(found)}, the limit is {NAMES_MAX}"
+        )
 
 
 def address(text: str) -> Address:
@@ -212,6 +212,6 @@ def other_names(texts: Sequence[str], field: str) -> tuple[tuple[str, str], ...]
         oid, semicolon, typed = text.partition(";")
         kind, colon, value = typed.partition(":")
         if not semicolon or not colon or kind.lower() not in ("utf8", "utf-8"):
-            raise errors.InvalidArgument(f"{field}: {text!r:.60} is not <oid>;UTF8:<text>")
+            raise errors.InvalidArgument(f"{field}: {text!r:.60} must have the form <oid>;UTF8:<text>")
         pairs.append((usages.oid(oid, field).dotted_string, value))
     return tuple(pairs)

@@ -154,8 +154,8 @@ async def write_auto(mount: PkiMount, request: SecretsRequest) -> SecretsRespons
         chosen = config.tidy_cert_store or config.tidy_revoked_certs or config.tidy_expired_issuers
         if auto.enabled and not chosen:
             raise errors.InvalidArgument(
-                "enabled: nothing is to be removed; set tidy_cert_store, tidy_revoked_certs or "
-                "tidy_expired_issuers"
+                "enabled: no tidy operation is selected; set tidy_cert_store, "
+                "tidy_revoked_certs or tidy_expired_issuers"
             )
         row = json.dumps([dataclasses.asdict(auto), dataclasses.asdict(config)]).encode()
         await mount.storage.commit({_CONFIG_ROW: row}, {_CONFIG_ROW: entry.revision if entry else 0})

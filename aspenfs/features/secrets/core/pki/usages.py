@@ -66,7 +66,9 @@ def extended(names: Sequence[str], oids: Sequence[str]) -> tuple[ObjectIdentifie
 def _word(name: str, field: str, prefix: str, words: Mapping[str, T]) -> T:
     meaning = words.get(name.strip().lower().removeprefix(prefix))
     if meaning is None:
-        raise errors.InvalidArgument(f"{field}: {name!r:.60} is not known; known are {', '.join(words)}")
+        raise errors.InvalidArgument(
+            f"{field}: unknown usage {name!r:.60}; valid values are {', '.join(words)}"
+        )
     return meaning
 
 
@@ -92,7 +94,7 @@ def policy_texts(data: Mapping[str, Any], name: str) -> Sequence[str]:
         try:
             value = json.loads(value)
         except (ValueError, RecursionError):
-            raise errors.InvalidArgument(f"{name}: is not a list in JSON") from None
+            raise errors.InvalidArgument(f"{name}: must be a JSON list") from None
     if isinstance(value, list):
         value = [json.dumps(item) if isinstance(item, dict) else item for item in value]
     return fields.texts({name: value}, name)

@@ -66,10 +66,10 @@ class SubjectKey(NamedTuple):
 def kind(key_type: str, bits: int, rsa_bits: int) -> KeyKind:
     """Returns the kind of a key to generate; `rsa_bits` is RSA's default size. Raises InvalidArgument."""
     if (named := KINDS.get(key_type)) is None:
-        raise errors.InvalidArgument(f"key_type: is not one of {', '.join(KINDS)}")
+        raise errors.InvalidArgument(f"key_type: must be one of {', '.join(KINDS)}")
     chosen = keys.kind(named.type, bits or named.bits or (rsa_bits if named.type == "rsa" else 0))
     if named.bits not in (0, chosen.bits) or chosen == ("ec", 224):
-        raise errors.InvalidArgument(f"key_bits: SSH has no {key_type} keys of {bits} bits")
+        raise errors.InvalidArgument(f"key_bits: SSH does not support {key_type} keys of {bits} bits")
     return chosen
 
 
@@ -106,7 +106,7 @@ def read_subject(text: str) -> SubjectKey:
             )
         return SubjectKey(key, application)
     raise errors.InvalidArgument(
-        "public_key: is not an OpenSSH public key, such as the line in id_ed25519.pub"
+        "public_key: must be an OpenSSH public key, such as the line in id_ed25519.pub"
     )
 
 
@@ -121,7 +121,7 @@ def read_private(text: str) -> PrivateKey:
         key = load(text[:_TEXT_CHARS_MAX].strip().encode(), None)
         if isinstance(key, PrivateKey):
             return key
-    raise errors.InvalidArgument("private_key: is not an RSA, ECDSA or Ed25519 key without a passphrase")
+    raise errors.InvalidArgument("private_key: must be an RSA, ECDSA or Ed25519 key without a passphrase")
 
 
 def public_text(key: PublicKey) -> str:
@@ -201,6 +201,6 @@ def _split(wire: bytes) -> Iterator[bytes]:
     while wire:
         end = 4 + int.from_bytes(wire[:4], "big")
         if end > len(wire):
-            raise ValueError("a string is cut off")
+            raise ValueError("a string is truncated")
         yield wire[4:end]
         wire = wire[end:]

@@ -100,11 +100,11 @@ def _check(role: SshRole) -> None:
     if not role.allow_user_certificates and not role.allow_host_certificates:
         raise errors.InvalidArgument("either allow_user_certificates or allow_host_certificates must be true")
     if role.ttl > role.max_ttl > 0:
-        raise errors.InvalidArgument("ttl: is greater than max_ttl")
+        raise errors.InvalidArgument("ttl: must not be greater than max_ttl")
     if role.algorithm_signer not in keys.SIGNERS:
         raise errors.InvalidArgument(
-            f"algorithm_signer: is not one of {', '.join(keys.SIGNERS)}; ssh-rsa signs with SHA-1, which "
-            "OpenSSH refuses"
+            f"algorithm_signer: must be one of {', '.join(keys.SIGNERS)}; ssh-rsa "
+            "signs with SHA-1, which OpenSSH refuses"
         )
     for name in ("allowed_domains", "allowed_users", "default_extensions", "default_user"):
         setting = getattr(role, name)
@@ -122,7 +122,7 @@ def _object(data: JSON, name: str) -> JSON:
     ):  # as HCL's blocks arrive
         mapping = {key: value for block in mapping for key, value in block.items()}
     if not isinstance(mapping, Mapping) or len(mapping) > NAMES_MAX:
-        raise errors.InvalidArgument(f"{name}: is not an object with at most {NAMES_MAX} names")
+        raise errors.InvalidArgument(f"{name}: must be an object with at most {NAMES_MAX} names")
     return mapping
 
 
@@ -145,7 +145,9 @@ def _key_lengths(data: JSON) -> dict[str, list[int]]:
 def _plain(name: str, text: str) -> str:
     """Returns a text for a certificate. Raises InvalidArgument if it is long, or could forge a log's line."""
     if len(text) > _TEXT_CHARS_MAX or not text.isprintable():
-        raise errors.InvalidArgument(f"{name}: has control characters, or over {_TEXT_CHARS_MAX} characters")
+        raise errors.InvalidArgument(
+            f"{name}: must have at most {_TEXT_CHARS_MAX} characters, and no control characters"
+        )
     return text
 
 
@@ -222,11 +224,11 @@ class CertificateRequest:
         if not wanted and not self._is_host and role.default_user:
             wanted = _names(role.default_user, role.default_user_template, self._caller)
             if not wanted:  # it must not become a certificate for everybody
-                raise errors.InvalidArgument("the role's default_user gives no name for this caller")
+                raise errors.InvalidArgument("the role's default_user expands to no name for this caller")
         if not wanted and not role.allow_empty_principals:
             raise errors.InvalidArgument("empty valid principals not allowed by role: give valid_principals")
         if len(wanted) > NAMES_MAX or any(not name or "," in name for name in wanted):
-            raise errors.InvalidArgument(f"valid_principals: is not a list of at most {NAMES_MAX} names")
+            raise errors.InvalidArgument(f"valid_principals: must be a list of at most {NAMES_MAX} names")
         outside = self._outside_domains(wanted) if self._is_host else self._outside_users(wanted)
         if outside:
             raise errors.InvalidArgument(f"{listed(outside)} is not a valid value for valid_principals")

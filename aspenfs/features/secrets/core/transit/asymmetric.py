@@ -57,7 +57,8 @@ class RsaMaterial(PairMaterial):
         most = self.private_key.key_size // 8 - 2 - 2 * 32  # OAEP's padding has two SHA-256 digests
         if len(plaintext) > most:
             raise errors.InvalidArgument(
-                f"plaintext: {len(plaintext)} bytes; this key encrypts {most}: use a data key for more"
+                f"plaintext is too large: {len(plaintext)} bytes, the limit for this "
+                f"key is {most}; use a data key for more"
             )
         sealed: bytes = self.public_key.encrypt(plaintext, _OAEP)
         return sealed
@@ -92,7 +93,7 @@ class RsaMaterial(PairMaterial):
             most = (self.private_key.key_size + 6) // 8 - 2 - ALGORITHMS[how.hash].digest_size
             if how.salt_length > most:
                 raise errors.InvalidArgument(
-                    f"requested salt length {how.salt_length} is invalid: {most} may be"
+                    f"requested salt length {how.salt_length} is invalid: the limit is {most}"
                 )
 
     def _digest(self, data: bytes, how: SigningOptions) -> bytes:
@@ -103,7 +104,9 @@ class RsaMaterial(PairMaterial):
         digest = how.digest(data)
         size = ALGORITHMS[how.hash].digest_size
         if len(digest) != size:
-            raise errors.InvalidArgument(f"input: a {how.hash} hash has {size} bytes, not {len(digest)}")
+            raise errors.InvalidArgument(
+                f"input: a {how.hash} hash must have {size} bytes, not {len(digest)}"
+            )
         return digest
 
     def _padding(self, how: SigningOptions, auto: Any) -> padding.PKCS1v15 | padding.PSS:
@@ -155,7 +158,9 @@ class EcdsaMaterial(PairMaterial):
         digest = how.digest(data)
         algorithm = _BY_SIZE.get(len(digest))
         if algorithm is None:
-            raise errors.InvalidArgument(f"input: no hash has {len(digest)} bytes")
+            raise errors.InvalidArgument(
+                f"input: {len(digest)} bytes is not the length of any supported hash"
+            )
         return digest, ec.ECDSA(Prehashed(algorithm))
 
 

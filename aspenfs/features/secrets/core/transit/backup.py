@@ -127,14 +127,14 @@ def read_backup(
     type_name = _read_type(policy)
     latest = fields.integer(policy, "latest_version")
     if not 0 < latest <= VERSION_MAX:
-        raise errors.InvalidArgument(f"backup: latest_version: {latest} is not a version")
+        raise errors.InvalidArgument(f"backup: latest_version: {latest} is not a valid version")
     available = fields.integer(policy, "min_available_version")
     decryption = max(fields.integer(policy, "min_decryption_version"), 1)
     encryption = fields.integer(policy, "min_encryption_version")
     if not 0 <= available <= decryption <= latest or not (
         encryption == 0 or decryption <= encryption <= latest
     ):
-        raise errors.InvalidArgument("backup: the minimum versions do not fit each other")
+        raise errors.InvalidArgument("backup: the minimum versions are inconsistent")
     versions = _read_versions(type_name, latest, _entries(policy, archive, latest), entropy)
     first = _first_without_gap([number for number, _ in versions])
     if first > decryption:
@@ -163,7 +163,9 @@ def read_backup(
     )
     check_derivation(key.key_type, key.derived, key.convergent)
     if key.derived and fields.integer(policy, "kdf") != _HKDF:
-        raise errors.InvalidArgument("backup: derived by HMAC in counter mode, which is not supported")
+        raise errors.InvalidArgument(
+            "backup: the key is derived by HMAC in counter mode, which is not supported"
+        )
     return key, [(number, version) for number, version in versions if number >= max(available, 1)]
 
 
@@ -182,11 +184,13 @@ def _parse(text: str) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
     try:
         whole = json.loads(fields.from_base64(text))
     except (ValueError, RecursionError):
-        raise errors.InvalidArgument("backup: is not base64 of JSON, as a backup gives it") from None
+        raise errors.InvalidArgument(
+            "backup: must be base64-encoded JSON, as the backup endpoint returns it"
+        ) from None
     policy = whole.get("policy") if isinstance(whole, dict) else None
     archive = (whole.get("archived_keys") or {}) if isinstance(whole, dict) else None
     if not isinstance(policy, dict) or not isinstance(archive, dict):
-        raise errors.InvalidArgument("backup: has no policy of a key in it")
+        raise errors.InvalidArgument("backup: contains no key policy")
     return policy, archive
 
 
@@ -200,7 +204,7 @@ def _entries(
     keys = policy.get("keys") or {}
     archived = archive.get("keys") or []
     if not isinstance(keys, dict) or not isinstance(archived, list):
-        raise errors.InvalidArgument("backup: keys: are not an object")
+        raise errors.InvalidArgument("backup: keys must be an object")
     entries = dict(enumerate(archived, first))
     entries.update(
         {int(number): entry for number, entry in keys.items() if number.isascii() and number.isdigit()}
@@ -240,7 +244,7 @@ def _read_versions(
             versions.append((number, _read_version(type_name, entry, entropy)))
         except (KeyError, TypeError, ValueError, OverflowError, errors.InvalidArgument):
             # Not the text of the error: it may show a part of the key.
-            raise errors.InvalidArgument(f"backup: version {number} is no {type_name} key") from None
+            raise errors.InvalidArgument(f"backup: version {number} is not a valid {type_name} key") from None
     if not versions or versions[-1][0] != latest:
         raise errors.InvalidArgument(f"backup: version {latest}, the latest one, is missing")
     return versions

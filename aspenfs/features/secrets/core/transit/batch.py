@@ -57,14 +57,16 @@ class BatchItems(NamedTuple):
         if inputs is None:
             return cls([data], True)
         if not isinstance(inputs, list):
-            raise errors.InvalidArgument("batch_input: is not a list")
+            raise errors.InvalidArgument("batch_input: must be a list")
         if not inputs:
             raise errors.InvalidArgument("missing batch input to process")
         if len(inputs) > ITEMS_MAX:
-            raise errors.InvalidArgument(f"batch_input: {len(inputs)} items; {ITEMS_MAX} are possible")
+            raise errors.InvalidArgument(
+                f"batch_input has too many items: {len(inputs)}, the limit is {ITEMS_MAX}"
+            )
         for index, item in enumerate(inputs):
             if not isinstance(item, Mapping):
-                raise errors.InvalidArgument(f"batch_input: item {index} is not an object")
+                raise errors.InvalidArgument(f"batch_input: item {index} must be an object")
         return cls(inputs, False)
 
     def have_context(self) -> bool:
@@ -87,7 +89,9 @@ async def perform(
     kind = found.key.key_type
     if count * kind.operation_us > BATCH_US_MAX:
         most = BATCH_US_MAX // kind.operation_us
-        raise errors.InvalidArgument(f"batch_input: {count} items; {most} are possible with {kind.name}")
+        raise errors.InvalidArgument(
+            f"batch_input has too many items: {count}, the limit for {kind.name} is {most}"
+        )
 
     def read_all() -> list[BatchTask | ItemOutcome]:
         return [_read(read, item) for item in items.items]

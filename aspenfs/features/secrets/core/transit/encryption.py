@@ -86,7 +86,7 @@ class EncryptionHandlers:
             raise errors.InvalidArgument("Invalid path, must be 'plaintext' or 'wrapped'")
         bits = fields.integer(data, "bits", 256)
         if bits not in DATA_KEY_BITS:
-            raise errors.InvalidArgument(f"invalid bit length: {bits}; there are 128, 256 and 512")
+            raise errors.InvalidArgument(f"invalid bit length: {bits}; must be 128, 256 or 512")
         stored = await self._find(name)
         key = check_encrypts(stored.key, "encryption")
         secret = self._entropy.random_bytes(bits // 8)

@@ -140,7 +140,7 @@ class TransitEngine:
                 return await self._management.trim(name, data)
             case ["keys", name, "import"]:
                 await self._imports.create(name, data)
-                warnings = unused(data, "context", "each use of a derived key names its own")
+                warnings = unused(data, "context", "a derived key takes its context with each request")
                 return SecretsResponse(warnings=warnings) if warnings else DONE
             case ["keys", name, "import_version"]:
                 await self._imports.add_version(name, data)

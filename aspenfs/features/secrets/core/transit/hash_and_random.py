@@ -31,14 +31,14 @@ def random_bytes(path: tuple[str, ...], data: JSON, entropy: Entropy) -> Secrets
     for source in (in_path, fields.text(data, "source", "")):
         if source and source not in SOURCES:
             raise errors.InvalidArgument(
-                f"unsupported entropy source {source[:40]!r}; there are {', '.join(SOURCES)}"
+                f"unsupported entropy source {source[:40]!r}; must be one of {', '.join(SOURCES)}"
             )
     size = fields.integer({"bytes": words[0]} if words else data, "bytes", 32)
     if size < 1:
         raise errors.InvalidArgument('"bytes" cannot be less than 1')
     if size > RANDOM_BYTES_MAX:
         raise errors.InvalidArgument(f'"bytes" should be less than {RANDOM_BYTES_MAX}')
-    warnings = unused(data, "bytes", "the path gives their number", bytes=size) if words else ()
+    warnings = unused(data, "bytes", "the path gives the number of bytes", bytes=size) if words else ()
     shown = _shown(entropy.random_bytes(size), data, "base64")
     return SecretsResponse(data={"random_bytes": shown}, warnings=warnings)
 

@@ -76,11 +76,14 @@ class KeyImportHandlers:
     async def _unwrap(self, key_type: KeyType, data: JSON) -> bytes:
         """Decrypts the key in the request's `ciphertext`, and returns its secret in the stored form."""
         if data.get("public_key"):
-            raise errors.InvalidArgument("public_key: a key is imported with its private part, as ciphertext")
+            raise errors.InvalidArgument(
+                "public_key: a public key alone cannot be imported; send the "
+                "wrapped private key as ciphertext"
+            )
         name = fields.text(data, "hash_function", "SHA256").upper()
         if name not in _HASHES:
             raise errors.InvalidArgument(
-                f"unknown hash function: {name[:40]}; there are {', '.join(_HASHES)}"
+                f"unknown hash function: {name[:40]}; must be one of {', '.join(_HASHES)}"
             )
         ciphertext = fields.decoded(data, "ciphertext")
         if len(ciphertext) <= WRAPPED_BYTES:
@@ -99,7 +102,7 @@ def unwrap(wrapping_key: bytes, ciphertext: bytes, algorithm: hashes.HashAlgorit
         return aes_key_unwrap_with_padding(aes_key, ciphertext[WRAPPED_BYTES:])
     except (ValueError, InvalidUnwrap):
         raise errors.InvalidArgument(
-            "ciphertext: was not made for this wrapping key and hash function"
+            "ciphertext: was not encrypted with this wrapping key and hash function"
         ) from None
 
 

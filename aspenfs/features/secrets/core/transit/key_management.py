@@ -49,7 +49,7 @@ class KeyManagementHandlers:
         if data.get("min_decryption_version") is not None and not fields.integer(
             data, "min_decryption_version"
         ):
-            warnings = ("the versions of keys begin at 1: min_decryption_version is 1",)
+            warnings = ("key versions begin at 1, so min_decryption_version was set to 1",)
         absent = f"no existing key named {name} could be found"
         key = await self._keys.change(name, lambda key: apply_config(key, data), absent)
         warnings += tuple(
@@ -68,10 +68,12 @@ class KeyManagementHandlers:
 
     async def export(self, kind: str, name: str, version: str, data: JSON) -> SecretsResponse:
         if kind not in EXPORTS:
-            raise errors.InvalidArgument(f"invalid export type: {kind[:40]}; there are {', '.join(EXPORTS)}")
+            raise errors.InvalidArgument(
+                f"invalid export type: {kind[:40]}; must be one of {', '.join(EXPORTS)}"
+            )
         form = fields.text(data, "format", "")
         if form not in ("", "raw", "der", "pem"):
-            raise errors.InvalidArgument(f"invalid format: {form[:40]}; there are raw, der and pem")
+            raise errors.InvalidArgument(f"invalid format: {form[:40]}; must be raw, der or pem")
         stored = await self._keys.find(name)
         if stored is None:
             raise errors.NotFound
@@ -119,7 +121,7 @@ def read_new(name: str, data: JSON, *, imported: bool = False) -> TransitKey:
         raise errors.InvalidArgument(f"key_size is not valid for algorithm {type_name}")
     if size and not HMAC_KEY_BYTES <= size <= HMAC_KEY_BYTES_MAX:
         raise errors.InvalidArgument(
-            f"invalid key_size {size}: {HMAC_KEY_BYTES} to {HMAC_KEY_BYTES_MAX} bytes are possible"
+            f"invalid key_size {size}: must be between {HMAC_KEY_BYTES} and {HMAC_KEY_BYTES_MAX} bytes"
         )
     return TransitKey(
         name=name,

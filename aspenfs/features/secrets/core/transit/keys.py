@@ -113,9 +113,7 @@ class KeyVersion:
         if key.derived:
             assert key.key_type.derive is not None
             if not context:
-                raise errors.InvalidArgument(
-                    "missing 'context' for key derivation: this key is a derived one"
-                )
+                raise errors.InvalidArgument("missing 'context' for key derivation: this is a derived key")
             return key.key_type.derive(self.secret, context, key.convergent)
         if self._material is None:
             self._material = key.key_type.load(self.secret)
@@ -158,7 +156,8 @@ def is_name(text: str) -> bool:
 def check_name(text: str) -> None:
     if not is_name(text):
         raise errors.InvalidArgument(
-            f"not a name of a key: {text[:40]!r}; it has letters, digits and _, and - or . between them"
+            f"invalid key name {text[:40]!r}: it must consist of letters, digits "
+            "and _, with - or . only between them"
         )
 
 

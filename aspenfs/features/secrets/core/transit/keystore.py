@@ -177,12 +177,12 @@ class KeyStore:
 
         def decide(key: TransitKey) -> tuple[TransitKey, Rows]:
             if key.id != stored.key.id:
-                raise errors.Conflict(f"key {name} was made again meanwhile")
+                raise errors.Conflict(f"key {name} was recreated meanwhile")
             if not is_due(key):
                 return key, {}
             number = key.latest_version + 1
             if number > VERSION_MAX:
-                raise errors.InvalidArgument(f"key {name} has {VERSION_MAX} versions, more may not be")
+                raise errors.InvalidArgument(f"key {name} has reached the limit of {VERSION_MAX} versions")
             rotated = replace(
                 key, latest_version=number, rotated_ns=version.created_ns, imported=bool(secret)
             )
@@ -335,4 +335,4 @@ def _pages(key_id: str, versions: Sequence[tuple[int, KeyVersion]]) -> Iterable[
 
 
 def _contended(name: str) -> str:
-    return f"key {name} changes all the time: try again"
+    return f"key {name} keeps changing: try again"

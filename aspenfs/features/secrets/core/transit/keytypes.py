@@ -150,5 +150,5 @@ KEY_TYPES: Final = {key_type.name: key_type for key_type in _TYPES}
 def find_type(name: str) -> KeyType:
     key_type = KEY_TYPES.get(name)
     if key_type is None:
-        raise errors.InvalidArgument(f"unknown key type {name[:40]}; there are {', '.join(KEY_TYPES)}")
+        raise errors.InvalidArgument(f"unknown key type {name[:40]}; must be one of {', '.join(KEY_TYPES)}")
     return key_type

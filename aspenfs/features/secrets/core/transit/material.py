@@ -148,4 +148,6 @@ class PairMaterial(KeyMaterial):
 def check_form(form: str, *possible: str) -> None:
     if form not in possible:
         names = ", ".join(repr(name) for name in possible)
-        raise errors.InvalidArgument(f"format: {form!r} is not for this type of key, which has {names}")
+        raise errors.InvalidArgument(
+            f"format: {form!r} is not valid for this type of key, which supports {names}"
+        )

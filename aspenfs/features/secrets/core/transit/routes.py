@@ -126,7 +126,7 @@ def unused_with(key: TransitKey, path: Sequence[str], data: JSON) -> list[str]:
         return warnings
     warnings += unused_hashes(data, "".join(path[2:]))
     if path[0] == "hmac" or items.items[0].get("hmac"):
-        add(_SIGNING_OPTIONS, "an HMAC is no signature")
+        add(_SIGNING_OPTIONS, "an HMAC is not a signature")
     elif key.type.startswith("ecdsa-"):
         add("signature_algorithm salt_length", f"the key has the type {key.type}")
     elif not key.type.startswith("rsa-"):

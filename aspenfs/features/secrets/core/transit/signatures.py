@@ -136,7 +136,7 @@ def check_signs(key: TransitKey, how: SigningOptions, what: str) -> TransitKey:
     if not key.key_type.signs:
         raise errors.InvalidArgument(f"key type {key.type} does not support {what}")
     if how.context and not key.type.startswith("ml-dsa-"):
-        raise errors.InvalidArgument(f"signature_context: keys of type {key.type} take none")
+        raise errors.InvalidArgument(f"signature_context: is not supported for keys of type {key.type}")
     return key
 
 
@@ -173,7 +173,9 @@ def unused_hashes(data: JSON, algorithm: str) -> list[str]:
 def read_hash(data: JSON, algorithm: str) -> str:
     name = _hash_name(data, algorithm)
     if name not in HASHES:
-        raise errors.InvalidArgument(f"unsupported algorithm {name[:40]!r}; there are {', '.join(HASHES)}")
+        raise errors.InvalidArgument(
+            f"unsupported algorithm {name[:40]!r}; must be one of {', '.join(HASHES)}"
+        )
     return name
 
 
@@ -181,13 +183,13 @@ def read_signing(data: JSON, algorithm: str) -> SigningOptions:
     name = _hash_name(data, algorithm)
     if name not in HASHES and name != "none":
         raise errors.InvalidArgument(
-            f"invalid hash algorithm {name[:40]!r}; there are {', '.join(HASHES)}, none"
+            f"invalid hash algorithm {name[:40]!r}; must be one of {', '.join(HASHES)}, none"
         )
     prehashed = fields.boolean(data, "prehashed")
     scheme = fields.text(data, "signature_algorithm", "") or "pss"
     if scheme not in ("pss", "pkcs1v15"):
         raise errors.InvalidArgument(
-            f"unsupported rsa signature algorithm {scheme[:40]}; there are pss, pkcs1v15"
+            f"unsupported rsa signature algorithm {scheme[:40]}; must be pss or pkcs1v15"
         )
     if name == "none" and not (prehashed and scheme == "pkcs1v15"):
         raise errors.InvalidArgument(
@@ -195,11 +197,11 @@ def read_signing(data: JSON, algorithm: str) -> SigningOptions:
         )
     marshaling = fields.text(data, "marshaling_algorithm", "") or "asn1"
     if marshaling not in ("asn1", "jws"):
-        raise errors.InvalidArgument(f"invalid marshaling type {marshaling[:40]!r}; there are asn1, jws")
+        raise errors.InvalidArgument(f"invalid marshaling type {marshaling[:40]!r}; must be asn1 or jws")
     context = fields.decoded(data, "signature_context", b"")
     if len(context) > CONTEXT_BYTES_MAX:
         raise errors.InvalidArgument(
-            f"signature_context: {len(context)} bytes; {CONTEXT_BYTES_MAX} are possible"
+            f"signature_context is too large: {len(context)} bytes, the limit is {CONTEXT_BYTES_MAX}"
         )
     return SigningOptions(name, prehashed, scheme, _salt_length(data), marshaling == "jws", context)
 

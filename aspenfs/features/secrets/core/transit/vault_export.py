@@ -37,11 +37,11 @@ def read_export(
     check_name(name)
     find_type(type_name)
     if fields.boolean(key, "derived") and fields.text(key, "kdf", "") != "hkdf_sha256":
-        raise errors.InvalidArgument("derived by HMAC in counter mode, which is not supported")
+        raise errors.InvalidArgument("the key is derived by HMAC in counter mode, which is not supported")
     latest = fields.integer(key, "latest_version")
     numbers = sorted(fields.integer({"version": number}, "version") for number in secrets)
     if not numbers or numbers != list(range(latest - len(numbers) + 1, latest + 1)) or numbers[0] < 1:
-        raise errors.InvalidArgument("the export has not all versions up to the latest one")
+        raise errors.InvalidArgument("the export must contain all versions up to the latest one")
     created = key.get("keys")
     times = created if isinstance(created, Mapping) else {}
     versions = {
@@ -78,7 +78,7 @@ def _secrets(
     try:
         return _secret(type_name, secrets[number]), fields.from_base64(hmacs[number])
     except (KeyError, TypeError, ValueError, AttributeError):
-        raise errors.InvalidArgument(f"version {number} is no {type_name} key") from None
+        raise errors.InvalidArgument(f"version {number} is not a valid {type_name} key") from None
 
 
 def _secret(type_name: str, text: str) -> bytes:

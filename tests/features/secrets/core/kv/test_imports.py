@@ -70,15 +70,15 @@ def test_versions_that_were_written_there_since_are_added() -> None:
 @pytest.mark.parametrize(
     ("there", "why"),
     [
-        (but("3", created_time="2020-01-03T00:00:00.123456788Z"), "version 3 is another one here"),
+        (but("3", created_time="2020-01-03T00:00:00.123456788Z"), "version 3 differs from the source's"),
         (but("3", deletion_time="2020-03-01T00:00:00Z"), "version 3 is deleted there, readable here"),
         (but("6", destroyed=True), "version 6 is destroyed there, readable here"),
         (but("4", deletion_time=""), "version 4 is readable there, destroyed here"),
-        ({**METADATA, "max_versions": 5}, "its settings are others here"),
-        ({**METADATA, "custom_metadata": None}, "its custom metadata are others here"),
+        ({**METADATA, "max_versions": 5}, "its settings differ from the source's"),
+        ({**METADATA, "custom_metadata": None}, "its custom metadata differs from the source's"),
         (
             {**METADATA, "current_version": 5, "versions": {number: VERSIONS[number] for number in "345"}},
-            "version 6 is only here",
+            "version 6 exists only here",
         ),
     ],
 )
@@ -137,16 +137,16 @@ def test_only_root_imports() -> None:
     ("data", "cause"),
     [
         ({}, "no metadata provided"),
-        ({"metadata": {"versions": [1]}}, "versions: is not an object"),
+        ({"metadata": {"versions": [1]}}, "versions: must be an object"),
         ({"metadata": {"versions": {"x": {}}}}, "versions: 'x' is not a whole number"),
-        ({"metadata": {"versions": {"0": {}}}}, "versions: '0' is not a number with an object"),
+        ({"metadata": {"versions": {"0": {}}}}, "versions: '0': the key must be a version number"),
         ({"metadata": {"versions": {"1": {}}}}, "versions: 1: missing created_time"),
         (
             {"metadata": {"versions": {"1": {"created_time": "yesterday"}}}},
             "'yesterday' is not a time",
         ),
         ({"metadata": {"versions": {"1": {"created_time": "2020-13-01T00:00:00Z"}}}}, "created_time: "),
-        ({"metadata": {**METADATA, "current_version": 9}}, "current_version: is not the newest one"),
+        ({"metadata": {**METADATA, "current_version": 9}}, "current_version: must be the newest version"),
         ({"metadata": METADATA, "data": [1]}, "data: is not an object"),
         ({"metadata": METADATA, "data": {"6": "text"}}, "6: is not an object"),
     ],

@@ -60,7 +60,7 @@ def test_an_intermediate_is_certified_only_for_a_key_that_is_here() -> None:
         foreign = (await place.write("root/sign-intermediate", csr=csr("Foreign")))["certificate"]
         below = Place(mount=b"mount--2")
         request = await below.write("intermediate/generate/internal", common_name="Own", key_type="ec")
-        with pytest.raises(errors.InvalidArgument, match="none of the keys of this mount"):
+        with pytest.raises(errors.InvalidArgument, match="none of this mount's keys"):
             await below.write("intermediate/set-signed", certificate=foreign)
         with pytest.raises(errors.NotFound):
             await below.ask("list", "issuers")
@@ -277,7 +277,7 @@ def test_only_certificates_of_issuers_are_imported() -> None:
         root = await place.with_root()
         leaf = await place.write("issue/web", common_name="a.example.com")
         other = Place(mount=b"mount--2")
-        with pytest.raises(errors.InvalidArgument, match="not one of an issuer"):
+        with pytest.raises(errors.InvalidArgument, match="not a CA certificate"):
             await other.write(
                 "issuers/import/cert", pem_bundle=f"{root['certificate']}\n{leaf['certificate']}"
             )
@@ -366,7 +366,7 @@ def test_deleting_the_root_removes_issuers_and_keys() -> None:
 @pytest.mark.parametrize(
     ("path", "data", "message"),
     [
-        ("root/generate/kms", {}, "kms keys are not possible"),
+        ("root/generate/kms", {}, "unknown type kms"),
         ("root/generate/internal", {"key_type": "any"}, "unknown key type any"),
         ("root/generate/internal", {"max_path_length": 999}, "max_path_length"),
         ("root/generate/internal", {"country": "Germany"}, "country: 'Germany'"),
@@ -377,7 +377,7 @@ def test_deleting_the_root_removes_issuers_and_keys() -> None:
         ("root/generate/existing", {"key_ref": "nobody"}, "key_ref"),
         ("root/generate/internal", {"issuer_name": "a b"}, "issuer name contained invalid characters"),
         ("intermediate/generate/internal", {"format": "x"}, "format"),
-        ("config/ca", {"pem_bundle": "/etc/ssl/ca.pem"}, "neither PEM nor DER"),
+        ("config/ca", {"pem_bundle": "/etc/ssl/ca.pem"}, "must be PEM, or DER"),
         ("config/ca", {}, "missing pem_bundle"),
     ],
 )
@@ -407,7 +407,7 @@ def test_an_issuer_cannot_be_made_to_sign_crls_against_its_certificate(openssl: 
 
 def test_a_mailbox_that_no_certificate_can_hold_is_refused() -> None:
     async def main() -> None:
-        with pytest.raises(errors.InvalidArgument, match="alternative name is not possible"):
+        with pytest.raises(errors.InvalidArgument, match="invalid subject alternative name"):
             await Place().with_root(alt_names="Ann<ann@example.com")
 
     run(main)

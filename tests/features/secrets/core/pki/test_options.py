@@ -40,17 +40,17 @@ def extension(pem: str, kind: Any) -> Any:
         ("config/cluster", {"path": "http://["}, "not a URL"),
         ("root/generate/internal", {**CA, "permitted_ip_ranges": ["", "x"]}, "ip_ranges: 'x'"),
         ("root/generate/internal", {**CA, "key_usage": "EncipherOnly"}, "key_usage"),
-        ("root/sign-self-issued", {"certificate": csr(NAME)}, "holds no certificate"),
+        ("root/sign-self-issued", {"certificate": csr(NAME)}, "contains no certificate"),
         ("issuer/default", {"leaf_not_after_behavior": "x"}, "leaf_not_after_behavior"),
-        ("keys/generate/kms", {}, "kms keys are not possible"),
+        ("keys/generate/kms", {}, "unknown type kms"),
         ("keys/generate/internal", {"key_type": "any"}, "unknown key type"),
         ("config/keys", {"default": "none"}, "key reference"),
         ("roles/a", {"policy_identifiers": ["{"]}, "neither an OID nor JSON"),
         ("issue/web", {**LEAF, "private_key_format": "x"}, "private_key_format"),
         ("issue/web", {**LEAF, "ip_sans": "x"}, "not a valid IP"),
-        ("issue/web", {**LEAF, "uri_sans": "a b"}, "can not be a subject alternative name"),
+        ("issue/web", {**LEAF, "uri_sans": "a b"}, "cannot be a subject alternative name"),
         ("issue/web", {**LEAF, "alt_names": "ann@example.org"}, "email address"),
-        ("issue/web", {**LEAF, "alt_names": [f"{n}.{NAME}" for n in range(NAMES_MAX)]}, "are possible"),
+        ("issue/web", {**LEAF, "alt_names": [f"{n}.{NAME}" for n in range(NAMES_MAX)]}, "the limit is"),
         ("sign/web", {"csr": csr(NAME) + csr(NAME)}, "csr"),
         ("sign/web", asking_for(x509.RegisteredID(OID)), "csr"),
         ("sign/web", asking_for(x509.IPAddress(ipaddress.ip_network("192.0.2.0/24"))), "is a network"),
@@ -156,10 +156,12 @@ def test_an_issuer_without_its_key_becomes_the_default_with_a_warning() -> None:
     async def main() -> None:
         place, foreign = Place(), (await Place().with_root(common_name="Foreign"))["certificate"]
         own = await place.with_root()
-        with pytest.raises(errors.InvalidArgument, match="one private key is needed"):
+        with pytest.raises(errors.InvalidArgument, match="exactly one private key"):
             await place.write("keys/import", pem_bundle=foreign)
         (imported,) = (await place.write("issuers/import/cert", pem_bundle=foreign))["imported_issuers"]
-        assert "not held here" in (await place.ask("update", "config/issuers", default=imported)).warnings[0]
+        assert (
+            "not in this mount" in (await place.ask("update", "config/issuers", default=imported)).warnings[0]
+        )
         assert not (await place.ask("delete", f"issuer/{own['issuer_id']}")).warnings
         assert await place.issuer_ids() == {"Foreign": imported}
 
@@ -217,7 +219,7 @@ def test_a_certificate_of_an_imported_ca_without_key_identifiers_gets_on_its_crl
         await place.write("issuer/default", usage="crl-signing")
         await place.write("revoke", certificate=signed("CN=leaf", 2))
         assert [entry.serial_number for entry in x509.load_der_x509_crl(await place.body("crl"))] == [2]
-        with pytest.raises(errors.InvalidArgument, match="another one with its serial number"):
+        with pytest.raises(errors.InvalidArgument, match="a different certificate with its serial number"):
             await place.write("revoke", certificate=signed("CN=twin", 2))
 
     run(main)
@@ -234,7 +236,7 @@ def test_an_intermediate_whose_parent_is_elsewhere_is_revoked_once_with_a_warnin
                 await parent.write("root/sign-self-issued", certificate=text)
         await place.write("intermediate/set-signed", certificate=pem)
         first = await place.ask("update", "issuer/default/revoke")
-        assert any("revoked there too" in warning for warning in first.warnings)
+        assert any("at the parent too" in warning for warning in first.warnings)
         place.pass_s(60)
         assert (await place.write("issuer/default/revoke"))["revocation_time"] == (first.data or {})[
             "revocation_time"

@@ -82,11 +82,11 @@ def test_damaged_requests_and_certificates_are_refused_with_a_cause(junk: bytes,
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("", "neither PEM nor DER"),
-        ("/etc/ssl/certs/ca.pem", "neither PEM nor DER"),
-        (CSR[:200], "has no end"),
+        ("", "must be PEM, or DER"),
+        ("/etc/ssl/certs/ca.pem", "must be PEM, or DER"),
+        (CSR[:200], "has no END line"),
         (CSR.replace("\nMI", "\nM!"), "is not base64"),
-        ("-----BEGIN ", "has no end"),
+        ("-----BEGIN ", "has no END line"),
         ("x" * (pem.TEXT_CHARS_MAX + 1), "characters"),
     ],
 )
@@ -104,7 +104,7 @@ def test_an_encrypted_key_is_not_guessed_at() -> None:
 def test_a_bundle_has_a_limit() -> None:
     text = pem.pem("CERTIFICATE", b"x") + "\n"
     assert len(pem.blocks(text * pem.BLOCKS_MAX, "x")) == pem.BLOCKS_MAX
-    with pytest.raises(errors.InvalidArgument, match="more than 100 PEM blocks"):
+    with pytest.raises(errors.InvalidArgument, match="at most 100 PEM blocks"):
         pem.blocks(text * 15_000, "x")
     with pytest.raises(errors.InvalidArgument):
         pem.blocks("-----BEGIN A-----\n" * 50_000, "x")

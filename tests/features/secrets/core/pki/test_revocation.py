@@ -217,7 +217,7 @@ def test_a_disabled_crl_is_signed_and_empty_and_forgets_nothing() -> None:
         ({"expiry": "soon"}, "expiry"),
         ({"expiry": "0s"}, "expiry"),
         ({"auto_rebuild": True, "auto_rebuild_grace_period": "72h"}, "auto_rebuild_grace_period"),
-        ({"enable_delta": True}, "needs auto_rebuild"),
+        ({"enable_delta": True}, "requires auto_rebuild"),
         ({"enable_delta": 1, "auto_rebuild": 1, "delta_rebuild_interval": "80h"}, "delta_rebuild_interval"),
     ],
 )
@@ -329,7 +329,7 @@ def test_auto_tidy_runs_when_its_interval_has_passed() -> None:
         place = Place()
         await place.with_root()
         await issued(place)
-        with pytest.raises(errors.InvalidArgument, match="nothing is to be removed"):
+        with pytest.raises(errors.InvalidArgument, match="no tidy operation is selected"):
             await place.write("config/auto-tidy", enabled=True)
         await place.write("config/auto-tidy", enabled=True, tidy_cert_store=True, safety_buffer="1h")
         await place.engine.tidy(0)

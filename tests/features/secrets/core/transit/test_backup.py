@@ -186,7 +186,7 @@ def test_versions_that_a_backup_does_not_have_are_never_looked_for() -> None:
         assert (key["min_available_version"], key["keys"].keys()) == (latest, {str(latest)})
         assert await backup_of(api, "a")
         await api.refused("keys/a/config", "min available version", min_decryption_version=1)
-        await api.refused("keys/a/rotate", f"has {latest} versions, more may not be")
+        await api.refused("keys/a/rotate", f"has reached the limit of {latest} versions")
         await api("keys/a/config", deletion_allowed=True)
         await ask(api.engine, "delete", "keys/a")
         assert api.rows() == []
@@ -207,19 +207,19 @@ def change(path: str, value: Any) -> Callable[[dict[str, Any]], None]:
 @pytest.mark.parametrize(
     ("path", "value", "message"),
     [
-        ("policy", [], "no policy of a key"),
-        ("archived_keys", 7, "no policy of a key"),
+        ("policy", [], "no key policy"),
+        ("archived_keys", 7, "no key policy"),
         ("policy.type", 12, "type 12 is not supported"),
         ("policy.type", {"a": 1}, "type .* is not supported"),
         ("policy.type", True, "backup: "),
-        ("policy.name", "../a", "not a name of a key"),
+        ("policy.name", "../a", "invalid key name"),
         ("policy.latest_version", 2, "version 2, the latest one, is missing"),
         ("policy.latest_version", 10**30, "latest_version: .* is not a whole number"),
-        ("policy.latest_version", 10**9, "is not a version"),
+        ("policy.latest_version", 10**9, "is not a valid version"),
         ("policy.latest_version", "x", "latest_version: 'x' is not a whole number"),
-        ("policy.min_decryption_version", 5, "minimum versions do not fit"),
-        ("policy.min_available_version", -1, "minimum versions do not fit"),
-        ("policy.keys", [], "keys: are not an object|is missing"),
+        ("policy.min_decryption_version", 5, "minimum versions are inconsistent"),
+        ("policy.min_available_version", -1, "minimum versions are inconsistent"),
+        ("policy.keys", [], "keys must be an object|is missing"),
         ("policy.keys.1.key", "eA==", "version 1 is no aes256-gcm96 key"),
         ("policy.keys.1.key", 7, "version 1 is no aes256-gcm96 key"),
         ("policy.keys.1.time", "yesterday", "version 1 is no aes256-gcm96 key"),
@@ -256,7 +256,7 @@ def test_a_pair_of_keys_that_does_not_fit_is_refused() -> None:
             else:
                 key[entry[0]] = 0 if name == "ecdsa-p256" else b64(bytes(64))
             await api.refused(
-                "restore/b", f"version 1 is no {name} key|is missing", backup=b64(json.dumps(whole))
+                "restore/b", f"version 1 is not a valid {name} key|is missing", backup=b64(json.dumps(whole))
             )
 
     run(main)

@@ -81,7 +81,7 @@ def test_rsa_takes_no_associated_data_and_no_long_text() -> None:
             "encrypt/a", "non-AEAD cipher suite rsa-2048", plaintext="eA==", associated_data="eA=="
         )
         assert await api.decrypt("a", await api.encrypt("a", bytes(190))) == bytes(190)
-        await api.refused("encrypt/a", "191 bytes; this key encrypts 190", plaintext=b64(bytes(191)))
+        await api.refused("encrypt/a", "191 bytes, the limit for this key is 190", plaintext=b64(bytes(191)))
         await api.refused("decrypt/a", "failed to RSA decrypt", ciphertext="vault:v1:" + b64(bytes(256)))
 
     run(main)
@@ -251,14 +251,14 @@ def test_the_status_of_a_batch_that_failed_in_part_can_be_chosen() -> None:
     ("batch", "message"),
     [
         ([], "missing batch input to process"),
-        ({"plaintext": "eA=="}, "batch_input: is not a list"),
-        ("[]", "batch_input: is not a list"),
-        ([{"plaintext": "eA=="}, 7], "batch_input: item 1 is not an object"),
+        ({"plaintext": "eA=="}, "batch_input: must be a list"),
+        ("[]", "batch_input: must be a list"),
+        ([{"plaintext": "eA=="}, 7], "batch_input: item 1 must be an object"),
         (
             [{"plaintext": "eA==", "context": "eA=="}, {"plaintext": "eA=="}],
             "either in all the request blocks",
         ),
-        ([{"plaintext": "eA=="}] * 100_001, "100001 items; 100000 are possible"),
+        ([{"plaintext": "eA=="}] * 100_001, "100001, the limit is 100000"),
     ],
 )
 def test_a_batch_that_is_none_is_refused_as_a_whole(batch: object, message: str) -> None:

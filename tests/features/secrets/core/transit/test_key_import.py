@@ -102,15 +102,15 @@ def test_what_can_not_be_imported_is_refused() -> None:
         for data, message in (
             ({}, "missing ciphertext"),
             ({"ciphertext": "eA=="}, "provided ciphertext is too short"),
-            ({"ciphertext": b64(bytes(600))}, "not made for this wrapping key"),
-            ({"ciphertext": good, "hash_function": "SHA512"}, "not made for this wrapping key"),
+            ({"ciphertext": b64(bytes(600))}, "not encrypted with this wrapping key"),
+            ({"ciphertext": good, "hash_function": "SHA512"}, "not encrypted with this wrapping key"),
             ({"ciphertext": good, "hash_function": "md5"}, "unknown hash function: MD5"),
             ({"ciphertext": good, "type": "aes128-gcm96"}, "invalid key size 32 bytes"),
             ({"ciphertext": good, "type": "rsa-2048"}, "it is not PKCS #8"),
             ({"ciphertext": koblitz, "type": "ecdsa-p256"}, "expected ecdsa-p256, got another one"),
             ({"ciphertext": good, "auto_rotate_period": "1h"}, "allow_rotation must be set"),
             ({"ciphertext": good, "derived": True, "convergent_encryption": True}, "convergent"),
-            ({"public_key": "x"}, "with its private part"),
+            ({"public_key": "x"}, "public key alone cannot be imported"),
         ):
             await api.refused("keys/a/import", message, **data)
         with pytest.raises(errors.NotSupported):

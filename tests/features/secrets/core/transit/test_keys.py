@@ -99,7 +99,7 @@ def test_names_that_vault_does_not_have_are_refused(name: str) -> None:
     async def main() -> None:
         api = Api()
         for path in ("keys", "encrypt"):
-            await api.refused(f"{path}/{name}", "not a name of a key|unsupported path", plaintext=b64("x"))
+            await api.refused(f"{path}/{name}", "invalid key name|unsupported path", plaintext=b64("x"))
 
     if name:
         run(main)

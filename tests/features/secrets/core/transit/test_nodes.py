@@ -90,7 +90,7 @@ def test_a_change_that_others_always_beat_ends_with_a_conflict() -> None:
         await Api(place)("keys/a")
         engine = TransitEngine(Beaten(place), place.clock, place.entropy)
         for path in ("keys/a/rotate", "keys/a/config"):
-            with pytest.raises(errors.Conflict, match="changes all the time"):
+            with pytest.raises(errors.Conflict, match="keeps changing"):
                 await ask(engine, "update", path, {"exportable": True})
 
     run(main)

@@ -231,7 +231,7 @@ def test_openssl_reads_each_form_of_an_exported_key(name: str, tmp_path: Path) -
             shown.append(out.read_text())
         assert {*shown} == {(await api.read("export/public-key/a", format="pem"))["keys"]["1"]}
         if name != "ed25519":
-            with pytest.raises(errors.InvalidArgument, match="format: 'raw' is not for this type"):
+            with pytest.raises(errors.InvalidArgument, match="format: 'raw' is not valid for this type"):
                 await api.read("export/signing-key/a", format="raw")
 
     run(main)
@@ -247,9 +247,11 @@ def test_a_hash_can_come_instead_of_its_message() -> None:
             answer = await api(f"verify/{name}/sha2-512", input=b64(MESSAGE), signature=sign["signature"])
             assert answer == {"valid": True}
         await api.refused(
-            "sign/rsa-2048", "a sha2-256 hash has 32 bytes, not 64", input=digest, prehashed=True
+            "sign/rsa-2048", "a sha2-256 hash must have 32 bytes, not 64", input=digest, prehashed=True
         )
-        await api.refused("sign/ecdsa-p256", "no hash has 3 bytes", input=b64("abc"), prehashed=True)
+        await api.refused(
+            "sign/ecdsa-p256", "3 bytes is not the length of any", input=b64("abc"), prehashed=True
+        )
 
     run(main)
 
@@ -279,11 +281,14 @@ def test_rsa_signs_what_others_have_encoded() -> None:
         ({"marshaling_algorithm": "xml"}, "invalid marshaling type 'xml'"),
         ({"salt_length": "long"}, "salt_length: 'long' is not a whole number"),
         ({"salt_length": -2}, "salt length is invalid: -2"),
-        ({"salt_length": 223}, "requested salt length 223 is invalid: 222 may be"),
+        ({"salt_length": 223}, "requested salt length 223 is invalid: the limit is 222"),
         ({"input": "%"}, "input: is not base64"),
         ({"input": {"a": 1}}, "input: is not base64"),
-        ({"signature_context": "eA=="}, "signature_context: keys of type rsa-2048 take none"),
-        ({"signature_context": b64(bytes(256))}, "signature_context: 256 bytes; 255 are possible"),
+        ({"signature_context": "eA=="}, "signature_context: is not supported for keys of type rsa-2048"),
+        (
+            {"signature_context": b64(bytes(256))},
+            "signature_context is too large: 256 bytes, the limit is 255",
+        ),
     ],
 )
 def test_a_request_that_is_wrong_is_an_error_for_both(data: dict[str, object], message: str) -> None:
@@ -394,7 +399,7 @@ def test_batches_of_signatures_keep_their_order_and_errors() -> None:
         await api.refused("verify/a", "must all provide 'signature' or all provide 'hmac'", batch_input=mixed)
         await api("keys/slow", type="rsa-2048")
         many = [{"input": ""}] * 30_001
-        await api.refused("sign/slow", "30001 items; 30000 are possible with rsa-2048", batch_input=many)
+        await api.refused("sign/slow", "30001, the limit for rsa-2048 is 30000", batch_input=many)
         await api.refused("verify/a", "neither a 'signature' nor an 'hmac'", input="")
         await api.refused("verify/a", "provide one of", input="", signature="", hmac="")
 
