@@ -8,5 +8,5 @@ from aspenfs.features.secrets.cli.vault_import.source import SourceVault
 
 @pytest.mark.parametrize("address", ["https://localhost:82OO", "https://[::1", "https://", "localhost"])
 def test_a_mistyped_address_is_refused_with_an_example(address):
-    with pytest.raises(Failure, match="not one like"):
+    with pytest.raises(Failure, match="must have the form"):
         SourceVault(address, "", None)

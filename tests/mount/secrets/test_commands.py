@@ -99,7 +99,7 @@ def test_a_rekey_takes_effect_only_with_a_new_file_of_its_shares(alone, aspen, s
     assert "2 shares are needed" in aspen(f"{rekey} {file}", REFUSED, shares[0])
     with monkeypatch.context() as patch:
         patch.setattr("aspenfs.host.user_files.sync", Mock(side_effect=[None, FULL]))  # after the trial
-        assert "keep the former shares" in aspen(f"{rekey} {file}", REFUSED, former)
+        assert "keep the former key shares" in aspen(f"{rekey} {file}", REFUSED, former)
     assert not file.exists()
 
     assert json.loads(aspen(f"{rekey} {file}", stdin=former)) == {"file": str(file)}
@@ -119,7 +119,7 @@ def test_output_on_a_full_disk_stops_the_command_before_its_request(alone, aspen
 
 def test_output_has_the_whole_answer_after_a_mistyped_field(alone, aspen):
     file = alone.base / "mistyped"
-    assert "whole answer" in aspen(f"secrets write auth/token/create --field tokn --output {file}", REFUSED)
+    assert "full response" in aspen(f"secrets write auth/token/create --field tokn --output {file}", REFUSED)
     assert json.loads(file.read_text())["client_token"]
 
 
@@ -270,7 +270,7 @@ def test_a_replaced_or_removed_policy_returns_by_the_printed_command(alone, aspe
     assert run("put kept -", text).stderr == ""
     done = run(mistake, 'path "secret/data/b" { capabilities = ["read"] }')
     assert done.stdout == ""
-    _, _, undo = done.stderr.partition("to bring the former policy back, run:\n")
+    _, _, undo = done.stderr.partition("to restore the previous policy, run:\n")
     subprocess.run(["sh", "-c", undo], env={"PATH": str(BIN)}, executable="/bin/sh", check=True)
     assert aspen("secrets policy show kept") == text
 
@@ -409,8 +409,8 @@ def test_the_daemon_reveals_that_both_ends_of_a_trail_are_missing(alone: Mount, 
         ("secrets allow 4714 kv/app/", b"", REFUSED, "write keys/ in place of kv/"),
         ("secrets get secrets/secret/absent", b"", REFUSED, "aspen: secret/absent: no such secret"),
         ("secrets get /mnt/aspen/secrets/secret/x", b"", REFUSED, "begins with its mount, as in secret/x"),
-        ("secrets get transit/x", b"", REFUSED, "`aspen secrets read transit/x` asks any path"),
-        ("secrets put secret/x =1", b"", USAGE, "is not NAME=VALUE"),
+        ("secrets get transit/x", b"", REFUSED, "`aspen secrets read transit/x` reads any path"),
+        ("secrets put secret/x =1", b"", USAGE, "must have the form NAME=VALUE"),
         ("secrets put secret/x a=1 a=2", b"", USAGE, "a comes twice"),
         ("secrets put secret/x a=-", b"\xff", REFUSED, "into the file below secrets/"),
         ("secrets put secret/x -", b"a=1", REFUSED, "a .env or YAML file with --from-file"),
@@ -461,13 +461,13 @@ def test_a_rekey_whose_shares_do_not_arrive_loses_nothing(
     with Path("/dev/full").open("w") as full:
         command = [str(BIN / "aspen"), "--state-dir", str(alone.state), "secrets", "rekey"]
         ended = subprocess.run(command, input=former.encode(), stdout=full, stderr=subprocess.PIPE)
-    assert b"keep the former shares" in ended.stderr
+    assert b"keep the former key shares" in ended.stderr
     aspen("secrets delete sys/rekey/init")
     nonce = aspen("secrets write sys/rekey/init --field nonce").strip()
     for share in shares[:2]:
         aspen(f"secrets write sys/rekey/update nonce={nonce} key={share.split()[-1]}")
     aspen("secrets seal")
-    assert "2 of the former shares" in aspen("secrets rekey --undo", REFUSED, shares[0])
+    assert "2 of the former key shares" in aspen("secrets rekey --undo", REFUSED, shares[0])
     aspen("secrets rekey --undo", stdin=former)
     assert aspen("secrets unseal", stdin=former) == "the secrets are open on this host\n"
     assert "init --again" in aspen("secrets init", REFUSED)

@@ -117,7 +117,7 @@ def test_patch_changes_only_the_named_fields(aspen, file):
 def test_put_refuses_the_whole_answer_of_a_read_and_an_encrypted_file(aspen, file, tmp_path):
     answer = aspen("secrets get secret/db --json")
     for text in (answer, f'{{"lease_id": "", "lease_duration": 0, "data": {answer}}}'):
-        assert "whole answer" in aspen(
+        assert "full response" in aspen(
             "secrets put secret/db --from-file - --format json", REFUSED, stdin=text
         )
     recipient = aspen(f"secrets keygen {tmp_path}/key").strip()

@@ -83,7 +83,7 @@ def test_everything_comes_over_and_a_second_run_changes_nothing(there: Api, here
     assert first["keys"] == {"imported": 1, "left out": 1}
     assert {note["path"]: note["reason"] for note in first["notes"]} == {
         "pki": "of type pki",
-        "transit/closed": "it may not be exported",
+        "transit/closed": "it is not exportable",
     }
 
     left = {one["path"]: one["reason"] for one in first["left_behind"]}
@@ -116,9 +116,9 @@ def test_everything_comes_over_and_a_second_run_changes_nothing(there: Api, here
     transit.rotate_key("app")
     assert "keys: 1 imported" in aspen(line, stdin=there.token)
     aspen("secrets write transit/keys/app/config min_encryption_version=2")
-    assert "transit/app: its settings are others" in aspen(line, REFUSED, there.token)
+    assert "transit/app: its settings differ" in aspen(line, REFUSED, there.token)
     aspen("secrets write transit/keys/app/rotate")
-    assert "transit/app: it has other versions" in aspen(line, REFUSED, there.token)
+    assert "transit/app: its versions differ" in aspen(line, REFUSED, there.token)
 
 
 def test_what_differs_stays_until_it_may_be_overwritten(there: Api, here: Mount) -> None:
@@ -131,7 +131,7 @@ def test_what_differs_stays_until_it_may_be_overwritten(there: Api, here: Mount)
     told = take(here, there, "few", check=False)
     assert told["secrets"] == {"differs": 1, "imported": 1}
     assert told["notes"] == [
-        {"path": "few/a", "outcome": "differs", "reason": "version 1 is another one here"}
+        {"path": "few/a", "outcome": "differs", "reason": "version 1 differs from the source's"}
     ]
     assert "policies" not in told
     file = here.mountpoint / "secrets/few/a"
@@ -198,7 +198,7 @@ def test_what_cannot_be_asked_is_named_and_the_token_is_not_shown(there: Api, he
     token = "--token-file=-"
     denied, unreached = refused(here, there.url, token), refused(here, "http://127.0.0.1:1", token)
     assert "permission denied" in denied
-    assert "not one like https://" in refused(here, "vault.example.com", token)
+    assert "must have the form https://" in refused(here, "vault.example.com", token)
     assert "not a token" in refused(here, there.url, token, stdin=b"two words")
     assert "refused" in unreached
     assert "nothing" in refused(here, there.url, token, "nothing", stdin=there.token.encode())
@@ -242,7 +242,9 @@ def test_a_mount_of_version_1_stays_one_for_commands_and_files(here: Mount, tmp_
             for told in (b"2 imported", b"2 unchanged"):
                 assert b"secrets: " + told in here.aspen(*command, stdin=b"x")
             here.aspen("secrets", "put", "old/a", "value=2")
-            assert b"old/a: its value is another one here" in here.aspen(*command, stdin=b"x", check=False)
+            assert b"old/a: its value differs from the source's" in here.aspen(
+                *command, stdin=b"x", check=False
+            )
             here.aspen(*command, "--overwrite", stdin=b"x")
         finally:
             server.shutdown()
@@ -271,12 +273,12 @@ def test_a_mount_of_version_1_stays_one_for_commands_and_files(here: Mount, tmp_
 @pytest.mark.parametrize(
     ("path", "status", "body", "text"),
     [
-        ("old/a", 307, {}, "sends its clients elsewhere"),
+        ("old/a", 307, {}, "redirects to another address"),
         ("old/a", 200, None, "is not Vault"),
         ("old/a", 404, {}, "old/a: there: there is no old/a"),
         ("old/a", 403, {"errors": ["denied"]}, "secrets: 1 imported, 1 failed\nnothing was written"),
         ("old/a/?list=true", 403, {"errors": ["denied"]}, "old/a/: cannot be listed: denied"),
-        ("sys/internal/ui/mounts/old", 200, {"data": {"path": "o/"}}, "old is no mount there"),
+        ("sys/internal/ui/mounts/old", 200, {"data": {"path": "o/"}}, "old is not a mount in the source"),
     ],
 )
 def test_a_wrong_answer_is_named(there: Api, path: str, status: int, body: Any, text: str) -> None:

@@ -159,8 +159,8 @@ def test_the_program_replaces_the_command_and_has_the_fields_as_they_are(member,
         ("--env-file {kv}/setting true", 125, "line 1"),
         ("--env-file /dev/stdin true", 125, "give a file"),
         ("--env secret/app/nul true", 125, "'A' of"),
-        ("--env secret/app/name true", 125, "this name"),
-        ("--env secret/app/fine --check false true", 125, "--check has failed"),
+        ("--env secret/app/name true", 125, "not a valid variable name"),
+        ("--env secret/app/fine --check false true", 125, "--check command failed"),
         ("--env secret/app/fine --turns {kv}/turns true", 2, "needs --restart"),
         ("--env secret/app/fine --signal TERM --turns {kv}/turns true", 2, "each turn would fail"),
         ("--env secret/app/fine --restart --turns /tmp/turns true", 125, "not on a mount"),
@@ -294,7 +294,7 @@ def test_no_bad_change_reaches_the_program(member, start):
     running = start(member, *options, "--check", "echo checking $A; test $A != wrong")
     running.wait("start one")
     put(member, "checked", A="wrong")
-    running.wait("--check has failed")
+    running.wait("--check command failed")
     (folder / "file").write_text('{"B": "two",}')
     running.wait("file has lost all its fields")
     (web / "conf").chmod(0o600)

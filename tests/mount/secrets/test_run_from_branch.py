@@ -171,7 +171,7 @@ def test_a_check_runs_in_the_new_commit_and_holds_a_bad_one_back(project):
     project.start(2, f"--watch={project.branch(2)}", "--check=grep -q good page", "python3", "-uc", code)
     project.wait("has good one")
     project.push({"app/page": "bad"})
-    project.wait("--check has failed")
+    project.wait("--check command failed")
     project.push({"app/page": "good two"})
     project.wait("has good two")
     assert "has bad" not in project.log()

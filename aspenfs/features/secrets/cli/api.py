@@ -37,7 +37,7 @@ def read_fields(words: Sequence[str]) -> dict[str, Any]:
         with failures():
             new_fields = _fields_of(word)
         if twice := new_fields.keys() & fields.keys():
-            raise click.UsageError(f"{min(twice)} comes twice")
+            raise click.UsageError(f"{min(twice)} is given twice")
         fields |= new_fields
     return fields
 
@@ -51,7 +51,7 @@ def _fields_of(word: str) -> dict[str, Any]:
     if word == "-" or (word.startswith("@") and (not equals or os.path.isfile(word[1:]))):
         return _object(word.removeprefix("@"))
     if not name:
-        raise click.UsageError(f"{word!r} is not NAME=VALUE")
+        raise click.UsageError(f"{word!r} must have the form NAME=VALUE")
     if name.startswith("{") or (not equals and re.search(r"[./]", name) and os.path.exists(name)):
         raise click.UsageError(
             f"give NAME=VALUE or NAME=@FILE, or a JSON object as @FILE or -; {_OTHER_FILES}"
@@ -79,7 +79,7 @@ def _text(name: str, value: bytes) -> str:
         text = value.decode()
     except UnicodeDecodeError:
         raise Failure(
-            f"{name}: is not text in UTF-8",
+            f"{name}: is not valid UTF-8 text",
             advice="save it as UTF-8, send it as base64, or write the bytes into the file below secrets/",
         ) from None
     if text.startswith("\ufeff") or "\0" in text[:2]:
@@ -95,11 +95,11 @@ def show(response: Mapping[str, Any], field: str | None, as_json: bool, raw: boo
     data = response["auth"] or response["data"]
     if data is None:
         if field is not None:
-            raise Failure(f"the request has succeeded, but its answer is empty: there is no field {field!r}")
+            raise Failure(f"the request succeeded, but its response is empty: there is no field {field!r}")
         return
     if field is not None:
         if field not in data:
-            raise Failure(f"there is no field {field!r}; there are {', '.join(data) or 'none'}")
+            raise Failure(f"there is no field {field!r}; available fields: {', '.join(data) or 'none'}")
         value = data[field]
         # Without `color`, click would remove escape sequences from what goes into a pipe.
         click.echo(value if isinstance(value, str) else exact_json.dumps(value), nl=not raw, color=True)
@@ -118,7 +118,7 @@ def _check_raw(context: click.Context, _: click.Parameter, raw: bool) -> bool:
 
 
 field_option = click.option(
-    "--field", metavar="NAME", is_eager=True, help="Print this field alone, and a newline."
+    "--field", metavar="NAME", is_eager=True, help="Print only this field, followed by a newline."
 )
 raw_option = click.option("--raw", is_flag=True, callback=_check_raw, help="With --field: add no newline.")
 
@@ -167,13 +167,13 @@ def write(
 ) -> None:
     """Write fields to PATH of Vault's API. To store a secret, use `aspen secrets put`.
 
-    NAME=VALUE sends VALUE, NAME=@FILE a file's text, NAME=- standard input; NAME alone is asked for without
+    NAME=VALUE sends VALUE, NAME=@FILE a file's text, NAME=- standard input; NAME alone prompts without
     showing what you type. @FILE or - alone reads fields from a JSON object.
 
-    Use --output for an answer that you get only once, such as a token, shares or a private key.
+    Use --output for a response that you get only once, such as a token, key shares or a private key.
     """
     data = read_fields(fields)
-    advice = "the request has taken effect, but its answer is lost"
+    advice = "the request has taken effect, but its response was lost"
     with OutputFile(output) as destination:
         destination.defer_signals()
         response = ask(settings, "update", path, data)
@@ -183,8 +183,8 @@ def write(
             with destination.capture(advice):
                 show(response, None, as_json=True)
             raise Failure(
-                f"there is no field {field!r}; there are {', '.join(answer)}",
-                advice=f"the request has taken effect, and {output} has its whole answer",
+                f"there is no field {field!r}; available fields: {', '.join(answer)}",
+                advice=f"the request has taken effect, and {output} contains the full response",
             )
         with destination.capture(advice):
             show(response, field, as_json, raw)

@@ -76,7 +76,7 @@ def editor(
     for program in _EDITORS:
         if shutil.which(program):
             return [program]
-    raise errors.NotFound("there is no editor: name one in $EDITOR")
+    raise errors.NotFound("no editor was found: set $EDITOR")
 
 
 def run_editor(command: Sequence[str], path: Path) -> None:
@@ -93,7 +93,7 @@ def run_editor(command: Sequence[str], path: Path) -> None:
             [command[0], *options, *command[1:], str(path)], env=environment if options else None, check=False
         )
     except OSError as error:
-        raise errors.InvalidArgument(f"the editor {command[0]} can not be run: {error.strerror}") from None
+        raise errors.InvalidArgument(f"the editor {command[0]} cannot be run: {error.strerror}") from None
     finally:
         signal.signal(signal.SIGINT, former)
     if done.returncode:

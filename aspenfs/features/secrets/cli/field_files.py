@@ -20,12 +20,12 @@ file_option = click.option(
     type=click.Path(readable=False),
     multiple=True,
     metavar="FILE",
-    help="Take the fields of a .env, YAML or JSON file; - is standard input.",
+    help="Read the fields from a .env, YAML or JSON file; - is standard input.",
 )
 format_option = click.option(
     "--format",
     type=click.Choice(["env", "yaml", "json"]),
-    help="That file's format, if its name does not tell.",
+    help="The format of that file, if its name does not show it.",
 )
 expand_option = click.option(
     "--expand",
@@ -51,7 +51,7 @@ def given_fields(
         read_fields(words),
     ]:
         if twice := new_fields.keys() & fields.keys():
-            raise click.UsageError(f"{min(twice)} comes twice")
+            raise click.UsageError(f"{min(twice)} is given twice")
         fields |= new_fields
     return fields
 
@@ -105,7 +105,7 @@ def _require_unwrapped(name: str, fields: dict[str, Any]) -> None:
         cause = "is encrypted by SOPS"
         source = "`aspen secrets sops decrypt FILE`"
     elif "data" in fields and ("lease_duration" in fields or has("metadata", "deletion_time")):
-        cause = "is the whole answer of a read"
+        cause = "is the full response of a read"
         source = "only the fields below `data`"
     else:
         return

@@ -82,14 +82,14 @@ class _Target:
                 if unanswered and exact_json.is_same(changes.applied_to(newest.fields), newest.fields):
                     return newest
                 if cas not in (None, newest.number):
-                    raise self._conflict(f"the newest version is {newest.number}, and not {cas}")
+                    raise self._conflict(f"the newest version is {newest.number}, not {cas}")
                 return self._write(shown, newest, changes)
             except Failure as failure:
                 if failure.reason == Reason.UNSETTLED:
                     unanswered = failure
                 elif failure.reason != Reason.CAS_MISMATCH:
                     raise unanswered or failure from None
-        raise unanswered or self._conflict("others keep changing it")
+        raise unanswered or self._conflict("it keeps being changed by other writers")
 
     def _write(self, shown: _Version, newest: _Version, changes: FieldChanges) -> _Version:
         if shown.exists and not newest.exists:
@@ -127,7 +127,7 @@ class _Target:
 @click.command("patch")
 @click.argument("path", type=SecretPath())
 @click.argument("fields", nargs=-1, metavar="[NAME=VALUE]...")
-@click.option("--remove", multiple=True, metavar="NAME", help="Remove this field; several times.")
+@click.option("--remove", multiple=True, metavar="NAME", help="Remove this field; may be repeated.")
 @file_option
 @format_option
 @expand_option
@@ -193,7 +193,7 @@ def edit(settings: GlobalOptions, path: str) -> None:
         click.echo(f"aspen: warning: {warning}", err=True)
     elif editor.memory_directory(os.environ) is None:
         raise Failure(
-            "there is no writable tmpfs for the text, which must not reach a disk",
+            "there is no writable tmpfs for the temporary file, which must not be stored on a disk",
             advice="set XDG_RUNTIME_DIR to the mountpoint of one, or use `aspen secrets patch`",
         )
     target = _Target(settings, path)

@@ -11,7 +11,9 @@ from aspenfs.console.output import Failure
 from aspenfs.host.mount_table import aspen_mounts
 
 _DANGER: Final = "is inside a mount of aspenfs, so every member and every backup has a copy"
-_ADVICE: Final = "keep what opens the secrets on a host's own disk, and copy it to other hosts by ssh"
+_ADVICE: Final = (
+    "keep key shares and auto-unseal keys on a host's own disk, and copy them to other hosts with ssh"
+)
 
 
 def require_outside_mounts(file: Path | IO[str], advice: str = _ADVICE) -> None:

@@ -33,7 +33,7 @@ def _spelling_advice(path: str) -> str:
         return "to name keys in this command, write keys/ in place of kv/"
     _, in_tree, below_tree = f"/{path}".partition("/secrets/")  # as in /mnt/aspen/secrets/secret/db
     meant = below_tree if in_tree else f"secret/{path}"
-    return f"a secret's path begins with its mount, as in {meant}"
+    return f"a secret's path must begin with its mount, as in {meant}"
 
 
 class Secret(NamedTuple):
@@ -55,8 +55,8 @@ class Secret(NamedTuple):
         mount = engine["path"].rstrip("/")
         if engine["type"] != "kv":
             raise Failure(
-                f"{mount} has no secrets with versions, it is {engine['type']}",
-                advice=f"`aspen secrets read {shlex.quote(path)}` asks any path",
+                f"{mount} is not a KV engine: its type is {engine['type']}",
+                advice=f"`aspen secrets read {shlex.quote(path)}` reads any path",
             )
         return cls(mount, path[len(mount) + 1 :], engine["options"]["version"] != "1")
 
@@ -75,19 +75,20 @@ class Secret(NamedTuple):
 
 
 _versions = click.option(
-    "--versions", "-v", multiple=True, type=int, metavar="NUMBER", help="A version's number; may be repeated."
+    "--versions", "-v", multiple=True, type=int, metavar="NUMBER", help="A version number; may be repeated."
 )
 
 
 @click.command("get")
 @click.argument("path", type=SecretPath(only_reads=True))
-@click.option("--version", type=int, default=0, help="Default: the newest.")
+@click.option("--version", type=int, default=0, help="The version to print. Default: the newest.")
 @field_option
 @click.option(
     "--env",
     "as_env",
     is_flag=True,
-    help="Print a .env file, which `put --from-file` and python-dotenv read back exactly, or else refuse.",
+    help="Print a .env file that `put --from-file` and python-dotenv read back "
+    "exactly; fail if that is not possible.",
 )
 @raw_option
 @json_option
@@ -116,7 +117,7 @@ def get(
         deleted = "destroyed" if data["metadata"]["destroyed"] else "deleted"
         raise Failure(
             f"{path}: version {data['metadata']['version']} is {deleted}",
-            advice=f"`aspen secrets history {shlex.quote(path)}` lists what there is",
+            advice=f"`aspen secrets history {shlex.quote(path)}` lists its versions",
         )
     if as_env:
         _print_env(path, data["data"])
@@ -151,7 +152,10 @@ def _print_env(path: str, fields: Mapping[str, object]) -> None:
     'right to read. --json gets "changed".',
 )
 @click.option(
-    "--cas", type=int, metavar="NUMBER", help="Only if this is the newest version; 0: only if there is none."
+    "--cas",
+    type=int,
+    metavar="NUMBER",
+    help="Write only if this is the newest version; with 0, only if there is none.",
 )
 @json_option
 @click.pass_obj
@@ -168,7 +172,7 @@ def put(
 ) -> None:
     """Write a new version of the secret at PATH; with KV version 1, replace its value.
 
-    NAME=VALUE sends VALUE, NAME=@FILE a file's text, NAME=- standard input; NAME alone is asked for without
+    NAME=VALUE sends VALUE, NAME=@FILE a file's text, NAME=- standard input; NAME alone prompts without
     showing what you type, so that no secret appears on the command line. @FILE or - alone reads fields
     from a JSON object. Fields that you do not give are dropped; `patch` keeps them.
     """
@@ -245,7 +249,7 @@ def _put_again(settings: GlobalOptions, secret: Secret, request: dict[str, Any])
 
 @click.command("ls")
 @click.argument("path", type=SecretPath(only_reads=True))
-@click.option("--all", "everything", is_flag=True, help="Also editors' deleted swap files and backups.")
+@click.option("--all", "everything", is_flag=True, help="Also list editors' deleted swap and backup files.")
 @json_option
 @click.pass_obj
 def ls(settings: GlobalOptions, path: str, as_json: bool, everything: bool = False) -> None:
@@ -289,7 +293,9 @@ def _is_left_by_editor(settings: GlobalOptions, listing: str, name: str) -> bool
 @click.command("rm")
 @click.argument("path", type=SecretPath())
 @_versions
-@click.option("--all", "everything", is_flag=True, help="The secret with all versions, permanently.")
+@click.option(
+    "--all", "everything", is_flag=True, help="Permanently remove the secret with all its versions."
+)
 @click.pass_obj
 def rm(settings: GlobalOptions, path: str, versions: Sequence[int], everything: bool) -> None:
     """Delete the newest version of a secret, or those that you name; `undelete` brings them back.
@@ -297,7 +303,9 @@ def rm(settings: GlobalOptions, path: str, versions: Sequence[int], everything: 
     With KV version 1, the secret is removed permanently.
     """
     if everything and versions:
-        raise click.UsageError("--all removes every version permanently: it does not go with --versions")
+        raise click.UsageError(
+            "--all removes every version permanently, so it cannot be combined with --versions"
+        )
     secret = Secret.at(settings, path)
     is_permanent = everything or not (secret.has_versions or versions)
     if is_permanent:

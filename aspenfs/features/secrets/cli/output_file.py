@@ -111,13 +111,13 @@ def _create(path: Path) -> int:
     except FileExistsError:
         advice = "keep it if this command has run before; to run it again, name a new file"
         if path.is_file() and not path.stat().st_size:
-            advice = "it is empty, perhaps from a command that was killed or still waits; name a new file"
+            advice = "it is empty, perhaps because a command was killed or is still waiting; name a new file"
         cause = f"{path} exists, and is never overwritten; nothing was changed"
         raise Failure(cause, advice=advice, name="AlreadyExists") from None
     except OSError as error:
         raise Failure(
             f"{path} cannot be created: {error.strerror}; nothing was changed",
-            advice="name a new file in a directory that you can write",
+            advice="name a new file in a directory that you can write to",
         ) from None
 
 

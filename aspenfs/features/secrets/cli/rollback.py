@@ -48,7 +48,7 @@ Examples:
 @click.option(
     "--undo",
     metavar="FIRST[-LAST][@NS]",
-    help="Undo these versions, unless the value differs by now. NS is the last one's time in nanoseconds.",
+    help="Undo these versions, unless the value has changed since. NS is the last one's time in nanoseconds.",
 )
 @click.option(
     "--undo-removal",
@@ -59,7 +59,7 @@ Examples:
     "--undo-move",
     type=(SecretPath(), str),
     metavar="TARGET VERSION@NS",
-    help="Copy back the value that `mv` has made this version of TARGET. `aspen changes` can print it.",
+    help="Copy back the value that `mv` turned into this version of TARGET. `aspen changes` can print it.",
 )
 @deleted_option
 @dry_run_option
@@ -104,7 +104,11 @@ def rollback(
     async def request(operation: SecretsOperation, api_path: str, data: JSON) -> Any:
         try:
             return ask(
-                settings, operation.value, api_path, data, missing=f"{path}: no such secret or folder is kept"
+                settings,
+                operation.value,
+                api_path,
+                data,
+                missing=f"{path}: no such secret or folder, and no history of one",
             )["data"]
         except Failure as failure:
             if failure.name in _OF_ONE_SECRET:
@@ -112,7 +116,7 @@ def rollback(
             if report.has_restored:
                 finish = command_line("aspen secrets rollback --deleted", os.fsencode(path))
                 rest = "repeat this command" if to_ns is not None else f"run {finish}"
-                failure.advice += f"\naspen: only a part is restored. For the rest, {rest}"
+                failure.advice += f"\naspen: the rollback is incomplete. For the rest, {rest}"
             raise
 
     async def show(outcome: Outcome) -> None:
@@ -142,7 +146,7 @@ def rollback(
             changes = command_line(
                 "aspen changes --undo --since 30d", os.fsencode(f"secrets/{path.strip('/')}")
             )
-            advice = f"if it was renamed, this names its new place: {changes}"
+            advice = f"if it was renamed, this command shows its new path: {changes}"
             raise Failure(str(error), advice=advice, name="NotFound", reason=error.reason) from error
         finally:
             report.name_discarded()
@@ -166,7 +170,7 @@ def _parse_move(mount: str, target: str, version: str) -> tuple[str, int, int]:
     numbers = re.fullmatch(r"(\d{1,19})@(\d{1,19})", version, re.ASCII)
     if numbers is None:
         raise click.BadParameter(
-            f"{version!r} is not a version with its time, which `aspen changes --undo` prints",
+            f"{version!r} must have the form VERSION@NS, as printed by `aspen changes --undo`",
             param_hint="--undo-move",
         )
     return name, int(numbers[1]), int(numbers[2])

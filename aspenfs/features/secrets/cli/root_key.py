@@ -28,14 +28,14 @@ _FILE_BYTES_MAX: Final = 64 * 1024  # 255 shares take a quarter of it
 @declare(Property.THIS_HOST, Property.DESTRUCTIVE)
 @click.command("replace-root")
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
-@click.option("--shares", type=int, help="How many new shares there are.  [default: 5]")
-@click.option("--threshold", type=int, help="How many of them open the secrets.  [default: 3]")
+@click.option("--shares", type=int, help="The number of new key shares.  [default: 5]")
+@click.option("--threshold", type=int, help="The number of key shares needed to unseal.  [default: 3]")
 @click.option(
     "--opener",
     "openers",
     multiple=True,
     metavar="NAME=KEY",
-    help="An opener that stays or is new, with its key file or recipient age1…. All others are removed.",
+    help="An auto-unseal key to keep or add, as a file or a recipient age1…. All others are removed.",
 )
 @json_option
 @click.pass_obj
@@ -47,17 +47,20 @@ def replace_root(
     openers: Sequence[str],
     as_json: bool,
 ) -> None:
-    """Replace the root key, and write its shares to the new file FILE.
+    """Replace the root key, and write its key shares to the new file FILE.
 
-    Former shares, openers and disks open nothing that is sealed afterwards. Older backups still need the
-    former shares. Batch tokens, the sessions of browsers and unused tickets of `aspen setup` are revoked.
+    Former key shares, auto-unseal keys and disks cannot decrypt anything that is sealed afterwards. Older
+    backups still need the former shares. Batch tokens, browser sessions and unused tickets of `aspen setup`
+    are revoked.
 
     First run `aspen member remove --force` for a lost host, and `aspen ca rotate`: every unsealed member gets
     the new key. The current shares are read as `aspen secrets unseal` reads them. After any failure, keep
     FILE and run the same command again, on any unsealed member.
     """
     if user_files.output_descriptor(str(file)) is not None or (os.path.exists(file) and not file.is_file()):
-        raise click.UsageError("FILE must be a regular file, not a stream: the shares are read back from it")
+        raise click.UsageError(
+            "FILE must be a regular file, not a stream: the key shares are read back from it"
+        )
     recipients = _recipients(openers)
     status = ask(settings, "read", "sys/root-key")["data"]
     require_outside_mounts(file)
@@ -67,15 +70,21 @@ def replace_root(
     if check == status["check"]:
         if absent := sorted(recipients.keys() - status["openers"]):
             raise Failure(
-                f"the shares in {file} are in force already, without the openers {_listed(absent)}",
-                advice="keep these shares, and run `aspen secrets opener add NAME KEY`",
+                f"the key shares in {file} are already in effect, without the "
+                f"auto-unseal keys {_listed(absent)}",
+                advice="keep these key shares, and run `aspen secrets opener add NAME KEY`",
             )
-        _note(f"nothing is changed: the shares in {file} are in force; for another key, name a new file")
+        _note(
+            f"nothing was changed: the key shares in {file} are already in effect; "
+            "for another root key, name a new file"
+        )
     else:
         _note(f"other members that get the new key: {_listed(status['members'])}")
-        _note(f"openers that are removed: {_listed(sorted(status['openers'] - recipients.keys()))}")
+        _note(
+            f"auto-unseal keys that will be removed: {_listed(sorted(status['openers'] - recipients.keys()))}"
+        )
         if recipients:
-            _note(f"openers whose keys must never have been on a lost host: {_listed([*recipients])}")
+            _note(f"auto-unseal keys that must never have been on a lost host: {_listed([*recipients])}")
         if status["removed_since_ca"]:
             _note(
                 f"a thief of {_listed(status['removed_since_ca'])} could get the new key as a member: "
@@ -91,7 +100,7 @@ def replace_root(
             status = ask(settings, "update", "sys/root-key/replace", data)["data"]
         except Failure as failure:
             if failure.name != "InvalidArgument":
-                failure.advice = f"keep {file} and the former shares, and run the same command again"
+                failure.advice = f"keep {file} and the former key shares, and run the same command again"
             raise
     if as_json:
         print_json({"sealed_members": {}, **status, "exposed": _exposed(settings)})
@@ -99,11 +108,11 @@ def replace_root(
     click.echo(
         f"The root key was replaced at {status['replaced_time']}. Openers: {_listed(status['openers'])}."
     )
-    click.echo(f"Hand out the shares in {file}, and delete it. Keep the former shares for older backups.")
+    click.echo(f"Hand out the key shares in {file}, and delete it. Keep the former shares for older backups.")
     click.echo(KEEP_BACKUP_KEY)
-    click.echo("On each host with unseal=FILE, `aspen status` says if that file needs a new key.")
+    click.echo("On each host with unseal=FILE, `aspen status` shows whether it needs a new auto-unseal key.")
     for name, cause in status.get("sealed_members", {}).items():
-        click.echo(f"{name} needs an opener or the new shares: {cause}")
+        click.echo(f"{name} needs an auto-unseal key or the new key shares: {cause}")
     click.echo("\nA thief of the former key may still have these.")
     _print_exposed(_exposed(settings))
 
@@ -120,7 +129,9 @@ def _recipients(openers: Sequence[str]) -> Mapping[str, str]:
     recipients: dict[str, str] = {}
     for name, _, key in (opener.partition("=") for opener in openers):
         if key in ("", "-") or name in recipients:
-            raise click.UsageError(f"--opener {name}: give each opener once, as NAME=FILE or NAME=age1…")
+            raise click.UsageError(
+                f"--opener {name}: give each auto-unseal key once, as NAME=FILE or NAME=age1…"
+            )
         if not key.startswith("age1"):
             require_outside_mounts(Path(key))
         try:
@@ -128,8 +139,8 @@ def _recipients(openers: Sequence[str]) -> Mapping[str, str]:
                 recipients[name] = key if key.startswith("age1") else read_recipient(Path(key))
         except Failure as failure:
             failure.advice = (
-                f"--opener {name} needs a key of `aspen secrets keygen`; a SOPS file is no opener, and gets "
-                "the share of --shares 1 as its unseal_key"
+                f"--opener {name} needs a key from `aspen secrets keygen`; a SOPS file is not an "
+                "auto-unseal key: put the key share from --shares 1 into its unseal_key"
             )
             raise
     return recipients
@@ -150,10 +161,12 @@ def _read_shares(file: Path, shares: int | None, threshold: int | None) -> tuple
         user_files.sync(file)  # an earlier run may have been killed before its sync
     check = re.search(r"^check: ([0-9a-f]{68})\s*$", text, re.MULTILINE)
     if check is None:
-        raise Failure(f"{file} exists, and has no whole set of new shares", advice="name a new file")
+        raise Failure(
+            f"{file} exists, but does not contain a complete set of new key shares", advice="name a new file"
+        )
     count, needed = bytes.fromhex(check[1])[:2]  # a check begins with the share count and the threshold
     if shares not in (None, count) or threshold not in (None, needed):
-        raise Failure(f"{file} has {count} shares with a threshold of {needed}", advice="name a new file")
+        raise Failure(f"{file} has {count} key shares with a threshold of {needed}", advice="name a new file")
     return shares_in(text), check[1]
 
 

@@ -7,8 +7,8 @@ from typing import Final
 
 # Said with new shares, since the file with the former ones may hold that key too.
 KEEP_BACKUP_KEY: Final = (
-    "The backups' key is unchanged, and new backups need it too: keep its file, "
-    "such as that of `aspen setup`."
+    "The backup key is unchanged, and new backups need it too: keep its file, "
+    "such as the one from `aspen setup`."
 )
 _LABELLED: Final = re.compile(r"[# ]*share \d+: (\S+)")
 _OTHER: Final = ("#", "check:", "root token:", "AGE-SECRET-KEY-")

@@ -70,7 +70,7 @@ class _File:
     def of(cls, name: str, input_type: str | None, called: str | None = None) -> "_File":
         """Finds a file's format: by --input-type, or else by its name or that of --filename-override."""
         if name == "-" and not (input_type or called):
-            raise click.UsageError("stdin has no name to tell its format from: use --input-type")
+            raise click.UsageError("the format of stdin is unknown: use --input-type")
         source = cls(name, input_type or formats.of_file(called or name))
         # Release 0.2.0 ignored the case of a suffix, and encrypted app.YAML as YAML. A file that is encrypted
         # in that former format is still read in it.
@@ -103,9 +103,9 @@ def _named(name: str) -> Generator[None, None, None]:
 def _write(data: bytes, source: str, in_place: bool, output: str | None, mode: int) -> None:
     """Writes `data` to `source` if `in_place`, to `output` if given, and otherwise to stdout."""
     if in_place and output:
-        raise click.UsageError("--in-place and --output do not go together")
+        raise click.UsageError("--in-place and --output cannot be combined")
     if in_place and source == "-":
-        raise click.UsageError("stdin can not be written in place")
+        raise click.UsageError("stdin cannot be written in place")
     descriptor = None if in_place else user_files.output_descriptor(output or "-")
     if descriptor is None:
         write_file(Path(output or source), data, mode)
@@ -127,7 +127,9 @@ def _options(*options: Callable[[Command], Command]) -> Callable[[Command], Comm
 
 
 _TYPES = click.Choice(formats.NAMES)
-_input_type = click.option("--input-type", type=_TYPES, help="Its format, if its name does not tell.")
+_input_type = click.option(
+    "--input-type", type=_TYPES, help="The input format, if the file name does not show it."
+)
 _output_type = click.option(
     "--output-type", type=_TYPES, help="The format to write. Default: that of the file."
 )
@@ -142,7 +144,7 @@ _called = click.option(
     "--filename-override",
     "called",
     metavar="NAME",
-    help="Take this name for the format and the creation rules.",
+    help="Use this file name to choose the format and the creation rules.",
 )
 _for_whom = _options(
     click.option(
@@ -151,7 +153,7 @@ _for_whom = _options(
         metavar="RECIPIENTS",
         multiple=True,
         envvar="SOPS_AGE_RECIPIENTS",
-        help="Who can open it: age1…, several with commas. Default: as .sops.yaml says.",
+        help="The recipients (age1…), separated by commas. Default: those of .sops.yaml.",
     ),
     click.option("--config", metavar="FILE", help="Creation rules. Default: the nearest .sops.yaml."),
     *(
@@ -169,7 +171,7 @@ _for_whom = _options(
             strict=True,
         )
     ),
-    click.option("--mac-only-encrypted", is_flag=True, help="Leave values in clear out of the MAC."),
+    click.option("--mac-only-encrypted", is_flag=True, help="Leave unencrypted values out of the MAC."),
 )
 
 
@@ -218,7 +220,7 @@ def _metadata(
     rules_file = Path(config) if config else _rules_above(Path(name))
     if rules_file is None and not groups:
         raise Failure(
-            "nobody to encrypt for", advice=f"name recipients with --age, or in a {creation_rules.FILE}"
+            "no recipients were given", advice=f"name recipients with --age, or in a {creation_rules.FILE}"
         )
     metadata = None
     if rules_file is not None:
@@ -249,7 +251,9 @@ def _rules_above(name: Path) -> Path | None:
 @declare(Property.OWN_OUTPUT)
 @sops.command("decrypt")
 @click.argument("name", metavar="[FILE]", default="-")
-@click.option("--extract", metavar="PATH", help="""One value or branch: '["db"]["hosts"][0]'.""")
+@click.option(
+    "--extract", metavar="PATH", help='Print only this value or subtree, such as \'["db"]["hosts"][0]\'.'
+)
 @_keys
 @_input_type
 @_output_type
@@ -265,7 +269,7 @@ def decrypt(
     in_place: bool,
     output: str | None,
 ) -> None:
-    """Print FILE, or stdin, in clear, once its MAC is verified."""
+    """Decrypt FILE, or stdin, and print it once its MAC is verified."""
     with failures():
         source = _File.of(name, input_type, called)
         opened = source.open(keys)
@@ -283,7 +287,7 @@ def _extracted(data: Any, path: str, format: str) -> bytes:
         try:
             data = data[part]
         except (KeyError, IndexError, TypeError):
-            raise errors.NotFound(f"there is no {part!r} in it") from None
+            raise errors.NotFound(f"{part!r} was not found in the file") from None
     if isinstance(data, Mapping | list):
         return formats.write(format, data)
     return _shown(data).encode()
@@ -324,7 +328,7 @@ def rotate(
     in_place: bool,
     output: str | None,
 ) -> None:
-    """Encrypt FILE with a new data key, and choose who can open it."""
+    """Encrypt FILE with a new data key, and choose who can decrypt it."""
     with failures():
         opened = _File.of(name, input_type).open(keys)
         with _named(name):
@@ -339,7 +343,7 @@ def _with_recipients(metadata: SopsMetadata, added: str, removed: str) -> SopsMe
         raise errors.NotFound(f"it is not encrypted for {', '.join(sorted(missing))}")
     groups = [[key for key in group if key.recipient not in gone] for group in metadata.groups]
     if added and len(groups) > 1:
-        raise errors.NotSupported("it has several key groups: encrypt it again to add somebody to one")
+        raise errors.NotSupported("it has several key groups: encrypt it again to add a recipient to one")
     present = {key.recipient for key in groups[0]}
     new_keys: list[MasterKey] = [
         key for key in creation_rules.age_group(added) if key.recipient not in present
@@ -353,13 +357,13 @@ def _with_recipients(metadata: SopsMetadata, added: str, removed: str) -> SopsMe
 @sops.command("exec-env", context_settings={"allow_interspersed_args": False})
 @click.argument("name", metavar="FILE")
 @click.argument("command", metavar="COMMAND...", nargs=-1, required=True, type=click.UNPROCESSED)
-@click.option("--pristine", is_flag=True, help="Pass on no variables of this environment.")
+@click.option("--pristine", is_flag=True, help="Do not pass on the current environment variables.")
 @_keys
 @_input_type
 def exec_env(
     name: str, command: Sequence[str], pristine: bool, keys: Sequence[str], input_type: str | None
 ) -> None:
-    """Run COMMAND with the values of FILE as its environment. One word is given to the shell."""
+    """Run COMMAND with the values of FILE as its environment. A single argument is run by the shell."""
     with failures():
         opened = _File.of(name, input_type).open(keys)
         with _named(name):
@@ -374,10 +378,10 @@ def _variables(data: Mapping[str, Any]) -> dict[str, str]:
     for key, value in data.items():
         name = key.strip().removeprefix("export ").strip()
         if isinstance(value, Mapping | list):
-            raise errors.InvalidArgument(f"{key}: has several values: a variable has one")
+            raise errors.InvalidArgument(f"{key}: is a list or a mapping, which a variable cannot hold")
         text = _shown(value)
         if not name or "=" in name or "\0" in name + text:
-            raise errors.InvalidArgument(f"{key!r}: no variable can have this name, or value")
+            raise errors.InvalidArgument(f"{key!r}: invalid name or value for an environment variable")
         variables[name] = text
     return variables
 
@@ -389,13 +393,13 @@ def _variables(data: Mapping[str, Any]) -> dict[str, str]:
 @_for_whom
 @_input_type
 def edit(name: str, keys: Sequence[str], input_type: str | None, **choices: Any) -> None:
-    """Edit FILE in clear, in memory, and encrypt it again.
+    """Decrypt FILE in memory, edit it, and encrypt it again.
 
-    A new file is made as the options or .sops.yaml say."""
+    A new file is created according to the options or .sops.yaml."""
     with failures():
         source = _File.of(name, input_type)
         if name == "-":
-            raise click.UsageError("stdin can not be edited")
+            raise click.UsageError("stdin cannot be edited")
         former = source.read() if os.path.lexists(name) else None
         if former is None:
             metadata = _metadata(name, **choices)

@@ -56,7 +56,7 @@ def _read_file(name: str) -> Sequence[age.AgeIdentity]:
 
 def _read(place: str, data: bytes) -> Sequence[age.AgeIdentity]:
     def ask() -> str:
-        text: str = click.prompt(f"Passphrase of {place}", hide_input=True, err=True)
+        text: str = click.prompt(f"Passphrase for {place}", hide_input=True, err=True)
         return text
 
     try:
@@ -69,7 +69,7 @@ def _printed(command: str) -> bytes:
     try:
         done = subprocess.run(shlex.split(command), stdout=subprocess.PIPE, check=False)
     except (OSError, ValueError) as error:
-        raise errors.InvalidArgument(f"SOPS_AGE_KEY_CMD: can not be run: {error}") from None
+        raise errors.InvalidArgument(f"SOPS_AGE_KEY_CMD: cannot be run: {error}") from None
     if done.returncode:
         raise errors.InvalidArgument(f"SOPS_AGE_KEY_CMD: exited with code {done.returncode}")
     return done.stdout

@@ -45,7 +45,7 @@ def _allow_members(settings: GlobalOptions, group: str, data: JSON) -> JSON:
         name = f"unix-{group}"
         if _lookup(settings, name=name):
             raise Failure(
-                f"only the primary members have got it, because there is another group {name} already",
+                f"only the primary members got the grant, because another group named {name} already exists",
                 advice=f"run `aspen identity group NAME --alias unix:{shlex.quote(group)}` "
                 f"with a free name, and repeat",
             )
@@ -60,7 +60,7 @@ def _disallow(settings: GlobalOptions, group: str, data: JSON, for_primary: Call
         return for_primary()
     if "*" not in data.get("hosts", ["*"]):
         raise Failure(
-            f"all members of {group} have {paths[0]} on every host, so nothing was changed",
+            f"all members of {group} have a grant for {paths[0]} on every host, so nothing was changed",
             advice="disallow it without --host",
         )
     # This comes first, so that an interrupted command can be repeated.
@@ -68,7 +68,10 @@ def _disallow(settings: GlobalOptions, group: str, data: JSON, for_primary: Call
     try:
         return {**for_primary(), "all_members": of_members}
     except Failure:
-        click.echo(f"aspen: @{name} has lost {', '.join(paths)}, but for the primary group:", err=True)
+        click.echo(
+            f"aspen: @{name} has lost {', '.join(paths)}, but revoking the primary group's grant failed:",
+            err=True,
+        )
         raise
 
 
@@ -98,7 +101,7 @@ def _shared_with_members(
         had = _grants(settings, name, {"disallow": []})["rules"][0]["paths"] if name else {}
     except Failure as failure:
         if failure.name == errors.AccessDenied.__name__:  # a policy may allow the rules of auth/unix alone
-            click.echo("aspen: you may not see or change what --all-members has given this group", err=True)
+            click.echo("aspen: you may not see or change this group's grants from --all-members", err=True)
         elif failure.name != errors.NotFound.__name__:  # an older daemon has no such grants
             raise
         return "", []

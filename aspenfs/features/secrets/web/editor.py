@@ -113,7 +113,7 @@ class EditorPage:
         shown = await self._seen_fields()
         if clashes := shown.keys() & {row.name for row in self._rows if row.is_new}:
             raise errors.AlreadyExists(f"there is a field {listed(clashes)} already: choose another name")
-        retry = Retry("others keep changing this secret: try again")
+        retry = Retry("other people keep changing this secret: try again")
         while retry.attempt():
             self._found = version = await self._place.versions.read(self._place.name)
             newest = await revealing.read(self._place, version) if mark_of(version) else {}
@@ -145,7 +145,9 @@ class EditorPage:
             return await trio.to_thread.run_sync(changes.merged, shown, newest)
         except errors.Conflict as error:
             self._move_to_newest()
-            raise errors.Conflict(f"{error}. Your changes are below: save again to overrule that") from None
+            raise errors.Conflict(
+                f"{error}. Your changes are below: save again to overwrite that change"
+            ) from None
 
     def _move_to_newest(self) -> None:
         """Makes the form that of the newest version, with the rows that the person has touched."""

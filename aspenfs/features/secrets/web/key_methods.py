@@ -88,7 +88,7 @@ class _KeyRequest:
 
     def _record_at(self, revision: int) -> Record | None:
         if not 0 < revision <= self._store.revision:
-            raise errors.InvalidArgument(f"the revisions go from 1 to {self._store.revision}")
+            raise errors.InvalidArgument(f"the revision must be between 1 and {self._store.revision}")
         value = value_at(self._store, self._key, revision)
         if isinstance(value, str):
             raise errors.NotFound(value)
@@ -209,8 +209,8 @@ class _KeyRequest:
             writes += outcome.action in (RESTORED, DELETED)
             if writes > ROLLBACK_KEYS_MAX:
                 raise errors.TooLarge(
-                    f"a login rolls back at most {ROLLBACK_KEYS_MAX:,} keys at once, so nothing was changed: "
-                    "name a smaller folder, or run it on a member"
+                    f"a login can roll back at most {ROLLBACK_KEYS_MAX:,} keys at once, so nothing was "
+                    "changed: name a smaller folder, or run it on a member"
                 )
 
         is_folder = self._key.endswith(b"/")
@@ -290,13 +290,13 @@ class _KeyRequest:
 
     def _path(self, key: bytes) -> str:
         if not key:
-            raise errors.InvalidArgument("a key needs a name")
+            raise errors.InvalidArgument("the key name must not be empty")
         return self._place.path(as_text(key))
 
     def _range(self) -> tuple[bytes, bytes]:
         start = fields.decoded(self._given, "start", self._key)
         if not start.startswith(self._key) or len(start) > KEY_BYTES_MAX + 1:
-            raise errors.InvalidArgument("start must be the `next` of an answer for this key")
+            raise errors.InvalidArgument("start must be the `next` of a response for this key")
         return KEYS + start, prefix_end(KEYS + self._key)
 
     async def _admit(self) -> None:

@@ -118,7 +118,7 @@ class KeyPlace:
 
     def __init__(self, who: Authorizer, name: str, keys: PlainKeys, store: Store) -> None:
         if len(as_bytes(name)) > KEY_BYTES_MAX:
-            raise errors.NameTooLong(f"a key has at most {KEY_BYTES_MAX} bytes")
+            raise errors.NameTooLong(f"a key name must be at most {KEY_BYTES_MAX} bytes long")
         self.who = who
         self.name = name
         self._keys = keys

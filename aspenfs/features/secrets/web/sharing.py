@@ -82,7 +82,7 @@ async def end_for_unix(place: SecretPlace, users: UnixUsers, rule_name: str) -> 
     place.who.require(SecretsOperation.UPDATE, route)  # first, so that no answer shows which rules exist
     rule = next((rule for rule in await users.all() if rule.name == rule_name), None)
     if rule is None:
-        raise errors.NotFound("that share has ended meanwhile, so nothing was changed")
+        raise errors.NotFound("that grant has already been revoked, so nothing was changed")
     name = f"{place.name}*" if place.is_folder else place.name
     data: dict[str, object] = {"disallow": sorted({place.path(name), place.listing(name)})}
     data |= {"gid": rule.gid} if rule.uid is None else {"uid": rule.uid}
@@ -109,7 +109,7 @@ async def _send(who: Authorizer, data: JSON) -> JSON:
         return (await who.request(SecretsOperation.UPDATE, "identity/grants", data)).data or {}
     except errors.NotFound:
         raise errors.NotFound(
-            "nobody has that name: give one from the page People, or a group with @ before its name"
+            "nobody has that name: give one from the People page, or a group with @ before its name"
         ) from None
     except errors.InvalidArgument as error:
         if error.reason != Reason.NO_GRANT:

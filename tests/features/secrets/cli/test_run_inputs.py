@@ -152,7 +152,7 @@ def test_references_see_env_and_earlier_files_and_follow_them(tmp_path):
 
 def test_a_huge_file_is_refused_with_the_limit(tmp_path):
     (tmp_path / "huge").write_bytes(b"#" * (5 << 20))
-    with pytest.raises(Failure, match="more than 4 MiB"):
+    with pytest.raises(Failure, match="the limit is 4 MiB"):
         Inputs([Secret(f"{tmp_path}/huge", is_env_file=True)], []).first(waits=False)
 
 

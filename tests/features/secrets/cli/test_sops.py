@@ -91,7 +91,7 @@ def test_a_file_is_encrypted_in_place_and_read_by_the_original(run: Run, tmp_pat
     assert YAML(typ="safe").load(original(path.read_bytes(), "decrypt")) == YAML(typ="safe").load(PLAIN)
     assert run("decrypt", "app.yaml").stdout == PLAIN
     assert run("decrypt", "--output", "/dev/stdout", "app.yaml").stdout == PLAIN
-    assert "encrypted already" in run("encrypt", "--age", RECIPIENTS[0], "app.yaml", code=1).stderr
+    assert "already encrypted" in run("encrypt", "--age", RECIPIENTS[0], "app.yaml", code=1).stderr
 
 
 def test_stdin_and_other_formats(run: Run, secret: Path) -> None:
@@ -142,22 +142,25 @@ def test_creation_rules(run: Run, tmp_path: Path) -> None:
     (tmp_path / "deep/a.yaml").write_text("user: app\npassword: x\n")
     run("encrypt", "-i", "deep/a.yaml")
     assert (tmp_path / "deep/a.yaml").read_text().startswith("user: app\npassword: ENC[")
-    assert "1 of 2 key groups open, 2 are needed" in run("decrypt", "deep/a.yaml", code=1).stderr
+    assert (
+        "1 of 2 key groups could be decrypted, and 2 are needed"
+        in run("decrypt", "deep/a.yaml", code=1).stderr
+    )
     both = {"SOPS_AGE_KEY": "\n".join(KEYS[:2])}
     assert run("decrypt", "deep/a.yaml", **both).stdout == "user: app\npassword: x\n"
     run("encrypt", "--filename-override", "x.json", "--output", "x.json", given="{}")
     assert (tmp_path / "x.json").read_text().count("recipient") == 2
     refused = run("encrypt", "--filename-override", "kms.yaml", given="a: 1", code=1).stderr
-    assert "creation_rules: number 2: kms: new files can be encrypted for age recipients only" in refused
+    assert "creation_rules: rule 2: kms: new files can be encrypted for age recipients only" in refused
     assert (
-        "no creation rule fits"
+        "no creation rule matches"
         in run("encrypt", "--filename-override", "x.yaml", given="a: 1", code=1).stderr
     )
     run("encrypt", "--filename-override", "x.yaml", "--age", RECIPIENTS[0], given="a: 1")
 
 
 def test_nobody_to_encrypt_for(run: Run) -> None:
-    assert "nobody to encrypt for" in run("encrypt", "--input-type", "yaml", given="a: 1", code=1).stderr
+    assert "no recipients were given" in run("encrypt", "--input-type", "yaml", given="a: 1", code=1).stderr
 
 
 # --- keys ---
@@ -168,7 +171,7 @@ def test_identities_come_from_the_places_of_the_original(run: Run, secret: Path,
     (tmp_path / "other.txt").write_text(KEYS[1])
     none = {"SOPS_AGE_KEY": ""}
     refused = run("decrypt", "app.yaml", **none, code=1).stderr
-    assert f"there is no identity; it is encrypted for {RECIPIENTS[0]}" in refused
+    assert f"no identity was found; it is encrypted for {RECIPIENTS[0]}" in refused
     assert run("decrypt", "app.yaml", **none, SOPS_AGE_KEY_FILE="key.txt").stdout == PLAIN
     assert run("decrypt", "app.yaml", **none, SOPS_AGE_KEY_CMD="cat 'key.txt'").stdout == PLAIN
     assert (
@@ -190,7 +193,7 @@ def test_what_is_wrong_with_the_keys_is_said_by_place(run: Run, secret: Path, tm
         ({"SOPS_AGE_KEY_FILE": "key.txt"}, "key.txt: line 2: a damaged identity"),
         ({"SOPS_AGE_KEY_FILE": "none.txt"}, "none.txt: No such file"),
         ({"SOPS_AGE_KEY_CMD": "false"}, "SOPS_AGE_KEY_CMD: exited with code 1"),
-        ({"SOPS_AGE_KEY_CMD": "no-such-program"}, "SOPS_AGE_KEY_CMD: can not be run"),
+        ({"SOPS_AGE_KEY_CMD": "no-such-program"}, "SOPS_AGE_KEY_CMD: cannot be run"),
     ):
         assert cause in run("decrypt", "app.yaml", **variables, code=1).stderr
 
@@ -231,7 +234,7 @@ def test_files_for_pgp_keys_are_read_through_gpg(run: Run, gpg_home: str) -> Non
     assert len(files) == 15
     for path in files:
         if path.name == "no_mac.yaml":
-            assert "sops.mac: missing" in run("decrypt", str(path), GNUPGHOME=gpg_home, code=1).stderr
+            assert "sops.mac is missing" in run("decrypt", str(path), GNUPGHOME=gpg_home, code=1).stderr
         else:
             assert "ENC[" not in run("decrypt", str(path), GNUPGHOME=gpg_home).stdout
     refused = run("decrypt", str(files[0]), SOPS_GPG_EXEC="/nonexistent", code=1).stderr
@@ -251,7 +254,7 @@ def test_rotate_changes_the_data_key_and_who_can_open(run: Run, secret: Path, tm
     again = run("rotate", "--rm-age", RECIPIENTS[0], "app.yaml", SOPS_AGE_KEY=KEYS[1], code=1)
     assert f"it is not encrypted for {RECIPIENTS[0]}" in again.stderr
     alone = run("rotate", "--rm-age", RECIPIENTS[1], "app.yaml", SOPS_AGE_KEY=KEYS[1], code=1)
-    assert "nobody to encrypt for" in alone.stderr
+    assert "no recipients were given" in alone.stderr
 
 
 # --- exec-env ---
@@ -271,9 +274,9 @@ def test_exec_env_gives_values_by_the_environment_alone(run: Run, tmp_path: Path
 
 
 def test_exec_env_refuses_what_is_no_variable(run: Run, secret: Path, tmp_path: Path) -> None:
-    assert "db: has several values" in run("exec-env", "app.yaml", "true", code=1).stderr
+    assert "db: is a list or a mapping" in run("exec-env", "app.yaml", "true", code=1).stderr
     (tmp_path / "b.yaml").write_bytes(sealed('a: "x\\0y"\n'))
-    assert "'a': no variable can have" in run("exec-env", "b.yaml", "true", code=1).stderr
+    assert "'a': invalid name or value" in run("exec-env", "b.yaml", "true", code=1).stderr
 
 
 # --- edit ---
@@ -330,8 +333,8 @@ def test_the_text_is_private_and_in_memory(edit: Run, secret: Path, tmp_path: Pa
         ("true", 0, "nothing was changed"),
         ('sed -i s/hunter2/lost/ "$1"; exit 3', 1, "the editor exited with code 3: nothing was written"),
         ('echo "a: b: c" >> "$1"', 1, "app.yaml: nothing was written"),
-        ('echo "sops: mine" >> "$1"', 1, "encrypted already"),
-        (': > "$1"', 1, "an empty file"),
+        ('echo "sops: mine" >> "$1"', 1, "already encrypted"),
+        (': > "$1"', 1, "the file is empty"),
         ('rm "$1"', 1, "No such file"),
     ],
 )
@@ -386,8 +389,8 @@ def test_nothing_is_left_if_the_command_is_asked_to_end(
 
 
 def test_there_has_to_be_an_editor(run: Run, secret: Path, tmp_path: Path) -> None:
-    assert "there is no editor" in run("edit", "app.yaml", PATH=str(tmp_path), code=1).stderr
-    assert "the editor none can not be run" in run("edit", "app.yaml", EDITOR="none", code=1).stderr
+    assert "no editor was found" in run("edit", "app.yaml", PATH=str(tmp_path), code=1).stderr
+    assert "the editor none cannot be run" in run("edit", "app.yaml", EDITOR="none", code=1).stderr
 
 
 def test_options_choose_what_is_encrypted_and_the_owner_stays(tmp_path: Path) -> None:
@@ -396,7 +399,7 @@ def test_options_choose_what_is_encrypted_and_the_owner_stays(tmp_path: Path) ->
     owner = (4711, 4712) if os.geteuid() == 0 else (os.geteuid(), os.getegid())
     os.chown(path, *owner)
     line = f"secrets sops encrypt -i --age {RECIPIENTS[0]} --encrypted-regex ^pass --mac-only-encrypted"
-    assert "do not go together" in aspen(f"{line} {path} --output {tmp_path}/other", USAGE)
+    assert "cannot be combined" in aspen(f"{line} {path} --output {tmp_path}/other", USAGE)
     assert "in place" in aspen(f"{line} --input-type yaml -", USAGE, PLAIN)
     aspen(f"{line} {path}")
     found = YAML(typ="safe").load(path)

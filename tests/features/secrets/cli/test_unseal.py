@@ -10,8 +10,8 @@ from tests.support.control.calling import REFUSED, Aspen
 @pytest.mark.parametrize(
     ("options", "is_sealed", "stdin", "code", "said"),
     [
-        ("--cluster", False, "", REFUSED, "no share"),
-        ("", True, "\n", REFUSED, "no share"),
+        ("--cluster", False, "", REFUSED, "no key share"),
+        ("", True, "\n", REFUSED, "no key share"),
         ("--cluster", False, "wrong\n", REFUSED, "refused by n2"),
         ("", False, "", 0, "are open"),
         ("--reset", True, "", 0, "0 of 1"),

@@ -89,7 +89,10 @@ class Program:
             number = -self._code if -self._code in STOPPING else signal.SIGTERM
             self._end_the_rest(number, math.inf if has_manager else self._reaction.grace_s)
         elif self._code == 0 and self._processes():
-            say("the program has left processes, which get no more changes: keep it in the foreground")
+            say(
+                "the program has left processes behind, which get no further "
+                "changes: keep it in the foreground"
+            )
         process.exit_like(self._code)
 
     # --- changes ---
@@ -134,7 +137,10 @@ class Program:
         else:
             say(f"sending {number.name} to the program, because {cause}")
             if state.directory != former.directory and number != signal.SIGTERM:
-                say("a signal cannot change the working directory: unless the program does, drop --signal")
+                say(
+                    "a signal cannot change the working directory: unless the "
+                    "program does so itself, drop --signal"
+                )
             if state.variables != former.variables and not self._reaction.renews_variables:
                 say("the program keeps its old variables, since a signal cannot change them: add --restart")
             self._pass_on(number)
@@ -164,7 +170,7 @@ class Program:
         for number in (signal.SIGTERM, signal.SIGCONT):
             descendants.send([self._main()], number)
         if not self._wait_until(self._has_ended, self._reaction.grace_s):
-            say("killing the program, which has not ended within --grace")
+            say("killing the program, which did not exit within --grace")
         while self._code is None:
             descendants.send([self._main()], signal.SIGKILL)
             self._wait(_LOOK_S)
@@ -179,7 +185,7 @@ class Program:
         descendants.send(left, number)
         descendants.send(left, signal.SIGCONT)
         if not self._wait_until(lambda: not self._processes(), grace_s):
-            say("killing the program's other processes, which have not ended within --grace")
+            say("killing the program's other processes, which did not exit within --grace")
         descendants.end(living=self._processes)
         self._wait_until(lambda: not self._processes(), grace_s)  # for their ports and locks
 

@@ -89,7 +89,7 @@ class Turns:
         if self._suspect:
             self._forget_if_untried()
         if not self._lock():
-            raise Failure("another host has its turn")
+            raise Failure("another host is taking its turn")
         self.observe(read_inputs)
         if self._suspect:  # a line has appeared since this poll began, and the next poll judges it
             self._unlock()

@@ -76,7 +76,7 @@ def _of_env_file(
     from aspenfs.features.secrets.service.env_files import read_env  # imported late, to keep --env fast
 
     if shape_of(content) is Shape.FIELDS:
-        raise Failure(f"{path} is a JSON object, and no .env file", advice=f"use --env {path}")
+        raise Failure(f"{path} is a JSON object, not a .env file", advice=f"use --env {path}")
     try:
         text = user_files.decode(content, path)
     except errors.InvalidArgument as error:
@@ -135,8 +135,8 @@ def _newline_warning(name: str, path: str) -> str:
     The newline stays, since it may be part of a key with which data is encrypted already.
     """
     return (
-        f"{name} ends with a newline in {path}, and the program gets that too; if it is not meant, store the "
-        'value again without it, as `printf %s "$(COMMAND)"` prints it'
+        f"{name} ends with a newline in {path}, and the program gets that too; if that is not intended, "
+        'store the value again without it, as `printf %s "$(COMMAND)"` prints it'
     )
 
 
@@ -176,11 +176,11 @@ def _encoded(fields: Mapping[str, Any]) -> dict[bytes, bytes]:
 
 def _check(path: str, name: bytes, value: bytes) -> None:
     if not name or b"=" in name or b"\0" in name:
-        reason = "no variable can have this name"
+        reason = "this is not a valid variable name"
     elif b"\0" in value:
-        reason = "no variable can hold NUL"
+        reason = "a variable cannot contain a NUL byte"
     elif len(name) + 1 + len(value) > VARIABLE_BYTES_MAX:
-        reason = "no variable can hold 128 KiB"
+        reason = "a variable must be smaller than 128 KiB"
     else:
         return
     raise Failure(

@@ -60,13 +60,13 @@ def run_check(command: str, state: InputState) -> None:
         try:
             code = shell.wait(CHECK_S_MAX)
         except subprocess.TimeoutExpired:
-            raise Failure(f"the command of --check has not ended within {CHECK_S_MAX} s") from None
+            raise Failure(f"the --check command did not finish within {CHECK_S_MAX} s") from None
         finally:
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(shell.pid, signal.SIGKILL)
             signal.signal(signal.SIGCHLD, former)
     if code:
-        raise Failure(f"the command of --check has failed with exit code {as_in_a_shell(code)}")
+        raise Failure(f"the --check command failed with exit code {as_in_a_shell(code)}")
 
 
 class _FailedCheck(NamedTuple):

@@ -122,7 +122,7 @@ class AccessImport:
         try:
             self._theirs[kind] = _read_all(self._source, kind)
         except Refused as refused:
-            result = ImportResult(LEFT_OUT, f"identity/{kind} cannot be read there: {refused}")
+            result = ImportResult(LEFT_OUT, f"identity/{kind} cannot be read from the source: {refused}")
             self._hindrance = self._attempt("identities", f"identity/{kind}", lambda: result)
         if self._theirs[kind]:
             local = _read_all(self._destination, kind).values()
@@ -134,13 +134,15 @@ class AccessImport:
         name = path.removeprefix("auth/")
         ours = self._destination.read("sys/auth").get(f"{name}/")
         if ours is not None and ours["type"] != kind:
-            self.unlike[path] = f"is of type {ours['type']} here and {kind} there"
-            return ImportResult(FAILED, f"it {self.unlike[path]}; move this cluster's with sys/remount")
+            self.unlike[path] = f"has the type {ours['type']} here and {kind} in the source"
+            return ImportResult(
+                FAILED, f"it {self.unlike[path]}; move this cluster's method with sys/remount"
+            )
         try:
             tuned = self._source.read(f"sys/mounts/{path}/tune") or {}
         except Refused as refused:
             return ImportResult(
-                LEFT_OUT, f"its tuning cannot be read, so nothing of it comes; there: {refused}"
+                LEFT_OUT, f"it was not imported, since its tuning cannot be read from the source: {refused}"
             )
         self._importer.note_fields(path, "auth method", theirs, tuned)
         limits = {name: tuned[name] for name, usual in _UNTUNED.items() if tuned.get(name, usual) != usual}
@@ -194,7 +196,7 @@ class AccessImport:
         groups = self._theirs["group"]
         if has_second_factor:
             self._hindrance = ImportResult(
-                FAILED, "logins there may need a second factor, which cannot be copied"
+                FAILED, "logins to the source may need a second factor, which cannot be copied"
             )
         owners = {  # the local entity that has each alias
             _key(alias): entity
@@ -224,7 +226,7 @@ class AccessImport:
         assert self._plan is not None
         if theirs.get("disabled") or any(map(self._plan.restricts_others, self._all_policies(theirs))):
             self._hindrance = ImportResult(
-                FAILED, f"{path} restricts logins there, but would not here: fix it first"
+                FAILED, f"{path} restricts logins in the source, but would not here: fix it first"
             )
 
     def _all_policies(self, theirs: JSON) -> set[str]:
@@ -254,7 +256,7 @@ class AccessImport:
         for name in self._plan.foreign:
             if name in names or any(fnmatchcase(name, pattern) for pattern in patterns):
                 raise errors.InvalidArgument(
-                    f"it would grant the policy {name}, which is not the same here as there"
+                    f"it would grant the policy {name}, which differs from the source's"
                 )
 
     def _aliases(self, aliases: Iterable[JSON]) -> tuple[Mapping[tuple[str, str], JSON], str]:
@@ -305,7 +307,9 @@ class AccessImport:
                 name not in aliases or _differences(aliases[name], local_aliases[name])
                 for name in local_aliases
             )
-            differs = _differences(data, ours) or ("it has other aliases here" if has_others else "")
+            differs = _differences(data, ours) or (
+                "its aliases differ from the source's" if has_others else ""
+            )
         lacks_aliases = bool(aliases.keys() - local_aliases.keys())
         absent = not differs and (ours is None or is_unset or lacks_aliases)
         write = partial(self._write_identity, kind, {**data, "name": theirs["name"]}, ours, aliases)
@@ -351,7 +355,7 @@ class AccessImport:
                     self._ids[theirs["id"]] = owners[key]["id"]
                     return ImportResult(UNCHANGED)
                 raise errors.InvalidArgument(
-                    f"an alias of it belongs to the entity {owners[key]['name']} here: delete that"
+                    f"one of its aliases belongs to the local entity {owners[key]['name']}: delete that one"
                 )
         data = {
             "policies": theirs.get("policies") or [],
@@ -414,7 +418,7 @@ class AccessImport:
         if method.type in ("jwt", "oidc", "cert"):
             result = self._attempt("settings", f"{path}/config", partial(self._config, method))
             if result.outcome in (DIFFERS, FAILED, LEFT_OUT):
-                hindrance = ImportResult(result.outcome, f"{path}/config is not the same here as there")
+                hindrance = ImportResult(result.outcome, f"{path}/config differs from the source's")
         self._each(f"{path}/{ROLE_LISTS[method.type]}", partial(self._role, method, hindrance))
 
     def _each(self, directory: str, take: Callable[[str], ImportResult]) -> None:
@@ -435,14 +439,14 @@ class AccessImport:
             theirs = {name: value for name, value in config.items() if not name.endswith("_cache_size")}
             revoked = self._source.names(f"{method.path}/crls") if method.type == "cert" else ()
         except Refused as refused:
-            return ImportResult(LEFT_OUT, f"there: {refused}")
+            return ImportResult(LEFT_OUT, f"the source refused: {refused}")
         if missing := [name for name in revoked if self._find(f"{method.path}/crls/{name}") is None]:
             return ImportResult(
-                FAILED, f"Vault does not give its CRLs out: write {method.path}/crls/{missing[0]}"
+                FAILED, f"Vault does not export its CRLs: write {method.path}/crls/{missing[0]}"
             )
         ours = self._find(path)
         if ours and not theirs and method.type != "cert":
-            return ImportResult(FAILED, "it names an issuer here, and none there")
+            return ImportResult(FAILED, "it names an issuer here, and none in the source")
         ours = ours or {}
         client = theirs.pop("oidc_client_id", "")
         if client and not ours.get("oidc_client_id"):
@@ -508,12 +512,13 @@ class AccessImport:
             ours = _authority(self._destination.read, mount.here)
             if ours and not self._importer.overwrites:
                 # This is set first, so that it also holds if the source cannot be read.
-                hindrance = ImportResult(DIFFERS, f"{mount.here}/ has another authority here")
+                hindrance = ImportResult(DIFFERS, f"{mount.here}/ has a different CA here")
             if ours == _authority(self._source.object, mount.there):
                 hindrance = None
                 return ImportResult(UNCHANGED)
             advice = (
-                f"write {mount.here}/config/ca, with your copy of it or for a new one that hosts must trust"
+                f"write {mount.here}/config/ca, either with your copy of the key or to "
+                "create a new CA that hosts must trust"
             )
             return ImportResult(LEFT_OUT, "the authority's private key" + ("" if ours else f": {advice}"))
 
@@ -585,17 +590,19 @@ def _supported(route: RouteMatch | None, theirs: JSON) -> JSON:
     Raises InvalidArgument if the source has set another field, since that one may be a restriction.
     """
     if route is None:
-        raise errors.InvalidArgument("this name is not possible here")
+        raise errors.InvalidArgument("this name is not valid in aspenfs")
     fields = route.route.fields(_UPDATE)
     if unknown := sorted(name for name, value in theirs.items() if value and name not in fields):
-        raise errors.InvalidArgument(f"{unknown[0]}: is unknown to aspenfs; write the rest by hand")
+        raise errors.InvalidArgument(
+            f"aspenfs does not support the field {unknown[0]}; write the other fields by hand"
+        )
     return fields.check(theirs)[0]
 
 
 def _differences(theirs: JSON, ours: JSON) -> str:
     """Returns a sentence that names the fields of `theirs` with another value in `ours`; else ""."""
     names = [name for name, value in theirs.items() if _comparable(value) != _comparable(ours.get(name))]
-    return f"these are others here: {', '.join(names)}" if names else ""
+    return f"these fields differ from the source's: {', '.join(names)}" if names else ""
 
 
 def _comparable(value: Any) -> Any:

@@ -74,15 +74,15 @@ _TABLES: Final = {"sys/auth": "auth methods", "sys/audit": "audit devices"}
 SENTINEL: Final = ("sys/policies/egp", "sys/policies/rgp")
 _SECOND_FACTOR: Final = "identity/mfa/login-enforcement"
 _LISTS: Final = {
-    _SECOND_FACTOR: "requirements of a second factor",
+    _SECOND_FACTOR: "MFA login enforcements",
     "identity/oidc/client": "clients of its OIDC provider",
     "identity/oidc/role": "roles for identity tokens",
     "sys/leases/lookup": "leases",
-    "sys/namespaces": "namespaces with all that they hold",
+    "sys/namespaces": "namespaces and their contents",
     "sys/policies/password": "password policies",
     **dict.fromkeys(SENTINEL, "Sentinel policies"),
     "sys/quotas/rate-limit": "rate limits",
-    "sys/quotas/lease-count": "limits of leases",
+    "sys/quotas/lease-count": "lease count quotas",
 }
 
 
@@ -102,7 +102,7 @@ def left_behind(there: SourceVault) -> Mapping[str, str]:
         except (Refused, Failure):
             unseen.append(f"{kind} ({path})")
     if unseen:
-        descriptions["sys"] = f"whatever there is of these, which the token cannot list: {', '.join(unseen)}"
+        descriptions["sys"] = f"anything of these kinds, which the token cannot list: {', '.join(unseen)}"
     return descriptions
 
 
@@ -170,7 +170,7 @@ class ImportRun:
         if unknown := sorted(self._renames.keys() - mounts.keys()):
             raise Failure(f"--rename: {unknown[0]} is not among the mounts that are imported")
         if clashes := sorted(mounts.keys() & self._renames.values()):
-            raise Failure(f"--rename: {clashes[0]} is the path of another mount there")
+            raise Failure(f"--rename: {clashes[0]} is the path of another mount in the source")
         imports_all = not wanted
         self._settle_deleted(mounts, is_whole=imports_all)
         policies: Mapping[str, SourcePolicy] = {}
@@ -231,7 +231,7 @@ class ImportRun:
             if first:  # the new outcome replaces it
                 self.counts[kind] -= Counter([first.outcome])
             outcome = DIFFERS if result.outcome in (IMPORTED, OVERWRITTEN) else result.outcome
-            reason = result.reason or "the source has more than has arrived; repeat the command"
+            reason = result.reason or "the source has data that was not imported; repeat the command"
             self._note(kind, path, ImportResult(outcome, f"after the import, {reason}"))
         self.compared = {
             "items": sum(count.total() for count in again.counts.values()),
@@ -266,7 +266,8 @@ class ImportRun:
             wide = [name for name, text in texts.items() if reaches_by_wildcard(text, target)]
             if wide and any(names_mount(text, path) for text in texts.values()):
                 return ImportResult(
-                    FAILED, f"the policy {wide[0]} here would reach {target}/ past the rules for {path}/"
+                    FAILED,
+                    f"the local policy {wide[0]} would apply to {target}/, bypassing the rules for {path}/",
                 )
         kind = kind_of(mount)
         # `init` makes secret/ as version 2, and older Vaults have it as version 1. So a local mount that
@@ -323,7 +324,8 @@ class ImportRun:
             policy = self._policy_plan.exposing_policy(path)
         if policy and not self._importer.has(mount, path):
             return ImportResult(
-                FAILED, f"the policy {policy} differs, and would let more people read it here than there"
+                FAILED,
+                f"the policy {policy} differs, and would let more people read it here than in the source",
             )
         return take(mount, name)
 
@@ -335,9 +337,11 @@ class ImportRun:
                 text = str(self._source.object(f"sys/policies/acl/{name}")["policy"])
                 return SourcePolicy.read(self._access.translate(text))
             except Refused as refused:
-                return SourcePolicy.unread(f"there: {refused}") if refused.status != 404 else None
+                return (
+                    SourcePolicy.unread(f"the source refused: {refused}") if refused.status != 404 else None
+                )
             except KeyError:
-                return SourcePolicy.unread("the answer has no text")
+                return SourcePolicy.unread("the source's response has no policy text")
 
         names = [name for name in self._source.names("sys/policies/acl") if name != "root"]
         self._reporter.say("policies")
@@ -350,7 +354,7 @@ class ImportRun:
         unlike = {path: self._importer.obstacle(path, kind_of(mount)) for path, mount in mounts.items()}
         unlike |= self._access.unlike
         for path, target in self._renames.items():
-            unlike |= {target: f"is the mount {path}/ there", path: f"is {target}/ here"}
+            unlike |= {target: f"is the mount {path}/ in the source", path: f"is {target}/ here"}
         self._policy_plan = PolicyPlan(
             theirs,
             self._policies_here(),
@@ -383,7 +387,9 @@ class ImportRun:
                 path = name.strip("/")
                 enclosing = self._source.object(f"sys/internal/ui/mounts/{path}")
                 if str(enclosing.get("path", "")).strip("/") != path:
-                    raise Failure(f"{path} is no mount there, but lies in {enclosing.get('path')}")
+                    raise Failure(
+                        f"{path} is not a mount in the source, but a path inside {enclosing.get('path')}"
+                    )
                 yield path, enclosing
             return
         for path, mount in sorted(self._source.object("sys/mounts").items()):
@@ -438,12 +444,12 @@ class ImportRun:
         except _FATAL:
             raise
         except Refused as refused:
-            return ImportResult(FAILED, f"there: {refused}")
+            return ImportResult(FAILED, f"the source refused: {refused}")
         except errors.AspenError as error:
             return ImportResult(FAILED, str(error) or type(error).__name__)
         except (KeyError, TypeError, ValueError, OverflowError, RecursionError) as error:
             # The error's text is left out, since it may show a secret value.
-            return ImportResult(FAILED, f"the answer cannot be taken over ({type(error).__name__})")
+            return ImportResult(FAILED, f"the source's response cannot be imported ({type(error).__name__})")
 
     def _attempt(self, kind: str, path: str, take: Callable[[], ImportResult]) -> ImportResult:
         """Imports one item by `take`, and records and returns the result."""
@@ -473,16 +479,16 @@ def _under_sentinel(name: str, policy: SourcePolicy) -> SourcePolicy:
     """Marks a policy as not to be imported, since Sentinel's restrictions on it cannot be copied."""
     if name == DEFAULT or policy.refusal:
         return policy
-    return policy._replace(refusal="Sentinel policies may restrict it there")
+    return policy._replace(refusal="Sentinel policies may restrict it in the source")
 
 
 def _renames(context: click.Context, option: click.Parameter, words: Sequence[str]) -> Mapping[str, str]:
     pairs = [[part.strip("/") for part in word.split("=")] for word in words]
     if any(len(pair) != 2 or not all(pair) for pair in pairs):
-        raise click.BadParameter("write MOUNT=NAME, such as keys=vault-keys")
+        raise click.BadParameter("the value must have the form MOUNT=NAME, such as keys=vault-keys")
     paths = [path for pair in pairs for path in pair]
     if len(set(paths)) < len(paths):
-        raise click.BadParameter("a path comes twice")
+        raise click.BadParameter("a path is given twice")
     return {pair[0]: pair[1] for pair in pairs}
 
 
@@ -493,7 +499,8 @@ def _renames(context: click.Context, option: click.Parameter, words: Sequence[st
 @click.option(
     "--token-file",
     metavar="FILE",
-    help="Read the token; - is standard input. Default: $VAULT_TOKEN, ~/.vault-token, or it is asked for.",
+    help="Read the token from this file; - is standard input. Default: "
+    "$VAULT_TOKEN, ~/.vault-token, or a prompt.",
 )
 @click.option(
     "--ca",
@@ -507,16 +514,20 @@ def _renames(context: click.Context, option: click.Parameter, words: Sequence[st
     metavar="MOUNT=NAME",
     multiple=True,
     callback=_renames,
-    help="Import MOUNT under another path; several times.",
+    help="Import MOUNT under another path; may be repeated.",
 )
-@click.option("--overwrite", is_flag=True, help="Replace what differs here; KV version 2 keeps old values.")
+@click.option(
+    "--overwrite",
+    is_flag=True,
+    help="Overwrite items that differ from the source; KV version 2 keeps old values.",
+)
 @click.option("--prune", is_flag=True, help="Remove unchanged copies of what the source has deleted since.")
 @click.option(
     "--destroy-keys",
     is_flag=True,
     help="Let --overwrite and --prune destroy transit keys that the source lacks.",
 )
-@click.option("--dry-run", is_flag=True, help="Write nothing; say what would be done.")
+@click.option("--dry-run", is_flag=True, help="Write nothing; show what would be done.")
 @json_option
 @click.pass_obj
 def import_(
@@ -534,14 +545,15 @@ def import_(
 ) -> None:
     """Import secrets, policies and logins from the Vault or OpenBao at ADDRESS.
 
-    Secrets come with all their versions, their times and settings, transit keys that may be exported with all
-    versions, and policies as they are written. So do auth methods, roles, entities and groups, but no
-    passwords. Nothing is changed there. With MOUNT only those mounts come, and no policies or logins. Nothing
-    comes that would give somebody more rights here than there. The summary lists all that is left behind.
+    It imports secrets with all their versions, times and settings, exportable transit keys with all versions,
+    and policies as they are written. It also imports auth methods, roles, entities and groups, but no
+    passwords. The source is not changed. With MOUNT, only those mounts are imported, and no policies or
+    logins. Nothing is imported that would give somebody more rights than in the source. The summary lists all
+    that is left out.
 
-    It can be interrupted and started again: what is here already stays. What differs here is reported, and
-    replaced only with --overwrite. Exit code 1 if anything differs or failed, or if a copy remains of
-    something that the source has deleted.
+    You can interrupt it and start it again: imported items stay. Items that differ from the source are
+    reported, and replaced only with --overwrite. The exit code is 1 if anything differs or failed, or if a
+    copy remains of something that the source has deleted.
     """
     if destroy_keys and not (overwrite or prune):
         raise click.UsageError("--destroy-keys needs --overwrite or --prune")
@@ -588,7 +600,7 @@ def _copies(there: SourceVault, here: LocalSecrets, importer: Importer) -> Copie
             "the daemon is too old to remember copies, and to keep overwritten values: run `aspen restart`"
         )
     except errors.AccessDenied:
-        cause = "only an import by root remembers what it has copied"
+        cause = "only an import by root records what it has copied"
     if importer.prunes:
         raise Failure(cause)
     click.echo(f"aspen: warning: {cause}", err=True)

@@ -123,7 +123,9 @@ class Copies:
                 elif self._source.read(copy.origin.there) is not None:
                     return ImportResult(UNCHANGED)
             except Refused as refused:
-                return ImportResult(LEFT_OUT, f"its copy stays, since it cannot be read there: {refused}")
+                return ImportResult(
+                    LEFT_OUT, f"its copy stays, since it cannot be read from the source: {refused}"
+                )
             if obstacle := self._obstacle(copy, state):
                 return ImportResult(DELETED, f"the source has deleted it; {obstacle}")
             if not self._importer.dry_run:
@@ -140,17 +142,17 @@ class Copies:
         here = copy.origin.here
         by_hand = f"so only `aspen secrets delete {shlex.quote(here)}` removes it"
         if state != copy.digest:
-            return f"it {'was' if copy.digest else 'may have been made or'} changed here, {by_hand}"
+            return f"it {'was' if copy.digest else 'may have been created or'} changed here, {by_hand}"
         if copy.kind == "identities" and self._has_local_ties(here):
-            return f"it has SSH keys or groups from here, {by_hand}"
+            return f"it has SSH keys or groups that were added here, {by_hand}"
         if copy.kind in _TABLES and self._has_settings(here):
-            return f"its settings may be from here, {by_hand}"
+            return f"its settings may have been changed here, {by_hand}"
         if copy.kind == "keys" and not (self._importer.prunes and self._importer.destroys_keys):
             return "--prune with --destroy-keys removes it, and its ciphertexts are then unreadable"
         if not self._importer.prunes:
             return "--prune removes it here"
         if copy.kind in _TABLES and (not copy.origin.items or self._has_items(copy.origin.items)):
-            return f"it may hold more than copies, {by_hand}"
+            return f"it may hold more than imported copies, {by_hand}"
         denies = copy.kind == "policies" and '"deny"' in self._destination.read(here)["policy"]
         if denies and (holder := self._holders().get(copy.path)) and holder not in self._removed:
             return f"it restricts {holder} here, {by_hand}"

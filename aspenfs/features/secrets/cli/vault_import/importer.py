@@ -241,7 +241,7 @@ class Importer:
         for local_path, local_mount in self._mounts.items():
             if local_path == f"{path}/":
                 if kind_of(local_mount) != kind:
-                    return f"is of type {kind_of(local_mount)} here and {kind} there"
+                    return f"has the type {kind_of(local_mount)} here and {kind} in the source"
             elif local_path.startswith(f"{path}/") or path.startswith(local_path):
                 return f"overlaps the mount {local_path} here"
         return ""
@@ -324,7 +324,7 @@ class Importer:
         try:
             theirs = self._source.read(f"{mount.there}/config/keys") or {}
         except Refused as refused:
-            return ImportResult(LEFT_OUT, f"config/keys with disable_upsert; there: {refused}")
+            return ImportResult(LEFT_OUT, f"config/keys with disable_upsert; the source refused: {refused}")
         return self._configure(mount, "config/keys", _transit_settings, theirs)
 
     def _configure(
@@ -338,7 +338,7 @@ class Importer:
         theirs = supported(answer)
         target = f"{mount.here}/{path}"
         ours = supported({} if self._is_new(mount) else self._destination("read", target))
-        differs = "its settings are others here" if ours != theirs else ""
+        differs = "its settings differ from the source's" if ours != theirs else ""
         is_default = bool(differs) and ours == supported({})
         return self.decide(differs, lambda: self._destination("update", target, theirs), absent=is_default)
 
@@ -391,7 +391,7 @@ class Importer:
             number = self._other_value(mount, path, metadata, origins)
             if number:
                 advice = f"delete {mount.here}/metadata/{path} here, and repeat the command"
-                return ImportResult(DIFFERS, f"version {number} has another value: {advice}", left_behind)
+                return ImportResult(DIFFERS, f"version {number} has a different value: {advice}", left_behind)
         return result._replace(outcome=IMPORTED) if changed or missing else result
 
     def _other_value(self, mount: MountPaths, path: str, metadata: JSON, origins: Mapping[int, int]) -> str:
@@ -417,7 +417,7 @@ class Importer:
         for number in numbers:
             data = self._source.object(f"{mount}/data/{path}", version=number)["data"]
             if data is None:
-                raise Refused(404, f"version {number} was deleted there meanwhile: import it again")
+                raise Refused(404, f"version {number} was deleted in the source meanwhile: import it again")
             value_bytes = len(exact_json.dumps(data))
             if part and (part_bytes + value_bytes > PART_BYTES_MAX or len(part) == PART_VERSIONS_MAX):
                 yield part
@@ -435,7 +435,7 @@ class Importer:
         local = None if self._is_new(mount) else self._destination.find(target)
         differs = ""
         if local is not None and not exact_json.is_same(local, data):
-            differs = "its value is another one here, and KV version 1 keeps no earlier one"
+            differs = "its value differs from the source's, and KV version 1 keeps no earlier value"
         return self.decide(differs, lambda: self._destination("update", target, data), absent=local is None)
 
     # --- policies and keys ---
@@ -452,14 +452,14 @@ class Importer:
         """
         their_key = self._source.object(f"{mount.there}/keys/{name}")
         if not their_key.get("exportable"):
-            return ImportResult(LEFT_OUT, "it may not be exported")
+            return ImportResult(LEFT_OUT, "it is not exportable")
         key, versions = read_export(*_export(self._source.object, mount.there, their_key), time.time_ns())
         our_key = None if self._is_new(mount) else self._destination.find(f"{mount.here}/keys/{name}")
         self.note_fields(mount.here, "keys", their_key)
         # The source exports no version below its min_decryption_version, although it may still have some.
         has_unexported = min(versions) > max(1, fields.integer(their_key, "min_available_version"))
         left_behind = (
-            f"its versions below {min(versions)}; lower min_decryption_version there"
+            f"its versions below {min(versions)}; lower min_decryption_version in the source"
             if has_unexported
             else ""
         )
@@ -486,7 +486,7 @@ class Importer:
     ) -> _KeyDifference:
         """Compares a local transit key, whose settings are `ours`, with the source's `key` and `versions`."""
         if not ours["exportable"]:
-            return _KeyDifference("it may not be exported here", destroys=True)
+            return _KeyDifference("the local key is not exportable", destroys=True)
         exported = _export(self._destination.read, mount.here, ours)
         local_key, local_versions = read_export(*exported, time.time_ns())
         secrets = _secrets(versions)
@@ -497,9 +497,9 @@ class Importer:
         destroys = not (is_subset and set(hidden) <= secrets.keys())
         if local_secrets != secrets:
             is_older = is_subset and local_key.latest_version < key.latest_version
-            return _KeyDifference("it has other versions here", is_older, destroys)
+            return _KeyDifference("its versions differ from the source's", is_older, destroys)
         if _comparable(local_key) != _comparable(key):
-            return _KeyDifference("its settings are others here", destroys=destroys)
+            return _KeyDifference("its settings differ from the source's", destroys=destroys)
         return _KeyDifference()
 
 
@@ -514,7 +514,7 @@ def _note_on_displaced(numbers: Sequence[int], origins: Mapping[int, int]) -> st
 def _note_on_local_value(origins: Mapping[int, int]) -> str:
     """Says under which number the newest version that was written here stays, if there is one."""
     number = max((number for number, origin in origins.items() if not origin), default=0)
-    return f"; the value from here stays as version {number}" if number else ""
+    return f"; the local value is kept as version {number}" if number else ""
 
 
 def _settings(data: Mapping[str, Any]) -> Mapping[str, Any]:

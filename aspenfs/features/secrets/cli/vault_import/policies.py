@@ -168,10 +168,11 @@ class PolicyPlan:
                 self._kept[name] = self._default(policy)
             elif "/" in name or len(name.encode()) > NAME_BYTES_MAX:
                 self._kept[name] = ImportResult(
-                    FAILED, f"a name here has no / and {NAME_BYTES_MAX} bytes at most"
+                    FAILED,
+                    f"a policy name must not contain / and must be at most {NAME_BYTES_MAX} bytes long",
                 )
             elif self._is_taken(name) and not self._overwrites:
-                self._kept[name] = ImportResult(DIFFERS, "its text is another one here")
+                self._kept[name] = ImportResult(DIFFERS, "its text differs from the source's")
             elif cause := policy.refusal or self._misplaced(policy):
                 self._withhold(name, cause)
             elif not self._overwrites and (holder := self._holders().get(name)):
@@ -193,7 +194,9 @@ class PolicyPlan:
             pairs = product(lost, self._theirs[other].rules)
             path = next((lost_rule.path for lost_rule, rule in pairs if _restricts(lost_rule, rule)), None)
             if path:
-                self._withhold(other, f"the policy {name} restricts it at {path} there, but would not here")
+                self._withhold(
+                    other, f"the policy {name} restricts it at {path} in the source, but would not here"
+                )
 
     def _withhold(self, name: str, cause: str) -> None:
         """Plans a stand-in for a policy.
@@ -227,7 +230,9 @@ class PolicyPlan:
             return ImportResult(LEFT_OUT, f"it has rules of its own, such as for {lost[0].path}: {advice}")
         local_grants = filter(_grants, self._ours.get(DEFAULT, ()))
         if more := [rule.path for rule in local_grants if rule.path not in there]:
-            return ImportResult(LEFT_OUT, f"it has a rule for {more[0]} here, and none there: {advice}")
+            return ImportResult(
+                LEFT_OUT, f"it has a rule for {more[0]} here, and none in the source: {advice}"
+            )
         return ImportResult(UNCHANGED)
 
     def _misplaced(self, policy: SourcePolicy) -> str:
@@ -276,7 +281,7 @@ class PolicyPlan:
             return PolicyStep(name, ImportResult(UNCHANGED))
         if self._is_taken(name):
             return PolicyStep(
-                name, ImportResult(OVERWRITTEN, "its text is another one here"), self._theirs[name].text
+                name, ImportResult(OVERWRITTEN, "its text differs from the source's"), self._theirs[name].text
             )
         return PolicyStep(name, ImportResult(IMPORTED), self._theirs[name].text)
 

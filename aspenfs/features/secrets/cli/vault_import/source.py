@@ -37,12 +37,16 @@ class SourceVault:
     def __init__(self, address: str, token: str, ca: str | None) -> None:
         url = parse_source(address)
         if url is None or url.auth:
-            raise Failure("the address is not one like https://vault.example.com:8200")
+            raise Failure("the address must have the form https://vault.example.com:8200")
         self.address = f"{url.scheme}://{url.host}:{url.port or (443 if url.scheme == 'https' else 80)}"
         tls = client_context(ca) if url.scheme == "https" else None
         self._client = HttpClient(self.address, RequestLimits(), tls)
         if self._client.is_exposed:
-            click.echo(f"aspen: {url.host} is asked by http: the network sees token and secrets", err=True)
+            click.echo(
+                f"aspen: the connection to {url.host} uses plain HTTP, so the token "
+                "and the secrets are not encrypted",
+                err=True,
+            )
         self._headers = {"X-Vault-Token": token, "X-Vault-Request": "true"}
 
     def read(self, path: str, **query: Any) -> Any:
@@ -66,7 +70,9 @@ class SourceVault:
             raise Failure(f"{self.address}: {cause}", name="Unreachable") from None
         if 300 <= answer.status < 400:
             where = quoted(answer.headers.get("Location", ""))
-            raise Failure(f"{self.address} sends its clients elsewhere", advice=f"give that address: {where}")
+            raise Failure(
+                f"{self.address} redirects to another address", advice=f"give that address: {where}"
+            )
         try:
             body = exact_json.loads(answer.body)
         except (ValueError, RecursionError):

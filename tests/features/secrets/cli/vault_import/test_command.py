@@ -48,7 +48,7 @@ def test_a_sealed_source_ends_the_import_and_plain_http_gets_a_warning(
     monkeypatch.setattr(HttpClient, "request", Mock(return_value=Mock(status=503, body=b"{}")))
     with pytest.raises(Failure, match="is sealed"):
         SourceVault("http://vault.invalid", "token", None).read("sys/mounts")
-    assert "the network sees token and secrets" in capsys.readouterr().err
+    assert "the token and the secrets are not encrypted" in capsys.readouterr().err
 
 
 def test_a_mount_of_another_type_and_a_deleted_version_are_not_taken() -> None:
@@ -56,7 +56,7 @@ def test_a_mount_of_another_type_and_a_deleted_version_are_not_taken() -> None:
     here = LocalSecrets(lambda: Mock(call=Mock(return_value=Mock(result=answer))))
     taking = Importer(Mock(object=Mock(return_value={"data": None})), here, overwrites=True, dry_run=False)
     assert taking.mount("app", {"type": "kv"}).outcome == FAILED
-    with pytest.raises(Refused, match="deleted there meanwhile"):
+    with pytest.raises(Refused, match="deleted in the source meanwhile"):
         list(taking._parts("app", "a", [1]))
     answer["errors"] = ["refused here"]
     with pytest.raises(errors.InvalidArgument, match="refused here"):
@@ -69,7 +69,7 @@ def test_a_key_that_cannot_be_compared_is_reported_and_kept() -> None:
     there = Mock(object=lambda path: trio.run(api.read, path.removeprefix("transit/")))
     here = Mock(find=lambda _: {"exportable": False})
     result = Importer(there, here, overwrites=False, dry_run=False).key(MountPaths("transit", "transit"), "k")
-    assert result == ImportResult(DIFFERS, "it may not be exported here")
+    assert result == ImportResult(DIFFERS, "the local key is not exportable")
     here.assert_called_once_with("read", "sys/mounts")
 
 

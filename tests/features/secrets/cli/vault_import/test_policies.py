@@ -154,7 +154,7 @@ def test_a_renamed_mount_comes_without_the_policies_for_either_name() -> None:
     for name, path in itertools.product(("all", "keys"), ("moved/admin", "keys/guarded")):
         assert not here.reads(here.token(name), path)
     here.write_policy("local", rule("+/*") + rule("keys/admin", "deny"))
-    assert "local here would reach again/" in here.take(there, keys="again").notes[0]["reason"]
+    assert "local policy local would apply to again/" in here.take(there, keys="again").notes[0]["reason"]
 
 
 @pytest.mark.parametrize(
