@@ -108,7 +108,7 @@ def test_every_command_that_reports_takes_json(commands):
         ("issue edit app 1", USAGE, "give --title"),
         ("kv txn --file /dev/zero", REFUSED, "a transaction of more than"),
         ("secrets sops decrypt --input-type json /dev/zero", REFUSED, "/dev/zero: more than"),
-        ("secrets sops edit --input-type json -", USAGE, "stdin can not be edited"),
+        ("secrets sops edit --input-type json -", USAGE, "stdin cannot be edited"),
     ],
 )
 def test_answers_that_need_no_daemon(tmp_path: Path, line: str, code: int, text: str) -> None:

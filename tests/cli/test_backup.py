@@ -278,7 +278,7 @@ def test_a_recipient_that_is_missing_or_wrong_writes_nothing(
         ("--encrypt-to", "", "no recipient was given"),
         ("--encrypt-to", recipient[:-1], "a damaged recipient"),
         ("--recipients-file", os.devnull, "no recipient was given"),
-        ("--recipients-file", str(key), "a secret key where a recipient belongs"),
+        ("--recipients-file", str(key), "expected a recipient (age1…), got a secret key"),
     ):
         result = run(place, "backup", option, value, "-")
         assert (result.exit_code, result.stdout_bytes) == (REFUSED, b"")

@@ -27,7 +27,7 @@ def test_renewals_go_on_beside_an_old_member_a_sealed_one_an_outage_and_a_restar
             old.sh(f"openssl verify -no_check_time -CAfile secrets/pki/ca.pem {PLACE}/cert.pem")
 
         def warns():
-            return "certificates expire unrenewed" in str(second.call("status")["warnings"])
+            return "certificates will expire without renewal" in str(second.call("status")["warnings"])
 
         wait_for_renewal()
         first.aspen("secrets", "seal")

@@ -12,7 +12,7 @@ INTENDED = {
     "at a limit: kv/put: etcd: done; aspenfs: * a key of 1025 bytes*": "A key has at most 1,024 bytes",
     "at a limit: kv/put: etcd: done; aspenfs: * request is too large": "a value 1 MiB",
     "at a limit: lease/grant: etcd: done; aspenfs: * too large lease TTL": "longest TTL is ten years",
-    "at a limit: unimplemented: * a negative id of a lease *": "Ids are positive",
+    "at a limit: unimplemented: * a negative lease ID *": "Ids are positive",
     "*events: only the net change": "the net change of a key in one transaction",
     "*: another fault is reported": "several faults",
 }

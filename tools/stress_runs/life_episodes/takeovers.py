@@ -186,7 +186,11 @@ def without_lost_page(world: World, host: Node, told: list[Any]) -> list[Any]:
 @contextlib.contextmanager
 def _programs(world: World, rng: random.Random, node: Node) -> Iterator[list[Fault]]:
     """Runs the programs on a node during the body, which gets the list of its faults. Then judges them."""
-    world.explain(*ABSENT, r"in the memory of the previous daemon", r"has not stored yet is lost")
+    world.explain(
+        *ABSENT,
+        r"in the memory of the previous daemon",
+        r"has not stored yet is lost|unsaved data of an open file was lost",
+    )
     world.explain(r"may not be stored: (secrets|forge|cluster)/")
     prepare(world, node)
     defers = [] if len(world.nodes) == 1 else [APPEND, WRITE] + [NAME] * node.is_nowsync

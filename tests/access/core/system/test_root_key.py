@@ -430,7 +430,7 @@ def test_the_command_overwrites_no_file_and_refuses_what_it_cannot_do(tmp_path):
     )
     other.write_text(file.read_text(), "utf-8-sig", newline="\r\n")
     assert "  secret  before\n" in command(node, members.shares, other).stdout
-    assert "nothing is changed" in command(node, [], file).stderr
+    assert "nothing was changed" in command(node, [], file).stderr
     late = command(node, [], file, "--opener", f"late={key_file(tmp_path / 'key')[0]}")
     assert (late.exit_code, "opener add" in late.stderr) == (1, True)
 

@@ -170,6 +170,6 @@ def test_a_webhook_reports_a_refusal_an_answer_that_is_not_http_and_a_closed_por
         receiver.answers, receiver.body = [(422, {"content-length": "3"}), (42, {})], b"why"
         assert post(receiver.server_port) == DeliveryOutcome("HTTP 422", b"why", is_final=True)
         receiver.body = b""
-        assert "no answer in HTTP" in post(receiver.server_port).error
+        assert "not send a valid HTTP response" in post(receiver.server_port).error
         closed.bind(("127.0.0.1", 0))
         assert "refused" in post(closed.getsockname()[1]).error
