@@ -176,7 +176,7 @@ def check(settings: GlobalOptions, name: str, action: str, path: str, as_json: b
             )
             for decision in answer["decisions"]
         )
-        _table("RESULT WITH BY RULE", rows, "none of its credentials is accepted for that")
+        _table("RESULT WITH BY RULE", rows, "none of its credentials is accepted for this action")
         inside = answer.get("inside", ())
         if any(right["except"] or right["path"] != answer["path"] for right in inside):
             click.echo()

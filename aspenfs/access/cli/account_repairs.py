@@ -86,7 +86,7 @@ def remove(settings: GlobalOptions, name: str, yes: bool) -> None:
     everybody else, with `aspen identity disable` and `aspen identity revoke`.
     """
     if not yes:
-        click.confirm(f"Remove {name}, with their link, groups and shares?", abort=True)
+        click.confirm(f"Remove {name}, with their link, groups and grants?", abort=True)
     try:
         removed = follow(settings, "identity.remove", lambda keepalive: None, name=name)
     except Failure as failure:

@@ -64,7 +64,8 @@ def _checked_group(settings: GlobalOptions) -> Mapping[str, Any]:
     group = _lookup(settings, "group", name=ADMINISTRATORS)
     if group and ADMINISTRATORS not in group["policies"]:
         raise Failure(
-            f"the group {ADMINISTRATORS} lacks the policy of that name, so it makes no administrators",
+            f"the group {ADMINISTRATORS} lacks the policy of that name, so its members are not "
+            "administrators",
             advice=f"check its members, and run `aspen identity group {ADMINISTRATORS} "
             f"--policies {ADMINISTRATORS}` and then `aspen account admin NAME`",
         )
@@ -80,10 +81,10 @@ def create_group(settings: GlobalOptions) -> None:
     elif (text := ask(settings, "read", path)["data"]["policy"]) != built_in.ADMINISTRATORS_POLICY:
         if not built_in.makes_administrators(rules.read(text)):
             raise Failure(
-                f"your policy {ADMINISTRATORS} has no additive rule, so it makes no administrators",
+                f"your policy {ADMINISTRATORS} has no additive rule, so its holders are not administrators",
                 advice="move its holders to a copy with another name, delete it, and try again",
             )
-        click.echo(f"aspen: the policy {ADMINISTRATORS} was edited, and stays as it is", err=True)
+        click.echo(f"aspen: the policy {ADMINISTRATORS} was edited, so it is left unchanged", err=True)
     if not group:
         ask(settings, "update", "identity/group/edit", {"name": ADMINISTRATORS, "policies": ADMINISTRATORS})
 
@@ -114,7 +115,7 @@ def _unmake(settings: GlobalOptions, name: str) -> None:
     if roles:
         raise Failure(
             f"{name} is still an administrator, since {min(roles)} gives the policy {ADMINISTRATORS}",
-            advice="take it out of token_policies there, and sign them out",
+            advice="remove the policy from that role's token_policies, and sign them out",
         )
 
 
@@ -189,7 +190,7 @@ def _visible(settings: GlobalOptions, operation: str, path: str) -> Mapping[str,
         return ask(settings, operation, path)["data"] or {}
     except Failure as failure:
         if failure.name == errors.AccessDenied.__name__:
-            click.echo(f"aspen: there may be more, since you may not {operation} {path}", err=True)
+            click.echo(f"aspen: the list may be incomplete, since you may not {operation} {path}", err=True)
         elif failure.name != errors.NotFound.__name__:
             raise
         return {}

@@ -57,7 +57,9 @@ def log_in(send: Send, mount: str, role: str | None, port: int) -> Mapping[str, 
     try:
         listener = _Listener(("127.0.0.1", port), _Callback)
     except OSError as error:
-        raise Failure(f"port {port}: {error.strerror}", advice="--callback-port names another one") from None
+        raise Failure(
+            f"port {port}: {error.strerror}", advice="choose another port with --callback-port"
+        ) from None
     with listener:
         wanted = {"redirect_uri": redirect, "client_nonce": nonce, **({"role": role} if role else {})}
         url = str((send("update", f"auth/{mount}/oidc/auth_url", wanted)["data"] or {}).get("auth_url", ""))
@@ -65,7 +67,7 @@ def log_in(send: Send, mount: str, role: str | None, port: int) -> Mapping[str, 
         listener.timeout = _POLL_S
         if not (url.startswith(("https://", "http://")) and url.isprintable() and listener.state):
             raise Failure(
-                f"auth/{mount} offers no login in a browser for this role",
+                f"auth/{mount} does not offer a browser login for this role",
                 advice=f"check --role, and that its allowed_redirect_uris has {redirect}",
             )
         click.echo(f"log in with your browser; if none opens, go to:\n  {url}", err=True)
@@ -73,13 +75,13 @@ def log_in(send: Send, mount: str, role: str | None, port: int) -> Mapping[str, 
         end_s = time.monotonic() + _WAIT_S
         while (query := listener.query) is None:
             if time.monotonic() > end_s:
-                raise Failure(f"the browser has not come back to {redirect} within {_WAIT_S} s")
+                raise Failure(f"the browser did not return to {redirect} within {_WAIT_S} s")
             listener.handle_request()
     if "code" not in query:
-        cause = query.get("error_description") or query.get("error", "it has sent no code")
+        cause = query.get("error_description") or query.get("error", "it sent no authorization code")
         advice = (
             "remove that scope from the role's oidc_scopes" if query.get("error") == "invalid_scope" else ""
         )
-        raise Failure(f"the provider refuses the login: {escape_bytes(cause.encode())}", advice=advice)
+        raise Failure(f"the provider refused the login: {escape_bytes(cause.encode())}", advice=advice)
     answer = {"state": listener.state, "code": query["code"], "client_nonce": nonce}
     return send("read", f"auth/{mount}/oidc/callback", answer)

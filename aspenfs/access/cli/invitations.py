@@ -41,7 +41,9 @@ For a new person, "install" is the line that installs `aspen`, or null without H
 {EXIT_CODES_HELP}"""
 )
 @click.argument("name")
-@click.option("--group", "groups", multiple=True, metavar="NAME", help="A further group, created if missing.")
+@click.option(
+    "--group", "groups", multiple=True, metavar="NAME", help="An additional group, created if missing."
+)
 @click.option("--admin", is_flag=True, help="Make them an administrator, as `aspen account admin` does.")
 @click.option(
     "--guest", "is_guest", is_flag=True, help="Keep them out of `people`: they see only what is shared."
@@ -54,28 +56,32 @@ For a new person, "install" is the line that installs `aspen`, or null without H
     callback=typed_end_date,
     help="End their access after a last day such as 2030-01-31, or a duration such as 2w.",
 )
-@click.option("--same-person", is_flag=True, help="Let them have the repository roles that NAME has already.")
+@click.option(
+    "--same-person", is_flag=True, help="Let them take over the repository roles that NAME already has."
+)
 @click.option(
     "--link-account",
     "links_account",
     is_flag=True,
     help="The Unix account NAME is theirs: link it, so that it has all their rights. Implies --same-person.",
 )
-@click.option("--reset", is_flag=True, help="Make a link for an existing user, who may be METHOD:NAME.")
+@click.option("--reset", is_flag=True, help="Create a link for an existing user, who may be METHOD:NAME.")
 @click.option(
     "--sign-out",
     "signs_out",
     is_flag=True,
-    help="With --reset: end their password and logins now, with child tokens and leased certificates.",
+    help="With --reset: revoke their password and logins now, with child tokens and leased certificates.",
 )
-@click.option("--withdraw", is_flag=True, help="Make the person's link invalid.")
+@click.option("--withdraw", is_flag=True, help="Invalidate the person's link.")
 @click.option(
     "--ttl",
     "ttl_s",
     type=Duration(needs_unit=True, allows_zero=False, unit_ms=1000),
     help="How long the link works.  [default: 3d]",
 )
-@click.option("--url", metavar="URL", help="Where the person reaches the pages, as behind a proxy.")
+@click.option(
+    "--url", metavar="URL", help="The address at which the person reaches the web pages, such as a proxy's."
+)
 @json_option
 @click.pass_obj
 def invite(
@@ -123,7 +129,7 @@ def invite(
         return
     if reset and changes_groups:
         raise click.UsageError(
-            "--reset changes no groups: use `aspen identity group` or `aspen account admin`"
+            "--reset cannot change groups: use `aspen identity group` or `aspen account admin`"
         )
     address = _address(settings, url)
     if reset:
@@ -230,7 +236,7 @@ def _send(settings: GlobalOptions, method: str, **params: Any) -> Mapping[str, A
         return dict(follow(settings, method, lambda keepalive: None, **params))
     except Failure as failure:
         if failure.reason == Reason.USER_EXISTS:
-            failure.advice = f"`aspen account invite {params['name']} --reset` makes that link"
+            failure.advice = f"`aspen account invite {params['name']} --reset` creates that link"
         elif failure.reason == Reason.MAY_BE_SAME_PERSON:
             failure.advice = (
                 "--same-person confirms that; --link-account also links a Unix account of that name"
@@ -244,7 +250,9 @@ def _address(settings: GlobalOptions, given: str | None) -> LoginAddress:
     """Returns the address for a link. Raises Failure if none is known."""
     if given is not None:
         if not re.fullmatch(r"https?://[^\s/?#]+/?", given):
-            raise click.UsageError("--url: give a scheme and a host, such as https://aspen.example.net:8200")
+            raise click.UsageError(
+                "--url must have a scheme and a host, such as https://aspen.example.net:8200"
+            )
         url = given.rstrip("/")
         own_address = login_address(settings, prints_note=False)
         # Any other address may be that of a proxy, whose certificate the laptop's system must trust.
@@ -252,7 +260,7 @@ def _address(settings: GlobalOptions, given: str | None) -> LoginAddress:
     address = login_address(settings)
     if not address.url:
         raise Failure(
-            "no address of the web pages is known here, so nobody could open the link",
+            "the address of the web pages is unknown, so nobody could open the link",
             advice="name it with --url, or serve the pages by `aspen setup` or the mount option http=",
         )
     return address

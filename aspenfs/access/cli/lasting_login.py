@@ -96,7 +96,7 @@ class LastingLogin:
             raise
         except Failure as failure:
             raise Failure(
-                f"the token has ended, and a new login has failed: {failure.message}",
+                f"the token is no longer valid, and logging in again failed: {failure.message}",
                 advice=f"correct the role or its proof, or run `aspen login {former.address}`",
                 name=remote.ENDED,
             ) from None

@@ -66,7 +66,7 @@ def origin(address: str) -> str:
         if url.scheme not in ("http", "https") or not host or "@" in url.netloc or url.path.strip("/"):
             raise ValueError
     except ValueError:
-        raise Failure("the address is not one like https://aspen.example.org:8200") from None
+        raise Failure("the address must have the form https://aspen.example.org:8200") from None
     is_default = port in (None, 443 if url.scheme == "https" else 80)
     shown_host = f"[{host}]" if ":" in host else host
     shown_port = "" if is_default else f":{port}"

@@ -18,13 +18,14 @@ from aspenfs.console.properties import Property, declare
     epilog='With --json: {"name", "ended", "ended_with", "stays"}; the last three are lists of texts.',
 )
 @click.argument("who")
-@click.option("-n", "--dry-run", is_flag=True, help="Show what would end, and change nothing.")
+@click.option("-n", "--dry-run", is_flag=True, help="Show what would be revoked, and change nothing.")
 @json_option
 @click.pass_obj
 def command(settings: GlobalOptions, who: str, dry_run: bool, as_json: bool) -> None:
     """End the logins of WHO in all browsers and on all laptops, except the one that you are using.
 
-    Their child tokens and leased certificates end too, even on servers. It lists those, and what stays valid.
+    Their child tokens and leased certificates are revoked too, even on servers. It lists those, and what
+    stays valid.
     """
     result = preview(settings, who) if dry_run else end_logins(settings, who)
     if as_json:
@@ -61,7 +62,7 @@ def print_result(who: str, result: Mapping[str, Any], verb: str = "ended") -> No
 
 def note_logins_stay(who: str) -> None:
     click.echo(
-        f"aspen: no login of {who} has ended. If a device is lost, repeat this with --sign-out", err=True
+        f"aspen: no login of {who} was revoked. If a device is lost, repeat this with --sign-out", err=True
     )
 
 

@@ -17,7 +17,7 @@ from aspenfs.console.properties import Property, declare
 @json_option
 @click.pass_obj
 def whoami(settings: GlobalOptions, as_json: bool) -> None:
-    """Show as whom the commands for secrets and git act: your login, or your Unix user on this member."""
+    """Show the identity that commands for secrets and git use: your login, or your Unix user on a member."""
     if prefers_login(settings) or not settings.means_node:
         click.get_current_context().invoke(login, status=True, as_json=as_json)
         return

@@ -39,24 +39,24 @@ async def check_rows(core: AccessCore, report: Callable[[str, str], Awaitable[No
             try:
                 wanted[key] = derivation_of(record.value)
             except errors.Corrupt:
-                causes[key] = "not a format that this release knows"
+                causes[key] = "unknown format for this release"
         try:
             derived = await core.seal.keys.ask("derive_by", ring.value if ring else b"", [*wanted.values()])
         except errors.AccessDenied:
-            await report(KEYRING.decode(), "the keyring does not open: restore a backup")
+            await report(KEYRING.decode(), "the keyring cannot be decrypted: restore a backup")
             return count
         records = dict(page)
         for (key, (term, _)), row_key in zip(wanted.items(), derived, strict=True):
             mount, path = split_row_key(key)
             if row_key is None:
-                causes[key] = f"sealed by term {term}, which the keyring does not have"
+                causes[key] = f"encrypted with key term {term}, which the keyring does not have"
             elif not opened.storage(mount).opens(path, records[key], row_key):
-                causes[key] = "it does not open with its key"
+                causes[key] = "it cannot be decrypted with its key"
         for key, cause in causes.items():
             failed += 1
             if failed <= REPORTED_ROWS_MAX:
                 mount, path = split_row_key(key)
                 await report(f"{mount.hex()}/{path}", f"{cause}: write it again, or restore a backup")
     if failed > REPORTED_ROWS_MAX:
-        await report("", f"{failed - REPORTED_ROWS_MAX} more rows do not open")
+        await report("", f"{failed - REPORTED_ROWS_MAX} more rows cannot be decrypted")
     return count

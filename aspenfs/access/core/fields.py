@@ -84,7 +84,7 @@ def texts(data: Mapping[str, Any], name: str) -> Sequence[str]:
         return [part for word in value.split(",") if (part := word.strip())]
     if isinstance(value, list) and all(isinstance(item, str | int) for item in value):
         return [str(item).strip() for item in value]
-    raise invalid_field(name, value, "a list of texts")
+    raise invalid_field(name, value, "a list of strings")
 
 
 def duration_s(data: Mapping[str, Any], name: str, default: int = 0) -> int:
@@ -174,4 +174,4 @@ def decoded(data: Mapping[str, Any], name: str, default: bytes | None = None) ->
             return from_base64(value)
         except ValueError:
             pass
-    raise errors.InvalidArgument(f"{name}: is not base64")
+    raise errors.InvalidArgument(f"{name}: must be base64")

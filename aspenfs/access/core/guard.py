@@ -23,10 +23,12 @@ def guarded_prefix(keys: KeyDirectories, given: bytes) -> bytes:
     """Returns the directory that is given as the beginning of its keys, or as its path below kv/."""
     names = given.removesuffix(b"/").split(b"/") if given else []
     if b"." in names or b".." in names:
-        raise errors.InvalidArgument("a prefix has no . or ..: write %2E for such a dot in a key")
+        raise errors.InvalidArgument(
+            "a prefix cannot have . or .. as a segment: write %2E for such a dot in a key"
+        )
     prefix = b"".join((name if (raw := unescape(name)) is None else raw) + b"/" for name in names)
     if len(prefix) > KEY_BYTES_MAX:
-        raise errors.NameTooLong(f"a prefix has {KEY_BYTES_MAX} bytes at most")
+        raise errors.NameTooLong(f"the prefix is too long: the limit is {KEY_BYTES_MAX} bytes")
     if given == b"/":  # all keys, those that begin with a slash among them
         return b""
     if not keys.ownership(prefix):
@@ -61,7 +63,7 @@ def still_closed(keys: KeyDirectories, prefix: bytes) -> Iterator[str]:
     """Yields the warnings for opening a directory."""
     for path, above in _parents(keys, prefix):
         if not above.mode & stat.S_IXOTH:
-            yield f"{path} above it is still closed"
+            yield f"the parent directory {path} is still closed"
 
 
 def _parents(keys: KeyDirectories, prefix: bytes) -> list[tuple[str, Ownership]]:

@@ -126,7 +126,7 @@ class SecretsMaintenance:
         """Rewrites a row with its present value and the current term. Returns 1, or 0 if the row has been
         deleted.
         """
-        retry = Retry(f"{path} changes all the time")
+        retry = Retry(f"too many concurrent changes to {path}")
         while retry.attempt():
             entry = await storage.get(path)
             if entry is None:

@@ -230,13 +230,13 @@ class MountTable:
         return mount.path in self._fixed and self._fixed[mount.path].storage == mount.storage
 
     async def _change(self, change: Callable[[dict[str, EngineMount]], None]) -> None:
-        retry = Retry("the table of mounts changes all the time: try again")
+        retry = Retry("too many concurrent changes to the mount table: try again")
         while retry.attempt():
             table = dict(await self.table())
             revision = self._revision
             change(table)
             if len(table) > MOUNTS_MAX:
-                raise errors.InvalidArgument(f"there are {MOUNTS_MAX} mounts, more may not be")
+                raise errors.InvalidArgument(f"cannot add another mount: the limit is {MOUNTS_MAX}")
             changed = [mount for mount in table.values() if mount != self._fixed.get(mount.path)]
             rows = json.dumps([asdict(mount) for mount in changed]).encode()
             try:
@@ -251,7 +251,8 @@ def _check_path(path: str) -> None:
     parts = path.split("/")
     if len(parts) > SEGMENTS_MAX or "\0" in path or any(part in ("", ".", "..") for part in parts):
         raise errors.InvalidArgument(
-            f"not a path of a mount, which has 1 to {SEGMENTS_MAX} names: {path[:80]!r}"
+            f"invalid mount path {path[:80]!r}: it must have 1 to {SEGMENTS_MAX} segments, none of them "
+            "empty, . or .."
         )
 
 
@@ -268,7 +269,7 @@ def _check_config(mount: EngineMount, changed: Mapping[str, Any]) -> None:
             f"max_lease_ttl of {fields.show_duration(tuning.max_s)}: set both"
         )
     if tuning.token_type not in TOKEN_TYPES:
-        raise errors.InvalidArgument(f"token_type: is not one of {', '.join(TOKEN_TYPES)}")
+        raise errors.InvalidArgument(f"token_type: must be one of {', '.join(TOKEN_TYPES)}")
     has_login = mount.path.startswith("auth/") and mount.type not in ("token", "unix")
     if tuning.token_type != TOKEN_TYPES[0] and not has_login:
         raise errors.InvalidArgument("token_type: can only be set for an auth method with a login")

@@ -166,7 +166,9 @@ class SealedStorage:
     def _key(self, path: str) -> bytes:
         encoded = path.encode()
         if len(encoded) > PATH_BYTES_MAX:
-            raise errors.NameTooLong(f"a path of {len(encoded)} bytes; {PATH_BYTES_MAX} are possible")
+            raise errors.NameTooLong(
+                f"the path is too long: {len(encoded)} bytes, the limit is {PATH_BYTES_MAX}"
+            )
         return self._prefix + encoded
 
     def _check_open(self) -> None:
@@ -233,7 +235,7 @@ class SealedStorage:
                 _NONCE, record.value[HEADER_BYTES:], self._associated(path, record.value)
             )
         except InvalidTag:
-            raise _damaged(self._key(path), "it does not open") from None
+            raise _damaged(self._key(path), "it cannot be decrypted") from None
 
     def _associated(self, path: str, header: bytes) -> bytes:
         return self._bound + header[:HEADER_BYTES] + path.encode()
@@ -282,7 +284,9 @@ class SealedStorage:
         for storage, (changes, expected) in parts.items():
             for path, value in changes.items():
                 if value is not None and len(value) > VALUE_BYTES_MAX:
-                    raise errors.TooLarge(f"{path}: {len(value)} bytes; {VALUE_BYTES_MAX} are possible")
+                    raise errors.TooLarge(
+                        f"{path} is too large: {len(value)} bytes, the limit is {VALUE_BYTES_MAX}"
+                    )
             compares += [compare_mod_revision(storage._key(path), EQUAL, at) for path, at in expected.items()]  # noqa: SLF001 – of this class
         while True:
             # `_sealed` reads the term before its first await, so these are the guards of that term's keyring.
@@ -303,7 +307,7 @@ class SealedStorage:
                 return result.revision
             if not await self._has_new_keyring(guards):
                 slots.fence()  # raises OutcomeUnknown if the cause is that the client has reconnected
-                raise errors.Conflict("somebody else has changed it")
+                raise errors.Conflict("another request changed it at the same time")
 
     async def _has_new_keyring(self, guards: Sequence[Compare]) -> bool:
         """Refreshes the keyring, and returns whether it has changed since `guards` were read.
@@ -340,7 +344,7 @@ def term_of(value: bytes) -> int:
 
 def derivation_of(value: bytes) -> Derivation:
     if len(value) < OVERHEAD_BYTES or value[0] != _FORMAT:
-        raise _damaged(b"s/", "not a format that this release knows")
+        raise _damaged(b"s/", "unknown format for this release")
     return int.from_bytes(value[1:5], "big"), value[5:HEADER_BYTES]
 
 

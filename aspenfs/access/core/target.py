@@ -75,7 +75,7 @@ class RequestTarget:
             raise decision.refusal()
         message = f"{decision.refusal()} with these fields"
         if "max_versions" in data or "delete_version_after" in data:
-            message += "; if your right is a share, leave out max_versions and delete_version_after"
+            message += "; if your access comes from a grant, leave out max_versions and delete_version_after"
         raise errors.AccessDenied(message)
 
     def decide(

@@ -73,7 +73,7 @@ class NameMismatches:
         mismatches = filter(
             None, (rule.mismatch("this host", answer) for rule, answer in zip(rules, answers, strict=True))
         )
-        advice = "number the account alike on all members, or grant each number with --host"
+        advice = "give the account the same number on all members, or grant each number with --host"
         self.warnings = [
             conditions.ACCOUNT_MISMATCH(text, advice, subject=conditions.HOST) for text in mismatches
         ][:_WARNINGS_MAX]

@@ -47,7 +47,7 @@ class HttpFetch:
     ) -> Fetched:
         # Only a plain GET is worth a warning: a stranger can cause the other requests as often as they like.
         is_document = form is None and not headers
-        cause = f"no whole answer in {self._deadline_s:g} s"
+        cause = f"no complete response within {self._deadline_s:g} s"
         try:
             with trio.move_on_after(self._deadline_s):
                 place = parse_url(urlsplit(url).geturl())  # with the scheme in lower case
@@ -55,7 +55,13 @@ class HttpFetch:
                 if form is None and answer.status != 200:  # the audit trail has the refusals of a form
                     said = error_text(answer.body, " ".join((headers or {}).values()).split())
                     level = logging.WARNING if is_document else logging.INFO  # a login may not need UserInfo
-                    log.log(level, "secrets: an issuer refuses: %s: HTTP %d %s", url, answer.status, said)
+                    log.log(
+                        level,
+                        "secrets: an issuer refused a request: %s: HTTP %d %s",
+                        url,
+                        answer.status,
+                        said,
+                    )
                 return answer
         except (errors.PeerUnreachable, errors.TooLarge, OSError, ValueError) as error:
             cause = str(error)
@@ -86,5 +92,5 @@ class HttpFetch:
         route = Route(url, [url.host]) if proxy else await resolved(url)
         async with request(route, proxy, tls, headers, body) as answer:
             if not await answer.read(BODY_BYTES_MAX):
-                raise errors.TooLarge(f"the answer has more than {BODY_BYTES_MAX >> 10} KiB")
+                raise errors.TooLarge(f"the response is larger than {BODY_BYTES_MAX >> 10} KiB")
         return Fetched(answer.status, answer.headers, bytes(answer.body))

@@ -85,7 +85,7 @@ def check_group(core: AccessCore, name: str) -> None:
     """Raises InvalidArgument if joining `name` would create the administrators' group without its policy."""
     if name.lower() == ADMINISTRATORS and not core.opened().identities.index.named(GROUP, name):
         raise errors.InvalidArgument(
-            "this cluster has no administrator yet: make the first one with `aspen account admin NAME`"
+            "this cluster has no administrator yet: appoint the first one with `aspen account admin NAME`"
         )
 
 
@@ -348,12 +348,12 @@ async def _issue(
     credential = await issuers.describe(who.identity, core.host())
     if not await issuers.has_right(credential, login.path):
         raise errors.InvalidArgument(
-            "a link by a batch token or a token's last use would not work: make it with another token"
+            "a link created with a batch token or a token's last use would not work: use another token"
         )
     if ends_password:  # after all refusals, and before the link names the password's salt
         entity = await core.opened().identities.by_alias(ENTITY, mount.accessor, login.user)
         if entity and entity.is_disabled:
-            raise errors.InvalidArgument(f"{login.user} is suspended: enable them first")
+            raise errors.InvalidArgument(f"{login.user} is disabled: enable them first")
         await users.revoke_password(login.user)
     secret = SECRET_PREFIX + core.entropy.random_bytes(_SECRET_BYTES).hex()
     invitation = Invitation(
@@ -407,7 +407,7 @@ async def _existing(core: AccessCore, login: PasswordLogin) -> tuple[EngineMount
 def _ttl_s(params: JSON) -> int:
     ttl_s = fields.duration_s(params, "ttl") or TTL_S
     if not 0 < ttl_s <= TTL_S_MAX:
-        raise errors.InvalidArgument(f"a link can last for {TTL_S_MAX // 86_400} days at most")
+        raise errors.InvalidArgument(f"a link can be valid for at most {TTL_S_MAX // 86400} days")
     return ttl_s
 
 

@@ -29,7 +29,7 @@ async def preview(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON
     name = fields.text(params, "name")[: NAME_BYTES_MAX + 1]
     login = fields.text(params, "login")
     if ":" not in login:
-        raise errors.InvalidArgument("login: give METHOD:NAME")
+        raise errors.InvalidArgument("login: must have the form METHOD:NAME")
     opened = core.opened()
     index = opened.identities.index
     person_id = index.named(ENTITY, name)
@@ -86,7 +86,7 @@ async def _rights(
     rights = ["the role of an administrator"] if ADMINISTRATORS in policies else []
     rights += _listed("the groups", [f"@{group}" for group in sorted(groups)])
     rights += _listed("the policies", written)
-    return rights + _listed("the shares of", sorted(shared))
+    return rights + _listed("the grants on", sorted(shared))
 
 
 def _listed(title: str, names: Sequence[str]) -> list[str]:

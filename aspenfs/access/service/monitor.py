@@ -49,15 +49,18 @@ class SecretsMonitor:
             advice = f"{swap.REMEDY}; if the swap is encrypted or in RAM, `aspen mute keys_swappable`"
             losses.append(conditions.KEYS_SWAPPABLE(swap.RISK, advice))
         if (failure := self._seal.file_warning) and self._seal.is_open:
-            cause = f"the file of unseal= will not open the secrets at this node's next start: {failure}"
+            cause = (
+                "the auto-unseal key in unseal= will not unseal the secrets at this node's next start: "
+                f"{failure}"
+            )
             advice = (
-                "if `aspen setup` has made that file, run it again on this host; "
-                "otherwise put a current opener's key or unseal_key into the file"
+                "if `aspen setup` created that file, run it again on this host; otherwise put a current "
+                "auto-unseal key or unseal_key into the file"
             )
             return [conditions.UNSEAL_FILE_OUTDATED(cause, advice, subject=conditions.HOST), *losses]
         if not figures(self._seal).get("sealed"):
             return losses
-        advice = "run `aspen secrets unseal`; with -o unseal=FILE a node opens them when it is mounted"
+        advice = "run `aspen secrets unseal`; with -o unseal=FILE a node unseals them when it is mounted"
         if self._seal.is_outdated:
             advice = str(self._seal.refusal())
         return [conditions.SECRETS_SEALED("the secrets are sealed on this node", advice), *losses]

@@ -61,7 +61,9 @@ async def _check_all(core: AccessCore, sessions: list[OpenSession]) -> None:
             session.end(error)
         except Exception:
             log.exception("access: the check of a session failed")
-            session.end(errors.RemoteFailure("the daemon failed at a check of access; its log has the cause"))
+            session.end(
+                errors.RemoteFailure("the daemon failed while checking access; its log has the cause")
+            )
         if not number % _SESSIONS_A_STEP:
             await trio.lowlevel.checkpoint()
 

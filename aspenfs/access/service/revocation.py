@@ -140,7 +140,7 @@ async def _describe(core: AccessCore, by: CallerCredentials, params: JSON, item:
     holder, notes, is_exact = await _resolved(core, params)
     if params.get("to_grant") and not is_exact:
         raise errors.InvalidArgument(
-            f"a right needs a present name, or a login with its method: do you mean {holder}?"
+            f"a grant needs a current name, or a login with its method: do you mean {holder}?"
         )
     entity = holder.ids[0] if holder.ids else ""
     aliases = [  # that of an AppRole is its role ID, which is a credential
@@ -246,8 +246,8 @@ async def _revoke(
         _check_may_disable(who, holder)
         if not is_preview and not holder.marks.isdisjoint([*who.identity.marks, *who.identity.makers]):
             raise errors.NotPermitted(
-                "nothing has ended, since your own login would end halfway: ask another administrator, or "
-                "end your sessions on the page /account"
+                "nothing was revoked, since your own login would be revoked halfway through: ask another "
+                "administrator, or end your sessions on the page /account"
             )
         if suspends and not is_preview:  # first, or single sign-on could give a new token meanwhile
             await core.request(by, _UPDATE, f"identity/entity/id/{holder.ids[0]}", {"disabled": True})
@@ -343,7 +343,9 @@ class _Revocation:
                 await self._end([credential for credential in of_kind if credential.relation in self._ending])
             if self._ended == ended_before:
                 return inventory.distinct(held)
-        self._failed["it keeps getting new tokens"] = "run `aspen identity disable`, and then this again"
+        self._failed["it keeps getting new tokens"] = (
+            "run `aspen identity disable`, and then repeat this command"
+        )
         return inventory.distinct(held)
 
     async def _end(self, held: list[inventory.Held]) -> None:
@@ -372,11 +374,12 @@ class _Revocation:
             identity = await tokens.identity_of(stored.token)
             owner = identity.person.name or identity.marks[0].partition(":")[2]
             owner = (await known_as(self._core, [(owner, identity.person.id)])).get(owner, owner)
-            advice = f"`aspen identity revoke {shlex.quote(owner)}` ends them, with all that {owner} holds"
+            advice = f"`aspen identity revoke {shlex.quote(owner)}` revokes them, with all that {owner} holds"
             if not identity.is_traced:
                 raise errors.InvalidArgument(
-                    "nothing has ended: this token descends from so many logins that its own descendants do "
-                    f"not record its accessor. {advice}; auth/token/revoke-accessor ends the token alone"
+                    "nothing was revoked: this token descends from so many logins that its own descendants "
+                    f"do not record its accessor. {advice}; auth/token/revoke-accessor revokes only the "
+                    "token itself"
                 )
             self.left += [
                 "the personal tokens and SSH keys that it has made, and the credentials from its child tokens"

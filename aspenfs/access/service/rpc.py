@@ -48,7 +48,9 @@ def secrets_commands(core: AccessCore, users: MountView | None = None) -> Mappin
         try:
             operation = SecretsOperation(params["operation"])
         except ValueError:
-            raise errors.InvalidArgument(f"operation: {params['operation']!r} is none") from None
+            raise errors.InvalidArgument(
+                f"operation: {params['operation']!r} is not a known operation"
+            ) from None
         if view is not None:
             _admit(call, view, operation, params)
         response = await core.request(
@@ -61,7 +63,7 @@ def secrets_commands(core: AccessCore, users: MountView | None = None) -> Mappin
         numbers = exact_json.long_numbers(response.data)
         is_text = numbers and params.get("accepts_json")
         if not is_text and any(isinstance(number, int) for number in numbers):
-            raise errors.NotSupported("the answer has an integer beyond 64 bits: upgrade this client")
+            raise errors.NotSupported("the response has an integer beyond 64 bits: upgrade this client")
         data = exact_json.dumps_long(response.data) if is_text else response.data
         # `asdict` copies each element, and `data` may be a long list.
         return asdict(replace(response, data=None)) | {"data": data}
@@ -90,9 +92,9 @@ def _admit(call: Call, view: MountView, operation: SecretsOperation, params: Map
     they do for a file of secrets/.
     """
     if not isinstance(params.get("path"), str) or not isinstance(params.get("data") or {}, dict):
-        raise errors.InvalidArgument("a request needs text as its path, and a map as its data")
+        raise errors.InvalidArgument("the request's path must be a string, and its data a map")
     if params.get("token") or params.get("wrap_ttl_s"):
-        raise errors.AccessDenied("tokens are for Vault's API: this socket knows its users by their uid")
+        raise errors.AccessDenied("tokens are for Vault's API: this socket identifies users by their uid")
     path = clean(params["path"])
     reads = operation in (SecretsOperation.READ, SecretsOperation.LIST)
     is_open_to_users = reads and f"{path}/".startswith(_READ_BY_USERS)

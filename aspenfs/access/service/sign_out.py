@@ -54,7 +54,9 @@ def _chosen_logins(held: Sequence[Held], only: str | None, own: str) -> list[Hel
         return [login for login in logins if login.accessor != own]
     if chosen := [login for login in logins if login.accessor == only]:
         return chosen
-    raise errors.NotFound("they have no login with this accessor: it may have ended already")
+    raise errors.NotFound(
+        "they have no login with this accessor: it may already have expired or been revoked"
+    )
 
 
 def _is_theirs(held: Held) -> bool:

@@ -51,7 +51,9 @@ def check_fields(given: object, known: Collection[str], what: str) -> None:
         raise errors.InvalidArgument(f"{what} must be an object with the fields {', '.join(known)}")
     for name in given:
         if name not in known:
-            raise errors.InvalidArgument(f"{what} has no field {name!r:.40}; there are {', '.join(known)}")
+            raise errors.InvalidArgument(
+                f"{what} has no field {name!r:.40}; its fields are {', '.join(known)}"
+            )
 
 
 class Permit:
@@ -100,7 +102,7 @@ class ApiExchange:
     def read(self, method: str, body: bytes) -> None:
         """Parses the request into `fields`. Raises InvalidArgument, TooLarge or HTTPException."""
         if self._scope["method"] != method:
-            raise HTTPException(405, f"this path takes {method}", {"allow": method})
+            raise HTTPException(405, f"this path only accepts {method}", {"allow": method})
         vault.check_headers(self.headers)
         query = self._scope["query_string"]
         is_post = method == "POST"
@@ -245,4 +247,4 @@ class TokenApi:
             await exchange.refuse(error.status_code, error.detail, error.headers or {})
         except Exception:
             log.exception("http: a request failed path=%r", scope["raw_path"][:200])
-            await exchange.refuse(500, "the daemon failed at this request; its log has the cause")
+            await exchange.refuse(500, "the daemon failed to handle this request; its log has the cause")

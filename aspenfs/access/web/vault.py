@@ -82,7 +82,9 @@ class VaultApi:
             answer = envelope.of_refusal(error.status_code, error.detail)
         except Exception:
             log.exception("http: a request to Vault's API failed method=%s", scope["method"])
-            answer = envelope.of_refusal(500, "the daemon failed at this request; its log has the cause")
+            answer = envelope.of_refusal(
+                500, "the daemon failed to handle this request; its log has the cause"
+            )
         is_failed_login = answer.status_code >= 400 and scope["raw_path"].endswith(b"/login")
         if is_failed_login and _lacks_certificate(scope):
             answer.headers["connection"] = "close"
@@ -118,7 +120,7 @@ async def _cancel_on_disconnect(
 
     Key shares that nobody receives must not take effect.
     """
-    response = envelope.of_refusal(400, "the request was given up because the client closed its connection")
+    response = envelope.of_refusal(400, "the request was abandoned because the client closed its connection")
     async with trio.open_nursery() as nursery:
 
         async def watch() -> None:
@@ -144,7 +146,7 @@ def _parse_request(
     method = scope["method"]
     operation = _OPERATIONS.get(method)
     if operation is None:
-        raise HTTPException(405, f"the method {method} is not known here")
+        raise HTTPException(405, f"the method {method} is not supported")
     check_headers(headers)
     path, ends_in_slash = _path(scope["raw_path"])
     if operation in _WRITES:
@@ -152,7 +154,7 @@ def _parse_request(
             raise InvalidArgument("nothing can be written to a path that ends in '/'")
         kind = headers.get("content-type", "").partition(";")[0].strip().lower()
         if method == "PATCH" and kind != _MERGE_PATCH:
-            raise HTTPException(415, f"PATCH takes a body of the type {_MERGE_PATCH}")
+            raise HTTPException(415, f"PATCH requires a body of the type {_MERGE_PATCH}")
         return operation, path, {"body": body} if kind == _OCSP else parse(body)
     if (operation, path) == _CANCEL_REKEY:
         return operation, path, {**parse_query(scope["query_string"]), **parse(body)}
@@ -183,7 +185,7 @@ def _misplaced(scope: Scope, operation: SecretsOperation, path: str, body: bytes
 def check_headers(headers: Mapping[str, str]) -> None:
     """Refuses namespaces and web pages. Raises InvalidArgument or HTTPException."""
     if headers.get("x-vault-namespace", "").strip().strip("/") not in _ROOT_NAMESPACE:
-        raise InvalidArgument("X-Vault-Namespace: there are no namespaces here; leave the header out")
+        raise InvalidArgument("X-Vault-Namespace: namespaces are not supported; leave the header out")
     # A browser sends Origin with each write of a page. By DNS rebinding, a foreign page can reach this host
     # as its own origin and set any other header, so none of those proves that the client is no page.
     if "origin" in headers:
@@ -204,7 +206,7 @@ def _path(raw: bytes) -> tuple[str, bool]:
     path = _whole_ocsp(path.removeprefix(PREFIX))
     segments = [segment for segment in path.split("/") if segment]
     if "." in segments or ".." in segments:
-        raise InvalidArgument("'.' and '..' have no place in a path")
+        raise InvalidArgument("'.' and '..' are not allowed in a path")
     if not segments:
         raise HTTPException(404, "")
     return "/".join(segments), path.endswith("/")

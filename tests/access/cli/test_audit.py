@@ -59,7 +59,7 @@ def test_verify_holds_only_a_part_of_an_endless_line_in_memory(tmp_path: Path, f
         assert tracemalloc.get_traced_memory()[1] < size / 2
     finally:
         tracemalloc.stop()
-    assert printed == f"{zeros}:1: this is no record: the line was changed or cut\n"
+    assert printed == f"{zeros}:1: not a valid record: the line was changed or cut\n"
 
 
 def test_verify_names_the_line_of_a_changed_record(tmp_path: Path, files: list[Path]) -> None:

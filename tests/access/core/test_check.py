@@ -37,9 +37,9 @@ async def test_a_lost_term_is_found_while_the_caches_still_have_it() -> None:
     await other.drop_term(1)
     assert await secrets.core.opened().storage(MOUNT).get("0")
     found = await findings(secrets)
-    assert found[f"{MOUNT.hex()}/0"].startswith("sealed by term 1, which the keyring does not have")
+    assert found[f"{MOUNT.hex()}/0"].startswith("encrypted with key term 1, which the keyring does not have")
     assert len(found) == REPORTED_ROWS_MAX + 1
-    assert found[""].endswith("more rows do not open")
+    assert found[""].endswith("more rows cannot be decrypted")
 
 
 @in_trio

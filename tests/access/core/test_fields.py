@@ -64,7 +64,7 @@ def test_pasted_base64_reads_as_the_clean_text(text: str) -> None:
 
 @pytest.mark.parametrize("text", ["aGFsbG8", "aGFsbG8=x", "=", "aGF-bG8=", "häkchen=", "a\0b="])
 def test_what_is_not_base64_is_refused_by_name(text: str) -> None:
-    with pytest.raises(errors.InvalidArgument, match=r"^a: is not base64$"):
+    with pytest.raises(errors.InvalidArgument, match=r"^a: must be base64$"):
         fields.decoded({"a": text}, "a")
 
 
@@ -88,7 +88,7 @@ def test_an_error_shows_neither_deep_values_nor_what_may_be_secret() -> None:
         with pytest.raises(errors.InvalidArgument) as caught:
             fields.integer({"a": value}, "a")
         assert str(caught.value) == f"a: {shown} is not a whole number"
-        with pytest.raises(errors.InvalidArgument, match=r"^a: is not base64$"):
+        with pytest.raises(errors.InvalidArgument, match=r"^a: must be base64$"):
             fields.decoded({"a": ["canary"]}, "a")
 
 

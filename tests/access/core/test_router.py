@@ -44,7 +44,7 @@ def test_any_other_three_texts_do_not_unseal() -> None:
         for texts in (others[:3], [*secrets.shares[:2], others[4]], ["G" * 44, "H" * 44, "I" * 44]):
             for text in texts[:2]:
                 await secrets("update", "sys/unseal", {"key": text})
-            with pytest.raises(errors.AccessDenied, match="do not open"):
+            with pytest.raises(errors.AccessDenied, match="do not unseal"):
                 await secrets("update", "sys/unseal", {"key": texts[2]})
             assert not secrets.core.seal.is_open
 

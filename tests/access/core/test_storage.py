@@ -155,7 +155,7 @@ def test_a_value_that_is_too_large_is_refused_by_name() -> None:
     async def main() -> None:
         storage = bench().storage
         await storage.commit({"a": bytes(VALUE_BYTES_MAX)})
-        with pytest.raises(errors.TooLarge, match=r"^b: "):
+        with pytest.raises(errors.TooLarge, match=r"^b is too large: "):
             await storage.commit({"b": bytes(VALUE_BYTES_MAX + 1)})
 
     run(main)
@@ -194,7 +194,7 @@ def test_a_row_that_is_cut_short_is_damage() -> None:
         place = bench()
         await place.storage.commit({"a": b"x"})
         await place.store.txn([], [put(place.storage._key("a"), b"\x01")])
-        with pytest.raises(errors.Corrupt, match="not a format"):
+        with pytest.raises(errors.Corrupt, match="unknown format"):
             await place.storage.get("a")
 
     run(main)

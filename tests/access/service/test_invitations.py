@@ -91,7 +91,7 @@ def test_looking_and_mistakes_use_nothing_up_and_the_trail_has_no_secret():
         await refused(office.accept("7 chars", key), "at least 8")
         await refused(office.accept(), "is required")
         await refused(office.accept(key=key, code="1"), "not the new key's code")
-        await refused(office.accept(key="AAAAAAAA"), "key: give")
+        await refused(office.accept(key="AAAAAAAA"), "key: must be")
         for wrong in ({"secret": office.secret[:-1]}, {"username": "boss"}, {"username": "\ud800" * 999}):
             await refused(office.accept(key=key, **wrong), "does not work")
         assert office.store.revision == revision
@@ -133,7 +133,7 @@ async def expire(office):
 
 async def suspend_and_enable(office):
     await office.disable("ann")
-    await refused(office.call("invite-again"), "suspended")
+    await refused(office.call("invite-again"), "is disabled")
     await office.disable("ann", False)
 
 

@@ -173,7 +173,7 @@ def test_wrapping_is_asked_for_in_any_form_of_a_duration() -> None:
 def test_namespaces_are_refused_clearly() -> None:
     status, said = refused("GET", "/v1/a", X_Vault_Namespace="team-a/")
     assert status == 400
-    assert "no namespaces" in said
+    assert "namespaces are not supported" in said
     assert asked("GET", "/v1/a", X_Vault_Namespace="root/")[1] == "a"
 
 

@@ -254,7 +254,7 @@ def test_the_commands_name_holders_credentials_and_rules(site):
         ("show nobody-at-all", "nobody is called"),
         ("who forge/none", "no repository"),
         ("who none/app", "no secrets engine"),
-        ("who files/a", "modes decide"),
+        ("who files/a", "decided by file modes"),
     ):
         assert said in aspen(f"access {command}", REFUSED)
 
@@ -520,7 +520,7 @@ def test_an_absolute_path_in_the_mount_stands_for_its_resource(site, tmp_path):
     }.items():
         assert who(site, link / path)["path"] == resource
     for path, said in {
-        "files/a": "modes decide",
+        "files/a": "decided by file modes",
         "kv/open": "name one",
         "secrets/secret/app.d/value": "as the API does",
     }.items():

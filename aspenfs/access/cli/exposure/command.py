@@ -39,7 +39,7 @@ The exit code is 1 if a member does not answer, or if you lack a right; the rest
 def exposed(settings: GlobalOptions, who: str, copies: bool, as_json: bool) -> None:
     """List what to rotate after WHO has left.
 
-    It lists the fields whose present values WHO has read or written, what it cannot tell, and the orphan
+    It lists the fields whose current values WHO has read or written, the uncertain cases, and the orphan
     tokens, secret IDs, certificates and other people's passwords that WHO has made. If the audit trail has
     gaps, it adds what WHO could read.
 
@@ -48,7 +48,7 @@ def exposed(settings: GlobalOptions, who: str, copies: bool, as_json: bool) -> N
     It prints no value. It reads the secrets that WHO has touched with your rights, by audited requests.
     """
     if not who:  # a search would take it for everybody
-        raise click.BadParameter("give a name", param_hint="WHO")
+        raise click.BadParameter("it must not be empty", param_hint="WHO")
     findings = Findings(who)
     evidence = Evidence(settings, findings)
     holder = _holder(settings, findings)

@@ -79,7 +79,7 @@ class ChainVerifier:
         parts = _LINE.fullmatch(line)
         before = self.last
         if parts is None:
-            yield "this is no record: the line was changed or cut"
+            yield "not a valid record: the line was changed or cut"
             self.last = ChainLink(before.record + 1, b"") if before is not None else None
             return
         link = ChainLink(int(parts[2]), bytes.fromhex(parts[4].decode()))
@@ -108,7 +108,7 @@ class ChainVerifier:
 
 def _gap(before: int, record: int) -> str:
     if record <= before:
-        return f"record {record} comes behind record {before}"
+        return f"record {record} comes after record {before}"
     return f"{_records(before + 1, record - 1)} missing"
 
 

@@ -37,7 +37,9 @@ class AuditDevices:
             if name in known or any(other["file_path"] == device["file_path"] for other in known.values()):
                 raise errors.InvalidArgument("path already in use: an audit device has this name or file")
             if len(known) >= DEVICES_MAX:
-                raise errors.InvalidArgument(f"there can be {DEVICES_MAX} further audit devices at most")
+                raise errors.InvalidArgument(
+                    f"cannot enable another audit device: the limit is {DEVICES_MAX} besides the built-in one"
+                )
             table[name] = device
         if table != known:
             _, revision = self._known

@@ -26,10 +26,10 @@ def checked_name(kind: str, name: str) -> str:
     is_plain = name.isprintable() and name == name.strip() and not set(name) & set(barred)
     if not is_plain or len(name.encode()) > NAME_BYTES_MAX or name in ("+", ".", ".."):
         raise errors.InvalidArgument(
-            f"name: may have {NAME_BYTES_MAX} printable bytes, without any of {barred}"
+            f"name: must be at most {NAME_BYTES_MAX} bytes of printable characters, without any of {barred}"
         )
     if name.isdigit() or name[0] == "@" or (kind == ENTITY and name.lower() in ("root", "anonymous")):
-        raise errors.InvalidArgument(f"name: {name!r} has another meaning in the forge")
+        raise errors.InvalidArgument(f"name: {name!r} is reserved in the forge")
     return name
 
 

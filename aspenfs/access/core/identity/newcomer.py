@@ -18,8 +18,8 @@ from aspenfs.access.core.request import JSON
 from aspenfs.errors import Reason
 
 NAME_RULE: Final = (
-    "a name begins with a letter, has lower-case letters, digits, '.', '_' and '-', "
-    "and is not root or anonymous"
+    "the name must begin with a letter, contain only lower-case letters, digits, '.', '_' and '-', and not "
+    "be root or anonymous"
 )
 
 
@@ -68,9 +68,9 @@ class Newcomer:
         entity = self.ask("update", "identity/lookup/entity", {"name": name})
         link = f"run `aspen identity link {name} userpass:{name}` first"
         if entity and alias not in [f"{held['mount_accessor']}:{held['name']}" for held in entity["aliases"]]:
-            return Obstacle(f"there is an identity {name} already", f"if it is the same person, {link}")
+            return Obstacle(f"the identity {name} already exists", f"if it is the same person, {link}")
         if not entity and is_folder_of_others():
-            cause = f"forge/{name}/ has repositories of others, and {name} could create more there"
+            cause = f"forge/{name}/ contains other people's repositories, and {name} could create more there"
             return Obstacle(cause, f"if that is intended, {link}")
         if entity and entity["disabled"]:
             return Obstacle(f"{name} is disabled", f"run `aspen identity enable {name}` first", "Refused")
@@ -79,7 +79,7 @@ class Newcomer:
         if self.guest_policy and not is_own_policy and self._exists(f"sys/policies/acl/{policy}"):
             # Its holder, such as a renamed guest, would get the repositories of this one.
             advice = f"if nobody needs it, run `aspen secrets delete sys/policies/acl/{policy}` first"
-            return Obstacle(f"there is a policy {policy} already", advice)
+            return Obstacle(f"the policy {policy} already exists", advice)
         return None
 
     def check_groups(self, groups: Sequence[str]) -> None:

@@ -52,12 +52,12 @@ class PersonalData:
         def add(subject: IdentitySubject) -> IdentitySubject:
             if owner := self._rows.index.key_owner(key.fingerprint):
                 if owner != entity:
-                    raise errors.AlreadyExists("this key is in somebody else's account already")
+                    raise errors.AlreadyExists("this key already belongs to another account")
                 raise errors.AlreadyExists("this key is in your account already").because(
                     Reason.SSH_KEY_EXISTS
                 )
             if len(subject.ssh_keys) >= KEYS_MAX:
-                raise errors.InvalidArgument(f"an account can have {KEYS_MAX} keys: remove one first")
+                raise errors.InvalidArgument(f"an account can have at most {KEYS_MAX} keys: remove one first")
             return replace(subject, ssh_keys=(*subject.ssh_keys, key))
 
         await self._change(entity, add, {_maker_row(key.fingerprint): "\n".join(makers).encode() or None})
@@ -112,9 +112,11 @@ def _existing(entity: IdentitySubject | None) -> IdentitySubject:
 def _checked(field: str, text: str) -> str:
     """Returns a name or address unless git would refuse or change it."""
     if not text.isprintable() or len(text.encode()) > _TEXT_BYTES_MAX or set(text) & set("<>"):
-        raise errors.InvalidArgument(f"{field}: may have {_TEXT_BYTES_MAX} printable bytes, without < and >")
+        raise errors.InvalidArgument(
+            f"{field}: must be at most {_TEXT_BYTES_MAX} bytes of printable characters, without < or >"
+        )
     if text and field == "email" and not _EMAIL.fullmatch(text):
-        raise errors.InvalidArgument("email: is not an address such as ann@example.org")
+        raise errors.InvalidArgument("email: must be an address such as ann@example.org")
     if text and not any(map(str.isalnum, text)):
-        raise errors.InvalidArgument(f"{field}: needs a letter or digit")
+        raise errors.InvalidArgument(f"{field}: must contain a letter or digit")
     return text

@@ -61,7 +61,9 @@ def read_key(pasted: str, now_ns: int) -> PersonalKey:
     if label.endswith("-cert-v01@openssh.com"):
         raise errors.InvalidArgument("key: this is a certificate; give the key itself")
     if label == "ssh-dss":
-        raise errors.InvalidArgument("key: DSA is too weak; make another with `ssh-keygen -t ed25519`")
+        raise errors.InvalidArgument(
+            "key: DSA is too weak; generate another key with `ssh-keygen -t ed25519`"
+        )
     # A broken key is several words. So this joins ever more of them, until they form a key.
     for count in range(1, min(len(words), _LINES_MAX) + 1):
         line = _canonical("".join(words[:count]))
@@ -73,7 +75,7 @@ def read_key(pasted: str, now_ns: int) -> PersonalKey:
             fingerprint = fingerprint_of(base64.b64decode(line.split()[1]))
             return PersonalKey(fingerprint=fingerprint, text=line, title=title, created_ns=now_ns)
     raise errors.InvalidArgument(
-        "key: is not a whole public SSH key without options, such as the line in ~/.ssh/id_ed25519.pub"
+        "key: must be a complete public SSH key without options, such as the line in ~/.ssh/id_ed25519.pub"
     )
 
 
@@ -85,7 +87,7 @@ def _canonical(body: str) -> str:
         if kind in _TYPES:
             key = load_ssh_public_key(f"{kind} {body}".encode())
             if isinstance(key, rsa.RSAPublicKey) and key.key_size < _RSA_BITS_MIN:
-                raise errors.InvalidArgument(f"key: an RSA key needs {_RSA_BITS_MIN} bits or more")
+                raise errors.InvalidArgument(f"key: an RSA key must have at least {_RSA_BITS_MIN} bits")
             if kind.startswith("sk-"):  # the library would write the plain key within it
                 return f"{kind} {base64.b64encode(wire).decode()}"
             return key.public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode()

@@ -15,7 +15,9 @@ def ranges(data: JSON, name: str) -> list[str]:
         try:
             networks.append(str(ipaddress.ip_network(text, strict=False)))
         except ValueError:
-            raise errors.InvalidArgument(f"{name}: {text[:60]!r} is no range such as 10.0.0.0/8") from None
+            raise errors.InvalidArgument(
+                f"{name}: {text[:60]!r} is not a CIDR range such as 10.0.0.0/8"
+            ) from None
     return networks
 
 

@@ -219,7 +219,7 @@ class AppRoles:
         """
         before = former or AppRole(name="", role_id="")
         if not role.role_id:
-            raise errors.InvalidArgument("role_id: is empty; leave it out to get a random one")
+            raise errors.InvalidArgument("role_id: must not be empty; leave it out to get a random one")
         if role.local_secret_ids and not before.local_secret_ids:
             raise errors.InvalidArgument("local_secret_ids: is not supported by aspenfs; leave it out")
         warnings = role.check(self._tuned(), before)
@@ -244,7 +244,7 @@ class AppRoles:
             if present_revision != revision:
                 raise
             # The role is unchanged, so it is the row of its role ID that exists.
-            raise errors.InvalidArgument("role_id: another role has it already") from None
+            raise errors.InvalidArgument("role_id: already in use by another role") from None
         return SecretsResponse(warnings=warnings) if warnings else DONE
 
     async def _role(

@@ -16,7 +16,7 @@ from aspenfs.errors import Reason
 
 VALIDATE: Final = "sys/mfa/validate"
 METHOD_ID: Final = "totp"
-EXPIRED: Final = "this login has expired or is complete: begin again with your password"
+EXPIRED: Final = "this login has expired or is already complete: start again with your password"
 WRONG_FIRST_CODE: Final = "this is not the new key's code: try the next one, and check the device's clock"
 NEEDS_TOKEN: Final = "this user has a second factor, whose code cannot be given here: use a token instead"
 NOT_ENROLLED: Final = (
@@ -67,7 +67,7 @@ class Challenge(NamedTuple):
         empty = {"client_token": "", "accessor": "", "policies": ["default"], "lease_duration": 0}
         return SecretsResponse(
             auth={**empty, "renewable": False, "mfa_requirement": required},
-            warnings=["this also needs the code of a second factor"],
+            warnings=["a code from your second factor is also required"],
         )
 
 

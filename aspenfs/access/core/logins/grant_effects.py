@@ -325,7 +325,7 @@ class GrantJudge:
 
 
 def kept_out_warnings(names: Sequence[str]) -> list[str]:
-    return [f"a deny keeps these members from all or part of it: {', '.join(names)}"] if names else []
+    return [f"a deny rule blocks these members from all or part of it: {', '.join(names)}"] if names else []
 
 
 def _places_at(subject: Subject, path: str) -> list[str]:

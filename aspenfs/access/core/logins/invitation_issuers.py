@@ -56,7 +56,7 @@ class InvitationIssuers:
             return {"uid": caller.uid, "gid": caller.gid, "host": host}
         stored = await self._tokens.rows.find(caller.shown, spent=True)
         if stored is None:
-            raise errors.AccessDenied("permission denied: the token has just ended")
+            raise errors.AccessDenied("permission denied: the token has just expired or been revoked")
         return {"token": asdict(stored.token)}
 
     async def has_right(self, credential: JSON, user_path: str) -> bool:

@@ -74,7 +74,7 @@ class Invitations:
         async def edit(draft: IdentityEdit) -> None:
             entity = await draft.get(ENTITY, entity_id)
             if entity is None or entity.is_disabled:
-                raise errors.InvalidArgument(f"{invitation.user} is suspended: enable them first")
+                raise errors.InvalidArgument(f"{invitation.user} is disabled: enable them first")
             draft.put(replace(entity, invitation=invitation))
 
         await self._rows.change(edit)

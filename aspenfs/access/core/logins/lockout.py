@@ -199,4 +199,6 @@ async def unlock(mounts: MountTable, mount_accessor: str, alias_identifier: str)
         if mount.accessor == mount_accessor:
             await lockouts.unlock(alias_identifier.lower() if mount.type == "userpass" else alias_identifier)
             return DONE
-    raise errors.InvalidArgument("mount_accessor: no auth method with a lockout has it; see sys/auth")
+    raise errors.InvalidArgument(
+        "mount_accessor: no auth method with a lockout has this accessor; see sys/auth"
+    )

@@ -197,7 +197,7 @@ class Logins:
         """
         mounted = await self._mounts.find(token.path)
         if mounted is None or not isinstance(method := self._mounts.engine(mounted[0]), PasswordUsers):
-            raise errors.InvalidArgument("the auth method of this token is gone: log in again")
+            raise errors.InvalidArgument("the auth method of this token no longer exists: log in again")
         try:
             login = await method.repeat(token)
             first = token.login.get(FIRST_TOKEN, f"{id_}.{token.accessor}")
@@ -252,7 +252,7 @@ class Logins:
         """Returns the limits for renewing a login's token. Raises InvalidArgument if its method refuses."""
         mounted = await self._mounts.find(token.path)
         if mounted is None or mounted[0].type not in METHODS:
-            raise errors.InvalidArgument("the auth method of this token is gone: log in again")
+            raise errors.InvalidArgument("the auth method of this token no longer exists: log in again")
         parameters = await self._method(mounted[0]).renew(token, caller)
         person = await self._people.of_token(token)
         if person.id and not await self.owners.has_login(person.id, mounted[0]):

@@ -65,12 +65,12 @@ class TokenParameters:
             raise errors.InvalidArgument(f"token_type: {self.token_type!r} is not one of {', '.join(_TYPES)}")
         if "batch" in self.token_type and (self.token_num_uses or self.token_period):
             raise errors.InvalidArgument(
-                "token_type: batch tokens have neither token_num_uses nor token_period"
+                "token_type: batch tokens cannot have token_num_uses or token_period"
             )
         if "root" in self.token_policies:
             raise errors.InvalidArgument("token_policies: auth methods cannot create root tokens")
         if self.token_max_ttl > tuning.max_s:
-            return ["token_max_ttl is greater than the mount's max_lease_ttl, which counts"]
+            return ["token_max_ttl is greater than the mount's max_lease_ttl, which takes precedence"]
         return ()
 
     def kind(self, tuning: Tuning) -> str:
@@ -83,8 +83,8 @@ class TokenParameters:
         kind = (self.token_type if is_own else tuning.token_type).removeprefix("default-")
         if kind == "batch" and self.token_num_uses:
             raise errors.InvalidArgument(
-                "this mount makes batch tokens, whose uses cannot be counted: "
-                "remove the role's token_num_uses"
+                "this mount issues batch tokens, whose uses cannot be counted: remove the role's "
+                "token_num_uses"
             )
         return kind
 
@@ -207,7 +207,7 @@ class _NoFetch:
     """The `Fetch` of a core without a network."""
 
     async def __call__(self, url: str, **options: object) -> Fetched:
-        raise errors.Unavailable("this node cannot fetch anything")
+        raise errors.Unavailable("this node cannot make outgoing HTTP requests")
 
     def lock(self) -> AbstractAsyncContextManager[object]:
         return nullcontext()

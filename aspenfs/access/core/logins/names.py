@@ -15,7 +15,7 @@ INTERNAL_POLICY: Final = "response-wrapping"  # of tokens that fetch one answer 
 def checked(name: str, kind: str) -> str:
     """Returns `name` if it is safe in a path and in a policy template. Raises InvalidArgument otherwise."""
     if not _NAME.fullmatch(name):
-        raise errors.InvalidArgument(f"{kind}: may have letters, digits, '_', '-', '.' and '@', 128 at most")
+        raise errors.InvalidArgument(f"{kind}: must be 1 to 128 letters, digits, '_', '-', '.' or '@'")
     return name
 
 

@@ -86,7 +86,7 @@ class RankedGrants:
             loss, lifted = compared[key]
             if loss and not caller.is_assumed:
                 raise errors.InvalidArgument(
-                    f"nothing was changed, because only the most specific rule counts, and {caller.name} "
+                    f"nothing was changed, because only the most specific rule applies, and {caller.name} "
                     f"would lose {loss}. Allow writing too, or leave it as it is"
                 )
             if lifted and not may_lift:

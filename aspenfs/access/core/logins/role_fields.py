@@ -29,7 +29,7 @@ def changed(role: Role, data: JSON, older: Mapping[str, str]) -> Role:
         meant = [value for value in values if value]  # clients send the name that they do not use as 0 or []
         if any(value != meant[0] for value in meant):
             raise errors.InvalidArgument(
-                f"{sent_names[-1]}: is the former name of {field.name}, and differs from it"
+                f"{sent_names[-1]}: conflicts with {field.name}, of which it is the former name"
             )
         if values:
             changes[field.name] = (meant or values)[0]

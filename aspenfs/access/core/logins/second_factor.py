@@ -169,9 +169,9 @@ class SecondFactors:
                 )
             return FirstFactor({}, [])
         if self.has(name):
-            raise errors.InvalidArgument("you have a second factor already, and a link cannot replace it")
+            raise errors.InvalidArgument("you already have a second factor, and a link cannot replace it")
         if not is_key(key):
-            raise errors.InvalidArgument("key: give the one that invitation/lookup has returned")
+            raise errors.InvalidArgument("key: must be the key that invitation/lookup returned")
         factor = _Factor(key).after(code, self._now_s)
         if factor is None:
             raise errors.InvalidArgument(WRONG_FIRST_CODE).because(Reason.WRONG_FIRST_CODE)

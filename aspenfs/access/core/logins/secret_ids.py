@@ -97,7 +97,7 @@ class SecretIds:
         InvalidArgument if the address `remote` is not allowed.
         """
         digest = await self._digests.of(shown)
-        retry = Retry("too many log in with this secret ID at once: try again")
+        retry = Retry("too many concurrent logins with this secret ID: try again")
         while retry.attempt():
             stored = await self._find(role, digest)
             if stored is None:
@@ -160,10 +160,10 @@ class SecretIds:
             raise errors.InvalidArgument("ttl cannot be longer than the role's secret_id_ttl")
         cidrs = addresses.ranges(data, "cidr_list")
         if most.cidrs and not addresses.are_within(cidrs, most.cidrs):
-            raise errors.InvalidArgument("cidr_list: is not within the role's secret_id_bound_cidrs")
+            raise errors.InvalidArgument("cidr_list: must be within the role's secret_id_bound_cidrs")
         token_cidrs = addresses.ranges(data, "token_bound_cidrs")
         if most.token_cidrs and not addresses.are_within(token_cidrs, most.token_cidrs):
-            raise errors.InvalidArgument("token_bound_cidrs: is not within the role's token_bound_cidrs")
+            raise errors.InvalidArgument("token_bound_cidrs: must be within the role's token_bound_cidrs")
         ttl_s, warnings = _bounded(ttl_s, self._tuned())
         secret = SecretId(
             accessor=new_id(self._entropy),
@@ -263,7 +263,7 @@ def _packed(secret: SecretId) -> bytes:
 def _needed(data: JSON, name: str) -> str:
     text = fields.text(data, name, "").strip()
     if not text or len(text) > TEXT_MAX:
-        raise errors.InvalidArgument(f"missing {name}" if not text else f"{name}: is too long")
+        raise errors.InvalidArgument(f"missing {name}" if not text else f"{name}: the value is too long")
     return text
 
 
@@ -279,7 +279,7 @@ def _metadata(data: JSON) -> dict[str, str]:
             is_list = all(name and value for name, _, value in pairs) and not text.lstrip().startswith("{")
             metadata = {name.strip(): value.strip() for name, _, value in pairs} if is_list else None
     if not isinstance(metadata, dict) or any(not isinstance(value, str) for value in metadata.values()):
-        raise errors.InvalidArgument('metadata: needs names with texts, such as {"host": "web-1"}')
+        raise errors.InvalidArgument('metadata: must be a map of strings, such as {"host": "web-1"}')
     return metadata
 
 

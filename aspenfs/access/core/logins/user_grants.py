@@ -283,10 +283,10 @@ class GrantDraft:
         wanted = changed_rule(UnixUser(name=name), {key: data[key] for key in data.keys() - {verb, "write"}})
         if not _is_grant(replace(wanted, policies=[name.lower()])) or wanted.holder != name:
             raise errors.InvalidArgument(
-                f"{verb}: needs a rule called user-NAME or group-NAME, in lower case"
+                f"{verb}: the rule must be named user-NAME or group-NAME, in lower case"
             )
         if not wanted.hosts or not all(wanted.hosts):
-            raise errors.InvalidArgument("hosts: needs the names of hosts, or *")
+            raise errors.InvalidArgument("hosts: must be host names, or *")
         self.wanted = wanted
         self.verb = verb
         self._data = data
@@ -409,7 +409,7 @@ class GrantDraft:
     def _new(self, hosts: Sequence[str]) -> UnixUser:
         """Returns a grant under a free name: a policy that has lost its rule must not come back with it."""
         if len(self.former) >= USERS_MAX:
-            raise errors.InvalidArgument(f"there are {USERS_MAX} users, more may not be")
+            raise errors.InvalidArgument(f"cannot add another user: the limit is {USERS_MAX}")
         name = self.wanted.name
         numbers = count(2)
         while name in self.former or name in self.changed or self._is_taken(name):

@@ -114,7 +114,7 @@ def is_password(password: bytes, hashed: str) -> bool:
 def check_chosen_password(password: str) -> None:
     """Raises InvalidArgument unless people may choose this password for themselves."""
     if len(password) < PASSWORD_CHARS_MIN:
-        raise errors.InvalidArgument(f"the new password needs at least {PASSWORD_CHARS_MIN} characters")
+        raise errors.InvalidArgument(f"the new password must have at least {PASSWORD_CHARS_MIN} characters")
 
 
 class PasswordUsers:
@@ -225,7 +225,7 @@ class PasswordUsers:
         try:
             await self._storage.commit({row: json.dumps(asdict(user)).encode()}, {row: revision})
         except errors.Conflict:
-            raise errors.Conflict("somebody else has just changed this user: try again") from None
+            raise errors.Conflict("another request has just changed this user: try again") from None
 
     async def hash(self, password: str) -> str:
         """Returns the hash of a new password. Raises InvalidArgument if that is empty or too long."""
@@ -313,7 +313,7 @@ class PasswordUsers:
                 await self.factors.reset(name)
                 await self.lockouts.unlock(name)
             case _ if request.data.get("required") in (None, ""):
-                raise errors.InvalidArgument("required: give true or false")
+                raise errors.InvalidArgument("required: must be true or false")
             case _:
                 await self.factors.require(fields.boolean(request.data, "required"))
         return DONE
@@ -354,7 +354,7 @@ class PasswordUsers:
             if former is None and request.operation is not SecretsOperation.CREATE:
                 raise errors.InvalidArgument("username does not exist")
             if former is not None and request.operation is SecretsOperation.CREATE:  # which may not overwrite
-                raise errors.Conflict("somebody else has just created this user: try again")
+                raise errors.Conflict("another request has just created this user: try again")
             # The caller's token was checked before the hash, and may have been revoked with the password.
             was_just_revoked = user.hashed != before_hash.hashed and user.hashed.endswith(_NO_PASSWORD)
             if hashed and was_just_revoked:
@@ -396,7 +396,7 @@ def _password(data: JSON) -> bytes:
     if not password:
         raise errors.InvalidArgument("missing password")
     if len(password) > PASSWORD_BYTES_MAX:
-        raise errors.InvalidArgument(f"password: may have {PASSWORD_BYTES_MAX} bytes at most")
+        raise errors.InvalidArgument(f"password: must be at most {PASSWORD_BYTES_MAX} bytes long")
     return password
 
 

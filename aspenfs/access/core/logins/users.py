@@ -215,9 +215,9 @@ class UnixUsers:
                 return DONE
         user = changed_rule(known or UnixUser(name=names.checked(name, "user name")), request.data)
         if "root" in user.policies and "root" not in request.caller.policies:
-            raise errors.InvalidArgument("policies: only who has root can give it")
+            raise errors.InvalidArgument("policies: only a caller with the root policy can assign it")
         if known is None and len(self._users) >= USERS_MAX:
-            raise errors.InvalidArgument(f"there are {USERS_MAX} users, more may not be")
+            raise errors.InvalidArgument(f"cannot add another user: the limit is {USERS_MAX}")
         await self._write({name: user})
         return DONE
 
@@ -272,7 +272,7 @@ def changed_rule(user: UnixUser, data: JSON) -> UnixUser:
     changes: dict[str, Any] = {}
     ids = {name: _id(data, name) for name in ("uid", "gid") if data.get(name) not in (None, "")}
     if len(ids) == 2:
-        raise errors.InvalidArgument("uid and gid: a rule has one of them; write two rules")
+        raise errors.InvalidArgument("uid and gid: a rule cannot have both; write two rules")
     if ids:
         changes |= {"uid": None, "gid": None, **ids}
     if "policies" in data:
@@ -292,5 +292,5 @@ def changed_rule(user: UnixUser, data: JSON) -> UnixUser:
 def _id(data: Mapping[str, Any], name: str) -> int:
     number = fields.integer(data, name, -1)
     if not 0 <= number <= ID_MAX:
-        raise errors.InvalidArgument(f"{name}: {number} is not from 0 to {ID_MAX}")
+        raise errors.InvalidArgument(f"{name}: must be between 0 and {ID_MAX}, not {number}")
     return number

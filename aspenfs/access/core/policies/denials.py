@@ -105,7 +105,7 @@ class Denials:
     async def publish(self) -> None:
         """Makes the rows agree with the changes that this node has applied. Raises Sealed."""
         store = self._store
-        retry = Retry("policies are changed by too many at once: try again")
+        retry = Retry("too many concurrent changes to policies: try again")
         while retry.attempt():
             revisions = self._revisions()
             unused_marks = _MARKS - self._sources.keys()  # the last copy did not depend on them

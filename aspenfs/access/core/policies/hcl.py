@@ -57,7 +57,9 @@ class _Token(NamedTuple):
 def parse(text: str) -> HclBody:
     """Parses HCL or JSON text. Raises InvalidArgument with a message such as "line 3: …"."""
     if len(text) > TEXT_CHARACTERS_MAX:
-        raise errors.InvalidArgument(f"{len(text)} characters; {TEXT_CHARACTERS_MAX} are possible")
+        raise errors.InvalidArgument(
+            f"the text is too long: {len(text)} characters, the limit is {TEXT_CHARACTERS_MAX}"
+        )
     return _Reader(_tokens(text)).document()
 
 
@@ -85,12 +87,12 @@ def _cause(rest: str) -> str:
     """Explains why no token begins at the start of `rest`."""
     first = rest[0]
     if first in "“”„«»\u2018’'`":
-        return f'{first} is no quote here; text stands between two "'
+        return f'{first} is not a valid quote; strings must be enclosed in "'
     if first == '"':
-        return 'a " that no other " closes on the same line'
+        return 'unterminated string: the closing " is missing on this line'
     if rest.startswith("/*"):
-        return "a comment that no */ closes"
-    return f"{first!r} does not belong here"
+        return "unterminated comment: */ is missing"
+    return f"unexpected character {first!r}"
 
 
 class _Reader:
@@ -121,7 +123,7 @@ class _Reader:
             body = self._body("}", 1)
             last = self._take()
             if last.kind != "end":
-                refuse(last.line, f"{_shown(last)} follows the end")
+                refuse(last.line, f"unexpected {_shown(last)} after the end of the document")
             return body
         return self._body("", 0)
 
@@ -147,7 +149,7 @@ class _Reader:
             if len(keys) > 1:
                 refuse(token.line, f"{keys[0]} {json.dumps(keys[1])} needs a block {{…}}, not {token.text}")
         elif self._assign == ":":
-            refuse(first.line, f": is missing behind {first.text}")
+            refuse(first.line, f": is missing after {first.text}")
         return HclItem(tuple(keys), self._value(depth), first.line)
 
     def _key(self, token: _Token) -> str:
@@ -160,7 +162,7 @@ class _Reader:
     def _value(self, depth: int) -> Value:
         token = self._take()
         if depth >= DEPTH_MAX:
-            refuse(token.line, f"more than {DEPTH_MAX} levels")
+            refuse(token.line, f"nested more than {DEPTH_MAX} levels deep")
         match token.kind, token.text:
             case "string", _:
                 return _text(token)
@@ -194,7 +196,7 @@ def _shown(token: _Token) -> str:
 
 def _number(token: _Token) -> int:
     if len(token.text) > 20:
-        refuse(token.line, "a number of more than 20 digits")
+        refuse(token.line, "a number cannot have more than 20 digits")
     return int(token.text)
 
 
@@ -202,4 +204,4 @@ def _text(token: _Token) -> str:
     try:
         return str(json.loads(token.text, strict=False))
     except ValueError:
-        refuse(token.line, f"{_shown(token)} has a \\ that means nothing; write \\\\ for one")
+        refuse(token.line, f"{_shown(token)} has an invalid escape; write \\\\ for a backslash")

@@ -109,7 +109,7 @@ class PolicyStore:
         if name == "root":
             raise errors.InvalidArgument("cannot update 'root' policy")
         if len(text.encode()) > POLICY_BYTES_MAX:
-            raise errors.TooLarge(f"a policy has {POLICY_BYTES_MAX} bytes at most")
+            raise errors.TooLarge(f"the policy is too large: the limit is {POLICY_BYTES_MAX} bytes")
         policy = AclPolicy.parse(name, text)
         if not takes_new_syntax and rules.is_new_syntax(text):
             raise errors.InvalidArgument(
@@ -244,5 +244,5 @@ def _normalized_name(name: str) -> str:
     """Returns a policy's name in lower case, as Vault stores it. Raises InvalidArgument if it is invalid."""
     name = name.strip().lower()
     if not name or "/" in name or "\0" in name or len(name.encode()) > NAME_BYTES_MAX:
-        raise errors.InvalidArgument(f"not a name of a policy: {name[:40]!r}")
+        raise errors.InvalidArgument(f"invalid policy name: {name[:40]!r}")
     return name

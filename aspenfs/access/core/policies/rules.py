@@ -198,9 +198,9 @@ def _rule(path: str, body: HclBody, line: int) -> AclRule:
     for item in body.items:
         word = item.keys[0]
         if word not in _WORDS:
-            refuse(item.line, f"{word} is unknown; possible are {', '.join(_WORDS)}")
+            refuse(item.line, f"{word} is unknown; expected one of {', '.join(_WORDS)}")
         if len(item.keys) > 1:
-            refuse(item.line, f"{item.keys[1]} does not belong behind {word}")
+            refuse(item.line, f"unexpected {item.keys[1]} after {word}")
         if word in said:
             refuse(item.line, f"{word} appears twice")
         said[word] = item
@@ -245,17 +245,17 @@ def _checked_path(path: str, line: int) -> str:
         if not _KNOWN.fullmatch(template):
             refuse(
                 line,
-                f"{{{{{template}}}}} is unknown; possible are {_NAME}, {_ID} and those of metadata, "
-                "aliases and groups",
+                f"{{{{{template}}}}} is unknown; the supported templates are {_NAME}, {_ID} and those for "
+                "metadata, aliases and groups",
             )
     if "{{" in _TEMPLATE.sub("", path):
-        refuse(line, "a {{ without }}")
+        refuse(line, "a template opens with {{ but has no closing }}")
     if not path:
         refuse(line, "the path is empty")
     if "*" in path[:-1]:
-        refuse(line, f"{path}: * stands at the end only; + stands for one segment")
+        refuse(line, f"{path}: * is only allowed at the end; + matches one segment")
     if path.endswith("+*"):
-        refuse(line, f"{path}: +* is not possible; write +/*")
+        refuse(line, f"{path}: +* is not allowed; write +/*")
     return path
 
 
@@ -263,12 +263,14 @@ def _allows(said: Mapping[str, HclItem]) -> int:
     words = [(word, said["capabilities"].line) for word in _texts(said.get("capabilities"))]
     if (legacy := said.get("policy")) is not None:
         if not isinstance(legacy.value, str) or legacy.value not in _LEGACY:
-            refuse(legacy.line, f"policy can be {', '.join(_LEGACY)}; newer policies have capabilities")
+            refuse(
+                legacy.line, f"policy must be one of {', '.join(_LEGACY)}; newer policies have capabilities"
+            )
         words += [(word, legacy.line) for word in _LEGACY[legacy.value]]
     allows = 0
     for word, line in words:
         if word not in CAPABILITIES:
-            refuse(line, f"{word} is no capability; possible are {', '.join(CAPABILITIES)}")
+            refuse(line, f"{word} is not a capability; expected one of {', '.join(CAPABILITIES)}")
         allows |= CAPABILITIES[word]
     return DENY if allows & DENY else allows
 
@@ -279,7 +281,7 @@ def _texts(item: HclItem | None) -> list[str]:
     values = item.value if isinstance(item.value, list) else [item.value]
     texts = [value for value in values if isinstance(value, str)]
     if len(texts) != len(values):
-        refuse(item.line, f'{item.keys[0]} needs a list of texts, such as ["read"]')
+        refuse(item.line, f'{item.keys[0]} must be a list of strings, such as ["read"]')
     return texts
 
 
@@ -290,7 +292,7 @@ def _parameters(item: HclItem | None) -> Parameters:
     for body in _bodies(item.value, item.line, item.keys[0]):
         for name in body.items:
             if not isinstance(name.value, list):
-                refuse(name.line, f"{name.keys[0]} needs a list of values; [] stands for any")
+                refuse(name.line, f"{name.keys[0]} must be a list of values; [] matches any")
             parameters[name.keys[0].lower()] = tuple(shown(_plain(value)) for value in name.value)
     return parameters
 

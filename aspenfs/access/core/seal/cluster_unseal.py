@@ -39,7 +39,7 @@ class ClusterUnseal:
 
     async def _answer(self, sender: Any, body: Any) -> Mapping[str, Any]:
         if not isinstance(body, dict) or not isinstance(body.get("key"), bytes):
-            raise errors.InvalidArgument("not a share")
+            raise errors.InvalidArgument("malformed unseal request: it has no key share")
         was_sealed = not self._seal.is_open
         if was_sealed:
             await self._seal.unseal(body["key"])

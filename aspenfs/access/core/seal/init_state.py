@@ -54,8 +54,8 @@ def still_unused(store: Store) -> Sequence[Compare]:
         or any(row.mod_revision > done.mod_revision for _, row in (*rows, *seal))
     ):
         raise errors.InvalidArgument(
-            "the secrets are in use, and are not made again; without shares, run `aspen secrets opener add` "
-            "on a host where they are open"
+            "the secrets are in use, and cannot be initialized again; if the key shares are lost, run "
+            "`aspen secrets opener add` on a host where they are unsealed"
         )
     # Nothing may change until the commit: neither these rows, nor the empty ranges between them.
     keys = [key for key, _ in rows]

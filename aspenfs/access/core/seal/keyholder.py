@@ -186,7 +186,7 @@ class KeyHolder:
             return len(shares)
         del self._proving[purpose]
         if _decrypt_root(list(shares), root) != self._open()[0]:
-            raise errors.AccessDenied("these shares are not those of these secrets")
+            raise errors.AccessDenied("these key shares do not belong to these secrets")
         return 0
 
     def check_set(self, shares: Sequence[bytes], root: bytes) -> None:
@@ -222,7 +222,7 @@ class KeyHolder:
             except errors.AccessDenied:
                 continue
             return self.open_root(root, keyring)
-        raise errors.AccessDenied("none of these identities opens the secrets")
+        raise errors.AccessDenied("none of these auto-unseal keys can unseal the secrets")
 
     def seal(self) -> None:
         """Discards the root key, the keyring and all submitted shares."""
@@ -291,7 +291,8 @@ def _verified_key(shares: Sequence[bytes], check: bytes, former: bytes) -> bytes
             if len(key) == KEY_BYTES and hmac.compare_digest(check, _check(key, count, threshold, former)):
                 return key
     raise errors.InvalidArgument(
-        "the new shares are incomplete, altered, or older than the current ones: begin again with a new set"
+        "the new key shares are incomplete, altered, or older than the current ones: begin again with a new "
+        "set"
     )
 
 
@@ -304,5 +305,5 @@ def _decrypt_root(shares: Sequence[bytes], root: bytes) -> bytes:
         return AESGCM(key).decrypt(root[:_NONCE_BYTES], root[_NONCE_BYTES:], _ROOT_AAD)
     except (InvalidTag, ValueError, errors.InvalidArgument):
         raise errors.AccessDenied(
-            f"these {len(shares)} shares do not open the secrets: one or more is wrong; start again"
+            f"these {len(shares)} key shares do not unseal the secrets: one or more is wrong; start again"
         ) from None

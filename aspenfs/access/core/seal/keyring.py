@@ -93,7 +93,7 @@ class Keyring:
             raise errors.Corrupt(
                 "secrets",
                 0,
-                f"sealed by term {term}, which the keyring does not have",
+                f"encrypted with key term {term}, which the keyring does not have",
                 "restore the keyring's row from a backup",
                 key=b"s/",
             )
@@ -126,7 +126,7 @@ class Keyring:
         try:
             packed = AESGCM(root_key).decrypt(sealed[:_NONCE_BYTES], sealed[_NONCE_BYTES:], _AAD)
         except (InvalidTag, ValueError):
-            raise errors.AccessDenied("this root key does not open the keyring") from None
+            raise errors.AccessDenied("this root key cannot decrypt the keyring") from None
         terms: dict[int, Any] = msgpack.unpackb(packed, strict_map_key=False)
         return cls(terms)
 
@@ -141,10 +141,13 @@ def has_former_terms(sealed: bytes) -> bool:
 def check_shares(shares: int, threshold: int) -> None:
     """Raises InvalidArgument unless the number of shares and the threshold are a valid combination."""
     if not 1 <= shares <= SHARES_MAX:
-        raise errors.InvalidArgument(f"secret_shares: {shares} is not from 1 to {SHARES_MAX}")
+        raise errors.InvalidArgument(f"secret_shares: must be between 1 and {SHARES_MAX}, not {shares}")
     if not 1 <= threshold <= shares:
-        raise errors.InvalidArgument(f"secret_threshold: {threshold} is not from 1 to {shares}, the shares")
+        raise errors.InvalidArgument(
+            f"secret_threshold: must be between 1 and {shares}, the number of key shares, not {threshold}"
+        )
     if threshold == 1 < shares:
         raise errors.InvalidArgument(
-            "secret_threshold: 1 of several shares would make each of them the whole key"
+            "secret_threshold: must be at least 2 with several key shares, or each of them would be the "
+            "whole key"
         )

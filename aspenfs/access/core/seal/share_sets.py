@@ -23,7 +23,7 @@ SEAL: Final = b"s/c/seal"
 SPARE: Final = b"s/c/spare"
 NO_SECRETS: Final = "there are no secrets yet: run `aspen secrets init --output FILE`"
 _UNSETTLED: Final = "unsettled"  # the arguments of `settle`, for `catch_up`
-_CHANGED: Final = "another request has changed how the secrets are opened: try again"
+_CHANGED: Final = "another request has changed how the secrets are unsealed: try again"
 
 
 class ShareSet(NamedTuple):

@@ -51,7 +51,7 @@ _OPEN: Final = "open"
 _SEALED_BY_REQUEST: Final = "sealed by request"
 _REMOVED: Final = "this node was removed from the cluster, so its secrets stay sealed: use a member"
 _OUTDATED: Final = (
-    "the root key was replaced without this node: run `aspen secrets unseal` with the new shares"
+    "the root key was replaced without this node: run `aspen secrets unseal` with the new key shares"
 )
 
 
@@ -491,7 +491,7 @@ class Seal:
         changed = await self.keys.ask(method, *arguments)
         result = await self._store.txn([same], [put(KEYRING, changed)])
         if not result.succeeded:
-            raise errors.Conflict("another node changes the keyring: try again")
+            raise errors.Conflict("another node is changing the keyring: try again")
         await self._store.committed(result.revision)
         await self.refresh()
         return self.keys.term

@@ -26,9 +26,9 @@ def check(content: Mapping[str, Any]) -> None:
     """Validates the top-level parts of an unseal file. Raises InvalidArgument, which never quotes a value."""
     for name, value in content.items():
         if name not in PARTS:
-            raise errors.InvalidArgument(f"{name} is not known here; there are {', '.join(PARTS)}")
+            raise errors.InvalidArgument(f"unknown section {name}; expected one of {', '.join(PARTS)}")
         if name != KEY and not isinstance(value, Mapping):
-            raise errors.InvalidArgument(f"{name}: is not a list of names with what they mean")
+            raise errors.InvalidArgument(f"{name}: must be a mapping of names to values")
 
 
 async def open_by_file(core: "AccessCore", path: str) -> None:

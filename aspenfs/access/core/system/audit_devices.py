@@ -65,10 +65,10 @@ def _paths(data: JSON) -> Mapping[str, str]:
     """Returns the options `file_path` and `path` that a request to enable a device gives."""
     kind = fields.text(data, "type")
     if kind != "file":
-        raise errors.InvalidArgument(f"type: {kind[:40]!r} is not possible, only 'file'")
+        raise errors.InvalidArgument(f"type: {kind[:40]!r} is not supported, only 'file' is")
     options = data.get("options") or {}
     if not isinstance(options, Mapping):
-        raise errors.InvalidArgument("options: not an object")
+        raise errors.InvalidArgument("options: must be an object")
     return {name: path for name in options if (path := fields.text(options, name, ""))}
 
 

@@ -36,8 +36,8 @@ from aspenfs.state_machine.store import Store
 SHARES: Final = 5
 THRESHOLD: Final = 3
 _UNCONFIRMED: Final = (
-    "the cluster has not confirmed the last step: keep the shares, and run "
-    "`aspen secrets init --output NEW_FILE` if `aspen secrets status` reports that there are no secrets"
+    "the cluster has not confirmed the last step: keep the key shares, and run `aspen secrets init --output "
+    "NEW_FILE` if `aspen secrets status` reports that there are no secrets"
 )
 
 
@@ -118,7 +118,7 @@ class SystemEngine:
         shares = fields.integer(data, "secret_shares", SHARES)
         threshold = fields.integer(data, "secret_threshold", min(THRESHOLD, shares))
         if again := fields.boolean(data, "again"):
-            _require_host_root(is_host_root, "make the secrets again")
+            _require_host_root(is_host_root, "initialize the secrets again")
         outcome = await self._seal.init(shares, threshold, lambda: self._opened().found(), again=again)
         warnings = () if outcome.is_confirmed else (_UNCONFIRMED,)
         return shares_response(
@@ -157,7 +157,7 @@ class SystemEngine:
                 return await list_exposed(opened, data)
             case "rekey/backup":  # Vault keeps one only of shares that are encrypted with PGP
                 if request.operation is SecretsOperation.READ:
-                    raise errors.InvalidArgument("no backed-up keys found: aspenfs stores no shares")
+                    raise errors.InvalidArgument("no backed-up keys found: aspenfs stores no key shares")
             case "key-status":
                 return SecretsResponse(data=self._key_status())
             case "openers":  # the recipients whose key unseals a node at its start; Vault has no such path
@@ -257,7 +257,7 @@ async def _policy(opened: UnsealedCore, request: SecretsRequest, name: str) -> S
 async def _import_records(opened: UnsealedCore, request: SecretsRequest) -> SecretsResponse:
     """Keeps texts for `aspen secrets import`. They name secrets, and decide what its --prune removes."""
     if "root" not in request.caller.policies:
-        raise errors.AccessDenied("permission denied: only root has the records of imports")
+        raise errors.AccessDenied("permission denied: only root may access the records of imports")
     storage = opened.storage_of(SYSTEM)
     row = request.path.rstrip("/")
     if request.operation is SecretsOperation.LIST:

@@ -51,11 +51,11 @@ async def handle_mount(
     if request.operation is SecretsOperation.READ:
         return SecretsResponse(data=_show(await _existing(opened, path)))
     if path.startswith(AUTH) and not prefix:  # that would bypass the policies and the sudo of sys/auth
-        raise errors.InvalidArgument(f"{path}/ is the place of an auth method: use sys/{path}")
+        raise errors.InvalidArgument(f"{path}/ is reserved for auth methods: use sys/{path}")
     if request.operation is not SecretsOperation.DELETE:
         await opened.mount(await _new_mount(store, opened, path, request.data))
     elif name.endswith("/tune") and path not in await opened.mounts.table():
-        raise errors.NotSupported("unsupported operation: this path has read, update")
+        raise errors.NotSupported("unsupported operation: this path supports read, update")
     elif (removed := await opened.mounts.remove(path)) is not None:
         await opened.drop(removed)
     return DONE
@@ -92,7 +92,9 @@ def _tuned_options(opened: UnsealedCore, mount: EngineMount, given: Options) -> 
     if (engine := opened.engine_types.get(mount.type)) and engine.tune:
         return engine.tune(mount, given)
     if given.items() - mount.options.items():
-        raise errors.InvalidArgument(f"options: a mount of type {mount.type} has none to be changed")
+        raise errors.InvalidArgument(
+            f"options: a mount of type {mount.type} has no options that can be changed"
+        )
     return mount.options
 
 
@@ -108,7 +110,7 @@ async def _new_mount(store: Store, opened: UnsealedCore, path: str, data: JSON) 
     possible = METHODS if path.startswith(AUTH) else engines
     if kind not in possible:
         raise errors.InvalidArgument(
-            f"plugin not found in the catalog: {kind[:40]}; possible at this path: {', '.join(possible)}"
+            f"plugin not found in the catalog: {kind[:40]}; available at this path: {', '.join(possible)}"
         )
     if options and settle is None:
         raise errors.InvalidArgument(f"options.version: {kind} has no versions; leave it out")
@@ -123,7 +125,7 @@ async def _new_mount(store: Store, opened: UnsealedCore, path: str, data: JSON) 
 def _object(data: JSON, name: str) -> JSON:
     value = data.get(name) or {}
     if not isinstance(value, Mapping):
-        raise errors.InvalidArgument(f"{name}: not an object")
+        raise errors.InvalidArgument(f"{name}: must be an object")
     return value
 
 
@@ -145,7 +147,7 @@ def _config(data: JSON) -> JSON:
         settings["token_type"] = "" if token_type == "default" else token_type
     if visibility := fields.text(data, _VISIBILITY, ""):
         if visibility not in ("hidden", "unauth"):
-            raise errors.InvalidArgument(f"{_VISIBILITY}: is not hidden or unauth")
+            raise errors.InvalidArgument(f"{_VISIBILITY}: must be hidden or unauth")
         settings[_VISIBILITY] = visibility
     return settings
 

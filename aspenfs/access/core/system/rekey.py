@@ -24,8 +24,8 @@ _WRITES: Final = (SecretsOperation.CREATE, SecretsOperation.UPDATE)
 OTP_CHARACTERS: Final = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 VAULT_OTP_LENGTH: Final = 28  # scripts make one of this length without reading `otp_length`
 _BOTH_OPEN: Final = (
-    "the cluster has not confirmed the last step: the new shares open the secrets, and the former ones may "
-    "still do so; keep both sets until the new shares have unsealed a host"
+    "the cluster has not confirmed the last step: the new key shares unseal the secrets, and the former "
+    "ones may still do so; keep both sets until the new shares have unsealed a host"
 )
 
 
@@ -149,7 +149,7 @@ class RekeyHandler:
             is_confirmed = await self._seal.sets.replace(proven, new, is_shown=is_shown)
             return () if is_confirmed else (_BOTH_OPEN,)
         except (errors.NoQuorum, errors.OutcomeUnknown) as error:
-            raise type(error)(f"{error}; the former shares still open the secrets: try again") from None
+            raise type(error)(f"{error}; the former key shares still unseal the secrets: try again") from None
 
     async def _verify(self, operation: SecretsOperation, data: JSON) -> SecretsResponse:
         """Handles rekey/verify, where the holders submit the new shares to confirm that they have them.
@@ -193,8 +193,8 @@ class RekeyHandler:
         former = self._seal.sets.former
         if former is None:
             raise errors.InvalidArgument(
-                "there is no rekey to undo: the new shares have been verified or used, so the former ones "
-                "are void"
+                "there is no rekey to undo: the new key shares have been verified or used, so the former "
+                "ones are void"
             )
         if request.operation in _WRITES:
             shares = [read_share(text) for text in fields.texts(request.data, "keys")]
@@ -219,10 +219,10 @@ class RekeyHandler:
             callers_otp = fields.text(data, "otp", "")
             otp = callers_otp or self._password(length)
             if not otp.isascii():
-                raise errors.InvalidArgument("otp: only ASCII characters are possible")
+                raise errors.InvalidArgument("otp: only ASCII characters are allowed")
             if len(otp) not in (length, VAULT_OTP_LENGTH):
                 raise errors.InvalidArgument(
-                    f"otp: has {len(otp)} characters, and not {length} or {VAULT_OTP_LENGTH}"
+                    f"otp: must have {length} or {VAULT_OTP_LENGTH} characters, not {len(otp)}"
                 )
             self._root = {"nonce": self._nonce(), "otp": otp, "progress": 0}
             otp = "" if callers_otp else otp  # only a generated one is sent back
@@ -278,7 +278,7 @@ def _require_attempt(kind: str, attempt: dict[str, Any] | None, data: JSON) -> d
         raise errors.InvalidArgument(f"no {kind} in progress")
     if fields.text(data, "nonce") != attempt["nonce"]:
         raise errors.InvalidArgument(
-            f"incorrect nonce supplied; nonce for this {kind} operation is another one"
+            f"incorrect nonce supplied; nonce for this {kind} operation is different"
         )
     return attempt
 
@@ -304,7 +304,8 @@ def whole_share(text: str) -> bytes:
     share = read_share(text)
     if len(share) not in (KEY_BYTES, KEY_BYTES + 1):  # a single share is the key itself
         raise errors.InvalidArgument(
-            f"key: has {len(share)} bytes, and a share has {KEY_BYTES} or {KEY_BYTES + 1}: copy all of it"
+            f"key: a key share must be {KEY_BYTES} or {KEY_BYTES + 1} bytes long, not {len(share)}: copy "
+            "all of it"
         )
     return share
 

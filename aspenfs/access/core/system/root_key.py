@@ -61,11 +61,13 @@ class RootKeyHandler:
         try:
             check = bytes.fromhex(fields.text(data, "check"))
         except ValueError:
-            raise errors.InvalidArgument("check: is not the one that came with the new shares") from None
+            raise errors.InvalidArgument(
+                "check: does not match the value that came with the new key shares"
+            ) from None
         missed: Mapping[str, str] = {}
         if check.hex() != self.status()["check"]:
             if not current:
-                raise errors.InvalidArgument("missing keys: send enough of the current shares")
+                raise errors.InvalidArgument("missing keys: send enough of the current key shares")
             await self._store.require_level(ROOT_REPLACEMENT)
             recipients, missed = await self._members.recipients() if self._members is not None else ([], {})
             await self._seal.replace_root(current, new, check, openers, recipients, [delete(_BATCH_KEY)])
@@ -78,5 +80,5 @@ def _openers(data: JSON) -> Mapping[str, str]:
         raise fields.invalid_field("openers", openers, "an object of names and age recipients")
     for name in openers:  # each must be a path below sys/openers, or nobody could remove it
         if not isinstance(name, str) or "\0" in name or {"", ".", ".."} & set(name.split("/")):
-            raise errors.InvalidArgument(f"openers: {name!r} is not a name")
+            raise errors.InvalidArgument(f"openers: {name!r} is not a valid name")
     return {name: fields.text(openers, name) for name in openers}

@@ -52,7 +52,9 @@ class BatchTokenCipher:
         sealed = (await self._cipher()).encrypt(nonce, msgpack.packb(token), _AAD)
         shown = PREFIX + urlsafe_b64encode(nonce + sealed).decode().rstrip("=")
         if len(shown) > SHOWN_MAX:
-            raise errors.InvalidArgument("a batch token has room for fewer policies and less meta")
+            raise errors.InvalidArgument(
+                "the batch token would be too large: give it fewer policies or less meta"
+            )
         return shown
 
     async def open(self, shown: str) -> dict[str, Any] | None:

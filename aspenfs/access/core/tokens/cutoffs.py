@@ -70,7 +70,7 @@ class Cutoffs:
         """
         digest = _digest(prefix)
         row = f"cutoff/{digest}"
-        retry = Retry(f"too many revoke {prefix} at once: try again")
+        retry = Retry(f"too many concurrent revocations of {prefix}: try again")
         while retry.attempt():
             former = next(iter(await self._read([digest])), Cutoff(prefix, 0, 0))
             time_ns = max(now_ns, former.time_ns + 1, await self.time_ns(prefix) + 1)

@@ -231,7 +231,7 @@ class SecretLeases:
         )
 
     async def _renew(self, data: JSON, rest: str) -> SecretsResponse:
-        retry = Retry("this lease is changed by too many at once: try again")
+        retry = Retry("too many concurrent changes to this lease: try again")
         while retry.attempt():
             id_, held, revision = await self._named(data, rest)
             if not held.renewable:

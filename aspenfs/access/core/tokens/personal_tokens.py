@@ -64,11 +64,14 @@ class PersonalTokens:
             makers_token.scope or makers_token.uses or makers_token.kind == "batch"
         )
         if "root" in maker.policies or is_restricted:
-            raise errors.NotPermitted("a root, batch, personal or limited-use token cannot make one: log in")
+            raise errors.NotPermitted(
+                "a root, batch, personal or limited-use token cannot create a personal token: log in"
+            )
         if ttl_s > (max_s := (await self.limits()).max_s):
             raise errors.InvalidArgument(
-                f"ttl: the administrator allows {fields.show_duration(max_s)}, and can raise that with "
-                f"`aspen secrets write sys/mounts/identity/tune max_lease_ttl={fields.show_duration(ttl_s)}`"
+                f"ttl: the administrator allows at most {fields.show_duration(max_s)}, and can raise that "
+                "with `aspen secrets write sys/mounts/identity/tune "
+                f"max_lease_ttl={fields.show_duration(ttl_s)}`"
             )
         wanted = Token(
             accessor="",
@@ -86,7 +89,7 @@ class PersonalTokens:
             scope={**scope, **_ALWAYS},
             maker_policies=maker.policies,
         )
-        retry = Retry("too many tokens are made at once: try again")
+        retry = Retry("too many tokens are being created at once: try again")
         while retry.attempt():
             guard = self._rows.personal_guard()
             ids = self._rows.personal(entities)
@@ -97,7 +100,9 @@ class PersonalTokens:
                     Reason.TOKEN_EXISTS
                 )
             if len(held) >= TOKENS_MAX:
-                raise errors.InvalidArgument(f"an account can have {TOKENS_MAX} tokens: revoke one first")
+                raise errors.InvalidArgument(
+                    f"an account can have at most {TOKENS_MAX} tokens: revoke one first"
+                )
             with suppress(errors.Conflict):
                 return await self._tokens.create(wanted, guards=guard)
 

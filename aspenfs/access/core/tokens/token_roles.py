@@ -123,7 +123,7 @@ def _changed(role: TokenRole, data: JSON) -> TokenRole:
     if role.token_type == "batch" and role.token_num_uses:
         raise errors.InvalidArgument("token_num_uses: the uses of batch tokens cannot be counted")
     if not _SUFFIX.fullmatch(role.path_suffix) or ".." in role.path_suffix:
-        raise errors.InvalidArgument("path_suffix: may have letters, digits, '_', '-' and '.' only")
+        raise errors.InvalidArgument("path_suffix: must contain only letters, digits, '_', '-' and '.'")
     return role
 
 

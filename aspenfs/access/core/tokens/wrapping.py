@@ -159,7 +159,7 @@ def _packed(response: SecretsResponse) -> bytes:
         values["body"] = b64encode(body).decode() if body is not None else None
         return exact_json.dumps(values).encode()
     except (TypeError, ValueError):
-        raise errors.NotSupported("this answer can not be wrapped") from None
+        raise errors.NotSupported("this response cannot be wrapped") from None
 
 
 def _unpacked(row: bytes) -> SecretsResponse:

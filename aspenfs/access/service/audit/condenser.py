@@ -45,7 +45,7 @@ class Condenser:
         try:
             file.rename(file.with_suffix(WAITING))
         except OSError as error:
-            log.warning("audit: %s is deleted without being condensed: %s", file, error.strerror)
+            log.warning("audit: %s is being deleted without being condensed: %s", file, error.strerror)
             file.unlink()
         self.drop_waiting(kept=WAITING_MAX)
         self._taken.set()
@@ -55,7 +55,7 @@ class Condenser:
         newest_first = numbered(self._directory, WAITING)[::-1]
         dropped = newest_first[kept:]
         for file in dropped:
-            log.info("audit: %s is deleted without being condensed", file)
+            log.info("audit: %s is being deleted without being condensed", file)
             file.unlink(missing_ok=True)
         return bool(dropped)
 

@@ -68,7 +68,7 @@ async def _copy(name: str, path: str, batch: bytes) -> ClusterProblem | None:
     except OSError as error:
         return conditions.AUDIT_DEVICE_FAILING(
             f"the audit device {name}/ cannot write {path}: {error.strerror}",
-            f"fix the file, or do without it: `aspen secrets delete sys/audit/{shlex.quote(name)}`; "
+            f"fix the file, or remove the device: `aspen secrets delete sys/audit/{shlex.quote(name)}`; "
             "`aspen audit tail` has all records",
             subject=conditions.HOST,
         )

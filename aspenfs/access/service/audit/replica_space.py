@@ -41,7 +41,7 @@ class _CopiedTrail:
 
     def delete_oldest(self) -> int:
         file, size = self.files.popleft()
-        log.info("audit: the copy %s is deleted to make room", file)
+        log.info("audit: deleting the copy %s to make room", file)
         replica_files.delete(self._replica, file)
         self.size -= size
         return size

@@ -101,7 +101,7 @@ class TrailReplication:
     async def _answer_pull(self, sender: Any, body: Any) -> list[Any]:
         trail, cursor = body
         if trail not in TRAILS:
-            raise errors.InvalidArgument(f"the trails are {', '.join(TRAILS)}")
+            raise errors.InvalidArgument(f"unknown trail; expected one of {', '.join(TRAILS)}")
         try:
             piece = await run_sync(replica_files.read_piece, directory_of(self._top, trail), Cursor(*cursor))
             return list(piece)
@@ -154,7 +154,7 @@ class TrailReplication:
         except (OSError, errors.AspenError) as error:
             is_current = False
             if self._failures.get(node) != str(error):
-                log.info("audit: the trail of node %d is copied later: %s", node, error)
+                log.info("audit: the trail of node %d will be copied later: %s", node, error)
             self._failures[node] = str(error)
         if is_current:
             self._copied[node] = heads
@@ -170,7 +170,9 @@ class TrailReplication:
         for _ in range(_PULLS_MAX):
             async with self._pulling[node]:
                 if not await self._has_room():
-                    raise errors.NoSpace("this disk, or the size in the option audit_copies, has no room")
+                    raise errors.NoSpace(
+                        "the disk is full, or the size limit of the option audit_copies is reached"
+                    )
                 cursor = await run_sync(replica_files.resume, directory_of(replica, trail))
                 answer = await self._requests.ask(node, _PULL, [trail, [*cursor]], _PULL_S)
                 piece = Piece(*answer[: len(Piece._fields)])  # a later release may send more fields

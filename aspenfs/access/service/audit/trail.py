@@ -138,7 +138,7 @@ class AuditTrail:
         line, link = self._link.add(self._fields(access, encrypted))
         try:
             if os.write(self._file, line) < len(line):
-                raise OSError(errno.ENOSPC, "only a part could be written")
+                raise OSError(errno.ENOSPC, "only part of the data could be written")
         except OSError as error:
             self._failed = error.strerror or "failed"
             os.ftruncate(self._file, self._size)
@@ -314,7 +314,7 @@ class AuditTrail:
                 recurring.AUDIT_HEADS.succeeded()
             except errors.AspenError as error:
                 recurring.AUDIT_HEADS.failed(error)
-                log.warning("audit: the cluster is told later how far the trail is: %s", error)
+                log.warning("audit: the trail's position will be reported to the cluster later: %s", error)
 
     async def _keep_synced(self) -> None:
         """Syncs the files shortly after each write, in a thread so that the event loop does not block."""
@@ -342,7 +342,7 @@ class AuditTrail:
         for descriptor in descriptors:
             os.fdatasync(descriptor)
         if not os.fstat(descriptors[-1]).st_nlink:
-            raise OSError(errno.ENOENT, "somebody has removed or replaced its file; a new one begins")
+            raise OSError(errno.ENOENT, "its file was removed or replaced; starting a new one")
         may_have_new_file = len(descriptors) > 1 or self.synced.link.record == 0
         if may_have_new_file:
             directory = os.open(self._directory, os.O_RDONLY | os.O_CLOEXEC)
@@ -358,11 +358,11 @@ class AuditTrail:
         if self._free_bytes() >= 2 * self._file_bytes and not self._failed:
             return None
         room_bytes = 0 if self._failed else max(0, self._file_bytes - _LAST_BYTES - self._size)
-        after = f"after {room_bytes >> 10} KiB of records more " if room_bytes else ""
+        after = f"after {room_bytes >> 10} more KiB of records, " if room_bytes else ""
         return conditions.AUDIT_DISK_FULL(
             f"the disk of the audit trail {self._directory} is {'nearly ' if room_bytes else ''}full",
-            f"free some space there: {after}reading and writing secrets fails with ENOSPC, and nothing else, "
-            "until there is space",
+            f"free some space there: {after}reading and writing secrets fails with ENOSPC until there is "
+            "space; nothing else is affected",
         )
 
 

@@ -98,7 +98,7 @@ class AutoUnseal:
         await self._settled.wait()
         if problem := self.problem():
             return f"{problem.cause}: {problem.advice}"
-        return "" if self._has_majority else f"{_NO_MAJORITY}: the secrets are open, but reads need one"
+        return "" if self._has_majority else f"{_NO_MAJORITY}: the secrets are unsealed, but reads need one"
 
     def problem(self) -> ClusterProblem | None:
         if not self._seal.file_failure or self._seal.is_open:
@@ -117,7 +117,7 @@ class AutoUnseal:
                 "there were secrets before, restore a backup instead"
             )
         if self._seal.file_failure != _NO_MAJORITY:
-            advice += "; `aspen restart -o unseal=` does without the file"
+            advice += "; `aspen restart -o unseal=` restarts without the file"
         return conditions.UNSEAL_FAILED(
             f"the secrets are sealed: unseal={self._path} has failed: {self._seal.file_failure}", advice
         )
@@ -145,7 +145,9 @@ class AutoUnseal:
                     await open_by_file(self._core, self._path)
         except errors.AspenError as error:
             if self._seal.is_open:
-                log.warning("the secrets are made, but not all of %s is in them: %s", self._path, error)
+                log.warning(
+                    "the secrets are initialized, but %s was applied only in part: %s", self._path, error
+                )
             elif self._seal.file_failure != str(error):
                 log.warning("the secrets stay sealed: %s; next step: `aspen secrets unseal`", error)
             self._seal.file_failure = str(error)
@@ -175,7 +177,7 @@ class AutoUnseal:
 
     async def _report_hang(self) -> None:
         await trio.sleep(_HANG_S)
-        self._seal.file_failure = self._seal.file_failure or "its file system does not answer"
+        self._seal.file_failure = self._seal.file_failure or "its file system does not respond"
         self._settled.set()
 
     def _file_identity(self) -> object:

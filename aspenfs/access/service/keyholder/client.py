@@ -110,7 +110,9 @@ class KeyProcess:
             with trio.move_on_after(ANSWER_S):
                 return await self._exchange(frames.packed([method, arguments]), passed)
             await self.end()
-            raise errors.Sealed("the process with the keys does not answer: run `aspen secrets unseal`")
+            raise errors.Sealed(
+                "the process that holds the keys does not respond: run `aspen secrets unseal`"
+            )
 
     async def _start(self) -> None:
         child = python_child.prepare(f"{__package__}.process", os.getpid(), variables=_KEY_FILES, cwd=None)
@@ -143,7 +145,7 @@ class KeyProcess:
             raise errors.Sealed from None
         except (trio.BrokenResourceError, ConnectionError, EOFError):
             await self.end()
-            log.warning("the process with the keys has exited: the secrets are sealed here")
+            log.warning("the process that holds the keys has exited: the secrets are sealed on this node")
             raise errors.Sealed from None
 
     def _open_stream(self) -> trio.SocketStream:

@@ -42,7 +42,9 @@ class FileKeyHolder(KeyHolder):
         """
         text = _read(Path(path))
         if _IDENTITY in text.upper():
-            raise errors.InvalidArgument(f"{path} has identities alone, and there are no secrets to open")
+            raise errors.InvalidArgument(
+                f"{path} contains only auto-unseal keys, and there are no secrets to unseal yet"
+            )
         values = _values(path, text)
         check(values)
         return self.found_with(_key(values)), {name: value for name, value in values.items() if name != KEY}
@@ -60,7 +62,7 @@ def _key(values: Mapping[str, Any]) -> bytes:
         raise errors.InvalidArgument(f"the file has no {KEY}")
     key = read_share(values[KEY])
     if len(key) != KEY_BYTES:
-        raise errors.InvalidArgument(f"{KEY}: has {len(key)} bytes, and not {KEY_BYTES}")
+        raise errors.InvalidArgument(f"{KEY}: must be {KEY_BYTES} bytes long, not {len(key)}")
     return key
 
 
@@ -69,7 +71,7 @@ def _values(path: str, text: bytes) -> Mapping[str, Any]:
 
     if b"sops" not in text.replace(b"\0", b""):  # in UTF-16 too
         raise errors.InvalidArgument(
-            f"{path}: has no line {_IDENTITY.decode()}… in UTF-8, and is no SOPS file either"
+            f"{path}: has no line {_IDENTITY.decode()}… in UTF-8, and is not a SOPS file either"
         )
     kind = "json" if path.endswith(".json") else "yaml"
     try:
@@ -92,4 +94,4 @@ def _identities() -> Sequence[KeyIdentity]:
     for place in places:
         if place.exists():
             return read_identities(_read(place))
-    raise errors.NotFound(f"no age identity: there is none of {', '.join(map(str, places))}")
+    raise errors.NotFound(f"no age identity: none of these files exists: {', '.join(map(str, places))}")

@@ -5,7 +5,7 @@ from typing import Final
 
 RISK: Final = "the keys of the secrets could be swapped to a disk, since this member may not lock memory"
 REMEDY: Final = (
-    "turn swap off, or start the member anew with CAP_IPC_LOCK (--cap-add IPC_LOCK) or 64 MB of lockable "
+    "turn swap off, or start the member again with CAP_IPC_LOCK (--cap-add IPC_LOCK) or 64 MB of lockable "
     "memory (ulimit -l 65536, LimitMEMLOCK=64M)"
 )
 REFUSAL: Final = (

@@ -60,8 +60,8 @@ def test_missing_records_are_named() -> None:
 
 def test_records_that_come_twice_or_in_another_order_are_found() -> None:
     (lines,), end = make(5)
-    assert "record 3 comes behind record 3" in findings([[*lines[:3], lines[2], *lines[3:]]], end)
-    assert "record 3 comes behind record 4" in findings([[*lines[:2], lines[3], lines[2], *lines[4:]]], end)
+    assert "record 3 comes after record 3" in findings([[*lines[:3], lines[2], *lines[3:]]], end)
+    assert "record 3 comes after record 4" in findings([[*lines[:2], lines[3], lines[2], *lines[4:]]], end)
 
 
 def test_a_trail_that_somebody_made_anew_is_not_the_one_that_the_cluster_knows() -> None:

@@ -53,11 +53,11 @@ def test_what_is_not_one_strong_public_key_is_refused_with_the_cause():
         f"{key}\n{new_key()}": "one key at a time",
         public_text(rsa.generate_private_key(65537, 1024).public_key()): "2048 bits",
         key.replace("ssh-ed25519", "ssh-ed25519-cert-v01@openssh.com"): "certificate",
-        key.replace("ssh-ed25519", "ssh-rsa"): "not a whole",
+        key.replace("ssh-ed25519", "ssh-rsa"): "must be a complete",
         f'from="10.0.0.1" {key}': "without options",
-        key[:-4]: "not a whole",
-        "AAAA é": "not a whole",
-        "": "not a whole",
+        key[:-4]: "must be a complete",
+        "AAAA é": "must be a complete",
+        "": "must be a complete",
     }.items():
         with pytest.raises(errors.InvalidArgument, match=cause):
             read_key(pasted, 0)
@@ -102,7 +102,7 @@ def test_a_key_leads_to_one_person_with_their_groups_and_policies():
         with pytest.raises(errors.AccessDenied, match="disabled"):
             await identify_key(service, key.fingerprint)
         await at("delete", "identity/entity/name/bob")
-        with pytest.raises(errors.AccessDenied, match="nobody has this key"):
+        with pytest.raises(errors.AccessDenied, match="no identity has this key"):
             await identify_key(service, key.fingerprint)
 
     run(main)

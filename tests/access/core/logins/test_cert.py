@@ -130,7 +130,7 @@ def test_renewal_needs_the_same_certificate_and_no_crl_that_lists_it():
         auth = await login(secrets, ann.chain)
         await renew(secrets, auth, ann.chain)
         for chain in (), bob.chain:
-            with pytest.raises(errors.InvalidArgument, match="certificate of the login"):
+            with pytest.raises(errors.InvalidArgument, match="certificate that was used to log in"):
                 await renew(secrets, auth, chain)
         await secrets("update", "auth/cert/config", {"disable_binding": True})
         await renew(secrets, auth, ())

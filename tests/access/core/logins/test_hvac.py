@@ -47,7 +47,7 @@ def server() -> Iterator[Vault]:
 def test_policies_keep_their_text_and_say_what_is_wrong(server: Vault) -> None:
     assert server.root.sys.read_policy("app")["data"]["rules"] == POLICY
     assert {"app", "default", "root"} <= set(server.root.sys.list_policies()["data"]["policies"])
-    with pytest.raises(exceptions.InvalidRequest, match="line 2: raed is no capability"):
+    with pytest.raises(exceptions.InvalidRequest, match="line 2: raed is not a capability"):
         server.root.sys.create_or_update_policy("bad", 'path "a" {\n capabilities = ["raed"] }')
 
 

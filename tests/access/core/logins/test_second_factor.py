@@ -101,16 +101,16 @@ def test_a_challenge_ends_with_its_use_its_time_or_the_password_and_cannot_be_al
         ann = await Ann().start()
         begun = Challenge.parse(await ann.begin())
         for altered in ({"key": ann.key}, {"end_s": 2**40}, {"name": "bo"}, {"accessor": "x"}):
-            await refused(ann.finish(ann.code(1), begun._replace(**altered).id), "begin again")
+            await refused(ann.finish(ann.code(1), begun._replace(**altered).id), "start again")
         await ann.finish(ann.recovery[0], begun.id)
         for id_ in (begun.id, "é"):
-            await refused(ann.finish(ann.code(1), id_), "begin again")
+            await refused(ann.finish(ann.code(1), id_), "start again")
         begun = await ann.begin()
         await ann("update", f"{ANN}/password", {"password": "right"})
-        await refused(ann.finish(ann.code(1), begun), "begin again")
+        await refused(ann.finish(ann.code(1), begun), "start again")
         begun = await ann.begin()
         ann.clock.advance_ms(600_000)
-        await refused(ann.finish(ann.code(), begun), "begin again")
+        await refused(ann.finish(ann.code(), begun), "start again")
 
     run(main)
 
@@ -177,7 +177,7 @@ def test_an_enrolment_does_not_replace_one_that_has_overtaken_it(monkeypatch):
             return await log_in(*given)
 
         monkeypatch.setattr(owners, "log_in", overtaken)
-        await refused(ann.finish(ann.code(), late["mfa_request_id"]), "begin again")
+        await refused(ann.finish(ann.code(), late["mfa_request_id"]), "start again")
         assert challenge.token_in(await ann.finish(ann.recovery[0]))
 
     run(main)

@@ -78,7 +78,7 @@ async def test_a_request_that_cannot_be_met_exactly_changes_nothing():
         ({"allow": "d", "uid": 8}, "another uid"),
         ({"allow": "d", "host": "x"}, "host: "),
         ({"allow": "d", "hosts": ""}, "hosts: "),
-        ({"allow": "d,*d"}, "at the end only"),
+        ({"allow": "d,*d"}, "only allowed at the end"),
         *(({"allow": "d", "token": token}, "permission denied") for token in tokens),
     ):
         with pytest.raises(errors.AspenError, match=cause):

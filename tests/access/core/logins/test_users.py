@@ -75,9 +75,9 @@ def test_only_root_gives_root() -> None:
     async def main() -> None:
         users = UnixUsers(bench().storage)
         admin = CallerIdentity(name="uid 7", policies=("admin",))
-        with pytest.raises(errors.InvalidArgument, match="only who has root"):
+        with pytest.raises(errors.InvalidArgument, match="only a caller with the root policy"):
             await ask(users, "create", "users/me", {"uid": 7, "policies": ["ROOT"]}, admin)
-        with pytest.raises(errors.InvalidArgument, match="only who has root"):
+        with pytest.raises(errors.InvalidArgument, match="only a caller with the root policy"):
             await ask(users, "update", "users/root", {"uid": 7}, admin)
         assert (await users.identify(7, 7, None, "x")).policies == ("default",)
 

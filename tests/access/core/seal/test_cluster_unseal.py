@@ -94,7 +94,7 @@ def test_wrong_shares_are_reported_by_the_node_that_they_do_not_open() -> None:
         assert members is not None
         await members.unseal(base64.b64decode(wrong))
         found = await members.unseal(base64.b64decode(nodes[0].shares[0]))
-        assert "do not open" in found["n2"]["cause"]
+        assert "do not unseal" in found["n2"]["cause"]
         assert [name for name in found if found[name].get("refused")] == ["n2", "n3"]
         assert not nodes[1].core.seal.is_open
 

@@ -42,7 +42,7 @@ def test_a_share_that_comes_twice_counts_once() -> None:
 def test_one_wrong_share_opens_nothing_and_is_forgotten(wrong: bytes) -> None:
     _, made = founded()
     holder = KeyHolder(SystemEntropy())
-    with pytest.raises(errors.AccessDenied, match="these 3 shares do not open"):
+    with pytest.raises(errors.AccessDenied, match="these 3 key shares do not unseal"):
         offer(holder, made, [wrong, *made.shares[:2]])
     assert (holder.term, holder.progress) == (0, 0)
     with pytest.raises(errors.Sealed):
@@ -136,6 +136,6 @@ def test_numbers_that_make_no_sense_are_refused_by_name(shares: int, threshold: 
 
 def test_shares_of_other_secrets_prove_nothing_even_with_their_own_root() -> None:
     (holder, own), (_, other) = founded(1, 1), founded(1, 1)
-    with pytest.raises(errors.AccessDenied, match="not those of these secrets"):
+    with pytest.raises(errors.AccessDenied, match="do not belong to these secrets"):
         holder.prove("root", other.shares[0], 1, other.root)
     assert holder.prove("root", own.shares[0], 1, own.root) == 0

@@ -314,7 +314,7 @@ def test_a_member_that_was_cut_off_seals_itself_and_its_opener_unseals_it(tmp_pa
                 await follow_root_key(node.core, path)
         assert await reads(with_file, "before")
         assert not without.core.seal.is_open
-        with pytest.raises(errors.Sealed, match="with the new shares"):
+        with pytest.raises(errors.Sealed, match="with the new key shares"):
             await reads(without, "before")
         await with_file("update", "sys/seal")
         with trio.move_on_after(5):
@@ -338,7 +338,7 @@ def test_each_member_reports_an_unseal_file_that_the_replacement_has_ended(tmp_p
             await trio.sleep(5)
             assert ["next start" in one.cause for one in monitor.warnings()] == [True]
             assert startup.figures() == {"unseal_failed": 1}
-            assert "new shares" in SecretsMonitor(cut_off.seal).warnings()[0].advice
+            assert "new key shares" in SecretsMonitor(cut_off.seal).warnings()[0].advice
             assert await reads(members["b"], "before")
             await serving.seal.add_opener("boot", recipient)
             await trio.sleep(5)

@@ -116,7 +116,7 @@ def test_a_file_on_a_disk_that_hangs_does_not_hold_the_mount_up(run):
         await host.make_secrets()
         with patch("trio.to_thread.run_sync", lambda *_, **__: trio.Event().wait()):
             nursery.start_soon(host.unseal.run)
-            assert "does not answer" in await host.unseal.ready()
+            assert "does not respond" in await host.unseal.ready()
 
     run(case)
 

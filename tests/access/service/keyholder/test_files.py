@@ -35,9 +35,9 @@ def test_the_file_that_founded_the_secrets_unseals_them_after_a_restart(file: Pa
     ("values", "cause"),
     [
         ({"users": {"a": "b"}}, "no unseal_key"),
-        ({"unseal_key": "ab" * 33}, "has 33 bytes"),
-        ({**GOOD, "polices": "x"}, "polices is not known"),
-        ({**GOOD, "users": "x"}, "users: is not a list"),
+        ({"unseal_key": "ab" * 33}, "32 bytes long, not 33"),
+        ({**GOOD, "polices": "x"}, "unknown section polices"),
+        ({**GOOD, "users": "x"}, "users: must be a mapping"),
     ],
 )
 def test_bad_content_founds_nothing(file: Path, values: Any, cause: str) -> None:
@@ -50,7 +50,7 @@ def test_bad_content_founds_nothing(file: Path, values: Any, cause: str) -> None
 
 def test_a_missing_or_wrong_file_is_named(file: Path) -> None:
     found, identity = FileKeyHolder(ENTROPY).found_by_file, file.with_name("aspen-age")
-    with pytest.raises(errors.InvalidArgument, match="aspen-age has identities alone"):
+    with pytest.raises(errors.InvalidArgument, match="aspen-age contains only auto-unseal keys"):
         found(str(identity))
     identity.write_text(KEYS[1])
     with pytest.raises(errors.AccessDenied, match=r"a\.json: "):

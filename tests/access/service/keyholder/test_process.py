@@ -240,7 +240,7 @@ def test_a_process_that_does_not_answer_is_ended() -> None:
         os.kill(pid, signal.SIGSTOP)
         await trio.to_thread.run_sync(os.waitid, os.P_PID, pid, os.WSTOPPED)
         clock.autojump_threshold = 0
-        with pytest.raises(errors.Sealed, match="does not answer"):
+        with pytest.raises(errors.Sealed, match="does not respond"):
             await keys.ask("forget_shares")
         assert (keys.term, shown(pid, "status")) == (0, "")
 

@@ -145,7 +145,7 @@ class CertLogins:
     async def renew(self, token: Token, caller: CallerIdentity) -> TokenParameters:
         chain = [base64.b64decode(encoded) for encoded in token.login["chain"].split()]
         if not (await self._config()).disable_binding and list(caller.certificates[:1]) != chain[:1]:
-            raise errors.InvalidArgument("a renewal needs the client certificate of the login")
+            raise errors.InvalidArgument("renewal requires the client certificate that was used to log in")
         try:
             role = (await self._match(chain, token.login["name"], self._context.work)).role
         except LoginRefusal as refusal:
@@ -169,7 +169,7 @@ class CertLogins:
         """
         listed = [wanted[:200]] if wanted else self._storage.names("cert/", limit=ROLES_TRIED_MAX + 1)
         if len(listed) > ROLES_TRIED_MAX:
-            raise errors.InvalidArgument("name: is needed, since this mount has many roles")
+            raise errors.InvalidArgument("name: required, since this mount has many roles")
         entries = await self._storage.get_many([f"cert/{name}" for name in listed])
         rows = {name: entry.value for name, entry in zip(listed, entries, strict=True) if entry is not None}
         now = datetime.fromtimestamp(self._context.clock.time_ns() // 10**9, UTC)
@@ -239,7 +239,7 @@ def _matches(shown: Sequence[bytes], rows: Mapping[str, bytes], now: datetime) -
     matches = []
     cause = "no role trusts the certificate"
     if not common_name(chain[0]):
-        raise LoginRefusal("the certificate has not exactly one common name")
+        raise LoginRefusal("the certificate must have exactly one common name")
     for name, row in rows.items():
         role = CertRole(**json.loads(row))
         try:

@@ -40,7 +40,7 @@ class CertRole(TokenParameters):
     def check_fields(self) -> Sequence[str]:
         """Returns warnings. Raises InvalidArgument if the certificates or an extension cannot take effect."""
         if "PRIVATE KEY" in self.certificate:  # it would be shown to all who may read the role
-            raise errors.InvalidArgument("certificate: has a private key; send only certificates")
+            raise errors.InvalidArgument("certificate: contains a private key; send only certificates")
         for required in self.required_extensions:
             oid, colon, _ = required.removeprefix(_HEX).partition(":")
             _check_oid("required_extensions", oid if colon else "", "OID:VALUE or hex:OID:VALUE")
@@ -49,11 +49,11 @@ class CertRole(TokenParameters):
         first, *others = self.trusted()
         if pem.is_issuer(first):
             if not all(map(pem.is_issuer, others)):
-                raise errors.InvalidArgument("certificate: give authorities, or one client's certificate")
+                raise errors.InvalidArgument("certificate: give CA certificates, or one client certificate")
             return ()
         if not chains.is_for_clients(first):
             raise errors.InvalidArgument("certificate: its extended key usage lacks client authentication")
-        return ["certificate: only the first one is trusted, since it is no authority"] if others else ()
+        return ["certificate: only the first one is trusted, since it is not a CA"] if others else ()
 
     def check_constraints(self, certificate: x509.Certificate) -> None:
         """Raises LoginRefusal unless the certificate meets each constraint that is set."""

@@ -20,7 +20,7 @@ _OTHER_SPELLING: Final = {"https://accounts.google.com": "accounts.google.com"} 
 def check_token(role: JwtRole, claims: JSON, issuer: str, now_s: float) -> None:
     """Checks the registered claims (RFC 7519 §4.1). An empty `issuer` stands for any."""
     if issuer and claims.get("iss") not in (issuer, _OTHER_SPELLING.get(issuer, issuer)):
-        raise LoginRefusal("the token is of another issuer")
+        raise LoginRefusal("the token is from another issuer")
     _check_times(role, claims, now_s)
     if role.bound_subject and claims.get("sub") != role.bound_subject:
         raise LoginRefusal("the subject is not the role's bound_subject")
@@ -49,7 +49,7 @@ def _check_times(role: JwtRole, claims: JSON, now_s: float) -> None:
 def time_s(claims: JSON, name: str) -> float | None:
     value = claims.get(name)
     if isinstance(value, bool) or not isinstance(value, int | float | None):
-        raise LoginRefusal(f"the claim {name} is no time")
+        raise LoginRefusal(f"the claim {name} is not a valid time")
     return value
 
 
@@ -66,7 +66,7 @@ def admit(name: str, role: JwtRole, claims: JSON) -> Login:
         if not any(_matches(bound, value, is_glob) for bound in as_list(allowed) for value in values):
             raise LoginRefusal(f"the claim {claim} is missing, or does not match the role's bound_claims")
     if not (user := user_of(role, claims)):
-        raise LoginRefusal(f"the user claim {role.user_claim} is missing, or is no printable text")
+        raise LoginRefusal(f"the user claim {role.user_claim} is missing, or is not a printable string")
     metadata = {**_metadata(role, claims), "role": name}
     return Login(
         alias=user,
@@ -112,7 +112,7 @@ def _groups(role: JwtRole, claims: JSON) -> Sequence[str]:
                 f"the provider has left out the groups claim {role.groups_claim}, as Entra ID does beyond "
                 "200 groups; let it send only the groups that are assigned to the application"
             )
-        raise LoginRefusal(f"the groups claim {role.groups_claim} is missing, or is no list of texts")
+        raise LoginRefusal(f"the groups claim {role.groups_claim} is missing, or is not a list of strings")
     return groups_of(role, claims)
 
 

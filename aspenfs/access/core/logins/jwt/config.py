@@ -82,7 +82,7 @@ def parse(data: JSON) -> JwtConfig:
     """Returns the configuration that `data` describes as a whole. Raises InvalidArgument."""
     pairs = data.get("jwks_pairs") or []
     if not isinstance(pairs, list) or len(pairs) > PAIRS_MAX or not all(isinstance(p, dict) for p in pairs):
-        raise errors.InvalidArgument(f"jwks_pairs: is not a list of at most {PAIRS_MAX} objects")
+        raise errors.InvalidArgument(f"jwks_pairs: must be a list of at most {PAIRS_MAX} objects")
     config = JwtConfig(
         **{name: fields.text(data, name, "").strip() for name in _TEXTS.split()},
         jwks_pairs=[{name: fields.text(p, name, "") for name in ("jwks_url", "jwks_ca_pem")} for p in pairs],
@@ -103,15 +103,21 @@ def parse(data: JSON) -> JwtConfig:
         ("oidc_client_secret", "oidc_client_id"),
     ):
         if getattr(config, name) and not getattr(config, needed):
-            raise errors.InvalidArgument(f"{name}: needs {needed}")
+            raise errors.InvalidArgument(f"{name}: requires {needed}")
     if not set(config.jwt_supported_algs) <= set(signatures.ALGORITHMS):
-        raise errors.InvalidArgument(f"jwt_supported_algs: may have {', '.join(signatures.ALGORITHMS)}")
+        raise errors.InvalidArgument(
+            f"jwt_supported_algs: the supported algorithms are {', '.join(signatures.ALGORITHMS)}"
+        )
     if len(config.jwt_validation_pubkeys) > signatures.KEYS_MAX:
-        raise errors.InvalidArgument(f"jwt_validation_pubkeys: may have {signatures.KEYS_MAX} keys")
+        raise errors.InvalidArgument(
+            f"jwt_validation_pubkeys: at most {signatures.KEYS_MAX} keys are allowed"
+        )
     if config.proxy_url:
         parse_proxy(config.proxy_url, "proxy_url")
         if config.jwt_validation_pubkeys:
-            raise errors.InvalidArgument("proxy_url: nothing is fetched with jwt_validation_pubkeys")
+            raise errors.InvalidArgument(
+                "proxy_url: cannot be used with jwt_validation_pubkeys, since nothing is fetched"
+            )
     for url, ca_pem in config.key_sets:
         _check_source("jwks", url, ca_pem)
     if config.oidc_discovery_url:
@@ -128,7 +134,7 @@ def _check_source(prefix: str, url: str, ca_pem: str) -> None:
         if ca_pem:
             x509.load_pem_x509_certificates(ca_pem.encode("ascii"))
     except (ValueError, x509.InvalidVersion):
-        raise errors.InvalidArgument(f"{prefix}_ca_pem: has no certificates in PEM") from None
+        raise errors.InvalidArgument(f"{prefix}_ca_pem: contains no PEM certificates") from None
 
 
 def is_safe_url(url: str, *, allows_loopback: bool) -> bool:

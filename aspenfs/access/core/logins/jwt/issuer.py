@@ -96,7 +96,7 @@ class Issuer:
         """Fetches the keys of a new configuration. Raises InvalidArgument if a source has none."""
         for keys in self._key_sets:
             if not await keys.get():
-                cause = keys.fault or "none is for signatures by a supported algorithm"
+                cause = keys.fault or "none is a signing key with a supported algorithm"
                 raise errors.InvalidArgument(f"the issuer's keys cannot be used: {cause}")
 
     async def verify(self, token: str) -> JSON:
@@ -172,11 +172,11 @@ def json_of(url: str, answer: Fetched, secrets: Iterable[str] = ()) -> JSON:
         is_redirect = 300 <= answer.status < 400
         cause = "redirects are not followed" if is_redirect else error_text(answer.body, secrets)
         detail = f"; {cause}" if cause else ""
-        raise errors.Unavailable(f"{url} answers HTTP {answer.status}{detail}")
+        raise errors.Unavailable(f"{url} returned HTTP {answer.status}{detail}")
     try:
         document = strict_json.loads(answer.body)
     except ValueError:
         document = None
     if not isinstance(document, dict):
-        raise errors.Unavailable(f"{url} answers no object in JSON")
+        raise errors.Unavailable(f"{url} did not return a JSON object")
     return document

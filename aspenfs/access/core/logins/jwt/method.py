@@ -165,7 +165,7 @@ class JwtMethod:
         if self._known is None or stat is None or stat.revision != self._known[0]:
             entry = await self._storage.get(_CONFIG)
             if entry is None:
-                raise errors.InvalidArgument("this auth method has no configuration yet")
+                raise errors.InvalidArgument("this auth method is not configured yet")
             if self._known is None or self._known[0] != entry.revision:  # else another login was faster
                 self._known = (
                     entry.revision,

@@ -79,7 +79,7 @@ class OidcFlow:
         config = issuer.config
         provider = await issuer.provider()
         if not provider.authorization_endpoint or not provider.token_endpoint:
-            raise LoginRefusal("the discovery document lacks the endpoints for a login in a browser")
+            raise LoginRefusal("the discovery document lacks the endpoints for a browser login")
         seed = self._context.entropy.random_bytes(_SEED_BYTES)
         plain = json.dumps([name, redirect_uri, int(self._now_s()) + STATE_S]).encode()
         sealed = (await self._cipher(seed)).encrypt(bytes(12), plain, _bound(config, client_nonce))
@@ -106,7 +106,9 @@ class OidcFlow:
             sealed = data[_SEED_BYTES:]
             plain = (await self._cipher(seed)).decrypt(bytes(12), sealed, _bound(config, client_nonce))
         except (ValueError, InvalidTag):
-            raise LoginRefusal("the state is not of this mount, or the client nonce is another") from None
+            raise LoginRefusal(
+                "the state does not belong to this mount, or the client nonce does not match"
+            ) from None
         begun = BegunLogin(seed, *json.loads(plain))
         if self._now_s() >= begun.expires_s or self._context.storage.stat(begun.row) is not None:
             raise LoginRefusal("the state has expired, or has been used")
@@ -118,9 +120,9 @@ class OidcFlow:
         Raises LoginRefusal, or Overloaded if too many callbacks wait for the provider.
         """
         if not 0 < len(code) <= _TEXT_CHARS_MAX:
-            raise LoginRefusal("the provider has sent no code")
+            raise LoginRefusal("the provider sent no authorization code")
         if self._exchanges >= EXCHANGES_MAX:
-            raise errors.Overloaded("too many logins wait for the provider: try again")
+            raise errors.Overloaded("too many logins are waiting for the provider: try again")
         self._exchanges += 1
         try:
             provider = await issuer.provider()
@@ -196,10 +198,10 @@ class OidcFlow:
             raise LoginRefusal("the ID token is for another client")
         nonce = _text(await self._derive("nonce", begun.seed))
         if not hmac.compare_digest(ascii(id_claims.get("nonce")), ascii(nonce)):
-            raise LoginRefusal("the ID token has another nonce")
+            raise LoginRefusal("the ID token's nonce does not match")
         oldest_s = now_s - role.max_age - claims.leeway_s(role.clock_skew_leeway, claims.SKEW_S)
         if role.max_age and (claims.time_s(id_claims, "auth_time") or 0) < oldest_s:
-            raise LoginRefusal("the user has signed in longer ago than the role's max_age")
+            raise LoginRefusal("the user signed in longer ago than the role's max_age")
 
     async def _user_info(self, issuer: Issuer, provider: Provider, tokens: JSON, subject: str) -> JSON:
         """Returns the claims of UserInfo, or none if that fails. A role that needs one then refuses."""

@@ -68,9 +68,9 @@ def changed(role: JwtRole, data: JSON) -> JwtRole:
         role, role_type=role.role_type or "oidc", bound_claims_type=role.bound_claims_type or "string"
     )
     if role.role_type not in ("jwt", "oidc"):
-        raise errors.InvalidArgument("role_type: is neither jwt nor oidc")
+        raise errors.InvalidArgument("role_type: must be jwt or oidc")
     if role.bound_claims_type not in ("string", "glob"):
-        raise errors.InvalidArgument("bound_claims_type: is neither string nor glob")
+        raise errors.InvalidArgument("bound_claims_type: must be string or glob")
     if not role.user_claim:
         raise errors.InvalidArgument("a user claim must be defined on the role")
     if role.role_type == "oidc" and not role.allowed_redirect_uris:
@@ -83,8 +83,8 @@ def changed(role: JwtRole, data: JSON) -> JwtRole:
     kinds = str if role.bound_claims_type == "glob" else str | int | float
     if not all(isinstance(bound, kinds) for value in role.bound_claims.values() for bound in as_list(value)):
         raise errors.InvalidArgument(
-            "bound_claims: a value is a text, a number, true or false, or a list of these; a glob is a text. "
-            "Name a nested claim by a JSON pointer, such as /kubernetes.io/namespace"
+            "bound_claims: each value must be a string, a number, a boolean or a list of these; a glob must "
+            "be a string. Name a nested claim by a JSON pointer, such as /kubernetes.io/namespace"
         )
     return role
 
@@ -104,7 +104,7 @@ def _object(data: JSON, name: str) -> JSON:
         with suppress(ValueError):
             value = strict_json.loads(value or "{}")
     if not isinstance(value, dict):
-        raise fields.invalid_field(name, value, "an object in JSON")
+        raise fields.invalid_field(name, value, "a JSON object")
     return value
 
 
@@ -118,7 +118,7 @@ def _mappings(data: JSON, name: str) -> Mapping[str, str]:
     keys = [fields.text({name: key}, name) for key in mappings.values()]
     if "role" in keys or "" in keys or len(set(keys)) < len(keys):
         raise errors.InvalidArgument(
-            f"{name}: each claim needs a metadata key of its own, and 'role' is taken"
+            f"{name}: each claim needs a metadata key of its own, and 'role' is reserved"
         )
     return dict(zip(mappings, keys, strict=True))
 

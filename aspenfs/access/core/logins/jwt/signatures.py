@@ -60,7 +60,7 @@ def from_pem(pem: str, configured: Sequence[str]) -> VerificationKey:
         )
     except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
         raise errors.InvalidArgument(
-            "jwt_validation_pubkeys: is no public key or certificate in PEM"
+            "jwt_validation_pubkeys: each item must be a public key or certificate in PEM format"
         ) from None
     if pem.count("-----BEGIN") > 1:
         raise errors.InvalidArgument("jwt_validation_pubkeys: give each key as an item of its own")
@@ -79,7 +79,7 @@ def from_jwks(document: JSON, configured: Sequence[str]) -> Sequence[Verificatio
     listed = document.get("keys")
     keys = []
     if not isinstance(listed, list) or len(listed) > KEYS_MAX:
-        raise errors.Unavailable(f"the answer is no key set with at most {KEYS_MAX} keys")
+        raise errors.Unavailable(f"the response is not a key set with at most {KEYS_MAX} keys")
     for jwk in listed:
         # A JWK with `d` is a private key. Anybody can sign with one that has been published.
         if isinstance(jwk, dict) and jwk.get("use", "sig") == "sig" and "d" not in jwk:
@@ -112,7 +112,7 @@ def verified_claims(token: str, keys: Sequence[VerificationKey]) -> JSON | None:
                 with suppress(jwt.InvalidSignatureError):
                     claims = strict_json.loads(jwt.PyJWS().decode(token, bound_key, algorithms))
                     if not isinstance(claims, dict):
-                        raise LoginRefusal("the token's claims are no object")
+                        raise LoginRefusal("the token's claims are not a JSON object")
                     return claims
     except (jwt.PyJWTError, ValueError, RecursionError):
         raise LoginRefusal("the token is malformed") from None

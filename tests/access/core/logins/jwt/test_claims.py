@@ -41,7 +41,7 @@ async def test_a_token_counts_only_between_its_times_and_their_leeways():
             ({"exp": None, "nbf": None, "iat": now - 210}, "expired"),
             ({"exp": now + 211, "nbf": None, "iat": None}, "not valid yet"),
             ({"exp": None, "nbf": None, "iat": None}, "none of"),
-            ({"exp": str(now + 100)}, "no time"),
+            ({"exp": str(now + 100)}, "not a valid time"),
             ({"iat": 10**400}, "not valid yet"),
         ):
             assert reason in await node.refuses(issuer.token(**times)), times
@@ -149,10 +149,10 @@ async def test_a_role_that_is_unbound_or_ambiguous_is_refused():
             ({"role_type": "saml"}, "role_type"),
             ({"role_type": "oidc"}, "allowed_redirect_uris"),
             ({"bound_claims_type": "regex"}, "bound_claims_type"),
-            ({"bound_claims": "ref=main"}, "not an object"),
+            ({"bound_claims": "ref=main"}, "not a JSON object"),
             ({"bound_claims": {"a": None}}, "bound_claims"),
             ({"bound_claims": {"a": {"b": "c"}}}, "JSON pointer"),
-            ({"bound_claims": {"a": 1}, "bound_claims_type": "glob"}, "a glob is a text"),
+            ({"bound_claims": {"a": 1}, "bound_claims_type": "glob"}, "a glob must be a string"),
             ({"claim_mappings": {"a": "role"}}, "claim_mappings"),
             ({"claim_mappings": ["a=x", "b=x"]}, "claim_mappings"),
             ({"token_policies": "root"}, "root"),

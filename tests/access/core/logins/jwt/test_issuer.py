@@ -55,7 +55,7 @@ async def test_cached_keys_serve_for_a_day_while_the_issuer_is_down(caplog):
         assert await node.login(issuer.token())
         assert f"{DISCOVERY}: HTTP 503" in caplog.text
         node.wait(1)
-        assert "answers no object in JSON" in await node.refuses(issuer.token(), answer=UNREACHABLE)
+        assert "did not return a JSON object" in await node.refuses(issuer.token(), answer=UNREACHABLE)
         issuer.answers = {}
         node.wait(10)
         assert await node.login(issuer.token())
@@ -85,9 +85,9 @@ async def test_a_source_that_is_slow_large_moved_or_of_another_issuer_is_refused
     async with configured() as (node, issuer):
         for answer, text in (
             ((302, {}), "redirects are not followed"),
-            ((200, b" " * 300_000), "more than 256 KiB"),
+            ((200, b" " * 300_000), "larger than 256 KiB"),
             ((200, {"keys": [{}] * 101}), "at most 100 keys"),
-            ((200, {"keys": []}), "none is for signatures"),
+            ((200, {"keys": []}), "none is a signing key"),
         ):
             issuer.answers["/other"] = answer
             with pytest.raises(errors.InvalidArgument, match=text):
@@ -102,7 +102,9 @@ async def test_a_source_that_is_slow_large_moved_or_of_another_issuer_is_refused
         await hasty("update", "sys/unseal", {"key": node.shares[0]})
         issuer.running.clear()
         with trio.fail_after(30):
-            assert "no whole answer in 0.05 s" in await hasty.refuses(issuer.token(), answer=UNREACHABLE)
+            assert "no complete response within 0.05 s" in await hasty.refuses(
+                issuer.token(), answer=UNREACHABLE
+            )
 
 
 @in_trio

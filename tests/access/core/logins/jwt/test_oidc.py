@@ -88,11 +88,11 @@ async def test_a_callback_needs_its_own_state_client_nonce_and_code_in_time():
             {"state": "ä"},
             {"state": ""},
         ):
-            assert "not of this mount" in await node.refusal(callback(node, back, **changes))
-        assert "no code" in await node.refusal(callback(node, back, code=""))
+            assert "does not belong to this mount" in await node.refusal(callback(node, back, **changes))
+        assert "no authorization code" in await node.refusal(callback(node, back, code=""))
         with Issuer(now=node.now) as second:
             await node.configure(**second.browser_config())
-            assert "not of this mount" in await node.refusal(callback(node, back))
+            assert "does not belong to this mount" in await node.refusal(callback(node, back))
         await node.configure(**issuer.browser_config())
         assert not issuer.requests["/token"]
         assert "HTTP 400" in await node.refusal(callback(node, back, code=another["code"]))  # PKCE

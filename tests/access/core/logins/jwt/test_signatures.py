@@ -41,7 +41,7 @@ async def test_only_a_signature_by_the_issuers_key_counts():
                 (own.sign(claims, alg=["ES256"]), "algorithm"),
                 (own.sign(claims, crit=["b64"], b64=True), "critical"),
                 (own.sign(claims, kid=[]), "malformed"),
-                (own.sign([claims]), "no object"),
+                (own.sign([claims]), "not a JSON object"),
                 (own.sign(b'{"sub": "a", "sub": "b"}'), "malformed"),
                 (own.sign(claims | {"more": "x" * 30_000}), "too long"),
                 (f"{encoded(b'[' * 20_000)}.{body}.{signature}", "malformed"),
@@ -100,7 +100,7 @@ async def test_a_configuration_that_cannot_be_safe_is_refused():
         for config, text in (
             ({}, "exactly one"),
             ({"jwks_url": url, "jwt_validation_pubkeys": pem}, "exactly one"),
-            ({"jwt_validation_pubkeys": private.decode()}, "no public key"),
+            ({"jwt_validation_pubkeys": private.decode()}, "must be a public key"),
             ({"jwt_validation_pubkeys": pem + pem}, "of its own"),
             (
                 {
@@ -111,9 +111,9 @@ async def test_a_configuration_that_cannot_be_safe_is_refused():
                 "P-256",
             ),
             ({"jwt_validation_pubkeys": pem, "jwt_supported_algs": "RS256"}, "fit jwt_supported_algs"),
-            ({"jwks_url": url, "jwt_supported_algs": "HS256"}, "may have RS256"),
-            ({"jwks_url": url, "jwks_ca_pem": pem}, "no certificates"),
-            ({"jwks_url": url, "oidc_client_id": "a"}, "needs oidc_discovery_url"),
+            ({"jwks_url": url, "jwt_supported_algs": "HS256"}, "algorithms are RS256"),
+            ({"jwks_url": url, "jwks_ca_pem": pem}, "no PEM certificates"),
+            ({"jwks_url": url, "oidc_client_id": "a"}, "requires oidc_discovery_url"),
             ({"jwks_url": url.replace("//", "//ann:pw@")}, "without a user"),
             ({"jwks_pairs": [{"jwks_url": url.replace("http", "ftp")}]}, "must be https"),
             ({"jwks_url": url, "oidc_response_types": "id_token"}, "not supported"),
