@@ -114,7 +114,7 @@ def test_an_invitation_links_the_account_only_on_request_and_shows_the_rights_fi
     assert "has a Unix account" in aspen("account invite accountless --link-account", REFUSED)
     assert "accountless" not in aspen("account list")
     output = aspen("account invite man --group ops --link-account")
-    assert f"the shares of secret/data/{db}" in output.partition("man is added")[0]
+    assert f"the grants on secret/data/{db}" in output.partition("man is added")[0]
     assert account_reads(team, "man", db)
 
     form = {"name": "irc", "action": "invite"}

@@ -72,17 +72,17 @@ def test_an_administrator_suspends_previews_and_revokes_and_finds_that_in_the_tr
     browser.follow("ann")
     assert f"{made['secret_id_accessor']} of approle:shop made for a machine" in browser.text("#credentials")
     for button, expected in (
-        ("Suspend", [False, True]),
+        ("Disable", [False, True]),
         ("Enable", [True, True]),
         ("Offboard", [True, True]),
-        ("Suspend and revoke", [False, True]),
+        ("Disable and revoke", [False, True]),
         ("Back", [False, True]),
         ("Revoke all", [False, True]),
         ("Revoke for good", [False, False]),
     ):
         browser.follow(button)
         assert valid(ann, server) == expected, button
-        assert button != "Back" or "suspended" in browser.text("main .badge")
+        assert button != "Back" or "disabled" in browser.text("main .badge")
         assert button != "Offboard" or auth["accessor"] in browser.text("#spared")
         assert button != "Revoke all" or auth["accessor"] in browser.text("#ended")
     browser.follow_administration("Audit")
@@ -134,7 +134,7 @@ def test_a_colleague_is_invited_joins_a_group_and_is_offboarded_in_the_browser(t
     with browser.next_page():
         browser.click("[aria-label='Remove from ops']")
     assert kim.api("GET", "/v1/secret/data/ops/db").status_code == 403
-    for button in ("Offboard", "Suspend and revoke"):
+    for button in ("Offboard", "Disable and revoke"):
         browser.follow(button)
         assert_plain_words()
     assert "aspen identity exposed kim" in browser.text("main")
@@ -175,7 +175,7 @@ def test_the_forms_for_people_need_their_rights_and_change_nothing_when_refused(
     add(team, "max")
     team.mount.aspen("forge", "create", "taken/app")
     refused = team.admin.post("/people", {"name": "taken"})
-    assert (refused.status, "repositories of others" in refused.text()) == (409, True)
+    assert (refused.status, "other people's repositories" in refused.text()) == (409, True)
     suspender = team.person({"identity/entity/id/*": "read list update"})
     before = team.read("identity/entity/name/max")
     for action in ("join", "invite-again", "withdraw", "reset-factor", "revoke-own"):
@@ -197,7 +197,7 @@ def test_somebody_who_may_only_look_gets_no_credentials_buttons_or_trail(team, b
     assert browser.text("#people tbody").split() == ["bob", "userpass:bob", "just", "now", "active"]
     browser.follow("bob")
     assert "you need read and sudo on sys/access" in browser.text()
-    assert not [word for word in ("Suspend", "Revoke", "Audit", "password") if word in browser.text()]
+    assert not [word for word in ("Disable", "Revoke", "Audit", "password") if word in browser.text()]
     browser.open(f"{team.url}/audit")
     assert "sys/audit-records" in browser.text("main")
 
@@ -342,7 +342,7 @@ def test_a_reset_ends_logins_only_with_its_option_and_names_what_ends_and_stays(
     serial = server.api("POST", f"/v1/{pki}/issue/r", {"common_name": "web"}).json()["data"]["serial_number"]
     kept = phone.api("POST", "/api/v1/account/create-token", {"name": "git", "read": ["*"]}).json()["result"]
 
-    assert f"no login of {name} has ended" in team.sh(f"aspen account {reset} {name} 2>&1")
+    assert f"no login of {name} was revoked" in team.sh(f"aspen account {reset} {name} 2>&1")
     assert "would end" in team.sh(f"aspen identity sign-out -n {name}")
     assert valid(batch, phone, server) == [True] * 3
     said = team.sh(f"aspen account {reset} {name} --sign-out")

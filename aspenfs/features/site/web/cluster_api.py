@@ -36,7 +36,7 @@ def shown_conditions(conditions: Iterable[Condition], caller: Authorizer | None)
 
 async def _answer(resources: Resources, core: AccessCore, exchange: ApiExchange) -> None:
     if exchange.fields:
-        raise errors.InvalidArgument("this request has no fields")
+        raise errors.InvalidArgument("this request does not accept any fields")
     # The status is needed most without a quorum. This node's own state then judges the token.
     with trio.move_on_after(MAJORITY_S), suppress(errors.ClusterError):
         await core.store.barrier()

@@ -17,7 +17,7 @@ async function copy(button) {
   } catch {
     source.closest("details")?.setAttribute("open", "");
     getSelection().selectAllChildren(source);
-    outcome.textContent = "The browser has refused its clipboard. Copy the selected text yourself.";
+    outcome.textContent = "The browser denied access to the clipboard. Copy the selected text yourself.";
   }
 }
 

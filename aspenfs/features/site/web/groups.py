@@ -69,7 +69,7 @@ class GroupPages:
         id_ = self._core.opened().identities.index.named(GROUP, name[: NAME_BYTES_MAX + 1])
         who.require(SecretsOperation.LIST, _GROUPS)  # else a refusal would show which names exist
         if not id_:
-            raise errors.NotFound("there is no such group: it may be deleted or renamed")
+            raise errors.NotFound("there is no such group: it may have been deleted or renamed")
         return (await who.request(SecretsOperation.READ, _GROUPS + id_)).data or {}
 
     async def _show(self, visit: Visit, who: Authorizer, group: JSON) -> WebPage:
@@ -108,7 +108,7 @@ class GroupPages:
                 name = visit.form.get("member", "").strip()[: NAME_BYTES_MAX + 1]
                 id_ = name and self._core.opened().identities.index.named(ENTITY, name)
                 if not id_:
-                    raise errors.InvalidArgument("nobody has that name: give one from the page People")
+                    raise errors.InvalidArgument("nobody has that name: give one from the People page")
                 change = {"add_ids": [id_]}
             case "remove":
                 change = {"remove_ids": [visit.form.get("id", "")]}

@@ -66,7 +66,7 @@ class InvitationPages:
     async def _accept(self, visit: Visit, invitation: JSON) -> WebPage:
         form = visit.form
         if form["new_password"] != form.get("repeated_password"):
-            raise errors.InvalidArgument("the password and its repetition differ")
+            raise errors.InvalidArgument("the passwords do not match")
         chosen = {"password": form["new_password"]}
         if form.get("action") != "without-factor":
             chosen |= {"key": form.get(_KEY, ""), "code": form.get("one_time_password", "")}

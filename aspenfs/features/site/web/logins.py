@@ -87,7 +87,7 @@ class PageLogins:
         _require(mount in (await self.offered()).providers)
         if not nonce:  # else a link could finish a login that somebody else has begun without one
             raise errors.AccessDenied(
-                "this sign-in was not begun in this browser, or took too long: try again"
+                "this sign-in was not started in this browser, or took too long: try again"
             )
         if visit.query.get("error") == "invalid_scope":  # a link's own text is never shown
             raise errors.AccessDenied(

@@ -75,7 +75,7 @@ class SecondFactorPages:
         data = {"username": name, "password": form.get("password", ""), "code": form.get(_CODE, "")}
         response = await self._request(visit, f"auth/{mount}/second-factor/{step}", data)
         if response.auth:
-            raise errors.InvalidArgument("this needs a code of your present second factor too")
+            raise errors.InvalidArgument("a code from your current second factor is also required")
         return await _code_page(visit, response.data["mfa_request_id"]) if response.data else None
 
     async def _check_code(self, visit: Visit, path: str) -> tuple[str, WebPage | None]:

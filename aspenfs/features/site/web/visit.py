@@ -157,7 +157,7 @@ class Visit:
         """The query parameter `page`, counted from 1. Raises InvalidArgument if it is out of range."""
         page = number(self.query, "page", 1)
         if not 1 <= page <= PAGES_MAX:
-            raise errors.InvalidArgument(f"page: a number from 1 to {PAGES_MAX}")
+            raise errors.InvalidArgument(f"page: must be a number from 1 to {PAGES_MAX}")
         return page
 
     def paged(self, rows: Sequence[Any]) -> dict[str, Any]:
@@ -203,7 +203,7 @@ def number(fields: Mapping[str, str], name: str, default: int | None = None) -> 
     """
     text = fields.get(name) or str(default)
     if not re.fullmatch(r"[0-9]{1,18}", text):
-        raise errors.InvalidArgument(f"{name}: a number is needed")
+        raise errors.InvalidArgument(f"{name}: must be a number")
     return int(text)
 
 
