@@ -113,7 +113,7 @@ class Client:
         Raises InvalidArgument for an empty prefix, which would be every key.
         """
         if not prefix:
-            raise errors.InvalidArgument("an empty prefix is every key there is")
+            raise errors.InvalidArgument("the prefix must not be empty, since that would match every key")
         return sum(delete_in_steps(self._write, to_bytes(prefix)))
 
     def txn(
@@ -317,7 +317,7 @@ class Topic:
 
     def _decide(self, verdict: str, message: Message, **params: Any) -> bool:
         if not message.group:
-            raise errors.InvalidArgument(f"{verdict} takes a message from `consume`")
+            raise errors.InvalidArgument(f"{verdict} requires a message from `consume`")
         with self._pool.writing() as connection:
             link = self._link(connection)
             return not link.call(verdict, group=message.group, ids=[message.id], **params).result

@@ -37,8 +37,8 @@ _UNREPEATABLE = frozenset({"hook.replay", "kv.rewind", "kv.rollback", "kv.undo",
 _PAUSE_SECONDS_MIN = 0.05
 _PAUSE_SECONDS_MAX = 1.0
 _CROWDED_SECONDS_MAX = 10.0  # between two attempts to watch on a node that is at its bound of connections
-_WENT_AWAY = "the daemon went away before it answered: ask again"
-UNSETTLED = "the daemon went away before it answered; what was asked for may or may not have been done"
+_WENT_AWAY = "the daemon disconnected before it answered: try again"
+UNSETTLED = "the daemon disconnected before it answered; the request may or may not have taken effect"
 # Errors after which the same request may succeed.
 TRANSIENT = (errors.ClusterError, errors.Unreachable, errors.Overloaded, errors.Closed, errors.NoSpace)
 # Errors that pass without an operator, when a leader is elected or a daemon is back.
@@ -386,7 +386,7 @@ class ControlClient:
         self._watching_since = math.inf
         if not self._failure_count:
             is_gone = isinstance(error, _Lost | errors.Closed | errors.Unreachable)
-            self.interruption = "the daemon went away" if is_gone else f"the node is unavailable: {error}"
+            self.interruption = "the daemon disconnected" if is_gone else f"the node is unavailable: {error}"
             self._on_lost()
         longest = _CROWDED_SECONDS_MAX if isinstance(error, errors.Overloaded) else _PAUSE_SECONDS_MAX
         pause = min(_PAUSE_SECONDS_MIN * 2 ** min(self._failure_count, 16), longest)
@@ -449,7 +449,7 @@ class ControlClient:
             elif "error" in message and "id" not in message:  # the daemon ends the connection, and says why
                 raise protocol.decode_error(message["error"])
             else:
-                raise errors.ProtocolError("the daemon answered what was not asked")
+                raise errors.ProtocolError("the daemon sent an unexpected response")
         return message
 
     def _receive_past_keepalives(self, connection: socket.socket) -> protocol.Message:
@@ -509,7 +509,7 @@ class ControlClient:
             if "error" in self.greeting:
                 raise protocol.decode_error(self.greeting["error"])
             if self.greeting.get("hello") != protocol.GREETING:
-                raise errors.ProtocolError(f"what listens at {self.path} is not an aspen daemon")
+                raise errors.ProtocolError(f"the process listening at {self.path} is not an aspen daemon")
         except BaseException:
             connection.close()
             raise
@@ -645,7 +645,7 @@ def _hint(socket_path: str) -> str:
     if os.path.exists(os.path.dirname(socket_path)):
         return ""
     if os.geteuid() and ROOT_STATE_DIR.exists():
-        return f"; root has a node in {ROOT_STATE_DIR}: ask that one with sudo"
+        return f"; root has a node in {ROOT_STATE_DIR}: reach it with sudo"
     is_default = socket_path.endswith("/aspenfs/ctl.sock")
     if is_default and client_directories(os.geteuid()):
         return "; this host is a client: use its mount, or run this command on a member"

@@ -161,8 +161,8 @@ class LockClaim:
                     raise
                 directory = shlex.quote(f"MOUNT/kv/{self._prefix[:-1].decode(errors='backslashreplace')}")
                 raise errors.AccessDenied(
-                    f"{error}: it needs a directory that it can write, "
-                    f"as after root's `install -d -o {os.geteuid()} {directory}`"
+                    f"{error}: a writable directory is required; as root, run `install -d -o {os.geteuid()} "
+                    f"{directory}`"
                 ) from None
             except _PASSING_AT_ENTRY:
                 if not client.has_answered or now_s() > deadline_s:
@@ -202,7 +202,7 @@ class Lock:
 
     def __init__(self, claim: LockClaim, timeout_s: float | None) -> None:
         if claim.ttl_s * 1000 < TTL_MS_MIN:
-            raise errors.InvalidArgument(f"the shortest TTL of a lock is {TTL_MS_MIN // 1000} s")
+            raise errors.InvalidArgument(f"the TTL of a lock must be at least {TTL_MS_MIN // 1000} s")
         self._claim = claim
         self._changed = threading.Condition()
         self._loss = ""  # its cause, which stays even if a late renewal succeeds

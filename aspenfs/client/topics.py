@@ -152,7 +152,7 @@ class TopicClient:
             except errors.AccessDenied:
                 raise errors.AccessDenied(
                     f"topic {self.topic} has no group {group!r}, and only root and the daemon's user can "
-                    f"make one: `aspen topic group create {self.topic} {shlex.quote(group)}`"
+                    f"create one: `aspen topic group create {self.topic} {shlex.quote(group)}`"
                 ) from None
         return dict(self.call("groups", group=group).items[0])
 

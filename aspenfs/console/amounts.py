@@ -45,7 +45,7 @@ class Duration(click.ParamType[int]):
             why = ": it needs a unit in lower case" if self._needs_unit else ""
             self.fail(f"{value!r} is not a time like 500ms, 30s, 5m, 1h30m, 7d or 2w{why}", param, ctx)
         if seconds * 1000 > self._ms_max:
-            self.fail(f"it is too long: the most is {self._ms_max // _DAY_MS}d", param, ctx)
+            self.fail(f"the duration is too long: the limit is {self._ms_max // _DAY_MS}d", param, ctx)
         return max(1, round(seconds * 1000 / self._unit_ms)) if seconds else 0
 
 

@@ -21,10 +21,14 @@ _OPTIONS = (
     ),
     click.option("--role", metavar="NAME", help="The role; for approle, its role ID."),
     click.option("--proof-file", metavar="FILE", help="Read the JWT or other proof from FILE."),
-    click.option("--proof-env", metavar="NAME", help="Read it from this variable."),
-    click.option("--proof-command", metavar="COMMAND", help="Read it from the output of a shell command."),
+    click.option("--proof-env", metavar="NAME", help="Read the proof from this environment variable."),
+    click.option(
+        "--proof-command", metavar="COMMAND", help="Read the proof from the output of a shell command."
+    ),
     click.option("--client-cert", type=_FILE, help="For cert: the certificate and its chain, as PEM."),
-    click.option("--client-key", type=_FILE, help="Its key. Default: in the certificate's file."),
+    click.option(
+        "--client-key", type=_FILE, help="The certificate's private key. Default: in the certificate's file."
+    ),
 )
 
 
@@ -52,11 +56,11 @@ class LoginOptions(NamedTuple):
             takes = "one" if method in _PROOFS else "none"
             raise click.UsageError(f"{method} takes {takes} of --proof-file, --proof-env and --proof-command")
         if (method == "cert") != bool(self.client_cert) or (self.client_key and not self.client_cert):
-            raise click.UsageError("--method cert and --client-cert need each other")
+            raise click.UsageError("--method cert and --client-cert must be used together")
         if method == "approle" and not self.role:
             raise click.UsageError("approle needs its role ID: --role ID")
         if (method in ("userpass", "token") and self.role) or (method == "token" and self.path):
-            raise click.UsageError(f"{method} has no {'--role' if self.role else '--path'}")
+            raise click.UsageError(f"{method} does not accept {'--role' if self.role else '--path'}")
         if self.proof_env is not None and not (
             self.proof_env.isidentifier() and self.proof_env in os.environ
         ):
@@ -102,7 +106,9 @@ def read_server_token(file: str | None, variable: str) -> str:
     """Returns a token as `read_secret` does. Raises Failure unless it is one word that fits into a header."""
     token = read_secret(file, variable, "token").strip()
     if not token or not token.isascii() or not token.isprintable() or " " in token:
-        raise Failure("what was given is not a token", advice="--token-file names a file with only the token")
+        raise Failure(
+            "the input is not a valid token", advice="the file of --token-file must contain only the token"
+        )
     return token
 
 

@@ -38,7 +38,7 @@ def advising(context: click.Context, paths: Sequence[tuple[PathType, str]]) -> I
         if kind.use is not Use.FIND and _is_meant(context, kind, name):
             continue
         if kind.use is Use.SEARCH:  # at once, since a watch never ends
-            _say(f"note: {name} is taken as it is; {_hint(kind, meant)}")
+            _say(f"note: {name} is taken literally; {_hint(kind, meant)}")
             continue
         hints.append((meant.name, _hint(kind, meant)))
         if kind.use is Use.CREATE:
@@ -92,7 +92,7 @@ def _warning(tree: str, name: str, meant: Place) -> list[str]:
     wrong = quote(name)
     right = quote(meant.name)
     noun, _, _ = _TREES[tree]
-    heading = f"warning: the {noun} {wrong} is taken as it is. If you meant {right}:"
+    heading = f"warning: the {noun} {wrong} is taken literally. If you meant {right}:"
     match tree, meant.tree:
         case "kv", "secrets":
             return [

@@ -16,7 +16,8 @@ _BY_LOGIN: Final = (Property.BY_LOGIN, Property.LOGIN_WITHOUT_NODE)
 
 def refusal() -> Failure:
     return Failure(
-        "this needs a full installation, and this `aspen` has only what works by login",
+        "this needs a full installation; the portable `aspen` only has the commands that work through a "
+        "login",
         advice="run it on a member of the cluster, or on another host that has aspenfs installed",
         name="NotSupported",
     )

@@ -22,7 +22,7 @@ def watching_client(settings: GlobalOptions, require_leader: bool) -> ControlCli
         click.echo(f"aspen: {client.interruption}; waiting for it (Ctrl-C exits)", err=True)
 
     def on_leader(has_leader: bool) -> None:
-        cause = "this node has no leader, so it sees no changes"
+        cause = "this node has no leader, so it receives no changes"
         if has_leader:
             click.echo("aspen: this node has a leader again", err=True)
         elif require_leader:

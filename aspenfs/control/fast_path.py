@@ -64,7 +64,7 @@ class FastPathRequests:
         else:
             if not isinstance(outcome, errors.AspenError):
                 log.error("control: method=%s failed", request.method, exc_info=outcome)
-                outcome = errors.RemoteFailure(f"the daemon failed at {request.method}; see its log")
+                outcome = errors.RemoteFailure(f"the daemon failed to handle {request.method}; see its log")
             message = {"id": request.id, "error": protocol.encode_error(outcome)}
         self._ended(request.id, outcome)
         self._answers[request.id] = protocol.encode(message)

@@ -60,7 +60,7 @@ def pack(value: object) -> bytes:
     try:
         packed: bytes = packer.pack(value)
     except OverflowError:
-        raise errors.InvalidArgument(f"a number is too large: the most is {NUMBER_MAX}") from None
+        raise errors.InvalidArgument(f"a number is too large: the limit is {NUMBER_MAX}") from None
     except UnicodeEncodeError as error:
         raise errors.InvalidArgument(f"{error.object!r:.80} is not valid UTF-8") from None
     except (TypeError, ValueError) as error:
@@ -89,7 +89,9 @@ def encode_in_parts(message: Mapping[str, Any]) -> bytes:
 
 def _header(size: int) -> bytes:
     if size > CONTROL_FRAME_BYTES_MAX:
-        raise errors.TooLarge(f"a message of {size} bytes; the most is {CONTROL_FRAME_BYTES_MAX}")
+        raise errors.TooLarge(
+            f"the message is too large: {size} bytes, the limit is {CONTROL_FRAME_BYTES_MAX}"
+        )
     return size.to_bytes(HEADER_BYTES, "big")
 
 
@@ -119,7 +121,9 @@ def payload_size(header: bytes | bytearray) -> int:
     """Returns the payload length in a frame's header. Raises ProtocolError if it is out of range."""
     size = int.from_bytes(header, "big")
     if not 0 < size <= CONTROL_FRAME_BYTES_MAX:
-        raise errors.ProtocolError(f"a frame of {size} bytes; 1 to {CONTROL_FRAME_BYTES_MAX} are allowed")
+        raise errors.ProtocolError(
+            f"invalid frame size: {size} bytes; it must be between 1 and {CONTROL_FRAME_BYTES_MAX}"
+        )
     return size
 
 
@@ -146,7 +150,7 @@ def decode(
             object_hook=decoded,
         )
     except (ValueError, msgpack.exceptions.UnpackException) as error:  # UnicodeDecodeError is a ValueError
-        raise errors.ProtocolError(f"not msgpack that is allowed here: {error}") from None
+        raise errors.ProtocolError(f"invalid or unsupported msgpack: {error}") from None
     if not isinstance(message, dict) or not set(map(type, message)) <= {str}:
         raise errors.ProtocolError("a message must be a map with text keys")
     return message
@@ -225,7 +229,7 @@ def decode_error(body: object) -> errors.AspenError:
     from aspenfs import older_errors  # imported late: a command that succeeds does not need it
 
     if not isinstance(body, dict):
-        return errors.ProtocolError("an error that is not a map")
+        return errors.ProtocolError("malformed error: it must be a map")
     name = str(body.get("name"))
     message = str(body.get("message"))
     error_class = getattr(errors, name, None)

@@ -87,7 +87,7 @@ class ControlServer:
         self.commands: dict[str, Command] = {"status": Command(answer_status, small=True)}
         for table in commands:
             if duplicates := self.commands.keys() & table.keys():
-                raise ValueError(f"control methods are taken: {', '.join(sorted(duplicates))}")
+                raise ValueError(f"control methods are already registered: {', '.join(sorted(duplicates))}")
             self.commands.update(table)
         self.release = release
         self._admission = _Admission()
@@ -277,7 +277,7 @@ class _Admission:
     def admit(self) -> Generator["_Slot", None, None]:
         """Holds a connection slot for the duration of the block. Raises Overloaded if none is free."""
         if self.count >= self.count_max + CONTROL_SPARE_CONNECTIONS:
-            raise self.refuse(f"{self.count} clients are connected to this node, and it admits no more")
+            raise self.refuse(f"{self.count} clients are connected to this node, which is its limit")
         place = _Slot(self)
         self.count += 1
         try:
@@ -387,7 +387,9 @@ class _FrameReader:
 
     def _count_frame(self, share: ConnectionShare, size: int) -> None:
         if size > shares.FRAME_BYTES_MAX:
-            raise errors.ProtocolError(f"a frame of {size} bytes; a user may send {shares.FRAME_BYTES_MAX}")
+            raise errors.ProtocolError(
+                f"the frame is too large: {size} bytes, the limit for a user is {shares.FRAME_BYTES_MAX}"
+            )
         share.release(self.claim())
         share.hold(size)
         self._cost = size
@@ -401,7 +403,9 @@ class _FrameReader:
             nonlocal count
             count += len(items) + 1
             if count > shares.FRAME_ITEMS_MAX:
-                raise errors.ProtocolError(f"a user's frame may have {shares.FRAME_ITEMS_MAX} items in all")
+                raise errors.ProtocolError(
+                    f"the frame has too many items: the limit for a user is {shares.FRAME_ITEMS_MAX}"
+                )
             return items
 
         message = protocol.decode(payload, decoded=decoded)
@@ -456,7 +460,7 @@ class _TimedRequests:
 
     def close(self) -> None:
         for number in list(self._begun):
-            self.end(number, errors.Closed("the client has left"))
+            self.end(number, errors.Closed("the client has disconnected"))
 
 
 class _Connection:
@@ -530,7 +534,7 @@ class _Connection:
     def _end_follower(self, nursery: trio.Nursery, number: int, error: Exception) -> None:
         if not isinstance(error, errors.AspenError):
             log.error("control: a watch failed", exc_info=error)
-            error = errors.RemoteFailure("the daemon failed at a watch; its log has the cause")
+            error = errors.RemoteFailure("the daemon failed to serve a watch; its log has the cause")
         nursery.start_soon(self.outbox.send, {"id": number, "error": protocol.encode_error(error)})
 
     async def _write(self, connection: trio.CancelScope) -> None:
@@ -553,7 +557,9 @@ class _Connection:
                     # A finished request no longer counts, but its answer stays in memory until it is sent.
                     await self.outbox.wait_room()
                 if self._is_full:
-                    overloaded = errors.Overloaded(f"{self._requests_max} requests are under way here")
+                    overloaded = errors.Overloaded(
+                        f"too many requests in progress on this connection: the limit is {self._requests_max}"
+                    )
                     await self._answer(self._new_request(message), None, overloaded)
                     continue
             self._take(nursery, message)
@@ -619,7 +625,7 @@ class _Connection:
         request = protocol.read_request(message)
         number = request.id
         if number in self._running or number in self._followers or number in self._fast_paths.running:
-            raise errors.ProtocolError(f"request {number} is still under way")
+            raise errors.ProtocolError(f"request {number} is still in progress")
         self._timed.begin(request)
         return request
 
@@ -708,7 +714,9 @@ class _Connection:
             return None, error
         except Exception:
             log.exception("control: method=%s failed", request.method)
-            return None, errors.RemoteFailure(f"the daemon failed at {request.method}; its log has the cause")
+            return None, errors.RemoteFailure(
+                f"the daemon failed to handle {request.method}; its log has the cause"
+            )
 
     async def _send_keepalive(self, number: int, call: Call) -> None:
         # Without a leader a request is waiting, not working, unless it says otherwise.
@@ -740,14 +748,19 @@ class _Connection:
                 await self.outbox.send({"id": request.id, "result": result})
                 return
             except errors.TooLarge:
-                log.error("control: the result of method=%s needs a client that takes parts", request.method)
+                log.error(
+                    "control: the result of method=%s needs a client that accepts results in parts",
+                    request.method,
+                )
                 error = errors.RemoteFailure(
                     f"the result of {request.method} is too long for this client: "
                     "use the aspen command that came with the daemon"
                 )
             except errors.InvalidArgument:
                 log.exception("control: the result of method=%s cannot be sent", request.method)
-                error = errors.RemoteFailure(f"the result of {request.method} cannot be sent; see its log")
+                error = errors.RemoteFailure(
+                    f"the result of {request.method} cannot be sent; see the daemon's log"
+                )
         await self.outbox.send({"id": request.id, "error": protocol.encode_error(error)})
 
 
@@ -763,7 +776,7 @@ def _peer_groups(stream: trio.SocketStream) -> frozenset[int]:
     size = ctypes.c_uint32(ctypes.sizeof(groups))
     fd = stream.socket.fileno()
     if ctypes.CDLL(None).getsockopt(fd, socket.SOL_SOCKET, _SO_PEERGROUPS, groups, ctypes.byref(size)):
-        raise errors.AccessDenied("the kernel does not name your groups")
+        raise errors.AccessDenied("cannot get your groups from the kernel")
     return frozenset(groups[: size.value // ctypes.sizeof(ctypes.c_uint32)])
 
 
@@ -774,8 +787,8 @@ def listen(path: str, mode: int = 0o600) -> tuple[socket.socket, int]:
     """
     if (size := len(os.fsencode(path))) > protocol.SOCKET_PATH_BYTES_MAX:
         raise errors.InvalidArgument(
-            f"{path}: a socket's path may have {protocol.SOCKET_PATH_BYTES_MAX} bytes, this one has {size}: "
-            "choose a shorter state directory (ASPEN_STATE_DIR)"
+            f"{path}: the socket path is too long: {size} bytes, the limit is "
+            f"{protocol.SOCKET_PATH_BYTES_MAX}: choose a shorter state directory (ASPEN_STATE_DIR)"
         )
     _refuse_if_served(path)
     fresh = path[:-1] + "~"  # as long as `path`, so it fits too

@@ -121,7 +121,7 @@ class ConnectionLimiter:
 
     def _note_wait(self, bound: int, of: str) -> None:
         if not self.was_crowded:
-            log.info("http: address=%s is at its bound of %d %s, so clients wait", self.name, bound, of)
+            log.info("http: address=%s has reached its limit of %d %s, so clients wait", self.name, bound, of)
         self._waits += 1
         self._waited_s = trio.current_time()
 
@@ -153,7 +153,7 @@ class ConnectionLimiter:
         ):
             if count >= max(1, most * self.limit // HTTP_CONNECTIONS_MAX):
                 raise Overloaded(
-                    f"this {whose} has {count} receives and streams under way, which is its limit"
+                    f"this {whose} has {count} receives and streams in progress, which is its limit"
                 )
         self._lasting[holder] += 1
         try:

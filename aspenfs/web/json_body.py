@@ -69,11 +69,11 @@ class BodyReader:
                         return b"".join(parts)
         finally:
             self._room += reserved_bytes
-        raise HTTPException(408, "the body of the request did not come in time")
+        raise HTTPException(408, "timed out waiting for the request body")
 
     def _refusal(self, size: int) -> AspenError | None:
         if size > HTTP_JSON_BYTES_MAX:
-            return TooLarge(f"a request's body may have {HTTP_JSON_BYTES_MAX} bytes")
+            return TooLarge(f"the request body is too large: the limit is {HTTP_JSON_BYTES_MAX} bytes")
         if self._room < 0:
             return Overloaded("too many large requests at once; try again")
         return None
@@ -91,7 +91,7 @@ def parse(body: bytes) -> Mapping[str, Any]:
     if not text or text.isspace():
         return {}
     if _has_too_many_values(text):
-        raise TooLarge(f"a request's body may have {HTTP_JSON_VALUES_MAX} values")
+        raise TooLarge(f"the request body has too many values: the limit is {HTTP_JSON_VALUES_MAX}")
     try:
         value = strict_json.loads(text)
     except ValueError as error:
@@ -101,11 +101,9 @@ def parse(body: bytes) -> Mapping[str, Any]:
     if not isinstance(value, dict):
         raise InvalidArgument("the body is not a JSON object")
     if text.count("[") + text.count("{") > HTTP_JSON_DEPTH_MAX and _is_deep(value):
-        raise InvalidArgument(
-            f"the body has more than {HTTP_JSON_DEPTH_MAX} arrays and objects in each other"
-        )
+        raise InvalidArgument(f"the body is nested more than {HTTP_JSON_DEPTH_MAX} levels deep")
     if _SURROGATE.search(text) and not _is_encodable(value):
-        raise InvalidArgument("the body has a half of a surrogate pair, which is no character")
+        raise InvalidArgument("the body contains an unpaired surrogate, which is not valid Unicode")
     return value
 
 

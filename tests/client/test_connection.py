@@ -32,8 +32,8 @@ def path() -> Iterator[Path]:
             REFUSED,
             "with sudo",
         ),
-        ([HELLO, {"id": 9, "result": {}}], REFUSED, "answered what was not asked"),
-        ([HELLO], UNREACHABLE, "went away before it answered"),
+        ([HELLO, {"id": 9, "result": {}}], REFUSED, "sent an unexpected response"),
+        ([HELLO], UNREACHABLE, "disconnected before it answered"),
     ],
 )
 def test_a_broken_exchange_is_named(path: Path, messages: list[Any], code: int, text: str) -> None:
@@ -55,7 +55,9 @@ def test_a_write_has_an_unknown_outcome_if_the_daemon_stays_away(path: Path) -> 
     with scripted(path, [HELLO, {"id": 1, "result": {}}]), ControlClient(str(path)) as client:
         client.call("status")
         client.timeout_s = 0.04  # only now: the greeting may take any time
-        with pytest.raises(errors.Unreachable, match=r"may or may not have been done|may still take effect"):
+        with pytest.raises(
+            errors.Unreachable, match=r"may or may not have taken effect|may still take effect"
+        ):
             client.txn([], [])
 
 

@@ -145,7 +145,7 @@ def test_a_file_in_the_place_of_the_socket_is_left_alone(directory: Path) -> Non
 
 def test_a_path_too_long_for_a_socket_is_refused_with_its_length(directory: Path) -> None:
     path = directory / ("x" * 100) / "ctl.sock"
-    with pytest.raises(errors.InvalidArgument, match=rf"107 bytes, this one has {len(str(path))}"):
+    with pytest.raises(errors.InvalidArgument, match=rf"{len(str(path))} bytes, the limit is 107"):
         trio.run(_serve_and_flatten, Daemon(path))
 
 
@@ -172,7 +172,7 @@ def test_clients_that_stay_leave_room_for_short_requests(
             clients.enter_context(Raw(daemon.path))
         with Raw(daemon.path, hello=False) as late:
             error = (late.receive() or {})["error"]
-            assert (error["name"], "admits no more" in error["message"]) == ("Overloaded", True)
+            assert (error["name"], "which is its limit" in error["message"]) == ("Overloaded", True)
         figures = daemon.server.figures()
         assert figures["control_connections"] == 5 + CONTROL_SPARE_CONNECTIONS
         assert (figures["control_connections_limit"], figures["control_refused_total"]) == (5, 2)
@@ -334,7 +334,9 @@ def test_an_unknown_method_is_refused_and_the_connection_stays(daemon: Daemon) -
         assert "result" in client.ask("status")
 
 
-@pytest.mark.parametrize(("method", "says"), [("bug", "failed at bug"), ("unsendable", "cannot be sent")])
+@pytest.mark.parametrize(
+    ("method", "says"), [("bug", "failed to handle bug"), ("unsendable", "cannot be sent")]
+)
 def test_a_bug_in_a_handler_is_logged_and_costs_one_request(
     daemon: Daemon, caplog: pytest.LogCaptureFixture, method: str, says: str
 ) -> None:

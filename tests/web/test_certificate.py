@@ -55,7 +55,7 @@ def test_a_renewed_certificate_is_taken_up_and_a_broken_one_is_not(
     with served(routes, certificate, rate=50) as server:
         (tmp_path / "a.crt").write_text("no certificate")
         assert wait_for(lambda: caplog.records)
-        assert "continues with the former certificate" in caplog.text
+        assert "keeping the previous certificate" in caplog.text
         server.set_rate(1)
         assert ask(server, "a.example", old).endswith(b"https")
         os.replace(tmp_path / "b.crt", tmp_path / "a.crt")
@@ -80,7 +80,7 @@ def test_files_that_are_no_good_are_named_with_the_cause(tmp_path: Path) -> None
         ReloadingCertificate(a, b)
     with pytest.raises(InvalidArgument, match=r"missing\.key: No such file"):
         ReloadingCertificate(a, str(tmp_path / "missing.key"))
-    with pytest.raises(InvalidArgument, match=r"cannot be read.*no password"):
+    with pytest.raises(InvalidArgument, match=r"cannot be read.*not have a password"):
         ReloadingCertificate(str(tmp_path / "secret.crt"), str(tmp_path / "secret.key"))
 
 

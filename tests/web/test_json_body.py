@@ -66,7 +66,7 @@ def test_no_body_is_an_object_without_fields() -> None:
         ('{"a":1}'.encode("utf-16"), "not UTF-8"),
         (b'{"a":"\\uD800"}', "surrogate"),
         (b'{"a":1} x', "not JSON"),
-        (b'{"a":' * 500 + b"1" + b"}" * 500, "in each other"),
+        (b'{"a":' * 500 + b"1" + b"}" * 500, "levels deep"),
         (b'{"a":' + b"[" * 5000 + b"]" * 5000 + b"}", "nested too deeply"),
     ],
 )
@@ -78,7 +78,7 @@ def test_what_is_refused_is_named(body: bytes, cause: str) -> None:
 def test_depth_is_allowed_up_to_its_bound() -> None:
     inner = HTTP_JSON_DEPTH_MAX - 1
     assert parse(b'{"a":' + b"[" * inner + b"]" * inner + b"}")
-    with pytest.raises(InvalidArgument, match="in each other"):
+    with pytest.raises(InvalidArgument, match="levels deep"):
         parse(b'{"a":' + b"[" * (inner + 1) + b"]" * (inner + 1) + b"}")
 
 

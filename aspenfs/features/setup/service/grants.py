@@ -27,7 +27,7 @@ KIND: Final = "secrets.unseal.ticket"
 CATCH_UP_NS: Final = 6 * 3600 * 10**9  # after the ticket's expiry, for a node that joined before it
 _ROW: Final = "setup/grants"
 _WITHDRAWN_MAX: Final = limits.TXN_OPS_MAX // 2  # by `void_all`; further tickets can join, and open nothing
-_REFUSED: Final = "this ticket does not open the secrets, or it is used, revoked or expired"
+_REFUSED: Final = "this ticket cannot unseal the secrets, or it is used, revoked or expired"
 
 
 async def grant(core: AccessCore, ticket_hash: bytes) -> None:

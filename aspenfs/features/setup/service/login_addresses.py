@@ -115,7 +115,7 @@ class LoginAddresses:
         if host := next(filter(served.covers, hosts), None):
             return LoginAddress(f"https://{PeerAddress(host, secure[0].port or 0)}")
         note = (
-            f"the certificate does not cover {secure[0].hostname}: put a name that it covers in its place. "
-            "`aspen setup --https-name NAME` remembers one"
+            f"the certificate does not cover {secure[0].hostname}: replace it with a name that the "
+            "certificate covers. `aspen setup --https-name NAME` adds a name"
         )
         return LoginAddress(secure[0].geturl(), note=note)

@@ -41,4 +41,4 @@ async def revoke_removed(core: AccessCore, directory: Path) -> None:
         is_removed = row is not None and manager.unpack(row.value).state == "removed"
         if is_removed and await trio.Path(directory, choices.FILE_NAME).exists():
             await as_root(core, "delete", f"sys/openers/{opener}")
-            log.info("revoked the unseal key of a removed member opener=%s", opener)
+            log.info("revoked the auto-unseal key of a removed member opener=%s", opener)

@@ -76,7 +76,7 @@ async def test_a_grant_expires_whatever_the_row_in_clear_says():
 @in_trio
 async def test_a_failed_attempt_can_be_repeated_only_with_the_same_key():
     secrets = await joined()
-    with pytest.raises(errors.InvalidArgument, match="not a path"):
+    with pytest.raises(errors.InvalidArgument, match="invalid path"):
         await grants.redeem(secrets.core, HASH, NODE, "/", OWN)
     await assert_refused(secrets, OTHER)
     await grants.redeem(secrets.core, HASH, NODE, "b", OWN)
