@@ -164,7 +164,7 @@ def test_lists_and_maps_of_any_length_arrive(path: Path, count: int) -> None:
      "lock a --ttl N", "lock a --timeout N", "ticket create --ttl N"],
 )  # fmt: skip
 def test_a_huge_number_is_wrong_usage(path: Path, line: str) -> None:
-    assert "the most is" in Aspen(path.parent)(line.replace("N", str(2**63)), USAGE)
+    assert "the limit is" in Aspen(path.parent)(line.replace("N", str(2**63)), USAGE)
 
 
 def test_an_endless_timeout_is_a_long_one(path: Path) -> None:

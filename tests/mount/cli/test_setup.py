@@ -78,9 +78,9 @@ def test_a_person_clones_from_the_second_host_and_a_repetition_replaces_no_key(h
     ann = json.loads(b.aspen("account", "add", "ann", "--json"))
     assert "a user ann already" in a.refused("account", "add", "ann")
     a.aspen("identity", "link", "bob", "unix:70001")
-    assert "an identity bob already" in a.refused("account", "add", "bob")
+    assert "the identity bob already exists" in a.refused("account", "add", "bob")
     login, password = ann["login"].split()[1:], ann["password"].encode()
-    assert "another fingerprint" in a.refused(*login[:-1], "0" * 64, stdin=password)
+    assert "a different fingerprint" in a.refused(*login[:-1], "0" * 64, stdin=password)
     a.aspen(*login, stdin=password)
     a.extra["ASPEN_ADDRESS"] = second["url"]
     a.aspen("forge", "create", "ann/notes")

@@ -246,4 +246,4 @@ def test_a_mountpoint_chooses_the_member_that_serves_it(member: Node, host: Clie
     status = json.loads(member.aspen("status", str(member.mountpoint), "--json", check=False))
     assert status["state_directory"] == str(member.state)
     for other in (host.mountpoint, member.mountpoint / "files"):
-        assert "no client at" in member.refused("restart", str(other))
+        assert "nor a client of yours" in member.refused("restart", str(other))

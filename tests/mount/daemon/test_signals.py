@@ -29,7 +29,7 @@ def test_they_end_and_seal_nothing_and_sighup_reloads_the_certificate():
         node.aspen("secrets", "init")
         keeper = find_keeper(node.state)
         os.kill(keeper, signal.SIGHUP)  # the files are unchanged, so polling would not load them
-        assert wait_for(lambda: "took up the new certificate" in (node.state / "daemon.log").read_text(), 120)
+        assert wait_for(lambda: "loaded the new certificate" in (node.state / "daemon.log").read_text(), 120)
         processes = family(keeper)
         assert len(processes) >= 3, "keeper, daemon, and the holder of the keys"
         for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):

@@ -125,7 +125,7 @@ def test_after_a_restart_a_node_is_sealed_until_there_are_enough_right_shares(op
     assert status(opened[3]) == "sealed"
     wrong = "AAAA" + KEYS[0][0][4:]
     said = opened[3].refused("secrets", "unseal", stdin="\n".join([wrong, *KEYS[0][1:3]]).encode())
-    assert "do not open" in said
+    assert "do not unseal" in said
     assert status(opened[3]) == "sealed"
     unseal(opened[3])
     assert opened[3].sh("cat secrets/secret/kept") == "kept"

@@ -57,5 +57,5 @@ def test_a_flag_includes_the_supplementary_members_and_disallow_ends_it_for_all(
 
     aspen("secrets policy put none -", stdin=rule("secret/*", "deny"))
     aspen("secrets write auth/unix/users/none gid=4800 policies=none")
-    assert "a deny keeps @crew from secret/app/" in aspen("secrets allow @crew secret/app/", REFUSED)
+    assert "a deny rule blocks @crew from secret/app/" in aspen("secrets allow @crew secret/app/", REFUSED)
     assert readers() == []

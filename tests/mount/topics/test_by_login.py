@@ -113,7 +113,7 @@ def test_a_worker_logs_in_again_when_its_token_ends_until_its_role_is_deleted(si
         assert host.read("secret-id").strip() not in host.read(".config/aspenfs/logins.json")
         site.aspen(f"secrets delete auth/approle/role/{tmp_path.name}")
         assert worker.wait(DEADLINE_S) == 1
-    assert "a new login has failed" in host.read("log")
+    assert "logging in again failed" in host.read("log")
 
 
 @pytest.mark.parametrize("proof", ["--proof-file secret-id", "< secret-id"])

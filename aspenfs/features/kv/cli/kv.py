@@ -67,7 +67,7 @@ class _Number(click.IntRange):
             )
         number = super().convert(value, param, ctx)
         if number > NUMBER_MAX:
-            self.fail(f"it is too large: the most is {NUMBER_MAX}", param, ctx)
+            self.fail(f"it is too large: the limit is {NUMBER_MAX}", param, ctx)
         return number
 
 

@@ -63,7 +63,7 @@ async def test_a_personal_token_opens_nothing_else_and_ends_with_its_owner_not_i
 async def test_tokens_are_bounded_in_number_and_time_and_revoked_only_by_their_owner(monkeypatch):
     monkeypatch.setattr(personal_tokens, "TOKENS_MAX", 2)
     at, made = await Office().start(), []
-    await at.refuses("allows 768h", at.ann, "account.create-token", name="t", read=["*"], ttl="8760h")
+    await at.refuses("allows at most 768h", at.ann, "account.create-token", name="t", read=["*"], ttl="8760h")
     await at.write("sys/mounts/identity/tune", max_lease_ttl="8760h")
     lasting = await at.personal("lasting", read=["*"], ttl="8760h")
     await at.refuses("already", at.ann, "account.create-token", name="lasting", read=["*"])

@@ -218,7 +218,7 @@ async def test_a_session_gets_only_what_its_key_allows_now(team, tmp_path, monke
     async with serving(team, tmp_path) as host:
         assert f"restrict {host.key}\n" in await host.ask(verb="lookup")
         assert "restrict" not in await host.ask(key=new_key(), verb="lookup")
-        assert "nobody has this key" in await host.ask(key=new_key())
+        assert "no identity has this key" in await host.ask(key=new_key())
         for command, expected in {
             "": "Hello ann!",
             "sh -c id": "has no shell",
@@ -249,13 +249,13 @@ async def test_a_session_gets_only_what_its_key_allows_now(team, tmp_path, monke
         await host.secrets.core.opened().personal.remove_key(
             host.ids["ann"], read_key(host.key, 1).fingerprint
         )
-        assert "nobody has this key" in await rest(push, creation(team, "refs/heads/late"))
+        assert "no identity has this key" in await rest(push, creation(team, "refs/heads/late"))
         assert not team.ref("refs/heads/late")
 
         with pytest.raises(errors.InvalidArgument, match="neither root"):
             host.socket.configure(SshSettings(0))
         waiting = await trio.open_unix_socket(host.socket.path)
-        assert "nobody has this key" in await host.ask()  # so the earlier connection is accepted too
+        assert "no identity has this key" in await host.ask()  # so the earlier connection is accepted too
         host.socket.configure(SshSettings(4001))
         assert await rest(waiting) == ""
         async with await trio.open_unix_socket(host.socket.path) as stream:

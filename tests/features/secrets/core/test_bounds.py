@@ -54,7 +54,7 @@ async def test_users_keep_their_own_rights_when_caches_and_table_are_full(
         policy = f'path "secret/data/{uid}" {{ capabilities = ["create", "update"] }}'
         await secrets("update", f"sys/policies/acl/p{uid}", {"policy": policy})
         await secrets("update", f"auth/unix/users/u{uid}", {"uid": uid, "policies": [f"p{uid}"]})
-    with pytest.raises(errors.InvalidArgument, match="3 users"):
+    with pytest.raises(errors.InvalidArgument, match="another user: the limit is 3"):
         await secrets("update", "auth/unix/users/u3", {"uid": 3, "policies": ["p1"]})
     for uid in (1, 2, 1):
         caller = CallerCredentials(uid=uid, gid=uid)
@@ -76,7 +76,7 @@ async def test_sealing_forgets_the_cached_callers() -> None:
 async def test_a_batch_token_that_could_not_be_presented_is_not_made() -> None:
     secrets = await Secrets().init()
     data = {"type": "batch", "policies": ["a"], "meta": {f"k{number}": "v" * 400 for number in range(30)}}
-    with pytest.raises(errors.InvalidArgument, match="has room for fewer"):
+    with pytest.raises(errors.InvalidArgument, match="would be too large"):
         await secrets("update", "auth/token/create", data, token=secrets.root_token)
 
 
@@ -87,5 +87,5 @@ def test_keys_and_plaintexts_are_not_printed() -> None:
 @in_trio
 async def test_an_answer_that_json_cannot_hold_is_not_wrapped() -> None:
     secrets = await Secrets().init()
-    with pytest.raises(errors.NotSupported, match="can not be wrapped"):
+    with pytest.raises(errors.NotSupported, match="cannot be wrapped"):
         await secrets("update", "sys/wrapping/wrap", {"a": b"bytes"}, wrap_ttl_s=60)

@@ -80,7 +80,7 @@ async def test_root_undoes_a_rekey_whose_answer_was_lost_on_a_sealed_node() -> N
         with pytest.raises(errors.AccessDenied, match="only root"):
             await node("update", "sys/rekey/undo", {"keys": first.shares}, caller=caller)
     for wrong in (list[str](), first.shares[:1], lost["keys"]):
-        with pytest.raises(errors.AccessDenied, match="do not open"):
+        with pytest.raises(errors.AccessDenied, match="do not unseal"):
             await node("update", "sys/rekey/undo", {"keys": wrong})
     await node("update", "sys/rekey/undo", {"keys": first.shares})
     assert await opened_by(first.store, first.shares)

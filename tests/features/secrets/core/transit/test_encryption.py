@@ -216,7 +216,7 @@ def test_a_batch_answers_each_item_in_its_place() -> None:
         assert [result["reference"] for result in results] == ["one", "", "three", "", ""]
         assert [result.get("error") for result in results] == [
             None,
-            "plaintext: is not base64",
+            "plaintext: must be base64",
             "missing plaintext to encrypt",
             "requested version for encryption is higher than the latest key version",
             None,

@@ -282,8 +282,8 @@ def test_rsa_signs_what_others_have_encoded() -> None:
         ({"salt_length": "long"}, "salt_length: 'long' is not a whole number"),
         ({"salt_length": -2}, "salt length is invalid: -2"),
         ({"salt_length": 223}, "requested salt length 223 is invalid: the limit is 222"),
-        ({"input": "%"}, "input: is not base64"),
-        ({"input": {"a": 1}}, "input: is not base64"),
+        ({"input": "%"}, "input: must be base64"),
+        ({"input": {"a": 1}}, "input: must be base64"),
         ({"signature_context": "eA=="}, "signature_context: is not supported for keys of type rsa-2048"),
         (
             {"signature_context": b64(bytes(256))},
@@ -378,7 +378,7 @@ def test_batches_of_signatures_keep_their_order_and_errors() -> None:
         assert response.status == 0
         assert [result.get("error") for result in signed] == [
             None,
-            "input: is not base64",
+            "input: must be base64",
             "missing input",
             None,
         ]
