@@ -76,7 +76,7 @@ CASES = [
         "policy is too large",
     ),
     ("update keys/a", {"value": "x" * (limits.VALUE_BYTES_MAX + 1)}, errors.TooLarge, "the limit is"),
-    (f"read secret/data/{'a' * PATH_BYTES_MAX}", {}, errors.NameTooLong, "are possible"),
+    (f"read secret/data/{'a' * PATH_BYTES_MAX}", {}, errors.NameTooLong, "the path is too long"),
 ]
 
 
