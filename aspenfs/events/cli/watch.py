@@ -9,7 +9,7 @@ from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import Failure, escape_bytes, failures, flush, print_bytes, print_json, to_json
 from aspenfs.console.properties import Property, declare
 from aspenfs.console.watch_client import require_leader_option, watching_client
-from aspenfs.errors import Compacted
+from aspenfs.errors import Compacted, Reason
 from aspenfs.events.core.envelope import StreamEvent, StreamPosition, from_envelope, subject_of
 
 _AREAS: Final = ("kv/", "files/", "secrets/", "forge/", "cluster/", "leases/")
@@ -74,8 +74,11 @@ def watch(
                         return
                 flush()
         except Compacted as error:
+            cause = "are no longer kept, or were never recorded"
+            if error.reason == Reason.ERASED_VALUE:
+                cause = "include a value that was erased"
             raise Failure(
-                f"events before revision {error.oldest} are no longer kept, or were never recorded",
+                f"events before revision {error.oldest} {cause}",
                 advice=f"read the current state, then watch with --from-revision {error.oldest}",
                 name="Compacted",
             ) from None

@@ -5,7 +5,7 @@ from typing import Any, Final
 from aspenfs.events.core.decoder import EventDecoder
 from aspenfs.events.core.envelope import StreamEvent, subject_of
 from aspenfs.state_machine.commands import LEASE_EXPIRE
-from aspenfs.state_machine.journal import Change, JournalEntry
+from aspenfs.state_machine.journal import KEY_VALUE_BYTES, Change, JournalEntry
 from aspenfs.state_machine.keys import KEYS, LEASE
 from aspenfs.text import json_bytes
 
@@ -18,6 +18,13 @@ def key_prefix(prefix: str) -> bytes | None:
     if not prefix.startswith("kv/") or "\\" in prefix:
         return None
     return KEYS + prefix.removeprefix("kv/").encode()
+
+
+def has_erased_value(event: StreamEvent) -> bool:
+    """Whether the event had a value, which `aspen kv forget` has erased. That of a large value has none."""
+    if event.type != "kv.write":
+        return False
+    return "value" not in event.data and event.data["size"] <= KEY_VALUE_BYTES
 
 
 async def _decode(entry: JournalEntry) -> list[StreamEvent]:

@@ -66,7 +66,8 @@ class EventSource:
             return StreamPosition(changes.next_revision)
 
     async def read(self, position: Cursor) -> Iterator[tuple[object, Cursor]]:
-        return _items(await self.page(StreamPosition(*position)))
+        page = await self.page(StreamPosition(*position))
+        return _items(_before_erased_value(page))
 
     async def page(self, position: StreamPosition) -> EventPage:
         """Returns the next events without waiting. Raises Compacted."""
@@ -111,6 +112,18 @@ class UserEventSource:
 
     def _shown(self, page: EventPage) -> list[StreamEvent]:
         return [event for event in page.events if self._stream.shows(self._user, self._wanted, event)]
+
+
+def _before_erased_value(page: EventPage) -> EventPage:
+    """Cuts a page off before the first event whose value is erased. Raises Compacted if that is its first."""
+    for index, event in enumerate(page.events):
+        if not kv_events.has_erased_value(event):
+            continue
+        if index == 0:
+            message = f"compacted: the value that revision {event.revision} wrote was erased"
+            raise errors.Compacted(event.revision + 1, message).because(errors.Reason.ERASED_VALUE)
+        return EventPage(page.events[:index], StreamPosition(event.revision, event.ordinal))
+    return page
 
 
 def _items(page: EventPage) -> Iterator[tuple[object, Cursor]]:

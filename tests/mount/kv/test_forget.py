@@ -1,6 +1,7 @@
 """`aspen kv forget` on real members: one key's password goes, and everybody else keeps the undo."""
 
 import json
+import re
 import shlex
 from contextlib import closing
 
@@ -128,16 +129,19 @@ def test_a_key_that_still_has_the_value_is_named_and_a_typo_fails(cluster):
     assert "no key has or had that name" in node.refused("kv", "forget", "moved/cnof")
 
 
-def test_replayed_events_lose_the_value(cluster):
+def test_a_replay_of_events_fails_at_an_erased_value_and_can_go_on_after_it(cluster):
     node = cluster[1]
     node.aspen("hook", "put", "keeps-the-journal", "--on", "kv.expired", "--shell", "true")
     node.sh("aspen watch kv/tick --count 1 & while kill -0 $!; do echo 1 > kv/tick; sleep 0.1; done")
     first = revision_of(node, "tick") + 1
-    node.sh("echo hunter2 > kv/replayed; echo clean > kv/replayed")
-    replay = f"aspen watch kv/replayed --json --from-revision {first} --count 2"
+    node.sh("echo before > kv/replayed-too; echo hunter2 > kv/replayed; echo clean > kv/replayed")
+    replay = f"aspen watch kv/replayed --json --from-revision {first} --count 3"
     assert "hunter2" in node.sh(replay)
     node.aspen("kv", "forget", "replayed")
-    assert [json.loads(line)["data"].get("value") for line in node.sh(replay).splitlines()] == [
-        None,
-        "clean\n",
-    ]
+
+    event, _, failure = node.sh(f"! {replay} 2>&1").partition("\n")
+    assert json.loads(event)["data"]["value"] == "before\n"
+    assert "a value that was erased" in failure
+    next_revision = re.search(r"--from-revision (\d+)", failure)[1]
+    resumed = node.sh(f"aspen watch kv/replayed --json --from-revision {next_revision} --count 1")
+    assert json.loads(resumed)["data"]["value"] == "clean\n"
