@@ -283,6 +283,22 @@ def test_disallow_names_the_flag_for_a_person_who_has_the_name_of_a_unix_account
     aspen("secrets disallow games secret/play/ --identity")
 
 
+def test_the_rights_of_a_login_include_those_of_a_unix_account_only_once_that_is_linked(aspen: Aspen) -> None:
+    def secrets_of(name: str) -> set[str]:
+        credentials = json.loads(aspen(f"access show {name} --json"))["credentials"]
+        paths = {rule["path"] for credential in credentials for rule in credential["rules"]}
+        return {path.rpartition("/")[2] for path in paths if "/namesake/" in path}
+
+    aspen("account add news")
+    aspen("secrets allow news secret/namesake/of-account")
+    aspen("secrets allow userpass:news secret/namesake/of-login")
+    assert secrets_of("userpass:news") == {"of-login"}
+    assert "the Unix account news is not linked" in aspen("access show userpass:news --json")
+    assert secrets_of("news") == {"of-account", "of-login"}
+    aspen("identity link news unix:news")
+    assert secrets_of("userpass:news") == {"of-account", "of-login"}
+
+
 def test_a_grant_can_be_taken_back_after_its_engine_is_gone(aspen: Aspen) -> None:
     for mount, kind in (("team/old", "kv"), ("plain", "kv-v1")):
         aspen(f"secrets write sys/mounts/{mount} type={kind}")
