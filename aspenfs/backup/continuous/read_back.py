@@ -46,6 +46,6 @@ async def read_back(bucket: S3Bucket, point_name: str) -> list[str]:
         for listed in (await bucket.list(fmt.PARTS))[:1]:
             await try_object("part", listed.name)
 
-    await try_object("point", point_name)
+    await try_object("restore point", point_name)
     await attempt("list the parts", "s3:ListBucket", try_part)
     return warnings
