@@ -104,7 +104,7 @@ def test_another_file_is_no_backup() -> None:
 
 def test_a_newer_format_says_so(backup: bytes) -> None:
     newer = levels.KNOWN + 1
-    with pytest.raises(Corrupt, match=rf"format {newer}, .* formats 1 to {levels.KNOWN}; use the version"):
+    with pytest.raises(Corrupt, match=rf"format {newer}: .* formats 1 to {levels.KNOWN}; use the version"):
         verify(fmt.file_head(newer) + backup[16:])
 
 

@@ -268,7 +268,7 @@ def mistakes(box: Container) -> None:
     other = "aspenfs@mnt-a\\x2db.service"  # its configuration must be found too
     box.write("/etc/aspenfs/mnt-a\\x2db.conf", "ASPEN_STATE_DIR=/srv/empty\n")
     host.sh(f"mkdir /mnt/a-b; systemctl daemon-reload; ! systemctl start '{other}'")
-    assert "/srv/empty: holds no cluster" in box.show(other, "StatusText")
+    assert "/srv/empty: does not contain a cluster" in box.show(other, "StatusText")
 
 
 def late_unit(box: Container) -> None:

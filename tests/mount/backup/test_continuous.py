@@ -181,7 +181,7 @@ def test_a_prefix_that_only_looks_empty_is_refused_if_its_versions_can_be_listed
     )(one)
     output = continuous(node, *arguments, shell=target.shell)
     assert re.findall("a restore could not (.*?),", output) == [
-        "read a version of a point",
+        "read a version of a restore point",
         "read a part",
         "read a version of a part",
     ]

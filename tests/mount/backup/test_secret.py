@@ -94,6 +94,6 @@ def test_a_secret_that_cannot_be_had_is_explained(restore, saved, path, cause):
 def test_too_few_or_wrong_shares_open_nothing(restore, saved):
     lines = [line for line in (saved / "shares").read_text().splitlines() if "share " in line]
     path = "secrets/secret/app/db"
-    assert "need 3 shares" in restore(path, stdin="\n".join(lines[:2]), code=1).stderr
+    assert "need 3 key shares" in restore(path, stdin="\n".join(lines[:2]), code=1).stderr
     assert "but got 2" in restore(path, stdin="\n".join([*lines[:2], lines[0]]), code=1).stderr
     assert "do not open" in restore(path, stdin="\n".join([*lines[:2], "ab" * 33]), code=1).stderr

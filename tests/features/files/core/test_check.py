@@ -50,7 +50,7 @@ MENDABLE = {
     "inode 99: attribute of an inode": put(xattr_key(99, b"user.a"), b""),
     "/top: has hidden extended attributes": put(xattr_key(TOP, b"user.a"), b""),
     "counted 0 times, named 1 times": merge(COUNT, add(0, -1)),
-    f"counter: inode {FILE} beyond": put(layout.COUNTER_KEY, I64(TOP)),
+    f"counter: inode {FILE} is above": put(layout.COUNTER_KEY, I64(TOP)),
 }
 UNMENDABLE = {
     "the inode has an unknown format": [merge(inode_key(FILE), patch(layout.FORMAT_AT, b"\x09"))],

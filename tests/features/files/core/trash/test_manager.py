@@ -61,7 +61,9 @@ async def test_trash_is_off_at_first(a: Admin) -> None:
     await a.create(b"a")
     await a.unlink(b"a")
     assert await a.call("trash.keep") == {"retention_ms": 0}
-    with pytest.raises(errors.NotFound, match=r"the trash has no files/a; it is off.*`aspen files history`"):
+    with pytest.raises(
+        errors.NotFound, match=r"the trash does not contain files/a; it is off.*`aspen files history`"
+    ):
         await a.restore(b"a")
 
 
