@@ -129,7 +129,7 @@ class Directories:
             left_s = min((self.inodes.timeouts(tree, attr.ino)[0] for attr in present), default=0.0)
             common_timeouts = CacheTimeouts(left_s, left_s)
         if tree.checks_paths:
-            record_name = self._paths.walks.given
+            record_name = self._paths.walks.record_entry
             entries: list[tuple[int, CacheTimeouts, Attr] | None] = []
             for name, attr in zip(names, attributes, strict=True):
                 if attr is None:

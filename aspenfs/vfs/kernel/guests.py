@@ -150,7 +150,7 @@ class Guests:
         if (user := presence.users.get(caller.uid)) and not (is_newcomer or user.is_arriving):
             user.new_until_ns = 0
         if (view := values.views.get(inode)) is not None:
-            view.doubt_access()
+            view.forget_permissions()
         return await values.for_caller(inode, UNCACHED, shared, caller.pid, file)
 
     async def _admit(self, inode: int, mode: int, user: _User) -> None:

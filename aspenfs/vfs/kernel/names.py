@@ -49,6 +49,14 @@ class Entry(Record):
     renaming: Signal | None = None
     moves: int = 0  # this many of those RENAMEs have succeeded
 
+    @property
+    def parent(self) -> int:
+        return self.name[0]
+
+    @property
+    def basename(self) -> bytes:
+        return self.name[1]
+
 
 class KernelNames:
     """The records of all names that the kernel has.

@@ -3,6 +3,9 @@
 The kernel repeats a call only once, and does not report where a call begins or ends. If the OPEN of `d/a`
 gets ESTALE, the same thread sends LOOKUP `d`, LOOKUP `a` and OPEN, and that one passes. If it sends an OPEN
 of a file that it has not looked up, the repetition has ended in the kernel, and this is a new call.
+
+To *refuse* a request is to answer ESTALE. A *walk* is the kernel's resolution of a path. The *subjects* of a
+request are the inode and the names on which it acts. Changes by other hosts are numbered in their order.
 """
 
 from collections.abc import Sequence
@@ -24,24 +27,38 @@ from aspenfs.vfs.values.host import ValueHost
 _WALKED_MAX: Final = 128
 
 
+Subjects = frozenset[int | Name]
+
+
 class CallState(Enum):
     FIRST = auto()  # it is not refused, and has a record only for its symbolic links
     REFUSED = auto()  # a request has got ESTALE; if that was a revalidation, the first attempt goes on
     RESTARTED = auto()  # the first attempt has ended, so each LOOKUP belongs to the second
     MAYBE_REFUSED = auto()  # it has got ESTALE or may have, but may not be repeated, as with fstat(2)
-    MAYBE_RESTARTED = auto()
-    OVER = auto()  # the thread's requests belong to another call, which can be refused again
+    MAYBE_RESTARTED = auto()  # as RESTARTED, after MAYBE_REFUSED
+    FINISHED = auto()  # the thread's requests belong to another call, which can be refused again
+
+
+class _Event(Enum):
+    REFUSE = auto()
+    SUSPECT = auto()
+    RESTART = auto()
+    FINISH = auto()
 
 
 # Maps each state and event to the next state. Each refusal begins a new record.
-# A record goes with its call's final request, or after WALK_TICKS.
+# A record is dropped with its call's final request, or after WALK_TICKS.
 TRANSITIONS: Final = {
-    CallState.FIRST: {"refuse": CallState.REFUSED, "suspect": CallState.MAYBE_REFUSED, "end": CallState.OVER},
-    CallState.REFUSED: {"restart": CallState.RESTARTED, "end": CallState.OVER},
-    CallState.RESTARTED: {"restart": CallState.RESTARTED, "end": CallState.OVER},
-    CallState.MAYBE_REFUSED: {"restart": CallState.MAYBE_RESTARTED, "end": CallState.OVER},
-    CallState.MAYBE_RESTARTED: {"restart": CallState.MAYBE_RESTARTED, "end": CallState.OVER},
-    CallState.OVER: {"end": CallState.OVER},
+    CallState.FIRST: {
+        _Event.REFUSE: CallState.REFUSED,
+        _Event.SUSPECT: CallState.MAYBE_REFUSED,
+        _Event.FINISH: CallState.FINISHED,
+    },
+    CallState.REFUSED: {_Event.RESTART: CallState.RESTARTED, _Event.FINISH: CallState.FINISHED},
+    CallState.RESTARTED: {_Event.RESTART: CallState.RESTARTED, _Event.FINISH: CallState.FINISHED},
+    CallState.MAYBE_REFUSED: {_Event.RESTART: CallState.MAYBE_RESTARTED, _Event.FINISH: CallState.FINISHED},
+    CallState.MAYBE_RESTARTED: {_Event.RESTART: CallState.MAYBE_RESTARTED, _Event.FINISH: CallState.FINISHED},
+    CallState.FINISHED: {_Event.FINISH: CallState.FINISHED},
 }
 
 
@@ -55,34 +72,47 @@ class PathCall(Record):
 
     # These fields describe the refusal.
     refused_at: int = 0  # the number of the last change before it, or 0 if that is unknown
-    request: frozenset[int | Name] = frozenset()  # the inode and the names of the refused request
+    subjects: Subjects = frozenset()  # the inode and the names of the refused request
     # Holds the names of the refused LOOKUPs. None stands for any other refusal.
-    refused: frozenset[Name | None] = frozenset([None])
+    refused_lookups: frozenset[Name | None] = frozenset([None])
     must_wait: bool = False  # its next walk waits for the invalidations that its locks may have held up
 
     # These fields record what the repeated walk has looked up.
-    # `renewed` maps each name to its inode, or to 0 if it is absent. An entry comes with the LOOKUP, and goes
-    # if a further one may give the name a timeout.
-    renewed: dict[Name, int] = field(default_factory=dict)
+    # `looked_up` maps each name to its inode, or to 0 if it is absent. An entry is added by the LOOKUP, and
+    # removed if a further one may give the name a timeout.
+    looked_up: dict[Name, int] = field(default_factory=dict)
     # Maps each of those inodes to the number of the last change before its LOOKUP. Entries stay.
-    renewed_at: dict[int, int] = field(default_factory=dict)
-    absent: Name | None = None  # the last name, if it did not exist: only making it can follow
+    looked_up_at: dict[int, int] = field(default_factory=dict)
+    absent_name: Name | None = None  # the last name, if it did not exist: only its creation can follow
     # Holds all names and inodes of the walk, also those that are cached again.
-    walked: set[int | Name] = field(default_factory=set)
+    visited: set[int | Name] = field(default_factory=set)
 
-    # By these fields the refusing check recognises the repetition. After `check_permissions` that mostly
+    # Each check that refuses a request sets some of these fields, by which it recognises the repetition.
+    # `check_permissions` has refused a request for this inode and these basenames. That repetition mostly
     # ends with EACCES in the kernel, so the next request may belong to another call.
-    target: frozenset[int | bytes] = frozenset()  # `check_permissions` has refused a request for these
-    removed: frozenset[Name] = frozenset()  # that request removes these; its repetition looks them up last
-    gone: int = 0  # `check_gone` has refused a GETATTR of this inode
-    denier: int = 0  # `before_denial` has refused a GETATTR of this directory
+    permission_targets: frozenset[int | bytes] = frozenset()
+    removed_names: frozenset[Name] = frozenset()  # that request removes these, and looks them up last
+    deleted_inode: int = 0  # `check_deleted` has refused a GETATTR of this inode
+    denying_directory: int = 0  # `check_getattr` has refused a GETATTR of this directory
     # `check_renamed` has refused a LOOKUP of this name and inode, which seemed to be a revalidation.
-    revalidated: frozenset[int | Name] = frozenset()
+    revalidated: Subjects = frozenset()
     # `check_absent` has refused a revalidation of this name, so the same attempt will look it up again.
-    asks_again: Name | None = None
+    expected_lookup: Name | None = None
 
-    def step(self, event: str) -> None:
-        assert event in TRANSITIONS[self.state], f"a call cannot {event} in {self.state}"
+    def mark_refused(self) -> None:
+        self._transition(_Event.REFUSE)
+
+    def mark_maybe_refused(self) -> None:
+        self._transition(_Event.SUSPECT)
+
+    def mark_restarted(self) -> None:
+        self._transition(_Event.RESTART)
+
+    def mark_finished(self) -> None:
+        self._transition(_Event.FINISH)
+
+    def _transition(self, event: _Event) -> None:
+        assert event in TRANSITIONS[self.state], f"a call cannot {event.name} in {self.state}"
         self.state = TRANSITIONS[self.state][event]
         if self.is_certain:
             assert not self.must_wait, "only a suspected call waits for invalidations"
@@ -91,110 +121,144 @@ class PathCall(Record):
 
     @property
     def is_refused(self) -> bool:
-        return self.state not in (CallState.FIRST, CallState.OVER)
+        """Whether the call has been refused or may have been, and has not finished."""
+        return self.state not in (CallState.FIRST, CallState.FINISHED)
 
     @property
     def is_certain(self) -> bool:
+        """Whether the call has been refused, and the kernel is certain to repeat it."""
         return self.state in (CallState.REFUSED, CallState.RESTARTED)
 
     @property
     def is_restarted(self) -> bool:
         return self.state in (CallState.RESTARTED, CallState.MAYBE_RESTARTED)
 
-    def renew(self, name: Name, inode: int) -> bool:
-        """Records a LOOKUP. Returns True if the repeated walk sends it for the first time."""
-        if self.revalidated and not (self.walked or self.request or name in self.revalidated):
-            self.request = self.revalidated  # a refused revalidation would be followed by its own name
-        is_complete = self.removed and name not in self.removed and self.removed <= self.renewed.keys()
-        if is_complete or self.absent not in (None, name):  # it belongs to another call
-            self.step("end")
-        self.absent = None if inode else name
-        if not self.is_refused or (inode and self.renewed.get(name) == inode):
+    def record_lookup(self, name: Name, inode: int) -> bool:
+        """Records a LOOKUP, with `inode` 0 for an absent name. Returns True if the repeated walk sends it for
+        the first time.
+        """
+        is_first_step = not (self.visited or self.subjects)
+        if self.revalidated and is_first_step and name not in self.revalidated:
+            # A refused revalidation would be followed by its own name. So that was the refused request.
+            self.subjects = self.revalidated
+        if self._is_past_removed_names(name) or self._is_past_absent_name(name):
+            self.mark_finished()  # this LOOKUP belongs to another call
+        self.absent_name = None if inode else name
+        is_duplicate = inode and self.looked_up.get(name) == inode
+        if not self.is_refused or is_duplicate:
             return False
-        self.renewed[name] = inode
+        self.looked_up[name] = inode
         return True
 
-    def has_begun_anew(self, name: Name) -> bool:
+    def _is_past_removed_names(self, name: Name) -> bool:
+        """Whether a LOOKUP comes after those of all names that the call removes, which end its walk."""
+        removed = self.removed_names
+        return bool(removed) and name not in removed and removed <= self.looked_up.keys()
+
+    def _is_past_absent_name(self, name: Name) -> bool:
+        """Whether a LOOKUP comes after that of an absent name, which ends a walk."""
+        return self.absent_name not in (None, name)
+
+    def is_lookup_repeated(self, name: Name) -> bool:
         """Whether a LOOKUP belongs to the repeated walk. A refused revalidation is followed by a plain LOOKUP
         of the same name, and only the refusal of that makes the kernel repeat the call.
         """
-        if not self.is_refused or self.absent not in (None, name):
+        if not self.is_refused or self._is_past_absent_name(name):
             return False
-        if self.walked and name in self.request and name not in self.walked:
-            # The walk is back at the refused name. `renewed` may be empty by now, since a rename(2) within
+        if self.visited and name in self.subjects and name not in self.visited:
+            # The walk is back at the refused name. `looked_up` may be empty by now, since a rename(2) within
             # one directory looks up each name on the way twice (scenario `after_crash`).
             return True
-        return bool(self.renewed or self.is_restarted or (self.request and name not in self.request))
+        is_other_name = self.subjects and name not in self.subjects
+        return bool(self.looked_up or self.is_restarted or is_other_name)
 
     def has_searched(self, directory: int, *, since: int) -> bool:
-        """Whether it has looked up a name in a directory after the change with that number."""
+        """Whether it has looked up a name in a directory after the change with the number `since`."""
         return any(
-            name[0] == directory and self.renewed_at.get(inode, 0) >= since
-            for name, inode in self.renewed.items()
+            parent == directory and self.looked_up_at.get(inode, 0) >= since
+            for (parent, _), inode in self.looked_up.items()
         )
 
-    def may_end_with(self, request: frozenset[int | Name]) -> bool:
+    def may_end_with(self, subjects: Subjects) -> bool:
         """Whether a request can be the last of the repeated walk, which looks up what it acts on."""
-        return not (self.walked and request.isdisjoint(self.walked | self.request))
+        return not self.visited or not subjects.isdisjoint(self.visited | self.subjects)
 
-    def may_have_restarted(self, names: Sequence[Name], above: Sequence[Entry]) -> bool:
-        """Whether a call with two paths may have walked both again. After ESTALE for a name on the way, the
-        kernel repeats only that path, and the call keeps its own repetition. A last name may have been
-        refused in the directory to which its path has formerly led.
+    def may_have_restarted_both_paths(self, names: Sequence[Name], ancestors: Sequence[Entry]) -> bool:
+        """Whether a call with two paths, which end in `names`, may have walked both again.
+
+        After ESTALE for one of the `ancestors`, the kernel repeats only that path, and the call keeps its own
+        repetition. So the refusal must have been that of a final request, or of a LOOKUP of a path's last
+        name.
         """
-        last_names = {name[1] for name in names if name in self.renewed} - {entry.name[1] for entry in above}
-        return any(name is None or name in names or name[1] in last_names for name in self.refused)
+        # A last name may have been refused in the directory to which its path has formerly led. So only the
+        # basenames are compared.
+        basenames = {basename for parent, basename in names if (parent, basename) in self.looked_up}
+        basenames -= {entry.basename for entry in ancestors}
+        for refused in self.refused_lookups:
+            if refused is None or refused in names:
+                return True
+            _, basename = refused
+            if basename in basenames:
+                return True
+        return False
 
-    def has_missed(self, above: Sequence[Entry], *, unused: set[Entry]) -> bool:
+    def has_found_ancestor_absent(self, ancestors: Sequence[Entry], *, unused: set[Entry]) -> bool:
         """Whether the repeated walk has found a name absent through which the request has come.
 
         That walk would have ended there, so the request is another call's. The target of a rename can be such
         a name.
         """
-        seen_inodes = {*self.renewed.values(), *self.walked}
-        used = (entry for entry in above if entry not in unused and entry.inode not in seen_inodes)
-        return any(self.renewed.get(entry.name) == 0 for entry in used)
+        seen_inodes = {*self.looked_up.values(), *self.visited}
+        used = (entry for entry in ancestors if entry not in unused and entry.inode not in seen_inodes)
+        return any(self.looked_up.get(entry.name) == 0 for entry in used)
 
-    def repeats(self, names: Sequence[Name] = (), outdated: Sequence[Entry] = ()) -> bool:
+    def is_repetition(self, names: Sequence[Name] = (), outdated: Sequence[Entry] = ()) -> bool:
         """Whether a request for `names` repeats the refused one, and has not used these outdated names."""
-        if not self.is_refused or not (self.absent is None or self.absent in names):
+        if not self.is_refused:
             return False
-        for entry in outdated:
-            # A refusal excuses the changes before it, unless the call is only suspected to be repeated.
-            is_unexcused = entry.change > self.refused_at or (entry.inode and not self.is_certain)
-            if is_unexcused and not (entry.name in self.renewed or entry.inode in self.renewed.values()):
-                return False
-        return True
+        if self.absent_name is not None and self.absent_name not in names:
+            return False  # the walk has ended with ENOENT, and this request does not create that name
+        return not any(map(self._may_have_used, outdated))
+
+    def _may_have_used(self, outdated: Entry) -> bool:
+        """Whether the repeated walk may have taken an outdated name from the kernel's cache."""
+        # The repetition looks up anew what had changed before the refusal. A call that is only suspected to
+        # be repeated may still have used any name that leads to an inode.
+        may_be_cached = outdated.change > self.refused_at or (outdated.inode and not self.is_certain)
+        if not may_be_cached:
+            return False
+        return outdated.name not in self.looked_up and outdated.inode not in self.looked_up.values()
 
 
 class Refusals:
-    """The calls of all threads. The ledger has the refused `threads` and their `walks`, for a crash."""
+    """The calls of all threads. `refusal_ticks` and `saved_walks` are in the ledger, to survive a crash."""
 
     def __init__(self, inodes: MountInodes, host: ValueHost) -> None:
         self._host = host
         self._names = inodes.names
         self._coherence = inodes.coherence
         self._ageing = inodes.coherence.ageing
-        self._changed = inodes.coherence.inodes
+        self._changed_inodes = inodes.coherence.inodes
         # Maps a thread to its call, from a refusal or the LOOKUP of a symbolic link until the call's final
         # request, or for WALK_TICKS.
         self.calls: dict[int, PathCall] = {}
         # Maps a refused thread to the tick of its refusal, until its call has ended.
-        self.threads: dict[int, int] = inodes.table(REFUSED)
-        # Maps a thread to the progress of its repeated walk, from `note_walked` until `forget` or the
-        # thread's next refusal.
-        self.walks: dict[int, WalkRecord] = inodes.table("paths.renewed")
+        self.refusal_ticks: dict[int, int] = inodes.table(REFUSED)
+        # Maps a thread to the progress of its repeated walk, from `save_progress` until
+        # `remove_from_ledger` or the thread's next refusal.
+        self.saved_walks: dict[int, WalkRecord] = inodes.table("paths.renewed")
 
-    def keep(self, call: PathCall) -> PathCall:
+    def track(self, call: PathCall) -> PathCall:
+        """Makes `call` its thread's record, in place of any other, until it expires after WALK_TICKS."""
         if (former := self.calls.get(call.thread, call)) is not call:
             self._ageing.drop(former)
         self.calls[call.thread] = call
-        self._ageing.keep(call, WALK_TICKS, self._end)
+        self._ageing.keep(call, WALK_TICKS, self._expire)
         return call
 
-    def _end(self, call: PathCall) -> None:
+    def _expire(self, call: PathCall) -> None:
         del self.calls[call.thread]
-        self.forget(call.thread)
+        self.remove_from_ledger(call.thread)
 
     def note_refused(self, caller: Caller, name: Name | None = None, *, is_certain: bool = True) -> PathCall:
         """Records that a request gets ESTALE, so that its thread's next ones count as the repeated call.
@@ -203,16 +267,16 @@ class Refusals:
         """
         if is_certain:
             call = PathCall(caller.pid, refused_at=self._ageing.changes)
-            call.step("refuse")
+            call.mark_refused()
         else:
             call = PathCall(caller.pid, must_wait=True)
-            call.step("suspect")
-        refused_before = self.calls[call.thread].refused if self.was_refused(call.thread) else ()
-        call.refused = frozenset([name, *refused_before])
+            call.mark_maybe_refused()
+        refused_before = self.calls[call.thread].refused_lookups if self.was_refused(call.thread) else ()
+        call.refused_lookups = frozenset([name, *refused_before])
         if caller.pid:
-            self.threads[caller.pid] = self._ageing.now
-            self.walks.pop(caller.pid, None)
-            self.keep(call)
+            self.refusal_ticks[caller.pid] = self._ageing.now
+            self.saved_walks.pop(caller.pid, None)
+            self.track(call)
         return call
 
     def suspect_refusal(self, caller: Caller, name: Name | None = None) -> None:
@@ -220,40 +284,46 @@ class Refusals:
         if self.was_refused(caller.pid):
             call = self.calls[caller.pid]
             call.must_wait = not call.is_certain
-            call.refused |= {name}
+            call.refused_lookups |= {name}
         else:
             self.note_refused(caller, name, is_certain=False)
 
-    async def error(self, caller: Caller, cause: str) -> errors.Stale:
+    async def stale_error(self, caller: Caller, cause: str) -> errors.Stale:
         """Returns the error for a request. A hidden caller's repetition cannot be recognised, so it waits
         here until the cause has aged, and so have the names that become outdated meanwhile.
         """
+        if not caller.pid:
+            await self._wait_until_aged()
+        return errors.Stale(f"another host has changed {cause}")
+
+    async def _wait_until_aged(self) -> None:
+        """Delays the refusal of a hidden caller by SHORT_TICKS, or by twice that while names are outdated."""
         tasks = self._host.tasks
         ageing = self._ageing
         outdated = self._names.outdated
         end = ageing.now + SHORT_TICKS
-        if not caller.pid:
-            self._coherence.note_hidden_caller()
-        while not caller.pid and (ageing.now < end + (SHORT_TICKS if outdated else 0) or ageing.step()):
+        self._coherence.note_hidden_caller()
+        # After that time, `step` is true while records that are due have still to be aged.
+        while ageing.now < end + (SHORT_TICKS if outdated else 0) or ageing.step():
             await tasks.wait(tasks.event(), SHARED_TIMEOUT_S / 10)
-        return errors.Stale(f"another host has changed {cause}")
 
-    def note_walked(self, call: PathCall, *steps: int | Name) -> None:
+    def save_progress(self, call: PathCall, *steps: int | Name) -> None:
         """Adds names and inodes to a repeated call, and leaves its state to a successor."""
-        call.walked.update(steps)
-        if len(call.walked) <= _WALKED_MAX or call.thread not in self.walks:
-            self.walks[call.thread] = WalkRecord(
-                call.renewed, call.absent, (*call.walked,), (*call.request,), call.is_restarted
+        call.visited.update(steps)
+        if len(call.visited) <= _WALKED_MAX or call.thread not in self.saved_walks:
+            self.saved_walks[call.thread] = WalkRecord(
+                call.looked_up, call.absent_name, (*call.visited,), (*call.subjects,), call.is_restarted
             )
         if not call.is_refused:
-            self.threads.pop(call.thread, None)
+            self.refusal_ticks.pop(call.thread, None)
 
-    def note_request(self, call: PathCall, request: frozenset[int | Name], *, is_restarted: bool) -> None:
-        call.request = request
+    def note_request(self, call: PathCall, subjects: Subjects, *, is_restarted: bool) -> None:
+        """Records the subjects of a refused request, and whether its refusal ends the first attempt."""
+        call.subjects = subjects
         if is_restarted:
-            call.step("restart")
+            call.mark_restarted()
         if self.calls.get(call.thread) is call:
-            self.note_walked(call)
+            self.save_progress(call)
 
     def was_refused(self, thread: int) -> bool:
         return thread in self.calls and self.calls[thread].is_refused
@@ -261,37 +331,45 @@ class Refusals:
     def is_repeated(self, thread: int, inode: int) -> bool:
         """Whether a thread's request for an inode is known to repeat a refused one."""
         call = self.calls.get(thread)
-        return call is not None and call.repeats() and (call.is_certain or inode in call.renewed.values())
+        if call is None or not call.is_repetition():
+            return False
+        return call.is_certain or inode in call.looked_up.values()
 
-    async def before_walk(self, thread: int) -> None:
+    async def wait_for_invalidations(self, thread: int) -> None:
         """Lets the invalidations pass that the locks of a thread's refused rename(2) may have held up."""
         if (call := self.calls.get(thread)) is not None and call.must_wait:
-            call.must_wait = not await self._changed.wait_queued()
+            call.must_wait = not await self._changed_inodes.wait_queued()
 
-    def forget(self, thread: int) -> None:
+    def remove_from_ledger(self, thread: int) -> None:
         """Removes a thread's call from the ledger."""
-        self.threads.pop(thread, None)
-        self.walks.pop(thread, None)
+        self.refusal_ticks.pop(thread, None)
+        self.saved_walks.pop(thread, None)
 
     def take_over(self, calls: dict[int, Any] | None, requests: dict[int, Any]) -> None:
-        """Restores the calls that were handed over. After a crash, with None, the ledger's walks must do."""
-        walks = dict(self.walks)
-        self.walks.clear()
-        threads = (self.threads if calls is None else calls).keys() - {0}  # 0.4.0 has recorded hidden callers
-        for thread in self.threads.keys() - threads:
-            del self.threads[thread]
+        """Restores the calls that were handed over. After a crash `calls` is None, and they are rebuilt from
+        the ledger's walks.
+        """
+        walks = dict(self.saved_walks)
+        self.saved_walks.clear()
+        threads = (self.refusal_ticks if calls is None else calls).keys() - {
+            0
+        }  # 0.4.0 has recorded hidden callers
+        for thread in self.refusal_ticks.keys() - threads:
+            del self.refusal_ticks[thread]
         for thread in threads:
             walk = walks.get(thread, WalkRecord({}))
             if calls is None:
-                record = CallRecord((), 0, walk.renewed, walk.absent)
+                record = CallRecord(symlinks=(), refused_at=0, renewed=walk.renewed, absent=walk.absent)
             else:
                 record = CallRecord(*calls[thread])
-            call = PathCall(thread, symlinks=record.symlinks, renewed=record.renewed, absent=record.absent)
-            self.keep(call)
-            call.request = frozenset(requests.get(thread, walk.request))
+            call = PathCall(
+                thread, symlinks=record.symlinks, looked_up=record.renewed, absent_name=record.absent
+            )
+            self.track(call)
+            call.subjects = frozenset(requests.get(thread, walk.request))
             if record.refused_at is not None:
                 call.refused_at = record.refused_at
-                call.step("refuse")
+                call.mark_refused()
                 if walk.is_restarted:
-                    call.step("restart")
-            self.note_walked(call, *walk.walked)
+                    call.mark_restarted()
+            self.save_progress(call, *walk.walked)

@@ -14,13 +14,13 @@ import os
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from aspenfs import errors
 from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.kernel.ageing import LONG_TICKS, WALK_TICKS
 from aspenfs.vfs.kernel.names import CACHED, OUTDATED, Entry, Name
-from aspenfs.vfs.paths.calls import PathCall, Refusals
+from aspenfs.vfs.paths.calls import PathCall, Refusals, Subjects
 from aspenfs.vfs.paths.outdated import OutdatedNames
 from aspenfs.vfs.paths.permissions import PermissionChecks
 from aspenfs.vfs.paths.renames import KernelRenames
@@ -31,6 +31,13 @@ from aspenfs.vfs.values.host import ValueHost
 from aspenfs.vfs.values.whole_values import LeftToSuccessorError
 
 Result = TypeVar("Result")
+
+
+class _SavedName(NamedTuple):
+    """A name that a daemon leaves to its successor. The ledger stores it as a plain pair."""
+
+    inode: int
+    has_long_timeout: bool  # see `keep_inherited`
 
 
 @dataclass(slots=True, eq=False)
@@ -45,12 +52,12 @@ class _FinalRequest:
     removes: bool
     only_reads: bool
     reached: list[int]  # the walk has arrived at these: `inode`, and the directories of `names`
-    subjects: frozenset[int | Name]  # `inode` and `names` identify the request if it is repeated
+    subjects: Subjects  # `inode` and `names` identify the request if it is repeated
     checks_permissions: bool  # the caller is not root, and the kernel may have judged it by cached modes
-    moved: Sequence[Entry] = ()  # the kernel will move these entries after the reply
+    moved_entries: Sequence[Entry] = ()  # the kernel will move these entries after the reply
     call: PathCall | None = None  # a thread has a record after a refusal or a symbolic link
     symlinks: tuple[int, ...] = ()
-    is_walked: bool = False  # it repeats a refused request, after a walk that has looked its path up anew
+    has_fresh_walk: bool = False  # it repeats a refused request, and its path was looked up anew
 
 
 class PathTracker:
@@ -61,17 +68,17 @@ class PathTracker:
         self._names = inodes.names
         self._coherence = inodes.coherence
         self._ageing = inodes.coherence.ageing
-        self._changed = inodes.coherence.inodes
+        self._changed_inodes = inodes.coherence.inodes
         self.refusals = Refusals(inodes, host)
         self.outdated = OutdatedNames(inodes)
         self.permissions = PermissionChecks(inodes, host, self.refusals, self.outdated)
         self.walks = WalkChecks(inodes, host, self.refusals, self.outdated, self.permissions)
         self.renames = KernelRenames(inodes, host, self.refusals)
         self.calls = self.refusals.calls
-        self.covers = inodes.coherence.checks_paths
+        self.covers = inodes.coherence.checks_paths  # returns whether the paths of a tree are checked
         self.permission_notices = 0  # a client counts the changes of permissions that its member reports
 
-    def is_settled(self, thread: int) -> bool:
+    def has_current_path(self, thread: int) -> bool:
         """Whether a thread's path is current, provided that this node's state is."""
         return not self._names.outdated and thread not in self.calls
 
@@ -79,11 +86,11 @@ class PathTracker:
         """Whether a request has to go through `call`. If not, its path is known to be current."""
         if not tree.checks_paths or self._coherence.alone:
             return False
-        is_current = self.is_settled(caller.pid) and tree.is_current()
+        is_current = self.has_current_path(caller.pid) and tree.is_current()
         return (
             not is_current
             or bool(self._names.removed(inode))
-            or self.permissions.doubts_permissions(inode, caller.uid)
+            or self.permissions.may_be_outdated(inode, caller.uid)
         )
 
     async def call(
@@ -122,7 +129,7 @@ class PathTracker:
             return await operation()
         if not caller.pid:
             self._coherence.note_hidden_caller()
-        subjects: frozenset[int | Name] = frozenset(filter(None, (inode, *names)))
+        subjects: Subjects = frozenset(filter(None, (inode, *names)))
         checks_permissions = caller.uid != 0 and not self._coherence.is_uncached
         request = _FinalRequest(
             caller, tree, inode, access, names, removes, only_reads, reached, subjects, checks_permissions
@@ -130,20 +137,22 @@ class PathTracker:
         if caller.pid in self.calls:
             self._resume_call(request)
         if moves:
-            request.moved = [entry for entry in map(self._names.get, names) if entry and entry.inode]
+            request.moved_entries = [entry for entry in map(self._names.get, names) if entry and entry.inode]
         return await self._run_checked(request, operation)
 
     def _resume_call(self, request: _FinalRequest) -> None:
         """Moves the thread's record from `calls` to its request. The ledger keeps it until that has run."""
         call = self.calls.pop(request.caller.pid)
         self._ageing.drop(call)
-        self._end_if_other(call, request.subjects, request.inode, request.names, request.reached)
+        self._finish_if_unrelated(call, request)
         request.call = call
         request.symlinks = call.symlinks
         # A repeated walk looks up all that it uses, which is nothing above a working directory. So a name up
         # there that becomes outdated meanwhile, as at a client's reconnection, must not refuse it again.
-        is_same_request = not call.request.isdisjoint(request.subjects)
-        request.is_walked = is_same_request and bool(call.renewed) and call.repeats(request.names)
+        is_same_request = not call.subjects.isdisjoint(request.subjects)
+        request.has_fresh_walk = (
+            is_same_request and bool(call.looked_up) and call.is_repetition(request.names)
+        )
 
     async def _run_checked(
         self, request: _FinalRequest, operation: Callable[[], Awaitable[Result]]
@@ -160,7 +169,9 @@ class PathTracker:
                 if not request.tree.is_remote:
                     return await operation()
                 reached = [*request.reached, *request.symlinks]
-                return await self.outdated.with_cached_path(reached, operation, request.moved, notices)
+                return await self.outdated.with_cached_path(
+                    reached, operation, request.moved_entries, notices
+                )
             except PathChanged:
                 # The member has not run the request. The changes of names and permissions from before this
                 # call are recorded now, so later notices need not send it back again.
@@ -170,13 +181,13 @@ class PathTracker:
                 raise
             except BaseException as error:
                 is_cancelled = not isinstance(error, Exception)
-                is_left = is_cancelled or isinstance(error, LeftToSuccessorError)
-                if is_left and call is not None:  # a successor gets this request, and must not refuse it
-                    self.refusals.keep(call)
+                goes_to_successor = is_cancelled or isinstance(error, LeftToSuccessorError)
+                if goes_to_successor and call is not None:  # the successor must not refuse it again
+                    self.refusals.track(call)
                 raise
             finally:
                 if call is not None and thread not in self.calls:
-                    self.refusals.forget(thread)
+                    self.refusals.remove_from_ledger(thread)
 
     async def _check_path(self, request: _FinalRequest) -> None:
         """Raises Stale if the walk may have used an outdated name (scenario `outdated_name`), or former
@@ -185,7 +196,7 @@ class PathTracker:
         caller = request.caller
         inode = request.inode
         outdated = await self.outdated.find(
-            request.reached, request.symlinks, inode, request.moved, only_reads=request.only_reads
+            request.reached, request.symlinks, inode, request.moved_entries, only_reads=request.only_reads
         )
         if self.outdated.follows_crash:
             # The records of the kernel's names were lost with the daemon (scenario `after_crash`).
@@ -194,44 +205,44 @@ class PathTracker:
             # Another thread has replaced the file, and other hosts see that before this kernel has moved its
             # entries (scenario `local_replacement`).
             outdated += self._names.removed(inode)
-        if caller.uid and self._doubts_admission(request):
+        if caller.uid and self._needs_permission_check(request):
             await self.permissions.check_permissions(
                 caller, request.call, inode, request.access, request.names, removes=request.removes
             )
             if request.tree.is_remote:
                 # A name that has become outdated during that check is not sent to the member as cached.
                 outdated += await self.outdated.find(
-                    request.reached, request.symlinks, None, request.moved, only_reads=True
+                    request.reached, request.symlinks, None, request.moved_entries, only_reads=True
                 )
         if outdated and request.call:
-            outdated = self._not_excused(request, request.call, outdated)
+            outdated = self._possibly_used(request, request.call, outdated)
         if outdated:
-            raise await self.refusals.error(caller, repr(outdated[0].name[1]))
+            raise await self.refusals.stale_error(caller, repr(outdated[0].basename))
 
-    def _doubts_admission(self, request: _FinalRequest) -> bool:
+    def _needs_permission_check(self, request: _FinalRequest) -> bool:
         """Whether the kernel may have admitted a user's request by former modes or owners."""
         permissions = self.permissions
         if request.checks_permissions:
             # A name may lead to another user's file by now, which matters to the sticky bit.
             removes_on_member = request.removes and not request.tree.is_remote
             return permissions.has_new_permissions or removes_on_member
-        if permissions.is_walk_late(request.caller):
+        if permissions.may_be_delayed_walk(request.caller):
             return True
         # Without timeouts each walk gets current modes, but the sticky bit may be judged by a former owner.
         return request.removes and permissions.has_new_permissions
 
-    def _not_excused(self, request: _FinalRequest, call: PathCall, outdated: list[Entry]) -> list[Entry]:
-        """Returns the outdated names that refuse a request although its thread has a record. A repeated walk
-        that cannot have used any of them gets none.
+    def _possibly_used(self, request: _FinalRequest, call: PathCall, outdated: list[Entry]) -> list[Entry]:
+        """Returns the outdated names for which to refuse a request whose thread has a record. The list is
+        empty for a repeated walk that cannot have used any of them.
         """
-        if call.renewed:
+        if call.looked_up:
             # A moved directory is still recorded under its former path, which this walk has not taken.
             former = self._former_paths(call, [*request.reached, *request.symlinks])
-            unused = former.difference(request.moved)
+            unused = former.difference(request.moved_entries)
             outdated = [entry for entry in outdated if entry not in unused]
-            if call.has_missed(self._names.above(request.reached), unused=unused):
-                call.step("end")  # the repetition has ended with ENOENT, so this is a new call
-        if request.is_walked or call.repeats(request.names, outdated):
+            if call.has_found_ancestor_absent(self._names.above(request.reached), unused=unused):
+                call.mark_finished()  # the repetition has ended with ENOENT, so this is a new call
+        if request.has_fresh_walk or call.is_repetition(request.names, outdated):
             return []
         return outdated
 
@@ -244,48 +255,54 @@ class PathTracker:
         if request.inode is not None:
             # After a crash during this wait the successor gets the same request, and must not take it for
             # the repetition. So the ledger lacks the refusal until it is about to be sent.
-            self.refusals.threads.pop(thread, None)
-            await self.expect_open(request.inode, thread, is_last=True)
+            self.refusals.refusal_ticks.pop(thread, None)
+            await self.expect_open(request.inode, thread, is_last_attempt=True)
             if thread in self.calls:
-                self.refusals.threads[thread] = self._ageing.now
+                self.refusals.refusal_ticks[thread] = self._ageing.now
 
-    def _end_if_other(
-        self,
-        call: PathCall,
-        request: frozenset[int | Name],
-        inode: int | None,
-        names: Sequence[Name],
-        reached: list[int],
-    ) -> None:
-        """Ends a repeated call if its thread's request cannot belong to it."""
-        has_other_target = call.target and call.target.isdisjoint(self.permissions.target(inode, names))
-        if inode in call.walked and all(isinstance(part, int) for part in call.target):
-            has_other_target = False  # a crash has lost the refused file's name, which may lead here now
-        if has_other_target or not call.may_end_with(request):
-            call.step("end")
-        # A request with two subjects is a rename or a link, which has two paths.
-        if len(request) > 1 and not call.may_have_restarted(names, self._names.above(reached)):
-            call.step("end")
-            call.renewed = {}
+    def _finish_if_unrelated(self, call: PathCall, request: _FinalRequest) -> None:
+        """Marks a repeated call as finished if its thread's request cannot belong to it."""
+        if self._has_other_targets(call, request) or not call.may_end_with(request.subjects):
+            call.mark_finished()
+        has_two_paths = len(request.subjects) > 1  # it is a rename or a link
+        if has_two_paths:
+            ancestors = self._names.above(request.reached)
+            if not call.may_have_restarted_both_paths(request.names, ancestors):
+                call.mark_finished()
+                call.looked_up = {}
+
+    def _has_other_targets(self, call: PathCall, request: _FinalRequest) -> bool:
+        """Whether `check_permissions` has refused the call for other files than those of this request."""
+        refused = call.permission_targets
+        if not refused:
+            return False
+        has_only_inodes = all(isinstance(target, int) for target in refused)
+        if has_only_inodes and request.inode in call.visited:
+            return False  # a crash has lost the refused file's name, which may lead here now
+        return refused.isdisjoint(self.permissions.targets_of(request.inode, request.names))
 
     def _former_paths(self, call: PathCall, reached: list[int]) -> set[Entry]:
         """Returns the names that only lead to inodes which a call has looked up elsewhere."""
         names = self._names
-        walked = {name for name, inode in call.renewed.items() if names.directories.get(inode, name) == name}
+        walked = {
+            name for name, inode in call.looked_up.items() if names.directories.get(inode, name) == name
+        }
         return set(names.above(reached)).difference(names.above(reached, walked=walked))
 
-    async def expect_open(self, inode: int, thread: int, *, is_last: bool = False) -> bool:
+    async def expect_open(self, inode: int, thread: int, *, is_last_attempt: bool = False) -> bool:
         """Prepares a LOOKUP's reply or a refusal. Returns True if the kernel must ask for the attributes
-        again before an OPEN. A call that `is_last` cannot be refused for them, and so gets a hold.
+        again before an OPEN. In its last attempt a call cannot be refused any more, so its inode gets a hold
+        against invalidations instead.
         """
-        changed = self._changed
+        changed = self._changed_inodes
         tree = self._inodes.locate(inode)[0]
         is_plain_file = not (tree.has_values or inode in self._names.directories)
         is_resized = is_plain_file and changed.is_size_in_doubt(inode)
-        is_last = is_last or not thread or self.refusals.is_repeated(thread, inode)
-        if not (is_resized or (is_last and changed.new_permissions(inode))):
+        is_last_attempt = is_last_attempt or not thread or self.refusals.is_repeated(thread, inode)
+        has_old_attributes = is_resized or (is_last_attempt and changed.new_permissions(inode))
+        if not has_old_attributes:
             return changed.is_held(inode)
-        if is_last:
+        if is_last_attempt:
             changed.hold(inode, thread)
             await changed.wait_invalidated(inode)
         changed.expect_getattr(inode, thread)
@@ -295,26 +312,28 @@ class PathTracker:
         """Checks an OPEN for reading, after its barrier. Raises Stale if the kernel may have a former size,
         at which sendfile(2) would end without asking.
         """
-        changed = self._changed
+        changed = self._changed_inodes
         thread = caller.pid
-        is_walked = is_repeated
+        has_fresh_walk = is_repeated
         if not thread:  # a hidden caller has no record, but its LOOKUP has left a hold for the thread 0
-            is_walked = self._coherence.is_uncached or changed.is_held(inode, 0)
-        if not is_walked and changed.is_size_in_doubt(inode, thread):
-            error = await self.refusals.error(caller, f"the size of inode {inode}")
-            await self.expect_open(inode, thread, is_last=True)
+            has_fresh_walk = self._coherence.is_uncached or changed.is_held(inode, 0)
+        if not has_fresh_walk and changed.is_size_in_doubt(inode, thread):
+            error = await self.refusals.stale_error(caller, f"the size of inode {inode}")
+            await self.expect_open(inode, thread, is_last_attempt=True)
             raise error
         changed.opened(inode, thread)
 
     def keep_inherited(self, name: Name) -> None:
-        """Keeps checking a name that a kernel, which cannot expire it, has from the time as a single node."""
+        """Keeps checking a name that got a long timeout while this node was alone. This is for kernels that
+        cannot expire a name early.
+        """
         if (entry := self._names.get(name)) is not None and entry.inode and entry.state != OUTDATED:
             self._names.cache(entry, LONG_TICKS)
 
     def hand_over(self) -> None:
         """Leaves the cached and the outdated names to the daemon's successor, whose pause may be shorter than
-        their timeout. Each has its inode, and whether it is one of `keep_inherited`. The calls go with them,
-        because the successor must not refuse a repeated one.
+        their timeout. Each has the fields of `_SavedName`. The calls are saved too, because the successor
+        must not refuse a repeated one.
         """
         usual_end = self._ageing.now + WALK_TICKS  # only `keep_inherited` keeps a name for longer
         outdated = sorted(
@@ -326,11 +345,11 @@ class PathTracker:
         calls = {}
         for call in self.calls.values():
             refused_at = call.refused_at if call.is_refused else None
-            calls[call.thread] = CallRecord(call.symlinks, refused_at, call.renewed, call.absent)
+            calls[call.thread] = CallRecord(call.symlinks, refused_at, call.looked_up, call.absent_name)
         table = self._inodes.table("paths")
         table.update({"names": names, "calls": (self._ageing.changes, change_numbers, calls)})
         table["follows crash"] = self.outdated.follows_crash
-        table["requests"] = {call.thread: (*call.request,) for call in self.calls.values()}
+        table["requests"] = {call.thread: (*call.subjects,) for call in self.calls.values()}
 
     def take_over(self) -> None:
         """Tracks the names that the previous daemon has left, and finds those that have changed since.
@@ -345,31 +364,34 @@ class PathTracker:
         self.refusals.take_over(None if has_crashed else calls, table.pop("requests", {}))
         self._inodes.table("paths.left").clear()  # release 0.4.0 has filled this table
         self.permissions.all_permissions_changed()
-        self._restore_names(table.pop("names", {}), change_numbers)
+        saved = {name: _SavedName(*fields) for name, fields in table.pop("names", {}).items()}
+        self._restore_names(saved, change_numbers)
 
-    def _restore_names(self, saved: dict[Name, tuple[int, bool]], change_numbers: dict[Step, int]) -> None:
+    def _restore_names(self, saved: dict[Name, _SavedName], change_numbers: dict[Step, int]) -> None:
         """Records the names of `hand_over`. `change_numbers` has the outdated ones, each with its inode."""
         names = self._names
         locate = self._inodes.locate
         directories = dict(names.directories)
         # An outdated name may have been given another inode since. Its former entry is recorded first.
         replaced = []
-        for directory, part, inode in change_numbers:
-            newest_inode, _ = saved.get((directory, part), (0, False))
+        for directory, basename, inode in change_numbers:
+            newest = saved.get((directory, basename))
+            newest_inode = newest.inode if newest else 0
             if newest_inode != inode:
-                replaced.append(((directory, part), (inode, False)))
-        for name, (inode, is_long) in (*replaced, *saved.items()):
+                replaced.append(((directory, basename), _SavedName(inode, has_long_timeout=False)))
+        for name, (inode, has_long_timeout) in (*replaced, *saved.items()):
             entry = names.given(name, inode, is_directory=directories.get(inode) == name)
             entry.expires_ns = 1  # its timeout may end at any moment
-            tree, parent = locate(name[0])
-            names.cache(entry, LONG_TICKS if is_long else WALK_TICKS)
+            directory, basename = name
+            tree, parent = locate(directory)
+            names.cache(entry, LONG_TICKS if has_long_timeout else WALK_TICKS)
             # `check_renamed` relies on the invalidation of a changed file's name, which may be unfinished.
-            step = (*name, inode)
-            is_changed = change_numbers.get(step) and inode not in directories
+            step = (directory, basename, inode)
+            is_changed_file = change_numbers.get(step) and inode not in directories
             # If the state is damaged, every cache is invalidated after its repair.
             with suppress(errors.AspenError):
-                # A client cannot know, and counts all its names as outdated when it connects.
-                if is_changed or tree.entry_is(parent, name[1], locate(inode)[1]) is False:
+                # On a client `entry_is` returns None: it counts all its names as outdated when it connects.
+                if is_changed_file or tree.entry_is(parent, basename, locate(inode)[1]) is False:
                     self._coherence.kernel.invalidate_entry(*name)
                     names.changed(name)
             if step in change_numbers:  # it is only outdated, since an invalidation would detach mounts

@@ -72,14 +72,14 @@ class AttributeRequests:
             await self.lookups.confirm(inode)
         if tree.shows_store:  # other trees need no barrier, or pass their own
             await self.coherence.strict_barrier(tree, ino)
-        # The kernel may deny a call by this reply, so `before_denial` sees that it is current.
+        # The kernel may deny a call by this reply, so `check_getattr` sees that it is current.
         # A request with a handle checks no permission, and `strict` has passed its barrier already.
         guards_denial = not fh and self.paths.covers(tree) and self.coherence.mode != STRICT
         may_lag = guards_denial and tree.may_lag(ino)
         try:
             attr = await tree.getattr_by(ino, caller)
             if caller and (may_lag or (self.names.outdated and guards_denial)):
-                await self.paths.permissions.before_denial(tree, attr, caller, may_lag=may_lag)
+                await self.paths.permissions.check_getattr(tree, attr, caller, may_lag=may_lag)
                 attr = await tree.getattr_by(ino, caller)
         except errors.NotFound:
             if (last_attr := await self._attr_of_gone(tree, inode, caller)) is None:
@@ -103,7 +103,7 @@ class AttributeRequests:
         if left is None and caller and self.paths.covers(tree):
             # A removed file is kept only for the connections and the daemon that knew it, and its path may
             # lead to another file by now (scenario `gone_file`).
-            left = await self.paths.walks.check_gone(inode, caller)
+            left = await self.paths.walks.check_deleted(inode, caller)
         if left is None and caller:
             self.repeat_if_creating(inode, caller)
         return left

@@ -63,7 +63,7 @@ class Lookups:
         if caller is not None and not thread:
             self.coherence.note_hidden_caller()
         if self.paths.calls:
-            await self.paths.refusals.before_walk(thread)
+            await self.paths.refusals.wait_for_invalidations(thread)
         if tree.shows_store:
             # Without a leader the barrier would most probably time out, so the local state is tried first.
             if self.coherence.cut_off and (local_reply := await self._lookup_local(tree, ino, name, caller)):
@@ -132,7 +132,7 @@ class Lookups:
             checking = self.paths.walks.check_renamed(place, inode, attr, caller)
             needs_getattr = await self.inodes.before_entry(inode, checking)  # a wait may outdate `attr`
         timeouts = self.inodes.timeouts(tree, attr.ino)
-        timeouts = self.paths.walks.given(place, inode, attr.mode, timeouts, thread)
+        timeouts = self.paths.walks.record_entry(place, inode, attr.mode, timeouts, thread)
         is_changed = caller is not None and not self._changed.is_quiet(inode) and not self.coherence.alone
         if is_changed:
             # An invalidation may overtake this reply, and an OPEN would go on with a former size or mode.
@@ -267,7 +267,7 @@ class Lookups:
             timeouts = UNCACHED
         above = self.inodes.inode_of(tree, parent)
         if tree.checks_paths:
-            timeouts = self.paths.walks.given((above, name), inode, attr.mode, timeouts)
+            timeouts = self.paths.walks.record_entry((above, name), inode, attr.mode, timeouts)
         else:
             self.names.dropped((above, name))
         self.journals.given(above, name, inode)

@@ -8,7 +8,7 @@ largest if it has several. While sizes differ, the name is not cached: a GETATTR
 LOOKUP is for a path. That is a guess, so its reply is never smaller than a read that the process has under
 way.
 
-- A reader *claims* them until its last byte or its close, for a second at most. So does a writer, from its
+- A reader claims them until its last byte or its close, for a second at most. So does a writer, from its
   truncation to its next request, from its first byte until the draft is stored, and during a write in place.
 - An open for reading waits for the claims of writers and of other values. A truncation and a first write wait
   for those of readers. No call waits more than two seconds, and read(2) is right without any claim.
@@ -32,7 +32,7 @@ from typing import Final, Generic, TypeVar
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.kernel.inodes import VALUE
 from aspenfs.vfs.tree import Attr, Invalidation
-from aspenfs.vfs.values.shared import SMALL_BYTES, OpenValue, Shared
+from aspenfs.vfs.values.shared import SMALL_BYTES, UNKNOWN_SIZE, OpenValue, Shared
 
 H = TypeVar("H", bound=OpenValue)
 
@@ -40,22 +40,21 @@ CLAIM_NS: Final = 10**9
 WAIT_NS_MAX: Final = 2 * CLAIM_NS  # one call waits no longer for all claims together
 _WAIT_NS_MIN: Final = 10**7  # the clock may stand still
 _WALK_NS: Final = 10**8  # the GETATTR of a stat(2) is expected this soon after its LOOKUP
-_WALKERS_MAX: Final = 64
+_LOOKUPS_MAX: Final = 64  # the LOOKUPs of this many threads are remembered for one inode
+_UNKNOWN_ACCESS: Final = 0, 0, 0  # this equals no file's, since a mode has a type
 
 
 class KernelView(Generic[H]):
-    """The open files of one inode, oldest first, and the calls that wait for their claims.
+    """The open files of one inode, oldest first, and the calls that wait for their claims."""
 
-    The kernel's size is at least `raised_to`. `access` is the mode and owner that it has last been allowed to
-    keep. `stored_count` counts the drafts that its files have stored, and `unlocking` the closed files whose
-    locks last until another one's draft is stored.
-    """
-
-    raised_to = stored_count = unlocking = 0
+    _size_min = 0  # the kernel's size is at least this
+    stored_count = 0  # the number of drafts that these files have stored
+    unlocking = 0  # the number of closed files whose locks last until another file's draft is stored
+    # The mode, uid and gid that the kernel has last been allowed to cache, or None before the first reply.
     access: tuple[int, int, int] | None = None
     has_old_pages = False  # the kernel has got pages of a former value, and a task will drop them
     _is_deferring = False  # the inode has the hold VALUE, which keeps its invalidations back
-    _is_showing = False  # `show` is running
+    _is_fitting_size = False  # `fit_size` is running
     _signal: Signal | None = None
 
     def __init__(self, inode: int, shared: Shared, now_ns: int) -> None:
@@ -65,8 +64,8 @@ class KernelView(Generic[H]):
         self._since_ns = now_ns
         self.handles: list[H] = []
         self.queue: list[object] = []  # each call that has or awaits its `turn` has a token here
-        # Maps a thread to the time of its LOOKUP, until `end_walk`. The oldest go beyond _WALKERS_MAX.
-        self._walkers: dict[int, int] = {}
+        # Maps a thread to the time of its LOOKUP, until `end_walk`, or until _LOOKUPS_MAX evicts it.
+        self._lookup_times: dict[int, int] = {}
 
     # --- claims ---
 
@@ -75,13 +74,17 @@ class KernelView(Generic[H]):
         now_ns = self._host.clock.monotonic_ns()
         claimant = None
         for handle in self.handles:
-            if handle.claim_ends_ns > now_ns and (claimant is None or not handle.writes or claimant.writes):
-                claimant = handle  # a writer may still be waiting for the readers
+            if handle.claim_ends_ns <= now_ns:
+                continue
+            # The newest claim counts. But a reader goes before a writer, which may still be waiting for it.
+            yields_to_reader = claimant is not None and handle.writes and not claimant.writes
+            if not yields_to_reader:
+                claimant = handle
         return claimant
 
-    def changed(self) -> None:
-        """Wakes the calls that wait."""
-        if self._is_deferring and not (self._is_showing or self.claimed_ns(_needs_quiet)):
+    def notify_waiters(self) -> None:
+        """Wakes the calls that wait, and lets invalidations pass again once no claim defers them."""
+        if self._is_deferring and not (self._is_fitting_size or self.claim_left_ns(_defers_invalidations)):
             self._is_deferring = False
             self._shared.inodes.coherence.inodes.release(self.inode, VALUE)
         if self._signal is not None:
@@ -93,23 +96,25 @@ class KernelView(Generic[H]):
             self._signal = self._host.tasks.event()
         await self._host.tasks.wait(self._signal, timeout_ns / 1e9)
 
-    def claimed_ns(self, counts: Callable[[H], object]) -> int:
-        """Returns for how long the open files that count will claim the inode at most."""
-        if not any(map(counts, self.handles)):
+    def claim_left_ns(self, matches: Callable[[H], object]) -> int:
+        """Returns the time that is left of the longest claim among the open files that match."""
+        if not any(map(matches, self.handles)):
             return 0
         now_ns = self._host.clock.monotonic_ns()
         longest_ns = 0
         for handle in self.handles:
-            if handle.claim_ends_ns > now_ns and counts(handle):
+            if handle.claim_ends_ns > now_ns and matches(handle):
                 longest_ns = max(longest_ns, handle.claim_ends_ns - now_ns)
         return longest_ns
 
-    async def wait_for(self, counts: Callable[[H], object], end_ns: int = 0) -> bool:
-        """Waits for the claims that count, until `end_ns` at the latest. Returns whether it has waited."""
+    async def wait_for(self, matches: Callable[[H], object], end_ns: int = 0) -> bool:
+        """Waits for the claims of the open files that match, until `end_ns` at the latest. Returns whether it
+        has waited.
+        """
         clock = self._host.clock
         has_waited = False
         end_ns = end_ns or clock.monotonic_ns() + WAIT_NS_MAX
-        while (left_ns := min(self.claimed_ns(counts), end_ns - clock.monotonic_ns())) > 0:
+        while (left_ns := min(self.claim_left_ns(matches), end_ns - clock.monotonic_ns())) > 0:
             await self.wait_changed(max(left_ns, _WAIT_NS_MIN))
             has_waited = True
         return has_waited
@@ -118,28 +123,30 @@ class KernelView(Generic[H]):
     async def turn(self, *, may_lock_page: bool = False) -> AsyncIterator[None]:
         """Admits opens in their order, so that readers and writers cannot starve each other.
 
-        A write without direct I/O `may_lock_page`, which `show` needs during an earlier turn. So it does
-        not wait for that, or both would wait for ever.
+        A write without direct I/O may hold the lock of a page (`may_lock_page`). `fit_size` needs that page
+        during an earlier turn, so such a write does not wait for it: both would wait for ever.
         """
         self.queue.append(turn := object())
         try:
             while self.queue[0] is not turn:
                 await self.wait_changed(_WAIT_NS_MIN if may_lock_page else CLAIM_NS)
-                if may_lock_page and self._is_showing:
+                if may_lock_page and self._is_fitting_size:
                     break
             yield
         finally:
             self.queue.remove(turn)
-            self.changed()
+            self.notify_waiters()
 
     async def wait_for_readers(self, end_ns: int = 0) -> None:
-        if self.claimed_ns(_only_reads):
-            await self.detect_lock(stores=False)
-            await self.wait_for(_only_reads, end_ns)
+        if self.claim_left_ns(_is_reader):
+            await self.detect_local_lock(stores=False)
+            await self.wait_for(_is_reader, end_ns)
 
-    async def detect_lock(self, *, stores: bool = True) -> bool:
-        """Returns whether the inode has a lock that the kernel keeps to itself, and makes up for the requests
-        that have not come: other readers may wait for it, and its last holder may have left a draft.
+    async def detect_local_lock(self, *, stores: bool = True) -> bool:
+        """Returns whether the inode has a local lock, for which the kernel sends no requests.
+
+        If so, it does what those requests would have done. It ends the claims of readers, which may be
+        waiting for the lock. With `stores`, it also stores a draft that the lock's last holder may have left.
         """
         if self._host.sees_locks or not self._host.callers.has_kernel_lock(self.inode):
             return False
@@ -152,12 +159,12 @@ class KernelView(Generic[H]):
 
     @property
     def may_have_unlocked_draft(self) -> bool:
-        """Whether an unlock that the kernel has kept to itself may have left a draft; see `detect_lock`."""
+        """Whether the release of a local lock may have left a draft; see `detect_local_lock`."""
         return not self._host.sees_locks and any(handle.is_reused for handle in self.handles)
 
     # --- values ---
 
-    def share(self, handle: H, content: bytes) -> bytes:
+    def deduplicate(self, handle: H, content: bytes) -> bytes:
         """Returns a value for a reader to keep: another reader's copy, if that is equal."""
         if len(content) > SMALL_BYTES:
             self._shared.reserve(handle, len(content))
@@ -176,51 +183,53 @@ class KernelView(Generic[H]):
     # --- the kernel's size and pages ---
 
     def note_lookup(self, thread: int) -> None:
-        self._walkers[thread] = self._host.clock.monotonic_ns()
-        if len(self._walkers) > _WALKERS_MAX:
-            del self._walkers[next(iter(self._walkers))]
+        self._lookup_times[thread] = self._host.clock.monotonic_ns()
+        if len(self._lookup_times) > _LOOKUPS_MAX:
+            del self._lookup_times[next(iter(self._lookup_times))]
 
     def end_walk(self, thread: int) -> bool:
         """Returns whether a thread's request directly follows its LOOKUP, and so is probably for a path."""
-        began_ns = self._walkers.pop(thread, None)
+        began_ns = self._lookup_times.pop(thread, None)
         return began_ns is not None and self._host.clock.monotonic_ns() - began_ns < _WALK_NS
 
-    def is_divided(self, stored_size: int) -> bool:
+    def has_differing_sizes(self, stored_size: int) -> bool:
         """Whether the stored size may be wrong for some open file."""
         for handle in self.handles:
-            if handle.size not in (None, stored_size) or (handle.writes and handle.draft_size is not None):
+            if handle.size not in (None, stored_size):  # it uses a value of another size
+                return True
+            if handle.writes and handle.draft_size is not None:  # it has an unstored draft
                 return True
         return self._is_deferring
 
-    def shown_size(self, stored_size: int) -> int:
+    def kernel_size(self, stored_size: int) -> int:
         """Returns the size that the kernel should have. A secret's last reader keeps it beyond its claim."""
-        shown = self.claimant()
-        if shown is None:
-            shown = next((handle for handle in reversed(self.handles) if not handle.is_key), None)
-        return stored_size if shown is None or shown.size is None else shown.size
+        claimant = self.claimant()
+        if claimant is None:
+            claimant = next((handle for handle in reversed(self.handles) if not handle.is_key), None)
+        return stored_size if claimant is None or claimant.size is None else claimant.size
 
-    def has_access_of(self, attr: Attr) -> bool:
+    def has_cached_permissions(self, attr: Attr) -> bool:
         """Whether the kernel checks permissions by this mode and owner already."""
         if self.access is None:  # it has had them for the first open
             return self._host.clock.monotonic_ns() - self._since_ns < WAIT_NS_MAX
         return self.access == (attr.mode, attr.uid, attr.gid)
 
-    def doubt_access(self) -> None:
-        """Makes the kernel keep the next reply, since it may lack that mode and owner."""
-        self.access = 0, 0, 0
+    def forget_permissions(self) -> None:
+        """Makes the kernel cache the next reply, since it may lack the current mode and owner."""
+        self.access = _UNKNOWN_ACCESS
 
-    def note_kept(self, attr: Attr) -> None:
-        """Records attributes that the kernel is about to keep."""
+    def note_cached(self, attr: Attr) -> None:
+        """Records attributes that the kernel is about to cache."""
         self.access = attr.mode, attr.uid, attr.gid
-        if attr.size != self.raised_to:
-            self.raised_to = 0
+        if attr.size != self._size_min:
+            self._size_min = 0
 
     def resized(self) -> None:
         """Records that the kernel is about to change its size by itself, after a write or a truncation."""
-        self.raised_to = 0
-        self._shared.sizes.note(self.inode, -1)
+        self._size_min = 0
+        self._shared.sizes.note(self.inode, UNKNOWN_SIZE)
 
-    async def show(self, reader: H, content: bytes) -> None:
+    async def fit_size(self, reader: H, content: bytes) -> None:
         """Makes the kernel's size fit a new reader.
 
         A size that is too large shrinks at the first short page, unless an invalidation overtakes that READ:
@@ -232,39 +241,41 @@ class KernelView(Generic[H]):
         if sizes.is_certain(self.inode, len(content), clock.monotonic_ns()):
             return
         sizes.doubt(self.inode, len(content))
-        begins = not self._is_deferring
+        was_deferring = self._is_deferring
         self._is_deferring = True
-        self._is_showing = True
+        self._is_fitting_size = True
         try:
             coherence.inodes.hold(self.inode, VALUE)
             await coherence.inodes.wait_invalidated(self.inode)
-            if begins or self.raised_to != len(content):
+            if not was_deferring or self._size_min != len(content):
                 coherence.kernel.drop_attributes(self.inode)
-            if content and self.raised_to != len(content):
-                self.raised_to = len(content)
+            if content and self._size_min != len(content):
+                self._size_min = len(content)
                 is_open = self.inode in self._shared.inodes.open_counts  # this reader does not count yet
                 await coherence.kernel.extend(self.inode, content, is_open=is_open)
         finally:
-            self._is_showing = False
-        reader.needs_quiet = True
+            self._is_fitting_size = False
+        reader.defers_invalidations = True
         reader.claim_ends_ns = clock.monotonic_ns() + CLAIM_NS
         self._shared.start_timer(reader, partial(self._wake_at_end, reader))
 
     async def _wake_at_end(self, reader: H) -> None:
         await self.wait_for(lambda handle: handle is reader)
-        self.changed()
+        self.notify_waiters()
 
-    async def wait_until_quiet_ends(self) -> None:
-        """Waits for the claims during which the attributes must not be dropped (`show`)."""
-        await self.wait_for(_needs_quiet)
+    async def wait_for_deferring_claims(self) -> None:
+        """Waits for the claims during which the attributes must not be dropped (`fit_size`)."""
+        await self.wait_for(_defers_invalidations)
 
-    async def wait_to_tell(self, size: int, stored_size: int) -> None:
-        """Waits until a GETATTR may report `size`. Another size than the shown one needs a drop of the
-        attributes.
+    async def wait_to_report_size(self, size: int, stored_size: int) -> None:
+        """Waits until a GETATTR may report `size`. If that is not the kernel's size, the attributes must be
+        dropped first, which the claims that defer invalidations forbid.
 
         It does not wait otherwise, since the caller may have such a claim itself.
         """
-        await self.wait_for(lambda handle: handle.needs_quiet and size != self.shown_size(stored_size))
+        await self.wait_for(
+            lambda handle: handle.defers_invalidations and size != self.kernel_size(stored_size)
+        )
 
     def draft_ended(self, *, changes_permissions: bool = False) -> None:
         """Drops what the kernel and the clients have cached of the inode."""
@@ -284,9 +295,9 @@ class KernelView(Generic[H]):
             inodes.coherence.inode_changed(self.inode, True)
 
 
-def _only_reads(handle: OpenValue) -> bool:
+def _is_reader(handle: OpenValue) -> bool:
     return not handle.writes
 
 
-def _needs_quiet(handle: OpenValue) -> bool:
-    return handle.needs_quiet
+def _defers_invalidations(handle: OpenValue) -> bool:
+    return handle.defers_invalidations

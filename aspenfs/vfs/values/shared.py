@@ -19,6 +19,7 @@ from aspenfs.vfs.values.reader import Reader
 USER_BYTES_MAX: Final = 256 * MIB  # this bounds the large values and drafts that one user has open
 SMALL_BYTES: Final = 16 * KIB  # only the limit of open files bounds the values up to this size
 _SIZES_MAX: Final = 1 << 16  # the next open of an inode whose size is forgotten only costs more
+UNKNOWN_SIZE: Final = -1  # stands for a size that the kernel has chosen by itself
 _CERTAIN_NS: Final = 10**9
 _TIMER_DELAY_S: Final = 0.05
 
@@ -31,7 +32,7 @@ class OpenValue(Protocol):
     writes: bool
     is_reused: bool
     may_begin: bool
-    needs_quiet: bool
+    defers_invalidations: bool
     claim_ends_ns: int
     reader: Reader | None
 
@@ -56,7 +57,7 @@ class KernelSizes:
         self._sizes: dict[int, tuple[int, int]] = {}
 
     def note(self, inode: int, size: int) -> bool:
-        """Records a size, or -1 for one that the kernel has chosen. Returns whether it is certain."""
+        """Records a size, which may be UNKNOWN_SIZE. Returns whether it is certain."""
         known = self._sizes.get(inode)
         if known is None and len(self._sizes) >= _SIZES_MAX:
             self._sizes.clear()
@@ -76,7 +77,7 @@ class KernelSizes:
     def doubt(self, inode: int, size: int) -> None:
         """Records the size that the kernel should have, and may not have yet."""
         if inode not in self._sizes:
-            self.note(inode, -1)
+            self.note(inode, UNKNOWN_SIZE)
         self.note(inode, size)
 
     def is_certain(self, inode: int, size: int, now_ns: int) -> bool:
