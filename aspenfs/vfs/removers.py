@@ -11,7 +11,7 @@ took may come back. Members and clients describe a remover by three fields:
 
 import hashlib
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from aspenfs.host.callers import CALLERS, Process
 from aspenfs.vfs.tree import Caller
@@ -27,6 +27,16 @@ _REPEATING: Final = frozenset((b"find", b"xargs", b"parallel", b"fd", b"fdfind",
 _SHELLS: Final = frozenset((b"sh", b"ash", b"dash", b"bash", b"ksh", b"zsh"))
 
 
+class _CachedThread(NamedTuple):
+    """What was last read from /proc about a thread."""
+
+    thread: int
+    expires_s: float
+    pid: int
+    remover_id: int
+    is_command: bool
+
+
 class RemovingProcesses:
     """The processes of one mount. `mount` sets them apart from other hosts', and outlasts a takeover."""
 
@@ -36,7 +46,7 @@ class RemovingProcesses:
         # Maps an inode to the threads that have created it or opened it for writing. Inodes and threads have
         # the newest last, and only their limits remove the oldest.
         self._writers: dict[int, tuple[int, ...]] = {}
-        self._cached = 0, 0.0, (0, 0, False)  # a thread, until when, and the result of `_read`
+        self._cached: _CachedThread | None = None
 
     def note_writer(self, ino: int, caller: Caller) -> None:
         """Records that the caller has created an inode, or opens it for writing."""
@@ -46,25 +56,31 @@ class RemovingProcesses:
             del self._writers[next(iter(self._writers))]
 
     def identify(self, caller: Caller | None, ino: int) -> tuple[int, bool, bool] | None:
-        """Returns the remover for a name of `ino` that the caller removes, or None if it is unknown."""
+        """Returns the *id*, *command* and *writer* of a caller that removes a name of `ino`, or None if the
+        caller is unknown. Clients send this tuple as it is.
+        """
         if caller is None or not caller.pid:  # 0: it is outside the daemon's PID namespace
             return None
-        thread, until_s, process = self._cached
-        if thread != caller.pid or self._now_s() >= until_s:
-            process = self._read(caller.pid)
-            self._cached = caller.pid, self._now_s() + _CACHED_S, process
-        pid, id_, is_command = process
-        is_writer = not is_command and any(
-            writer == caller.pid or CALLERS.is_thread_of(writer, pid) for writer in self._writers.get(ino, ())
+        cached = self._cached
+        if cached is None or cached.thread != caller.pid or self._now_s() >= cached.expires_s:
+            cached = self._cached = self._read(caller.pid)
+        is_writer = not cached.is_command and any(
+            writer == caller.pid or CALLERS.is_thread_of(writer, cached.pid)
+            for writer in self._writers.get(ino, ())
         )
-        return id_, is_command, is_writer
+        return cached.remover_id, cached.is_command, is_writer
 
-    def _read(self, thread: int) -> tuple[int, int, bool]:
-        """Returns a thread's process id, its remover's id, and whether that remover is a *command*."""
+    def _read(self, thread: int) -> _CachedThread:
         process = CALLERS.process(thread) or Process(b"", thread, 0)
         command = (_repeating_ancestor(process) if process.name in _REMOVING else None) or process
         digest = hashlib.blake2b(b"%b %d" % (self._mount, command.pid), digest_size=REMOVER_ID_BYTES).digest()
-        return process.pid, int.from_bytes(digest, "little"), command.name in _REMOVING | _REPEATING
+        return _CachedThread(
+            thread,
+            expires_s=self._now_s() + _CACHED_S,
+            pid=process.pid,
+            remover_id=int.from_bytes(digest, "little"),
+            is_command=command.name in _REMOVING | _REPEATING,
+        )
 
 
 def _repeating_ancestor(process: Process) -> Process | None:
