@@ -43,13 +43,16 @@ class MemberContact(Protocol):
 
     @property
     def topology(self) -> int:
-        """The incarnation since which the addresses are valid; of two sets of addresses the later
-        one wins.
-        """
+        """The incarnation since which the addresses are valid. The stored row gives the field its name."""
 
     @property
     def log_id(self) -> bytes:
         """The log id that the member's certificate must have; b"" accepts any."""
+
+
+def _addresses_incarnation(member: MemberContact) -> int:
+    """Returns the incarnation that has set a member's addresses. Those of a later incarnation win."""
+    return member.topology
 
 
 class _Greeting(NamedTuple):
@@ -88,12 +91,13 @@ class AddressBook:
         greeted = self._greeted.get(peer)
         if member is None:
             return 0, ()
+        row_incarnation = _addresses_incarnation(member)
         if (
             greeted is None
-            or greeted.incarnation < member.topology
+            or greeted.incarnation < row_incarnation
             or greeted.advertised in ((), _parse_valid(member.addresses))
         ):
-            return member.topology, member.addresses
+            return row_incarnation, member.addresses
         return greeted.incarnation, tuple(map(str, greeted.advertised))
 
     def set_members(self, members: Mapping[int, MemberContact]) -> set[int]:
@@ -140,7 +144,7 @@ class AddressBook:
         """Returns a member's addresses from the sources 2 to 5, in order and without duplicates."""
         member = self._members[peer]
         greeted = self._greeted.get(peer, _Greeting(0, (), ()))
-        advertised = greeted.advertised if greeted.incarnation >= member.topology else ()
+        advertised = greeted.advertised if greeted.incarnation >= _addresses_incarnation(member) else ()
         relayed = (self._relayed[peer],) if peer in self._relayed else ()
         return tuple(dict.fromkeys((*advertised, *_parse_valid(member.addresses), *greeted.source, *relayed)))
 

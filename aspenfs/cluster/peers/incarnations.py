@@ -22,13 +22,13 @@ from aspenfs.host.identity import Incarnation
 from aspenfs.host.refusals import COPIED, OLD_COPY, RUNS, WORDS
 from aspenfs.limits import PEER_PING_MS
 
-_ARRIVED_S: Final = 0.1  # data that arrives this long after a check began was sent after it began
-_POLL_S: Final = _ARRIVED_S / 2
-_SIGN_S: Final = 1.5 * PEER_PING_MS / 1000  # a live peer sends something within each ping interval
-_KEPT_S: Final = 10.0  # for which a refusal is reported; a copy that runs tries again sooner
-_COUNTS_S: Final = 5.0  # after which an incarnation is no longer provisional
+_IN_FLIGHT_S: Final = 0.1  # data that arrives this long after a check began was sent after it began
+_POLL_S: Final = _IN_FLIGHT_S / 2
+_LIVENESS_TIMEOUT_S: Final = 1.5 * PEER_PING_MS / 1000  # a live peer sends something in each ping interval
+_REFUSAL_REPORTED_S: Final = 10.0  # for which a refusal is reported; a copy that runs tries again sooner
+_PROVISIONAL_S: Final = 5.0  # after which an incarnation is no longer provisional
 # The messages that confirm an incarnation: it sends entries as leader, acknowledges entries, or votes.
-_PROMISES: Final = frozenset((MessageType.APP, MessageType.APP_RESP, MessageType.VOTE_RESP))
+_CONFIRMING_TYPES: Final = frozenset((MessageType.APP, MessageType.APP_RESP, MessageType.VOTE_RESP))
 
 
 class PeerConnection(Protocol):
@@ -63,34 +63,34 @@ class IncarnationTracker:
         """`connections(peer)` returns the open connections with a peer, in both directions."""
         self._connections = connections
         self._latest: dict[int, Incarnation] = {}
-        self._recent: dict[int, _Provisional] = {}  # the peers whose latest incarnation is provisional
+        self._provisional: dict[int, _Provisional] = {}  # the peers whose latest incarnation is provisional
         self._refused: dict[int, tuple[float, RefusedProcess]] = {}
 
     def received(self, peer: int, messages: Iterable[Message]) -> None:
         """Confirms a peer's provisional incarnation once it votes or replicates, or is old enough. Cheap."""
-        if peer not in self._recent:
+        if peer not in self._provisional:
             return
-        is_old = trio.current_time() - self._recent[peer].at > _COUNTS_S
-        if is_old or any(message.type in _PROMISES and not message.reject for message in messages):
-            del self._recent[peer]
+        is_old = trio.current_time() - self._provisional[peer].at > _PROVISIONAL_S
+        if is_old or any(message.type in _CONFIRMING_TYPES and not message.reject for message in messages):
+            del self._provisional[peer]
 
     def ended(self, peer: int) -> None:
         """Handles the end of a connection: forgets a provisional incarnation that has no connection left."""
-        recent = self._recent.get(peer)
+        provisional = self._provisional.get(peer)
         latest = self._latest.get(peer)
-        if recent is None or latest is None:
+        if provisional is None or latest is None:
             return
-        if trio.current_time() - recent.at > _COUNTS_S:
-            del self._recent[peer]
+        if trio.current_time() - provisional.at > _PROVISIONAL_S:
+            del self._provisional[peer]
         elif all(channel.incarnation != latest.number for channel in self._connections(peer)):
-            del self._recent[peer], self._latest[peer]
-            if recent.before is not None:
-                self._latest[peer] = recent.before
+            del self._provisional[peer], self._latest[peer]
+            if provisional.before is not None:
+                self._latest[peer] = provisional.before
 
     @property
     def refused(self) -> dict[int, RefusedProcess]:
         """The recently refused processes, by the member that each claimed to be."""
-        since = trio.current_time() - _KEPT_S
+        since = trio.current_time() - _REFUSAL_REPORTED_S
         return {peer: refused for peer, (at, refused) in self._refused.items() if at > since}
 
     async def admit(self, peer: int, incarnation: Incarnation, host: str = "") -> bool:
@@ -101,7 +101,7 @@ class IncarnationTracker:
         """
         try:
             known = self._latest.get(peer)
-            if known and incarnation.number > known.number and await self._goes_on(peer, known):
+            if known and incarnation.number > known.number and await self._is_alive(peer, known):
                 raise PeerRefused(f"node {peer} runs already: {WORDS[COPIED]}", RUNS, peer)
             return self._record(peer, incarnation)
         except PeerRefused as refusal:
@@ -109,11 +109,11 @@ class IncarnationTracker:
                 self._refused[peer] = trio.current_time(), RefusedProcess(host, str(refusal))
             raise
 
-    async def _goes_on(self, peer: int, incarnation: Incarnation) -> bool:
-        """Whether `incarnation` still runs: new data arrives on one of its connections within _SIGN_S."""
-        later = trio.current_time() + _ARRIVED_S
+    async def _is_alive(self, peer: int, incarnation: Incarnation) -> bool:
+        """Whether new data arrives on a connection of `incarnation` within _LIVENESS_TIMEOUT_S."""
+        later = trio.current_time() + _IN_FLIGHT_S
         # It counts polls, since a deadline would take a stall of this node for the peer's silence.
-        for _ in range(round(_SIGN_S / _POLL_S)):
+        for _ in range(round(_LIVENESS_TIMEOUT_S / _POLL_S)):
             former = [
                 channel for channel in self._connections(peer) if channel.incarnation == incarnation.number
             ]
@@ -152,6 +152,6 @@ class IncarnationTracker:
             if starts_since == 0:
                 return False
         # If `known` is provisional too, `ended` must go back to the incarnation before that one.
-        before = self._recent.get(peer, _Provisional(0, known)).before
-        self._latest[peer], self._recent[peer] = incarnation, _Provisional(trio.current_time(), before)
+        before = self._provisional.get(peer, _Provisional(0, known)).before
+        self._latest[peer], self._provisional[peer] = incarnation, _Provisional(trio.current_time(), before)
         return True
