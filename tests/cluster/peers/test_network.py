@@ -597,7 +597,7 @@ async def test_a_copy_that_ends_before_it_has_promised_anything_keeps_the_origin
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The original was down for a moment, and the copy found that its log is too old."""
-    monkeypatch.setattr("aspenfs.cluster.peers.incarnations._COUNTS_S", NEVER_S)  # however long it took
+    monkeypatch.setattr("aspenfs.cluster.peers.incarnations._PROVISIONAL_S", NEVER_S)  # however long it took
     authority = make_authority()
     one = Node(make_credentials(tmp_path / "n1", authority, 1))
     shown = make_credentials(tmp_path / "n2", authority, 2)
