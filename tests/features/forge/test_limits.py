@@ -115,7 +115,7 @@ async def test_a_policy_is_bounded_as_a_file_and_as_a_row(
     with pytest.raises(errors.TooLarge):
         policy_file.parse("#" * (policy_file.FILE_BYTES_MAX + 1))
     monkeypatch.setattr("aspenfs.features.forge.core.policy.SETTINGS_BYTES_MAX", 10)
-    with pytest.raises(errors.InvalidArgument, match="name groups"):
+    with pytest.raises(errors.InvalidArgument, match="list groups"):
         await team.forge.change("r", ADMIN, readers=["ann"])
 
 
@@ -166,7 +166,10 @@ async def test_a_merge_gives_up_if_its_branch_keeps_moving(
 
 @pytest.mark.parametrize(
     ("packed", "cause"),
-    [(entry(3, b"longer", size=1), "size that it states"), (entry(7, b"\xff" * 9, bytes(20)), "all bounds")],
+    [
+        (entry(3, b"longer", size=1), "its declared size"),
+        (entry(7, b"\xff" * 9, bytes(20)), "impossibly large"),
+    ],
     ids=["blob", "delta"],
 )
 def test_a_host_without_git_refuses_false_sizes(tmp_path: Path, packed: Any, cause: str) -> None:

@@ -36,7 +36,7 @@ def says_no(mount: Mount, *arguments: str) -> str:
 def test_ssh_is_refused_for_an_account_that_is_privileged_or_cannot_log_in(mount: Mount) -> None:
     for account, cause in {
         "root": "neither root",
-        "nobody": "can start no command",
+        "nobody": "cannot run commands",
         "absent": "useradd",
     }.items():
         assert cause in says_no(mount, "forge", "sshd", account)
@@ -63,7 +63,7 @@ def test_create_list_show_rename_and_delete(mount: Mount) -> None:
     assert "folder" in says_no(mount, "forge", "create", "team")
     assert "repository" in says_no(mount, "forge", "create", "team/app/more")
     for name in ("", "..", "a/../b", "a b", "-x/", "a.git/b", "é", "x" * 300):
-        assert "not the name" in says_no(mount, "forge", "create", "--", name)
+        assert "invalid repository name" in says_no(mount, "forge", "create", "--", name)
 
     mount.aspen("forge", "rename", "team/app", "app")
     moved = mount.mountpoint / "forge/app.git"
@@ -288,7 +288,7 @@ def test_a_mirror_shows_its_failure_until_it_succeeds(mount: Mount, tmp_path: Pa
     aspen, line = Aspen(mount.state), f"forge mirror late 'file://{tmp_path}/a%20b' --every 0"
     for refused_line in ("forge mirror late", f"{line} --push"):
         assert "there is no repository late" in aspen(refused_line, REFUSED)
-    assert "shortest interval" in aspen(f"{line} --every 1s", REFUSED)
+    assert "interval must be at least" in aspen(f"{line} --every 1s", REFUSED)
     assert "tries again" in aspen(line, REFUSED)
     assert "last failure" in aspen("forge show late")
     mount.new_log()
@@ -296,4 +296,4 @@ def test_a_mirror_shows_its_failure_until_it_succeeds(mount: Mount, tmp_path: Pa
     assert "last failure" not in aspen(line)
     assert json.loads(aspen(f"{line} --json"))["branches"] == 1  # no question: the address is the same
     aspen("forge mirror late --stop")
-    assert "late is no mirror" in aspen("forge mirror late", REFUSED)
+    assert "late is not a mirror" in aspen("forge mirror late", REFUSED)

@@ -108,7 +108,7 @@ def test_a_refused_change_fails_the_command_and_has_a_reason(top: Path, issue: P
         ("rm labels/bug", READER, "writer"),
         ("echo x > ../../policy.toml", WRITER, "admin"),
         ("printf done > state", WRITER, "open, closed"),
-        ("echo closed > stat", WRITER, "only the files"),
+        ("echo closed > stat", WRITER, "only the existing files"),
         ("echo > title", WRITER, "empty"),
         (r"printf 'fine\ncaf\351\n' > body.md", WRITER, "UTF-8"),
         ("seq 20000 > body.md", WRITER, "bytes at most"),

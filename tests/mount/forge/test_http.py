@@ -114,7 +114,7 @@ def test_each_ref_gets_its_reason_and_an_atomic_push_changes_all_or_none(
 def test_many_refs(server: Server, ann: str, work: Path) -> None:
     url = server.url(server.create(), ann)
     many = [f"main:refs/heads/a/b{number}" for number in range(350)]
-    assert "100 refs at most" in server.git(work, "push", "--atomic", url, *many, fails=True)
+    assert "at most 100 refs" in server.git(work, "push", "--atomic", url, *many, fails=True)
     server.git(work, "push", "--atomic", url, *many[:100])
     server.git(work, "push", url, *many)
     assert len(refs(server, url)) == 350
@@ -134,7 +134,7 @@ def test_a_contributor_is_told_the_number_of_the_patch(server: Server, ann: str,
     assert "refs/for/" in server.git(work, "push", url, "main", fails=True)
     assert server.call("forge.show", name=name)["packs"] == 1
     nobody = server.url(name, server.token(""))
-    assert "belongs to nobody" in server.git(work, "push", nobody, "main:refs/for/main", fails=True)
+    assert "has no owner" in server.git(work, "push", nobody, "main:refs/for/main", fails=True)
     assert f"/forge/{name}/-/patches/1" in server.git(work, "push", url, "main:refs/for/main")
     git(work, "reset", "--hard", "main~")
     tip = commit(work, "other", "text")
@@ -228,16 +228,16 @@ def test_broken_requests_are_refused_with_their_cause(server: Server, ann: str, 
     only_commit = run(work, "git", "pack-objects", "-q", "--stdout", stdin=tip + b"\n").stdout
     head = command + FLUSH
     for path, body, headers, cause in (
-        (push, b"nonsense", {}, "not git's protocol"),
+        (push, b"nonsense", {}, "malformed git request"),
         (push, command + head, {}, "twice"),
         (push, head, {}, "pack of the push is missing"),
         (push, head + pack[:-30], {}, "was not stored"),
         (push, head + only_commit, {}, "objects are missing"),
-        (push, head.replace(b"heads/main", b"heads/../x") + pack, {}, "not the name of a ref"),
+        (push, head.replace(b"heads/main", b"heads/../x") + pack, {}, "invalid ref name"),
         (push, head + pack, {"Origin": "https://example.org"}, "web pages"),
-        (push, head + pack, zipped, "not gzip"),
-        (push, gzip.compress(head + pack)[:-20], zipped, "ends within"),
-        (fetch, gzip.compress(bytes(11 << 20)), zipped, "ERR this request may have"),
+        (push, head + pack, zipped, "not valid gzip"),
+        (push, gzip.compress(head + pack)[:-20], zipped, "gzip stream is truncated"),
+        (fetch, gzip.compress(bytes(11 << 20)), zipped, "ERR the request is too large"),
         (fetch, b"nonsense", {}, "ERR git upload-pack"),
     ):
         assert cause in server.ask(path, ann, body, headers)[1]

@@ -168,7 +168,7 @@ def test_names_from_the_server_stay_in_the_folder(gitea, save, tmp_path):
     before = {*tmp_path.rglob("*")}
     said = save(REFUSED)
     assert "attachments (6 of 7)" in said
-    assert "not a UUID" in said
+    assert "not a valid UUID" in said
     assert len(save.files("attachments")) == len(save.files("releases")) == 6
     outside = {one for one in tmp_path.rglob("*") if not one.is_relative_to(save.folder)}
     assert outside - before == {save.folder.parent, tmp_path / "saved"}
@@ -199,11 +199,11 @@ def test_the_token_goes_to_no_other_host_and_follows_no_redirect(gitea, save, tm
 def test_what_is_not_the_file_is_named_as_missing_and_the_others_are_saved(gitea, save):
     causes = {
         "lost": "status 500 from Gitea",
-        "short": "it has 2 of the 4 bytes",
-        "endless": "it has more than the 4 bytes",
-        "page": "a web page came in its place",
-        "loop": "it is redirected more than 5 times",
-        "local": "Gitea redirects to something else than an HTTP address",
+        "short": "received only 2 of the 4 bytes",
+        "endless": "the download is larger than the 4 bytes",
+        "page": "received a web page instead of the file",
+        "loop": "too many redirects: the limit is 5",
+        "local": "Gitea redirects to an address that is not HTTP or HTTPS",
     }
     assets = {name: gitea.attach(name, b"1234") for name in (*causes, "unmeasured")}
     assets["page"]["size"] = assets["unmeasured"]["size"] = 0

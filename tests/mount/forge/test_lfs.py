@@ -116,7 +116,10 @@ def test_objects_are_verified_and_only_for_users_of_their_repository(scene: Scen
     for name, is_wanted in ((scene.name, False), (other, True)):
         good, bad = scene.ask("ann", "POST", "objects/batch", name, json=upload).json()["objects"]
         assert ("actions" in good, bad["error"]["code"]) == (is_wanted, 422)
-    assert "another SHA-256" in scene.ask("ann", "PUT", path, other, data=CONTENT[1:]).json()["message"]
+    assert (
+        "does not match its SHA-256"
+        in scene.ask("ann", "PUT", path, other, data=CONTENT[1:]).json()["message"]
+    )
     assert not scene.holds(other)
     for wanted, status, content in (
         ("1048570-1048577", 206, CONTENT[1048570:1048578]),

@@ -75,7 +75,7 @@ def test_the_client_lists_and_fetches_what_was_pushed(scene):
     assert scene.get("state=9&channel=main")[1] == "-\n"
     assert scene.get(f"change={OTHER.hash}")[1] == OTHER.data.decode(errors="replace")
     for query in ("channel=main", "changelist=0&channel=main&path=a"):
-        assert "clone all of it" in scene.get(query)[1]
+        assert "clone the whole channel" in scene.get(query)[1]
     for query in ("change=1", "state=-1", "changelist=x"):
         assert scene.get(query)[0] == 400
 

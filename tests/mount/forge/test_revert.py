@@ -77,7 +77,7 @@ def test_a_rollback_takes_short_ids(mount):
     work = propose(mount, "short")
     old = git(work, "rev-parse", "origin/main")
     new = says(mount, "patch merge short 1").split()[-1]
-    assert "never was at" in says(mount, f"forge rollback short main --undo 0000000..{new}", code=1)
+    assert "was never at" in says(mount, f"forge rollback short main --undo 0000000..{new}", code=1)
     assert old in says(mount, f"forge rollback short main --undo {old[:12]}..{new} --json")
     assert files(work) == ["f"]
     assert "rewritten" in says(mount, "patch revert short 1", code=1)

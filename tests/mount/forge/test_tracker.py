@@ -55,7 +55,7 @@ def test_an_issue_from_its_opening_to_its_end(mount: Mount) -> None:
     ):
         says(mount, f"issue {line}")
     assert "save it as UTF-8" in says(mount, "issue comment tracked 1 -F -", stdin=b"caf\xe9", code=1)
-    assert "not UTF-8" in says(mount, "issue comment tracked 1 -m caf\udce9", code=1)
+    assert "must be valid UTF-8" in says(mount, "issue comment tracked 1 -m caf\udce9", code=1)
     assert "has changed" in says(mount, "issue edit tracked 1 --title New --if-title Old", code=3)
     assert "neither its author" in says(mount, f"issue close tracked 1 --as {BOB}", code=1)
     assert "see issue 1" in says(mount, "patch close tracked 1", code=1)

@@ -49,7 +49,7 @@ class TrackerClient:
         params |= {"name": self.name or None, "user": self.user or None, "kind": self.kind or None}
         for name, value in params.items():
             if _NOT_UTF8.search("".join(value) if isinstance(value, (str, tuple)) else ""):
-                raise Failure(f"{name}: is not UTF-8", advice="check the terminal's encoding")
+                raise Failure(f"{name}: must be valid UTF-8", advice="check the terminal's encoding")
         send = transport.follow if self.is_local or method in _PRIVILEGED else transport.request_once
         try:
             return send(self.settings, f"tracker.{method}", wait_s, params)
@@ -128,9 +128,12 @@ def _patch_of_current_branch(asking: TrackerClient) -> int:
         )
     if len(numbers) > 1:
         listed = ", ".join(map(str, sorted(numbers)))
-        raise Failure(f"the branch {safe(branch)} has the patches {listed}", advice="give the number of one")
+        raise Failure(
+            f"the branch {safe(branch)} has the patches {listed}",
+            advice="give the number of the patch that you mean",
+        )
     if not asking.as_json:
-        click.echo(f"aspen: using patch {numbers[0]}, that of the branch {safe(branch)}", err=True)
+        click.echo(f"aspen: using patch {numbers[0]}, from the branch {safe(branch)}", err=True)
     return int(numbers[0])
 
 
@@ -148,7 +151,9 @@ def with_text(what: str) -> Callable[[Callback], Callback]:
                 raise click.UsageError("give --message or --file, not both")
             callback(asking, text=message if file is None else read_text(file), **given)
 
-        file = click.option("-F", "--file", type=click.File("rb"), help="The same from a file; - is stdin.")
+        file = click.option(
+            "-F", "--file", type=click.File("rb"), help="Read the text from a file; - is stdin."
+        )
         return click.option("-m", "--message", metavar="TEXT", help=what)(file(call))
 
     return decorate

@@ -34,5 +34,7 @@ def run_git(
             check=False,
         )
     except FileNotFoundError:
-        raise Failure("this host has no git", advice="install it, or import on another host") from None
+        raise Failure(
+            "git is not installed on this host", advice="install it, or import on another host"
+        ) from None
     return None if done.returncode else done.stdout

@@ -43,7 +43,9 @@ def create(asking: TrackerClient, /, text: str | None, **given: Any) -> None:
 @click.option("--author", metavar="USER", help="Only those opened by USER; @me is you.")
 @click.option("--search", metavar="WORDS", help="Only those with all these words in the title.")
 @click.option("--before", type=NUMBER, metavar="N", help="Only those with a lower number: the next page.")
-@click.option("--limit", type=NUMBER, metavar="N", default=50, show_default=True, help="How many at most.")
+@click.option(
+    "--limit", type=NUMBER, metavar="N", default=50, show_default=True, help="The maximum number to list."
+)
 def list_(asking: TrackerClient, /, state: str, before: int | None, limit: int, **given: Any) -> None:
     """List by state, label or person, newest first."""
     items: list[Any] = []

@@ -54,7 +54,7 @@ def create(
         "open_patch", source=branch, target=into, title=title, body=text, draft=draft or None
     ).result
     if draft:
-        _require_new_daemon(item, f"patch {item['number']} is open, but is no draft")
+        _require_new_daemon(item, f"patch {item['number']} was opened, but not as a draft")
     asking.print(item, str(item["number"]))
 
 
@@ -130,14 +130,17 @@ def revert(asking: TrackerClient, number: int) -> None:
 
 @click.command()
 @on_item
-@click.option("--revision", type=NUMBER, metavar="N", help="Of this revision, not of the latest.")
-@click.option("--since", type=NUMBER, metavar="N", help="Against revision N, without what a rebase brought.")
+@click.option("--revision", type=NUMBER, metavar="N", help="Show this revision instead of the latest.")
+@click.option(
+    "--since", type=NUMBER, metavar="N", help="Compare with revision N, omitting changes from a rebase."
+)
 def diff(asking: TrackerClient, number: int, revision: int | None, since: int | None) -> None:
     """Print the changes of a patch as a unified diff."""
     result, parts = asking.ask("diff", wait_s=GIT_S, number=number, revision=revision, since=since)
     if result["cut"]:
         raise Failure(
-            "the diff is too large", advice=f"`git fetch origin refs/patches/{number}/head` gets it"
+            "the diff is too large",
+            advice=f"fetch the patch with `git fetch origin refs/patches/{number}/head`",
         )
     if asking.as_json:
         print_json(json_bytes("diff", b"".join(parts)))
@@ -189,7 +192,7 @@ def _verdict(verdict: str, summary: str) -> click.Command:
 @click.command()
 @on_item
 @click.argument("users", nargs=-1, required=True)
-@click.option("--remove", is_flag=True, help="Take the requests back.")
+@click.option("--remove", is_flag=True, help="Withdraw the requests.")
 def request(asking: TrackerClient, number: int, users: Sequence[str], remove: bool) -> None:
     """Ask users or @groups to review a patch."""
     added, removed = ((), users) if remove else (users, ())
@@ -232,7 +235,7 @@ def list_(asking: TrackerClient, number: int) -> None:
     commands=[
         _verdict("approve", "Approve the head of a patch."),
         _verdict("request-changes", "Ask for another revision of a patch."),
-        _verdict("withdraw", "Take your verdict back."),
+        _verdict("withdraw", "Withdraw your verdict."),
         request,
         dismiss,
         list_,
@@ -251,5 +254,5 @@ Try:
 )
 def review() -> None:
     """Verdicts on patches, and threads on their lines. Each author of a patch needs the approval of
-    others. An approval lasts until a push changes what the patch does, so it survives a rebase. A request for
+    others. An approval holds until a push changes what the patch does, so it survives a rebase. A request for
     changes stands until it is lifted."""

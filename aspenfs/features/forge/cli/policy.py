@@ -58,8 +58,8 @@ Try:
 @click.argument("commit")
 @click.argument("check", required=False)
 @click.argument("state", type=click.Choice(["pending", "success", "failure", "error"]), required=False)
-@click.option("--url", metavar="URL", help="Where the details are.")
-@click.option("--description", metavar="TEXT", help="The result in a line.")
+@click.option("--url", metavar="URL", help="A link to the details.")
+@click.option("--description", metavar="TEXT", help="A one-line summary of the result.")
 def check(asking: TrackerClient, /, commit: str, **report: Any) -> None:
     """List the results of checks for COMMIT, or report the result of CHECK.
 
@@ -89,7 +89,7 @@ To get back what a forced push has removed:
     metavar="N",
     default=50,
     show_default=True,
-    help="How many at most.",
+    help="The maximum number to list.",
 )
 def reflog(asking: TrackerClient, ref: str, limit: int) -> None:
     """List who changed the refs of REPO, or only REF; newest first.

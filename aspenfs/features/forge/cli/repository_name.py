@@ -13,7 +13,7 @@ from aspenfs.console.path_types import FROM_ORIGIN, PathType, Use
 from aspenfs.features.forge.cli.transport import request
 from aspenfs.host.paths import find_node
 
-_MISSING = "Missing argument: give the repository first, and then the others."
+_MISSING = "Missing argument: give the repository first, and then the other arguments."
 
 
 class RepositoryName(PathType):
@@ -34,7 +34,7 @@ class RepositoryName(PathType):
         if is_path:
             return value
         raise Failure(
-            "that is neither the name of a repository, nor a URL that is known to be this cluster's",
+            "the argument must be a repository name or a known URL of this cluster",
             advice="`aspen forge list` shows the names",
             name="InvalidArgument",
         )
@@ -54,7 +54,9 @@ def _from_origin(context: click.Context, following: str) -> str:
     try:
         remote = subprocess.run(["git", "remote", "get-url", "origin"], capture_output=True, check=True)
     except (OSError, subprocess.CalledProcessError):
-        raise click.UsageError(f"{_MISSING} This directory is in no clone with an origin.", context) from None
+        raise click.UsageError(
+            f"{_MISSING} This directory is not in a clone that has an origin.", context
+        ) from None
     name = _name_at(context.obj, os.fsdecode(remote.stdout).strip())
     if not name:
         cause = "This clone's origin is not known to be in the cluster that the command addresses."

@@ -49,9 +49,11 @@ Example, on each host:
 {EXIT_CODES_HELP}"""
 )
 @click.argument("account", default="git")
-@click.option("--authority", metavar="PATH", default="", help="Take certificates of this SSH engine too.")
+@click.option(
+    "--authority", metavar="PATH", default="", help="Also accept certificates from this SSH engine."
+)
 @click.option("--host", metavar="HOST[:PORT]", default="", help="Show SSH URLs with this host on the pages.")
-@click.option("--url", metavar="URL", default="", help="Where the pages are, for links to patches.")
+@click.option("--url", metavar="URL", default="", help="The URL of the web pages, for links to patches.")
 @click.option("--off", is_flag=True, help="Stop serving SSH on this host.")
 @click.pass_obj
 def sshd(settings: GlobalOptions, account: str, authority: str, host: str, url: str, off: bool) -> None:
@@ -62,13 +64,17 @@ def sshd(settings: GlobalOptions, account: str, authority: str, host: str, url: 
     """
     if off:
         if authority or host or url:
-            raise click.UsageError("--off takes no other option")
+            raise click.UsageError("--off cannot be combined with other options")
         ask(settings, "ssh", uid=None)
         return
     if not re.fullmatch(r"(([\w.-]+|\[[\da-fA-F:]+\])(:\d{1,5})?)?", host):
-        raise click.BadParameter("such as git.example.org, or git.example.org:2222", param_hint="--host")
+        raise click.BadParameter(
+            "must be a host, such as git.example.org or git.example.org:2222", param_hint="--host"
+        )
     if not re.fullmatch(r"(https?://[\w.:\[\]-]+/?)?", url):
-        raise click.BadParameter("such as https://git.example.org:8200", param_hint="--url")
+        raise click.BadParameter(
+            "must be a URL without a path, such as https://git.example.org:8200", param_hint="--url"
+        )
     python = _PACKAGE_PYTHON if installed.is_package() else sys.executable
     if odd := [word for word in (account, python) if not _PLAIN.fullmatch(word)]:
         raise Failure(f"{odd[0]!r} has characters that sshd or a shell would interpret")
@@ -91,11 +97,11 @@ def _account(name: str) -> pwd.struct_passwd:
     try:
         user = pwd.getpwnam(name)
     except KeyError:
-        advice = f"make it: useradd --system --shell /bin/sh --home-dir / --password '*' {name}"
+        advice = f"create it: useradd --system --shell /bin/sh --home-dir / --password '*' {name}"
         raise Failure(f"this host has no account {name}", advice=advice, name="NotFound") from None
     if os.path.basename(user.pw_shell) in ("nologin", "false", "git-shell"):
         raise Failure(
-            f"the shell of {name} is {user.pw_shell}, with which sshd can start no command",
+            f"the shell of {name} is {user.pw_shell}, so sshd cannot run commands as that user",
             advice=f"if nothing else uses the account: usermod --shell /bin/sh {name}",
         )
     return user

@@ -12,7 +12,9 @@ from aspenfs.console.table import print_table
 from aspenfs.features.forge.cli.client import GIT_S, NUMBER, TrackerClient, as_user, on_item, safe, with_text
 
 _thread = click.argument("thread", type=NUMBER)
-_revision = click.option("--revision", type=NUMBER, metavar="N", help="In this revision, not in the latest.")
+_revision = click.option(
+    "--revision", type=NUMBER, metavar="N", help="Use this revision instead of the latest."
+)
 
 
 def _required(text: str | None) -> str:
@@ -38,9 +40,9 @@ def comment(
 @click.command()
 @on_item
 @_thread
-@with_text("The answer, in Markdown.")
+@with_text("The reply, in Markdown.")
 def reply(asking: TrackerClient, number: int, thread: int, text: str | None) -> None:
-    """Answer in a thread."""
+    """Reply in a thread."""
     stored = asking.ask("reply", number=number, thread=thread, text=_required(text)).result
     asking.print(stored, f"patch {number}: comment {stored['number']} in thread {thread}")
 
@@ -49,7 +51,7 @@ def _set_state(name: str, state: str, summary: str) -> click.Command:
     @click.command(name, help=summary)
     @on_item
     @_thread
-    @with_text("An answer to go with it.")
+    @with_text("A reply to go with it.")
     def command(asking: TrackerClient, number: int, thread: int, text: str | None) -> None:
         changed = asking.ask("thread_state", number=number, thread=thread, state=state, text=text).result
         asking.print(changed, f"patch {number}: thread {thread} is {changed['state']}")

@@ -72,8 +72,9 @@ def token(
     ttl_s = auth["lease_duration"]
     if ttl_s < duration_s({"ttl": ttl}, "ttl"):
         click.echo(
-            f"aspen: for a token of {ttl}, raise the limit and make another. It keeps its life if you then "
-            f"set the limit, which holds for other tokens too, back to {show_duration(ttl_s)}:\n"
+            f"aspen: for a token of {ttl}, raise the limit and create another. The limit applies to other "
+            "tokens too; the new token keeps its lifetime if you then set it back to "
+            f"{show_duration(ttl_s)}:\n"
             f"  aspen secrets write sys/auth/token/tune max_lease_ttl={ttl}",
             err=True,
         )

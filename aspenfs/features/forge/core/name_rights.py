@@ -38,14 +38,14 @@ class NameRights:
             ]
         except errors.Sealed:
             raise errors.Sealed(
-                "a rename could lift the deny of a policy, which a sealed member cannot read: "
+                "cannot rename on a sealed member, which cannot check the deny rules of policies: "
                 "run `aspen secrets unseal`, or use another member"
             ) from None
         for old, new in new_names.items():
             for before, after in ((path.format(old), path.format(new)) for path in _PATHS):
                 if name := lifted_deny(policies, before, after):
                     raise errors.NotPermitted(
-                        f"the policy {name} has a deny for {before}, which would not hold for {after}: "
+                        f"the policy {name} has a deny rule for {before}, which would not apply to {after}: "
                         "have that policy changed first"
                     )
 

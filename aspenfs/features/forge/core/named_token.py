@@ -10,7 +10,9 @@ from aspenfs import errors
 from aspenfs.features.forge.core.scopes import capabilities
 
 HOLDER: Final = re.compile(r"(?!(root|anonymous|\d+)$)[a-z0-9_][a-z0-9_.@-]{0,99}")
-HOLDER_RULE: Final = "small letters, digits and _ . @ -; not root, anonymous or a number"
+HOLDER_RULE: Final = (
+    "must consist of lowercase letters, digits and _ . @ -, and cannot be root, anonymous or a number"
+)
 
 
 class NamedToken:

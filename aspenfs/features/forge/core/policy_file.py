@@ -56,7 +56,7 @@ def parse(text: str) -> dict[str, Any]:
     Raises InvalidArgument if the file is malformed, and TooLarge if it is too long.
     """
     if len(text) > FILE_BYTES_MAX:
-        raise errors.TooLarge(f"policy: the limit is {FILE_BYTES_MAX} bytes")
+        raise errors.TooLarge(f"policy: the file is too large; the limit is {FILE_BYTES_MAX} bytes")
     try:
         policy = tomllib.loads(text.removeprefix("\ufeff"))
     except ValueError as error:
@@ -72,7 +72,9 @@ def parse(text: str) -> dict[str, Any]:
     # So an empty file, or one with rules alone, neither opens the repository nor locks its admins out.
     for name in ("readers", "writers", "admins"):
         if name not in policy:
-            raise errors.InvalidArgument(f"{name}: is missing above the first rule; `{name} = []` is nobody")
+            raise errors.InvalidArgument(
+                f"{name}: must be set above the first rule; write `{name} = []` for nobody"
+            )
     return dict.fromkeys(FIELDS, ()) | policy
 
 

@@ -19,7 +19,7 @@ class TxnBuilder:
 
 def retry_of(subject: str) -> Retry:
     """Returns the retry loop for a change of `subject`, which many pushes may contend for."""
-    return Retry(f"{subject} was changed by others {ATTEMPTS_MAX} times in a row: try again", ATTEMPTS_MAX)
+    return Retry(f"{subject} was changed concurrently {ATTEMPTS_MAX} times in a row: try again", ATTEMPTS_MAX)
 
 
 def unchanged(store: Store, key: bytes) -> Compare:

@@ -22,7 +22,7 @@ def check_line(field: str, given: object, chars_max: int = TITLE_CHARS_MAX, *, e
     if not line and not empty:
         raise errors.InvalidArgument(f"{field}: must not be empty")
     if len(line) > chars_max:
-        raise errors.InvalidArgument(f"{field}: {len(line)} characters; the limit is {chars_max}")
+        raise errors.InvalidArgument(f"{field}: too long: {len(line)} characters; the limit is {chars_max}")
     if CONTROLS.search(line):
         raise errors.InvalidArgument(f"{field}: must be one line without control characters")
     return line
@@ -32,7 +32,7 @@ def check_text(field: str, given: object) -> str:
     """Returns a text with LF as its line ends. Raises InvalidArgument if it is no text, or TooLarge."""
     text = _string(field, given).replace("\r\n", "\n").replace("\r", "\n")
     if (size := len(text.encode())) > TEXT_BYTES_MAX:
-        raise errors.TooLarge(f"{field}: {size} bytes; the limit is {TEXT_BYTES_MAX}")
+        raise errors.TooLarge(f"{field}: too long: {size} bytes; the limit is {TEXT_BYTES_MAX}")
     return text
 
 
@@ -52,5 +52,5 @@ def check_choice(field: str, given: object, choices: Sequence[str]) -> str:
 
 def _string(field: str, given: object) -> str:
     if not isinstance(given, str) or _NO_TEXT.search(given):
-        raise errors.InvalidArgument(f"{field}: must be text in UTF-8")
+        raise errors.InvalidArgument(f"{field}: must be valid UTF-8")
     return given.removeprefix("\ufeff")

@@ -45,7 +45,7 @@ Pause = Callable[[], Awaitable[None]]
 
 def check_size(size: int) -> None:
     if size > FILE_BYTES_MAX:
-        raise errors.TooLarge(f"a change may have {FILE_BYTES_MAX // MIB} MiB: record it in parts")
+        raise errors.TooLarge(f"a change may have at most {FILE_BYTES_MAX // MIB} MiB: record it in parts")
 
 
 async def verify(name: bytes, read: Read, size: int, pause: Pause) -> Change:
@@ -54,7 +54,7 @@ async def verify(name: bytes, read: Read, size: int, pause: Pause) -> Change:
     Raises InvalidArgument unless it is the whole change `name`, and TooLarge.
     """
     if size < _TABLE.size:
-        raise _damaged("it is cut short")
+        raise _damaged("it is truncated")
     table = _TABLE.unpack(await read(0, _TABLE.size))
     version, first_size, second, second_size, third, third_size, total = table
     if version not in (_FORMAT, _OLD_FORMAT):
@@ -63,7 +63,7 @@ async def verify(name: bytes, read: Read, size: int, pause: Pause) -> Change:
         raise _damaged("its sections do not match its length")
     if first_size + second_size + third_size > DECOMPRESSED_BYTES_MAX:
         limit = f"{DECOMPRESSED_BYTES_MAX // MIB} MiB after decompression"
-        raise errors.TooLarge(f"a change may have {limit}: record it in parts")
+        raise errors.TooLarge(f"a change may have at most {limit}: record it in parts")
     hashed = await _section(read, _TABLE.size, second, first_size, pause)
     if hashed.digest != name:
         raise _damaged(f"its hash is not {spell(name)}")
@@ -101,7 +101,7 @@ async def _section(read: Read, start: int, end: int, size: int, pause: Pause) ->
     for offset in range(start, frames_end, _INPUT_BYTES):
         for piece in frames.decompress(await read(offset, min(_INPUT_BYTES, frames_end - offset))):
             if (left := size - len(piece)) < 0:
-                raise _damaged("a section is longer than it states")
+                raise _damaged("a section is longer than its declared size")
             digest.update(piece)
             head += piece[: HEADER_BYTES_MAX - len(head)]
             tail = (tail + piece)[-len(_BLAKE3) - digest.digest_size :]
@@ -114,7 +114,7 @@ async def _section(read: Read, start: int, end: int, size: int, pause: Pause) ->
         at += len(entries)
         await pause()
     if size or at != table_end or frames.is_within_one:
-        raise _damaged("a section is cut short")
+        raise _damaged("a section is truncated")
     return _Section(digest.digest(), bytes(head), tail)
 
 
@@ -190,7 +190,7 @@ class _Header:
 
     def change(self, version: int, size: int) -> Change:
         if self._number() != version:
-            raise _damaged("it states two formats")
+            raise _damaged("its two format versions differ")
         message = self._text()
         _ = self._optional_text()
         time = self._text()
@@ -206,8 +206,10 @@ class _Header:
         if self._at <= len(self._data):
             return self._data[self._at - size : self._at]
         if len(self._data) < HEADER_BYTES_MAX:
-            raise _damaged("its header is cut short")
-        raise errors.TooLarge(f"a change's texts and dependencies may have {HEADER_BYTES_MAX // KIB} KiB")
+            raise _damaged("its header is truncated")
+        raise errors.TooLarge(
+            f"a change's texts and dependencies may have at most {HEADER_BYTES_MAX // KIB} KiB"
+        )
 
     def _number(self) -> int:
         return int.from_bytes(self._take(8), "little")
@@ -233,7 +235,7 @@ class _Header:
             if (kind := self._take(len(_BLAKE3))) == _BLAKE3:
                 names.append(self._take(blake3.digest_size))
             elif kind != _NO_HASH:
-                raise _damaged("it names a change by another hash than BLAKE3")
+                raise _damaged("it refers to a change by a hash other than BLAKE3")
         return tuple(names)
 
 

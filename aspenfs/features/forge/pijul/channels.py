@@ -51,7 +51,7 @@ class PijulRepository:
     def channel(self, name: str) -> Channel:
         """Returns the channel of this name. Raises NotFound."""
         if (channel := self.find_channel(name)) is None:
-            advice = f"`aspen forge channel create {self.repository.settings.name} NAME` makes one"
+            advice = f"`aspen forge channel create {self.repository.settings.name} NAME` creates one"
             raise errors.NotFound(f"there is no channel {name[:100]!r}: {advice}")
         return channel
 
@@ -117,7 +117,7 @@ class PijulRepository:
             raise errors.NotPermitted(f"{settings.name}: {who.name} may not write")
         if not records.CHANNEL_NAME.fullmatch(title):
             raise errors.InvalidArgument(
-                f"not the name of a channel: {title[:100]!r}: letters, digits, . _ + -"
+                f"invalid channel name {title[:100]!r}: use letters, digits and . _ + -"
             )
         return [self.repository.still_exists(), unchanged(self._store, self._channel_key(title))]
 
@@ -168,11 +168,15 @@ class PijulRepository:
                 raise errors.Conflict(f"{spell(name)} depends on {spell(needed)}, which {title} lacks")
         for other in await self._with_dependents(channel, leaving):
             if other not in leaving:
-                raise errors.Conflict(f"{spell(other)} on {title} depends on what {spell(name)} replaces")
+                raise errors.Conflict(
+                    f"{spell(other)} on {title} depends on a change that {spell(name)} replaces"
+                )
         key = self._channel_key(title)
         replaced = channel.replaced.union(change.replaces)
         if len(channel.log) - len(leaving) + len(replaced) >= CHANGES_MAX:
-            raise errors.TooLarge(f"a channel may have {CHANGES_MAX} changes, with those that they replace")
+            raise errors.TooLarge(
+                f"a channel may have at most {CHANGES_MAX} changes, including replaced ones"
+            )
         if not change.replaces:
             txn.operations.append(merge(key, *channel.appending(name)))
             return await self._commit_with(txn, name, change)
@@ -258,7 +262,7 @@ class PijulRepository:
         if is_new and title in titles:
             raise errors.AlreadyExists(f"there is a channel {title} already").because(Reason.CHANNEL_EXISTS)
         if is_new and len(titles) >= CHANNELS_MAX:
-            raise errors.TooLarge(f"a repository may have {CHANNELS_MAX} channels: delete some")
+            raise errors.TooLarge(f"a repository may have at most {CHANNELS_MAX} channels: delete some")
         return compares
 
     async def adopt(self, name: bytes, change: Change, keeps_chunks: Compare) -> None:

@@ -42,7 +42,7 @@ def list_(settings: GlobalOptions, repo: str, as_json: bool) -> None:
 @json_option
 @click.pass_obj
 def create(settings: GlobalOptions, repo: str, name: str, source: str | None, as_json: bool) -> None:
-    """Make the channel NAME, empty or as a fork."""
+    """Create the channel NAME, empty or as a fork."""
     created = request(settings, "forge.channel.create", name=repo, channel=name, source=source)
     if as_json:
         print_json(created)
@@ -52,7 +52,7 @@ def create(settings: GlobalOptions, repo: str, name: str, source: str | None, as
 @channel.command()
 @_repository
 @click.argument("name")
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.pass_obj
 def delete(settings: GlobalOptions, repo: str, name: str, yes: bool) -> None:
     """Delete the channel NAME. The files of its changes stay."""

@@ -106,7 +106,7 @@ class Channel(NamedTuple):
 def read_channel(value: bytes) -> Channel:
     _check_format(value)
     if len(value) % _ENTRY.size != _HEAD.size:
-        raise errors.InvalidArgument("the row of a channel is cut short")
+        raise errors.InvalidArgument("the row of a channel is truncated")
     _, identity, next_position = _HEAD.unpack_from(value)
     entries = list(_ENTRY.iter_unpack(value[_HEAD.size :]))
     log = {name: position for position, name in entries if position != _REPLACED}
@@ -115,7 +115,9 @@ def read_channel(value: bytes) -> Channel:
 
 def _check_format(value: bytes) -> None:
     if value[:1] != bytes([rows.FORMAT]):
-        raise errors.NotSupported(f"a row of Pijul in format {value[:1].hex()}: a newer release wrote it")
+        raise errors.NotSupported(
+            f"a Pijul row has the unknown format {value[:1].hex()}: a newer release wrote it"
+        )
 
 
 def faults(channel: Channel, stored: Callable[[bytes], Change | None]) -> Iterator[str]:

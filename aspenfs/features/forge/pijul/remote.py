@@ -35,7 +35,7 @@ from aspenfs.web.connection import HttpConnection
 from aspenfs.web.worker import client_of
 
 COMMAND: Final = re.compile(r"^pijul protocol --version 3 --repository ")
-_NEEDS_ENGINE: Final = "the forge has no archives and no single paths of a channel: clone all of it"
+_NEEDS_ENGINE: Final = "the forge does not support archives or partial clones: clone the whole channel"
 _LINE_BYTES_MAX: Final = 16 * KIB
 _PIECE_BYTES: Final = 128 * KIB  # in memory for each download
 _LINES_A_STEP: Final = 64  # some milliseconds
@@ -44,7 +44,7 @@ _LISTINGS_KEPT: Final = 4096
 
 def _name(text: str) -> bytes:
     if (name := read_name(text)) is None:
-        raise errors.InvalidArgument(f"not the name of a change: {text[:60]!r}")
+        raise errors.InvalidArgument(f"invalid change hash: {text[:60]!r}")
     return name
 
 
@@ -124,7 +124,7 @@ class HttpRemote:
         elif "state" in query:
             body = _state(pijul.channel(title), query["state"])
         elif "changelist" not in query:
-            raise errors.NotSupported("the forge does not know this request of Pijul")
+            raise errors.NotSupported("the forge does not support this Pijul request")
         elif "path" in query:
             status = 501
             body = json.dumps({"PathNotFound": {"path": _NEEDS_ENGINE}}).encode()
@@ -144,7 +144,7 @@ class HttpRemote:
         if title == MAIN or pijul.channel_names() == [MAIN]:
             return MAIN
         raise errors.InvalidArgument(
-            f"by HTTPS, name the channel twice: pijul push --to-channel {title}:{title}"
+            f"over HTTPS, name the channel twice: pijul push --to-channel {title}:{title}"
         )
 
 
@@ -189,7 +189,7 @@ async def converse(session: SshSession, visitor: Visitor, repository: Repository
             case ["archive" | "changelist", *_]:
                 raise errors.NotSupported(_NEEDS_ENGINE)
             case _:
-                raise errors.NotSupported(f"the forge does not know this request of Pijul: {line[:40]!r}")
+                raise errors.NotSupported(f"the forge does not support this Pijul request: {line[:40]!r}")
 
 
 async def _send_change(session: SshSession, pijul: PijulRepository, name: bytes) -> None:

@@ -44,7 +44,9 @@ class ConcurrencyLimit:
         with trio.move_on_after(0 if is_crowded else WAITING_S) as time_limit:
             await self._free.acquire()
         if time_limit.cancelled_caught:
-            raise errors.Overloaded(f"this host runs too many {self._work}: try again, or use another host")
+            raise errors.Overloaded(
+                f"this host is running too many {self._work}: try again, or use another host"
+            )
         try:
             yield
         finally:
@@ -150,7 +152,9 @@ async def _start(
             stderr=subprocess.PIPE,
         )
     except FileNotFoundError:
-        raise errors.NotSupported("this host has no git: install it, or ask another host") from None
+        raise errors.NotSupported(
+            "git is not installed on this host: install it, or use another host"
+        ) from None
     except OSError as error:
         raise errors.Overloaded(f"this host cannot start git: {error.strerror}") from None
 

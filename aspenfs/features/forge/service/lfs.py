@@ -108,9 +108,11 @@ async def _verify(
     except ExceptionGroup as group:
         raise group.exceptions[0] from None
     if size != pointer.size:
-        raise errors.InvalidArgument(f"the content of LFS object {pointer.oid} has not {pointer.size} bytes")
+        raise errors.InvalidArgument(
+            f"the content of LFS object {pointer.oid} is not {pointer.size} bytes long"
+        )
     if digest.hexdigest() != pointer.oid:
-        raise errors.InvalidArgument(f"the content of LFS object {pointer.oid} has another SHA-256")
+        raise errors.InvalidArgument(f"the content of LFS object {pointer.oid} does not match its SHA-256")
 
 
 async def find_pointers(path: Path, revisions: Iterable[bytes] | None = None) -> set[Pointer]:

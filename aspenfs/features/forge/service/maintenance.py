@@ -144,10 +144,10 @@ def _logged(what: str, part: str = "", task: recurring.RecurringTask = recurring
     try:
         yield
     except (errors.Conflict, errors.Stale, errors.NotFound, errors.ClusterError) as error:
-        log.info("upkeep of %s put off: %s", what, error)
+        log.info("maintenance of %s put off: %s", what, error)
     except errors.AspenError as error:
-        log.warning("upkeep of %s failed: %s", what, error)
+        log.warning("maintenance of %s failed: %s", what, error)
         task.failed(str(error), part)  # even a transient one: the next attempt may be an hour away
     except Exception as error:
         task.failed(error, part)
-        log.exception("upkeep of %s failed", what)
+        log.exception("maintenance of %s failed", what)

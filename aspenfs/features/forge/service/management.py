@@ -57,9 +57,7 @@ async def _create(requester: Requester, given: JSON) -> Mapping[str, Any]:
     settings = {field: given[field] for field in given if field != "name"}
     await _permit(requester, SecretsOperation.CREATE, name)
     if not requester.who.is_named:
-        raise errors.NotPermitted(
-            "this token belongs to nobody, so the repository would have no admin: log in"
-        )
+        raise errors.NotPermitted("this token has no owner, so the repository would have no admin: log in")
     return await _described(requester, await requester.service.forge.create(name, requester.who, **settings))
 
 

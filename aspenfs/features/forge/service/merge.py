@@ -31,7 +31,9 @@ from aspenfs.seams import Clock
 MERGES_MAX: Final = 2  # at once, on one host; as many trials
 STEP_S: Final = 120  # for each run of git
 REBASED_COMMITS_MAX: Final = 100  # each runs git five times or more
-_NOT_LINEAR: Final = "its commits one by one do not give what its diff shows: rebase in a clone, or merge it"
+_NOT_LINEAR: Final = (
+    "applying its commits one by one does not reproduce its diff: rebase in a clone, or merge it"
+)
 _PERSON: Final = re.compile(r"^([^<>\n]*)<([^<>\n]*)>", re.MULTILINE)
 _ENDS_WITH_TRAILERS: Final = re.compile(r"\n\n(?:[\w-]+: .*\n)+\Z")
 
@@ -122,7 +124,7 @@ class GitMerger:
                 listed = (await _git(path, "rev-list", *walk, f"{tip}...{head}")).encode().split()
                 if len(listed) > REBASED_COMMITS_MAX:
                     raise errors.InvalidArgument(
-                        f"more than {REBASED_COMMITS_MAX} commits: rebase in a clone"
+                        f"cannot rebase more than {REBASED_COMMITS_MAX} commits: rebase in a clone"
                     )
                 onto = await _read_commit(git, tip.encode())
                 for identity in listed:

@@ -31,8 +31,8 @@ class MirrorMonitor:
                     if not (settings := self._forge.by_id(identity).settings).deleted:
                         findings.append(_finding(settings.name, mirror, host.name if host else ""))
         if (more := len(findings) - _NAMED_MAX) > 1:
-            advice = "fix those that are named, and the next ones appear"
-            findings[_NAMED_MAX:] = [conditions.MIRROR_FAILING(f"{more:,} more mirrors fail", advice)]
+            advice = "fix the listed mirrors, and the next ones will be listed"
+            findings[_NAMED_MAX:] = [conditions.MIRROR_FAILING(f"{more:,} more mirrors are failing", advice)]
         return findings
 
     def series(self) -> Mapping[str, float]:
@@ -47,8 +47,8 @@ def _finding(name: str, mirror: mirrors.Mirror, host: str) -> conditions.Finding
         why = "its host is no longer a member"
         advice = f"set it up on another one with `{command} ADDRESS{' --push' if mirror.push else ''}`"
     return conditions.MIRROR_FAILING(
-        f"the mirror of {name} fails ({last_success(mirror.succeeded_ns)}): {why}",
-        f"{advice}; `{command} --stop` ends it",
+        f"the mirror of {name} is failing ({last_success(mirror.succeeded_ns)}): {why}",
+        f"{advice}; `{command} --stop` stops mirroring",
         subject=f"{PATH}/{name}",
         members=[host] if host else (),
     )

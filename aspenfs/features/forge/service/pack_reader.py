@@ -40,7 +40,7 @@ def _check_layout(file: BinaryIO, count: int, object_format: ObjectFormat) -> No
             plain = stream.decompress(data)
             left -= len(plain)
             if not data or left < 0:
-                raise ValueError(f"the object at offset {offset} does not have the size that it states")
+                raise ValueError(f"the object at offset {offset} does not have its declared size")
             if entry.type in (OFS_DELTA, REF_DELTA):
                 delta.append(plain)
         if delta:

@@ -44,11 +44,13 @@ async def verify(service: ForgeService, path: str, kind: str, wire: bytes) -> Ce
     and the errors of `trusted_engine`.
     """
     if not path:
-        raise errors.AccessDenied("this host takes no certificates: see `aspen forge sshd --authority`")
+        raise errors.AccessDenied(
+            "this host does not accept certificates: see `aspen forge sshd --authority`"
+        )
     authority = (await (await trusted_engine(service, path)).public_key()).strip()
     certificate = _signed_by(authority, kind, wire)
     if certificate.type is not serialization.SSHCertificateType.USER:
-        raise errors.NotPermitted("this is the certificate of a host")
+        raise errors.NotPermitted("this is a host certificate, not a user certificate")
     if not certificate.valid_after <= service.forge.clock.time_ns() // 10**9 < certificate.valid_before:
         raise errors.NotPermitted("this certificate has expired, or is not valid yet")
     if certificate.critical_options.keys() - _CHECKED_BY_SSHD:
@@ -66,7 +68,7 @@ async def verify(service: ForgeService, path: str, kind: str, wire: bytes) -> Ce
     voided_ns = await service.secrets.opened().tokens.rows.own_voided_ns(*named)
     if voided_ns and certificate.valid_after * 10**9 <= voided_ns:
         raise errors.NotPermitted(
-            "this certificate is older than a revocation of its identity: get a new one"
+            "this certificate was issued before its identity's credentials were revoked: get a new one"
         )
     proof = f"{fingerprint_of(secrets.certified_key(certificate))} serial {certificate.serial:x}"
     return CertifiedEntity(*named.popitem(), proof, authority)
@@ -83,4 +85,4 @@ def _signed_by(authority: str, kind: str, wire: bytes) -> serialization.SSHCerti
             return certificate
     except (ValueError, InvalidSignature, UnsupportedAlgorithm, NotImplementedError):
         pass
-    raise errors.AccessDenied("this certificate is not one of the authority that this host trusts")
+    raise errors.AccessDenied("this certificate was not issued by the authority that this host trusts")

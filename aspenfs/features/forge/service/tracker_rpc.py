@@ -210,7 +210,7 @@ async def _list(request: _Request) -> None:
     before = request.get("before", 0)
     remaining = request.get("limit", 50)
     if remaining > PAGE_ITEMS_MAX and not request.is_privileged:
-        raise errors.InvalidArgument(f"limit: at most {PAGE_ITEMS_MAX}; `before` gives the next page")
+        raise errors.InvalidArgument(f"limit: must be at most {PAGE_ITEMS_MAX}; `before` gives the next page")
     while remaining > 0 and (
         page := await request.tracker.items(kind, state, before=before, limit=remaining, **filters)
     ):
@@ -451,17 +451,17 @@ class TrackerMethod(NamedTuple):
         with trio.move_on_after(ANSWER_S):
             async with person_limit.take(), host.tracker_answers.take():
                 return await self.run(request)
-        raise errors.Overloaded(f"the answer was not made and read within {ANSWER_S} s")
+        raise errors.Overloaded(f"the response was not produced and read within {ANSWER_S} s")
 
 
 def _check_size(name: str, value: object) -> None:
     """Refuses a field of an unprivileged request that is too long, or a list of anything but texts."""
     if isinstance(value, str) and len(value) > FIELD_CHARS_MAX and name not in _LONG_FIELDS:
-        raise errors.TooLarge(f"{name}: more than {FIELD_CHARS_MAX} characters")
+        raise errors.TooLarge(f"{name}: must have at most {FIELD_CHARS_MAX} characters")
     if isinstance(value, list):
         has_other_types = any(type(element) is not str for element in value)
         if len(value) > NAMES_MAX or has_other_types:
-            raise errors.InvalidArgument(f"{name}: not a list of up to {NAMES_MAX} names")
+            raise errors.InvalidArgument(f"{name}: must be a list of at most {NAMES_MAX} names")
 
 
 _ITEM: Final = "name kind number"

@@ -96,7 +96,7 @@ class OldRepositories:
             if not settings.deleted and settings.may_read(self._live.people.who(caller.uid, caller.gid)):
                 return
         self.record(identity, caller, errors.AccessDenied)
-        raise errors.AccessDenied("not a reader of this repository, or it was deleted")
+        raise errors.AccessDenied("you are not a reader of this repository, or it was deleted")
 
     def record(self, identity: bytes, caller: Caller | None, error: type[Exception] | None = None) -> None:
         """Audits a read, under the name that the repository had in the snapshot."""

@@ -124,7 +124,7 @@ class RepositoryCopy:
             await forge.chunks.txn([self._unchanged, keeps_chunks(self._job)], operations, named)
         ).succeeded:
             self._job.old.check()
-            raise errors.Stale("the copy has stood still for too long, and was removed: restore it again")
+            raise errors.Stale("the copy made no progress for too long, and was removed: restore it again")
         self._unchanged = compare_value(key, EQUAL, nameless)
         self._batch = []
         self._digests = []

@@ -58,7 +58,9 @@ from aspenfs.stored.job import PresentRows, Restore, shown
 
 _REFUSALS: Final = errors.NotPermitted, errors.AlreadyExists, errors.InvalidArgument, errors.Stale
 _BEAT_S: Final = 0.25
-_WAY_OUT: Final = "restore it beside with --to, or first lift its rule with `aspen forge set --unprotect`"
+_WAY_OUT: Final = (
+    "restore it under another name with --to, or first lift its rule with `aspen forge set --unprotect`"
+)
 
 
 class RepositoriesRestore:
@@ -180,7 +182,7 @@ class RepositoriesRestore:
                 continue
             former = former_names.get(live_ids[name])
             if former is None:
-                reason = f"a restore deletes no repository; `aspen forge delete {name.decode()}` does"
+                reason = f"a restore cannot delete a repository; use `aspen forge delete {name.decode()}`"
                 await self._report.note(SKIPPED, path_of(name), reason=reason)
                 continue
             rename = partial(forge.rename, name.decode(), former.decode(), self._who)
@@ -211,8 +213,8 @@ class RepositoriesRestore:
         targets = [(name, part) for name in live_ids if (part := subject_of(name, job.to)) is not None]
         if not targets:
             raise errors.NotFound(
-                f"{shown(KIND, job.to)} is in no repository that exists now: restore {top} as a whole, or "
-                "name a path in another repository with --to"
+                f"{shown(KIND, job.to)} is not in an existing repository: restore {top} as a whole, "
+                "or name a path in another repository with --to"
             )
         live_name, to = targets[0]
         live = self._forge.by_id(live_ids[live_name])
@@ -220,7 +222,7 @@ class RepositoriesRestore:
         is_other_channel = is_channel and dirname(to) == dirname(subject) == CHANNELS
         if not (to == subject or is_other_ref or is_other_channel):
             raise errors.InvalidArgument(
-                f"{source} cannot become {shown(KIND, job.to)}: name one of its kind"
+                f"{source} cannot be restored as {shown(KIND, job.to)}: name a target of the same kind"
             )
         if subject in (POLICY, DESCRIPTION):
             await self._restore_setting(old, live, subject, job.overwrites)

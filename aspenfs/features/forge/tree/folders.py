@@ -60,7 +60,9 @@ class RepositoryFolder(ForgeNode):
         return directory_attr(ino, 0o555, 0, 0, self._made_ns)
 
     def refusal(self) -> errors.AspenError:
-        return errors.NotPermitted("a folder holds only folders, and bare repositories that end in .git")
+        return errors.NotPermitted(
+            "a folder can contain only folders, and bare repositories that end in .git"
+        )
 
     async def find(self, name: bytes, caller: Caller | None) -> ForgeNode:
         """Looks up a repository or folder, with the same result for all users.
@@ -200,8 +202,8 @@ class WritableFolder(RepositoryFolder):
             await self._permit(caller, SecretsOperation.CREATE, f"{path}/")
             if ~mode & _OPEN_TO_ALL:
                 raise errors.NotPermitted(
-                    f"{path}: a folder cannot be private. Make it with umask 022, and name the readers of "
-                    "each repository"
+                    f"{path}: a folder cannot be private. Create it with umask 022, "
+                    "and name the readers of each repository"
                 )
             if not self._keep(path, caller.uid):
                 raise errors.NoSpace(f"you have {EMPTY_FOLDERS_MAX} empty folders: remove some")
@@ -232,7 +234,7 @@ class WritableFolder(RepositoryFolder):
         if not isinstance(target, WritableFolder) or name.endswith(suffix) != new_name.endswith(suffix):
             raise self.refusal()
         if flags & ~RENAME_NOREPLACE:
-            raise errors.InvalidArgument("flags of renameat2(2)")
+            raise errors.InvalidArgument("these renameat2(2) flags are not supported")
         await self._fresh()
         path = self.path_of(name)
         new_path = target.path_of(new_name)

@@ -102,7 +102,7 @@ class InheritedNode(ForgeNode):
         kind = self._kind
         details = self.description[len(NodeRecord._fields) :]
         if kind == "lost":
-            raise errors.Lost("this file was in the memory of the previous daemon")
+            raise errors.Lost("this file was lost when the daemon restarted")
         if kind == "folder":
             return folder(*details)
         with suppress(errors.NotFound):
@@ -194,7 +194,7 @@ class ReopenedFile(OpenFile):
         if self._file is None:
             await self._open()
         if self._file is None:
-            raise errors.Lost("the content that was opened is gone with the previous daemon: open it again")
+            raise errors.Lost("the opened content was lost when the daemon restarted: open it again")
         return await self._file.read(offset, size)
 
     async def release(self) -> None:

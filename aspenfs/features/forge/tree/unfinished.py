@@ -224,7 +224,7 @@ def reopen(node: ForgeNode, description: Sequence[Any]) -> OpenFile:
         case UpdateHookFile():
             hook = decode(UpdateHookRecord, description)
             return OpenUpdateHookFile(node.area, node.area.people.who(hook.uid, hook.gid), hook.unread)
-    raise errors.Lost("this file was in the memory of the previous daemon")
+    raise errors.Lost("this file was lost when the daemon restarted")
 
 
 def _handler(area: MountedRepository, file: LocalFile) -> GitWriteHandler:

@@ -27,7 +27,7 @@ def routes(service: ForgeService) -> list[BaseRoute]:
 async def _answer(service: ForgeService, exchange: ApiExchange) -> None:
     caller = exchange.credentials
     if caller.token is None:
-        raise errors.AccessDenied("permission denied: show a token")
+        raise errors.AccessDenied("permission denied: a token is required")
     name = exchange.path.replace("/", ".")
     if name not in _METHOD_NAMES:
         raise errors.NotFound(f"there is no method {exchange.path[:60]!r}").because(Reason.NO_ROUTE)

@@ -179,14 +179,14 @@ class Visitor:
         who = self.changer(repository)
         if not self.is_named:
             raise errors.NotPermitted(
-                "this token belongs to nobody, so it cannot write issues, patches or reviews: "
+                "this token has no owner, so it cannot write issues, patches or reviews: "
                 "get one with `aspen forge token NAME`"
             )
         return who
 
     def _require_credentials(self) -> None:
         if self.is_anonymous:
-            raise errors.AccessDenied("this needs a token: get one with `aspen forge token NAME`")
+            raise errors.AccessDenied("a token is required: get one with `aspen forge token NAME`")
 
 
 def _path(repository: Repository) -> str:
@@ -395,7 +395,7 @@ def _credentials(headers: "Headers") -> tuple[str, str | None]:
     try:
         user, _, password = base64.b64decode(value.strip(), validate=True).partition(b":")
     except ValueError:
-        raise errors.AccessDenied("the header Authorization is not in base64") from None
+        raise errors.AccessDenied("the Authorization header is not valid base64") from None
     if not password:  # as from https://TOKEN@host/
         return "", user.decode(errors="replace") or None
     return user.decode(errors="replace"), password.decode(errors="replace")

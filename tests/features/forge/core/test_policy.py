@@ -30,7 +30,7 @@ def test_a_policy_survives_its_file() -> None:
 
 def test_a_wrong_policy_is_refused_by_line_or_field() -> None:
     for text, where in (
-        ("", "readers: is missing"),
+        ("", "readers: must be set"),
         (f"{ROLES}reporters = ci", "line 4"),
         (f"{ROLES}fsck = 1", "'fsck'"),
         (f'{ROLES}reporters = "ci"', "reporters: "),

@@ -198,7 +198,7 @@ async def test_a_rebase_that_would_lose_the_changes_of_a_merge_commit_is_refused
     git(at.work, "merge", "--no-commit", "main")
     at.commit({"f": "only in the merge"})
     await at.propose()
-    with pytest.raises(errors.InvalidArgument, match="what its diff shows"):
+    with pytest.raises(errors.InvalidArgument, match="does not reproduce its diff"):
         await at.tracker.merge(1, BOB, method="rebase")
 
 

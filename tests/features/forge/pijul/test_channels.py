@@ -63,14 +63,14 @@ async def test_a_refused_push_changes_nothing(team, monkeypatch):
     monkeypatch.setattr(change_file, "FILE_BYTES_MAX", 10_000)
     for cause, *arguments in (
         (f"depends on {AMENDED.hash}", AGAIN),
-        ("depends on what .* replaces", AMENDED),
+        ("depends on a change that .* replaces", AMENDED),
         (f"depends on {EDIT.hash}", made_up(needs=[EDIT], replaces=[EDIT])),
         ("not a valid change", OTHER._replace(data=ADD.data)),
         ("no channel 'dev'", OTHER, "dev"),
-        ("not the name of a channel", OTHER, "a/b"),
+        ("invalid channel name", OTHER, "a/b"),
         ("may not write", OTHER, "main", READER),
         ("may not write", OTHER, "main", CONTRIBUTOR),
-        ("may have 4 changes", OTHER),
+        ("may have at most 4 changes", OTHER),
         ("record it in parts", made_up(contents=Random(1).randbytes(10_000))),
     ):
         with pytest.raises(errors.AspenError, match=cause):

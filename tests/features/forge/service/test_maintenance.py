@@ -123,7 +123,7 @@ async def test_a_bug_in_one_repository_does_not_end_the_turn(
     await maintenance.maintain_repositories(team.forge, GitHost(tmp_path / "host"))
     assert [one.message for one in caplog.records if one.exc_info] == [
         "upkeep of r failed",
-        "upkeep of s failed",
+        "maintenance of s failed",
     ]
     caplog.clear()
 
@@ -138,7 +138,7 @@ def test_tidying_goes_on_after_an_error_of_the_disk(
             await copies.keep_tidy()
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
-    assert caplog.text.count("cannot be tidied") == 2
+    assert caplog.text.count("cannot clean up the pack cache") == 2
     caplog.clear()
 
 

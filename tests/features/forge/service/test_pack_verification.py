@@ -125,7 +125,7 @@ async def test_each_level_of_fsck_refuses_more(
 async def test_a_host_without_git_does_not_skip_fsck(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     hosted = await Hosted(tmp_path).create(fsck="objects")
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(errors.NotSupported, match="no git"):
+    with pytest.raises(errors.NotSupported, match="git is not installed"):
         await hosted.take(GOOD)
 
 

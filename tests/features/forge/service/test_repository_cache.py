@@ -172,7 +172,7 @@ async def test_the_children_of_git_end_with_their_reader(tmp_path: Path) -> None
 
 @in_trio_without_leaks
 async def test_a_host_without_git_says_so(tmp_path: Path) -> None:
-    with pytest.raises(errors.NotSupported, match="no git"):
+    with pytest.raises(errors.NotSupported, match="git is not installed"):
         await capture_git(tmp_path, "version", environment={"PATH": str(tmp_path)})
 
 

@@ -68,7 +68,9 @@ async def test_tokens_are_bounded_in_number_and_time_and_revoked_only_by_their_o
     lasting = await at.personal("lasting", read=["*"], ttl="8760h")
     await at.refuses("already", at.ann, "account.create-token", name="lasting", read=["*"])
     await at.refuses("needs a scope", at.ann, "account.create-token", name="t")
-    await at.refuses("not the name", at.ann, "account.create-token", name="t", read=["../secret/*"])
+    await at.refuses(
+        "invalid repository name", at.ann, "account.create-token", name="t", read=["../secret/*"]
+    )
 
     async def make(name):
         try:
@@ -102,12 +104,12 @@ async def test_repositories_are_made_in_ones_folders_and_managed_by_admins_with_
     at = await Office().start()
     assert (await at.visitor(at.ann)).folders() == ["ann/", "team/"]
     for name in ("bob/a", "a", "ann", "anne/a", "ann/../bob/a"):
-        await at.refuses("create and sudo|not the name", at.ann, "forge.create", name=name)
+        await at.refuses("create and sudo|invalid repository name", at.ann, "forge.create", name=name)
     assert (await at.ask(at.ann, "forge.create", name="/ann/a.git", readers=[]))["admins"] == ("ann",)
     await at.ask(at.ann, "forge.create", name="team/a")
     assert [one["name"] for one in await at.ask(at.bob, "forge.list")] == ["team/a"]
     await at.refuses("that you may read", at.bob, "forge.policy", name="ann/a")
-    await at.refuses("takes an admin", at.bob, "forge.set", name="team/a", admins=["bob"])
+    await at.refuses("only an admin may", at.bob, "forge.set", name="team/a", admins=["bob"])
     await at.refuses("lose this role", at.ann, "forge.set", name="team/a", admins=["an"])
     await at.refuses(
         "lose this role", at.ann, "forge.policy", name="team/a", text="readers=[]\nwriters=[]\nadmins=[]"

@@ -146,7 +146,7 @@ async def test_an_unfinished_file_is_its_users_until_it_is_abandoned(team: Team,
     await paths.create(OWN + "2", b"A")
     paths.caller = user(4711)
     for call in (paths.create, paths.unlink):
-        with pytest.raises(errors.NotPermitted, match="another user's"):
+        with pytest.raises(errors.NotPermitted, match="belongs to another user"):
             await call(OWN)
     paths.tree.drop_abandoned()
     assert await paths.read(OWN) == b"Abc"

@@ -101,7 +101,7 @@ async def test_each_method_needs_the_rights_of_the_token_and_of_the_repository(t
 
     await team.forge.change("r", ADMIN, readers=["*"])
     for status, cause, method, fields in (
-        (403, "no writer", "label", {"number": 2, "add": ["x"]}),
+        (403, "not a writer", "label", {"number": 2, "add": ["x"]}),
         (403, "omit --as", "label", {"number": 2, "add": ["x"], "user": "root"}),
         (404, "no method", "policy", {"text": ""}),
         (400, "no field", "show", {"number": 1, "limit": 1}),

@@ -49,7 +49,7 @@ def test_a_broken_body_is_refused(messages: list[Any], encoding: bytes, cause: s
 
 @pytest.mark.parametrize(
     ("digits", "options", "cause"),
-    [(50, [], "full ids"), (40, [b"\xff"], "not UTF-8"), (40, [b"x" * 60_000] * 3, "send fewer")],
+    [(50, [], "full object ids"), (40, [b"\xff"], "not UTF-8"), (40, [b"x" * 60_000] * 3, "send fewer")],
 )
 def test_wrong_commands_of_a_push_are_refused(digits: int, options: list[bytes], cause: str) -> None:
     command = b"%b %b refs/heads/main\0push-options" % (b"0" * digits, b"1" * digits)

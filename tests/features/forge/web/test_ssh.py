@@ -224,7 +224,7 @@ async def test_a_session_gets_only_what_its_key_allows_now(team, tmp_path, monke
             "sh -c id": "has no shell",
             "git-upload-pack 'r' --help": "has no shell",
             "git-upload-pack 'r": "has no shell",
-            "git-upload-pack '../r'": "not the name of a repository",
+            "git-upload-pack '../r'": "invalid repository name",
             "git upload-pack 'closed.git'": "no repository 'closed' that you may read",
             "git upload-pack 'missing.git'": "that one of your policies allows read",
             "git-receive-pack 'theirs'": "neither a writer nor a contributor",
@@ -232,7 +232,7 @@ async def test_a_session_gets_only_what_its_key_allows_now(team, tmp_path, monke
             assert expected in (printed := await host.ask(command))
             assert "hidden" not in printed
         arguments = pkt_line.line(b"argument --add-file=ssh\n") + pkt_line.FLUSH
-        assert "takes only" in await host.ask("git-upload-archive r", stdin=arguments)
+        assert "supports only" in await host.ask("git-upload-archive r", stdin=arguments)
         assert "ok refs/heads/a" in await host.ask("git-receive-pack r", stdin=creation(team, "refs/heads/a"))
 
         monkeypatch.setattr("aspenfs.features.forge.web.ssh.commands.PERSON_SESSIONS_MAX", 2)
@@ -287,16 +287,16 @@ async def test_a_certificate_stands_for_the_one_entity_whose_id_it_names(team, t
             assert "restrict" not in await host.ask(key=certificate, verb="lookup")
 
         good = await signed(f"ann,{bob}")
-        await check_refused(good, "takes no certificates")
+        await check_refused(good, "does not accept certificates")
         host.socket.settings = host.socket.settings._replace(authority="ssh")
         assert "Hello bob!" in await host.ask(key=good)
         assert f'cert-authority,principals="{bob}" ssh-ed25519' in await host.ask(key=good, verb="lookup")
         for principals in ("bob", "", f"{ann},{bob}"):
             await check_refused(await signed(principals), "exactly one principal")
-        await check_refused(await signed(bob, "other"), "not one of the authority")
+        await check_refused(await signed(bob, "other"), "not issued by the authority")
         changed = base64.b64decode(good.split()[1]).replace(bob.encode(), ann.encode())
-        await check_refused(f"type {base64.b64encode(changed).decode()}", "not one of the authority")
-        await check_refused(await signed(bob, cert_type="host"), "of a host")
+        await check_refused(f"type {base64.b64encode(changed).decode()}", "not issued by the authority")
+        await check_refused(await signed(bob, cert_type="host"), "a host certificate")
         await check_refused(await signed(bob, critical_options={"force-command": "true"}), "critical option")
         await host.write("identity/entity/name/bob", disabled=True)
         assert "disabled" in await host.ask(key=good)
@@ -340,7 +340,7 @@ async def test_git_lfs_transfers_objects_and_locks_files(team, tmp_path):
         assert sorted(re.findall(r"owner \w+ (\w+)", said)) == ["ours", "theirs"]
         await team.forge.change("r", ADMIN, writers=[], contributors=[])
         assert "ann may not write" in await host.ask(command, stdin=requests[0] + requests[-1])
-        assert "not the protocol" in await host.ask(command, stdin=b"junk")
+        assert "malformed git-lfs-transfer request" in await host.ask(command, stdin=b"junk")
 
 
 def message(*lines, data=None):
@@ -376,7 +376,7 @@ async def test_pijul_pushes_and_fetches_in_one_session_until_a_refusal(team, tmp
         lines = f"state main\nchangelist main 1\npartial {ADD.hash}\narchive main\n".encode()
         said = await host.ask(PIJUL, stdin=b"pushsig main a b\n" + applying(ROOT, ADD) + lines)
         file = (len(ADD.data).to_bytes(8) + ADD.data).decode(errors="replace")
-        answers = f"1 {ADD.state} ", f"1.{ADD.hash}.{ADD.state}\n\n", file, "clone all of it"
+        answers = f"1 {ADD.state} ", f"1.{ADD.hash}.{ADD.state}\n\n", file, "clone the whole channel"
         assert all(answer in said for answer in answers), said
         assert "a line may have" in await host.ask(PIJUL, stdin=b"x" * 20_000)
         assert "record it in parts" in await host.ask(

@@ -313,7 +313,7 @@ def _of_size(blocks: Iterable[bytes], size: int) -> Iterator[bytes]:
     for block in blocks:
         received += len(block)
         if received > size:
-            raise NotSupplied(f"it has more than the {size} bytes that Gitea lists")
+            raise NotSupplied(f"the download is larger than the {size} bytes that Gitea lists")
         yield block
     if received < size:
-        raise NotSupplied(f"it has {received} of the {size} bytes that Gitea lists")
+        raise NotSupplied(f"received only {received} of the {size} bytes that Gitea lists")

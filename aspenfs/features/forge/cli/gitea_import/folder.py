@@ -48,7 +48,7 @@ def private_folder(path: str) -> Iterator["Folder"]:
     try:
         if os.fstat(descriptor).st_mode & 0o077:
             raise Failure(
-                f"{_shown(path)} is open to other users, and releases and attachments may be private",
+                f"{_shown(path)} is accessible to other users, and releases and attachments may be private",
                 advice=f"name a new folder, or run `chmod 700 {_shown(shlex.quote(path))}`",
             )
         yield Folder(descriptor, os.path.abspath(path))
@@ -74,7 +74,7 @@ class Folder:
                     fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 except BlockingIOError:
                     raise Failure(
-                        f"another import is saving to {_shown(path)}", advice="wait until it has ended"
+                        f"another import is saving to {_shown(path)}", advice="wait until it has finished"
                     ) from None
                 _remove_partial(descriptor)  # of an import that was killed
             yield Folder(descriptor, path)
@@ -179,7 +179,7 @@ def _failures(path: str) -> Iterator[None]:
         remedy = "free some space there" if is_full else "correct that, or name another folder"
         raise Failure(
             f"cannot save to {_shown(path)}: {error.strerror}",
-            advice=f"{remedy}; the same command continues",
+            advice=f"{remedy}, then run the same command again to resume",
             name=type(error).__name__,
         ) from error
 

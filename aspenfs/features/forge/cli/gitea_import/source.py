@@ -69,7 +69,7 @@ class Source:
         path = (url.path or "") if url else ""
         *prefix, owner, name = ["", "", *path.rstrip("/").removesuffix(".git").split("/")]
         if url is None or not owner or url.query:
-            raise click.UsageError("--gitea takes an address such as https://git.example.org/team/app")
+            raise click.UsageError("--gitea needs an address such as https://git.example.org/team/app")
         if url.auth:
             raise click.UsageError(f"give the token by --token-file or ${TOKEN_VARIABLE}, not in the address")
         origin = f"{url.scheme}://{url.netloc}"
@@ -91,7 +91,10 @@ class Source:
         if self._secret:
             self._headers["Authorization"] = f"Basic {self._basic}"
             if self._client.is_exposed:
-                click.echo(f"aspen: {url.host} is asked by http: the network sees the token", err=True)
+                click.echo(
+                    f"aspen: {url.host} is reached over plain HTTP, so the token is sent unencrypted",
+                    err=True,
+                )
 
     @cached_property
     def git_environment(self) -> dict[str, str]:
@@ -193,12 +196,12 @@ class Source:
         A Gitea with an object store redirects to a signed address, which needs no token and is never printed.
         """
         if not UUID.fullmatch(uuid):
-            raise NotSupplied("that is not a UUID")
+            raise NotSupplied("the attachment's id is not a valid UUID")
 
         def receive_file(headers: HTTPMessage, blocks: Iterator[bytes]) -> None:
             is_page = headers.get_content_type() == "text/html" and "Content-Disposition" not in headers
             if is_page:
-                raise NotSupplied("a web page came in its place, perhaps to sign in")
+                raise NotSupplied("received a web page instead of the file, perhaps a sign-in page")
             receive(headers, blocks)
 
         address = f"{self._root}/attachments/{uuid}"
@@ -211,11 +214,11 @@ class Source:
                 address = urljoin(address, answer.headers.get("Location", ""))
                 url = parse_url(address)
             except ValueError:
-                raise NotSupplied(f"{server} redirects to something else than an HTTP address") from None
+                raise NotSupplied(f"{server} redirects to an address that is not HTTP or HTTPS") from None
             server = f"{'https' if url.has_tls else 'http'}://{url.authority}"
             answer = self._send(self._store(server), server, url.target, {}, receive_file)
         if answer.status in _REDIRECTS:
-            raise NotSupplied(f"it is redirected more than {REDIRECTS_MAX} times")
+            raise NotSupplied(f"too many redirects: the limit is {REDIRECTS_MAX}")
         if answer.status != 200:
             raise NotSupplied(f"status {answer.status} from {server}")
 
@@ -241,7 +244,7 @@ class Source:
         if 300 <= answer.status < 400:
             moved = without_credentials(answer.headers.get("Location", "")).replace("/api/v1/repos/", "/")
             advice = f"if you trust it with the token, give that address: {quoted(moved, self._hidden)}"
-            raise Failure(f"{self.address} sends its clients elsewhere", advice=advice)
+            raise Failure(f"{self.address} redirects to another address", advice=advice)
         try:
             body = json.loads(answer.body)
         except (ValueError, RecursionError):
@@ -274,17 +277,17 @@ class Source:
         def waiting(wait_s: float, cause: str) -> None:
             self._waiting(f"waiting {wait_s:g} s for the source: {quoted(cause, self._hidden)}")
 
-        advice = "repeat the command later; it continues"
+        advice = "run the command again later to resume"
         try:
             answer = client.request("GET", target, headers, waiting=waiting, receive=receive)
         except errors.TooLarge as error:
             raise Failure(str(error)) from None
         except errors.Unavailable as error:
             if isinstance(error.__cause__, ssl.SSLError):
-                advice = "git's http.sslCAInfo names a CA"
+                advice = "to trust a private CA, set git's http.sslCAInfo"
             raise Failure(f"{server}: {quoted(str(error), self._hidden)}", advice=advice) from None
         if answer.is_rate_limited or answer.status in _LIMITS.retried:
-            cause = "its rate limit is reached" if answer.is_rate_limited else f"status {answer.status}"
+            cause = "rate limit reached" if answer.is_rate_limited else f"status {answer.status}"
             raise Failure(f"{server}: {cause}", advice=advice)
         return answer
 

@@ -25,7 +25,7 @@ def options(address: str) -> list[str]:
     host, _, name = address.removeprefix("aspen://").partition("/")
     if address.startswith("aspen://"):
         if ":" not in host:  # git-lfs would connect to an SSH host called aspen
-            raise errors.NotSupported("git-lfs does not know aspen:// addresses: use a path or HTTPS")
+            raise errors.NotSupported("git-lfs does not support aspen:// addresses: use a path or HTTPS")
         address = f"https://{host}/forge/{name}"  # as git-remote-aspen does
     settings = (f"remote.other.url={address}", "lfs.storage=lfs", "lfs.locksverify=false")
     return [word for setting in settings for word in ("-c", setting)]

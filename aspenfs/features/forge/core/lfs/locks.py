@@ -40,9 +40,9 @@ def check_owner(repository: Repository, who: Principal) -> None:
     """Raises NotPermitted unless the user may hold locks."""
     settings = repository.settings
     if not settings.may_write(who):
-        raise errors.NotPermitted(f"{settings.name}: {who.name} may not lock files: that takes a writer")
+        raise errors.NotPermitted(f"{settings.name}: {who.name} may not lock files: only writers may")
     if not who.is_named:
-        raise errors.NotPermitted("this token belongs to nobody, so it cannot hold locks")
+        raise errors.NotPermitted("this token has no owner, so it cannot hold locks")
 
 
 async def lock(repository: Repository, path: object, who: Principal, now_ns: int) -> tuple[LfsLock, bool]:
@@ -63,7 +63,7 @@ async def lock(repository: Repository, path: object, who: Principal, now_ns: int
             return held, False
         start = _key(repository, "")
         if len(store.range(start, prefix_end(start), limit=LOCKS_MAX, keys_only=True)) == LOCKS_MAX:
-            raise errors.TooLarge(f"a repository may have {LOCKS_MAX} locks: unlock some")
+            raise errors.TooLarge(f"a repository may have at most {LOCKS_MAX} locks: unlock some files")
         compares = [repository.still_exists(), absent(key)]
         if (await store.txn(compares, [put(key, msgpack.packb(new))])).succeeded:
             return new, True
@@ -101,7 +101,7 @@ def of_id(repository: Repository, identity: str) -> LfsLock | None:
 def page(repository: Repository, cursor: str, limit: int) -> tuple[list[LfsLock], str]:
     """Returns some locks from `cursor` on, and the next cursor. The first and the last cursor are empty."""
     if cursor and not _ID.fullmatch(cursor):
-        raise errors.InvalidArgument("cursor: must be the next_cursor of an earlier answer")
+        raise errors.InvalidArgument("cursor: must be the next_cursor of an earlier response")
     limit = limit if 0 < limit < PAGE_LOCKS else PAGE_LOCKS
     lock_rows = repository.store.range(
         _key(repository, cursor), prefix_end(_key(repository, "")), limit=limit + 1

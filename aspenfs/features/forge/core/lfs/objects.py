@@ -58,7 +58,9 @@ class LfsObject(NamedTuple):
 
 def read_object(value: bytes) -> LfsObject:
     if len(value) != _OBJECT.size or value[0] != rows.FORMAT:
-        raise errors.NotSupported(f"an LFS object in format {value[:1].hex()}: a newer release wrote it")
+        raise errors.NotSupported(
+            f"an LFS object has the unknown format {value[:1].hex()}: a newer release wrote it"
+        )
     return LfsObject(*_OBJECT.unpack(value)[1:])
 
 
@@ -254,4 +256,4 @@ class LfsReader:
 
 
 def _interrupted() -> errors.Stale:
-    return errors.Stale("the repository has changed its settings or was deleted during the upload: try again")
+    return errors.Stale("the repository was reconfigured or deleted during the upload: try again")

@@ -54,7 +54,7 @@ def check_pointer(oid: object, size: object) -> Pointer:
     if type(size) is not int or size < 0:
         raise errors.InvalidArgument("size: must be a number of bytes")
     if size > OBJECT_BYTES_MAX:
-        raise errors.TooLarge(f"an LFS object may have {OBJECT_BYTES_MAX // GIB} GiB")
+        raise errors.TooLarge(f"an LFS object may have at most {OBJECT_BYTES_MAX // GIB} GiB")
     return Pointer(oid, size)
 
 

@@ -67,7 +67,7 @@ class SeekableZlibStream:
             except zlib.error as error:
                 raise corrupt_pack_error(offset, str(error)) from None
             if not piece and (state.eof or not data):
-                raise corrupt_pack_error(offset, "an object ends too early")
+                raise corrupt_pack_error(offset, "an object is truncated")
             offset += len(data) - len(state.unconsumed_tail)
             left -= len(piece)
             pieces.append(piece)
@@ -139,7 +139,9 @@ async def read_delta(
             starts.append(starts[-1] + size)
         offset += at
         if len(sources) > instructions_max:
-            raise errors.TooLarge("the deltas of this file are too complex to read here: clone it")
+            raise errors.TooLarge(
+                "the deltas of this file are too complex to read on the server: clone the repository"
+            )
         await yield_to_loop()
     return DeltaInstructions(stream, starts, sources)
 

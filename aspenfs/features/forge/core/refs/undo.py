@@ -45,7 +45,7 @@ def _full_id(
     candidates = [value for value in values if value and value.startswith(given)]
     if not candidates:
         raise errors.NotFound(
-            f"the ref never was at {given.decode()}: `aspen forge reflog` lists its commits"
+            f"the ref was never at {given.decode()}: `aspen forge reflog` lists its commits"
         )
     if len(candidates) > 1:
         raise errors.InvalidArgument(f"several commits begin with {given.decode()}: give more digits")

@@ -175,7 +175,7 @@ def is_kept_patch_ref(repository: Repository, change: RefChange) -> bool:
 def _values_after(changes: Sequence[RefChange]) -> dict[bytes, bytes | None]:
     """Returns the new value of each changed ref. Raises for too many refs, or a bad or repeated name."""
     if len(changes) > CHANGES_MAX:
-        raise errors.TxnTooLarge(f"{len(changes)} refs cannot change as one; the limit is {CHANGES_MAX}")
+        raise errors.TxnTooLarge(f"cannot change {len(changes)} refs atomically; the limit is {CHANGES_MAX}")
     after = {check_ref(change.name): change.new for change in changes}
     if len(after) < len(changes):
         raise errors.InvalidArgument("a ref is named twice in one change")
@@ -311,7 +311,7 @@ class _Attempt:
         if not self._settings.may_push(self._who):
             raise self._refusal(change, f"{self._who.name} is neither a writer nor a contributor")
         if not self._who.is_named:
-            raise self._refusal(change, "a patch needs an author: use a token of `aspen forge token`")
+            raise self._refusal(change, "a patch needs an author: use a token from `aspen forge token`")
         await self._check_value(change)
         changes, pushed = await proposal.plan(self._plan, self._now_ns)
         self._written += changes  # they change only with the patch's row, which is compared
@@ -374,7 +374,8 @@ class _Attempt:
                 raise errors.InvalidArgument("HEAD must point below refs/")
             if name != b"HEAD" and len(repository.refs.symbolic - {name}) >= SYMBOLIC_REFS_MAX:
                 raise errors.TooLarge(
-                    f"{self._settings.name} has {SYMBOLIC_REFS_MAX} symbolic refs: delete one"
+                    f"{self._settings.name} has reached the limit of {SYMBOLIC_REFS_MAX} symbolic refs: "
+                    "delete one"
                 )
         else:
             held = await repository.hold(bytes.fromhex(new.decode())) if OBJECT_ID.fullmatch(new) else None
@@ -479,7 +480,9 @@ class _Attempt:
         start = rows.REF + self._repository.id
         operations = self._plan.operations
         if len({pushed.number for pushed in self.patches}) < len(self.patches):
-            raise errors.InvalidArgument("two refs of one change mean the same patch: push them one by one")
+            raise errors.InvalidArgument(
+                "two refs of one change refer to the same patch: push them one by one"
+            )
         for name, _, new in self._written:
             date = dates.of_move(self._repository, name, self._now_ns)
             operations.append(
@@ -492,7 +495,7 @@ class _Attempt:
         fits = len(compares) + len(self._refs_same) <= TXN_OPS_MAX
         compares += self._refs_same if fits else [self._all_refs_same]
         if max(len(compares), len(operations)) > TXN_OPS_MAX:
-            raise errors.TxnTooLarge("too many refs with patches or checks to change as one: push fewer")
+            raise errors.TxnTooLarge("too many refs with patches or checks to change atomically: push fewer")
         return TxnBuilder(compares, operations)
 
     def _refusal(self, change: RefChange, reason: str) -> errors.NotPermitted:
@@ -565,7 +568,7 @@ def _name_conflict_compares(
     changed_below = [ref for ref in after if ref.startswith(name + b"/")]
     in_way += [ref for ref in changed_below if ref not in deleted]
     if in_way:
-        raise errors.AlreadyExists(f"{printable_ref(in_way[0])} is in the way of {printable_ref(name)}")
+        raise errors.AlreadyExists(f"{printable_ref(in_way[0])} conflicts with {printable_ref(name)}")
     compares = [absent(start + ref) for ref in above if ref not in after]
     if not changed_below:
         compares.append(range_empty(start + name + b"/", prefix_end(start + name + b"/")))

@@ -286,7 +286,9 @@ class Importer(IssueStore):
                 self._record(plan, _REF + name, value)
 
         if not check_ref(name).startswith(NAMESPACES) or not OBJECT_ID.fullmatch(value):
-            raise errors.InvalidArgument(f"{printable_ref(name)} is no branch, tag or note with an id")
+            raise errors.InvalidArgument(
+                f"{printable_ref(name)} must be a branch, tag or note that points to an object id"
+            )
         await self._commit(build)
 
     async def _is_fast_forward(self, name: bytes, local: bytes | None, value: bytes) -> bool:
@@ -730,14 +732,14 @@ def _entry_key(source_number: int, key: str) -> bytes:
 
 def _check_number(number: int) -> int:
     if not 0 < number < NUMBER_MAX // 2:  # leaves numbers for new items
-        raise errors.InvalidArgument(f"{number} cannot be the number of an issue or patch")
+        raise errors.InvalidArgument(f"{number} is not a valid issue or patch number")
     return number
 
 
 def _check_commits(*commits: str) -> None:
     for commit in commits:
         if not OBJECT_ID.fullmatch(commit.encode()):
-            raise errors.InvalidArgument(f"{commit!r:.60} is not the id of a commit")
+            raise errors.InvalidArgument(f"{commit!r:.60} is not a valid commit id")
 
 
 def _checked_item(source: SourceItem) -> SourceItem:

@@ -312,7 +312,7 @@ class IssueStore:
         for other in others:
             if other.branch == patch.branch:
                 raise errors.InvalidArgument(
-                    f"patch {other.number} proposes {patch.source} for {patch.branch}"
+                    f"patch {other.number} already proposes {patch.source} for {patch.branch}"
                 )
         if len(others) >= FOLLOWERS_MAX:
             raise errors.TooLarge(f"{FOLLOWERS_MAX} open patches follow {patch.source}: close one of them")
@@ -424,8 +424,8 @@ class IssueStore:
         _, count, size = ACTIVITY.unpack_from(self._value(rows.ACTIVITY, number))
         if count + more > COMMENTS_MAX or size + more_bytes > COMMENTS_BYTES_MAX:
             raise errors.TooLarge(
-                f"number {number} has reached {COMMENTS_MAX} comments or {COMMENTS_BYTES_MAX // MIB} MiB of "
-                "them: continue in a new issue"
+                f"#{number} has reached the limit of {COMMENTS_MAX} comments or {COMMENTS_BYTES_MAX // MIB} "
+                "MiB of comments: continue in a new issue"
             )
         activity = self.key(rows.ACTIVITY, number)
         # In ACTIVITY, the count is at byte 8 and the size at 16. Comparing them with the limits, and not with

@@ -70,7 +70,7 @@ class OwnCommits:
             return True
         self._walks += 1
         if self._walks > _WALKS_MAX:
-            raise errors.TooLarge("the patch meets its target in too many places")
+            raise errors.TooLarge("the patch's history joins that of its target in too many places")
         return await is_ancestor(self._repository, old, new, _WALKED_COMMITS_MAX)
 
 
@@ -82,7 +82,7 @@ async def read_links(repository: Repository, commit: bytes) -> CommitLinks:
     first_line = content.partition(b"\n")[0]
     tree = first_line.removeprefix(b"tree ").lower()
     if not first_line.startswith(b"tree ") or not repository.object_format.is_id(tree):
-        raise errors.InvalidArgument(f"the commit {commit.decode()} names no tree")
+        raise errors.InvalidArgument(f"the commit {commit.decode()} has no tree")
     return CommitLinks(tree, tuple(parent.hex().encode() for parent in parents(content)))
 
 

@@ -150,7 +150,7 @@ class PatchPush:
         InvalidArgument for a deletion or symbolic ref, an unknown branch, or an invalid option.
         """
         if change.new is None or change.new.startswith(SYMBOLIC):
-            raise errors.InvalidArgument("refs/for/ takes commits only; `aspen patch close` closes a patch")
+            raise errors.InvalidArgument("refs/for/ accepts only commits; `aspen patch close` closes a patch")
         self._repository = repository
         self._issues = IssueStore(repository)
         self._who = who
@@ -336,7 +336,9 @@ class PatchPush:
         except errors.NotFound as error:  # git takes ENOENT for a missing directory, and tries again
             raise errors.InvalidArgument(str(error)) from None
         if item.state != OPEN:
-            raise errors.InvalidArgument(f"patch {number} is {item.state}: only open patches take revisions")
+            raise errors.InvalidArgument(
+                f"patch {number} is {item.state}: only open patches accept revisions"
+            )
         if item.ref != self._ref:
             raise errors.InvalidArgument(
                 f"patch {number} is for {item.branch}: push to refs/for/{item.branch}"
@@ -416,7 +418,10 @@ def _revision_details(patch: TrackerItem) -> dict[str, str]:
 def _refs(patch: TrackerItem, revision: PatchRevision) -> list[RefChange]:
     """Returns the changes of the patch's refs for a new revision. Raises TooLarge for one too many."""
     if revision.number > REVISIONS_MAX:
-        raise errors.TooLarge(f"patch {patch.number} has {REVISIONS_MAX} revisions: close it and push again")
+        raise errors.TooLarge(
+            f"patch {patch.number} has reached the limit of {REVISIONS_MAX} revisions: "
+            "close it and push again"
+        )
     start = PATCHES + b"%d/" % patch.number
     commit = revision.commit.encode()
     return [

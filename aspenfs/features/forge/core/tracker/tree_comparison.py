@@ -119,7 +119,9 @@ class TreeComparison:
             mode = int(digits, 8)
             sort_key = name + b"/" if mode == stat.S_IFDIR else name
             if not name or b"/" in name or name in entries or sort_key < previous_key:
-                raise errors.InvalidArgument(f"the tree {tree.decode()} has a bad or misplaced name")
+                raise errors.InvalidArgument(
+                    f"the tree {tree.decode()} has an invalid or misplaced entry name"
+                )
             entries[name] = PathEntry(mode, object_id.hex().encode())
             offset = matched.end()
             previous_key = sort_key
@@ -134,7 +136,7 @@ class TreeComparison:
         location = await locate(self._repository, bytes.fromhex(tree.decode()))
         size = await location.size()
         if await location.type() != TREE or size > PARSED_BYTES_MAX:
-            raise errors.InvalidArgument(f"{tree.decode()} is no tree, or too large a one")
+            raise errors.InvalidArgument(f"{tree.decode()} is not a tree, or is too large")
         self._spend(_TREE_COST_BYTES + size)
         return await (await location.open()).read(0, size)
 

@@ -145,7 +145,7 @@ class RefTransaction:
                 now_ns = self._area.forge.clock.time_ns()
                 try:
                     if name in self._with_patches:
-                        raise errors.NotPermitted("a patch has changed with it")
+                        raise errors.NotPermitted("a patch was updated together with the ref")
                     await change_refs(self._area.repository, [RefChange(name, new, old)], self._who, now_ns)
                 except (errors.Stale, errors.NotPermitted, errors.AlreadyExists) as error:
                     log.warning("changed though git reports a failure ref=%s: %s", printable_ref(name), error)
@@ -177,7 +177,7 @@ class RefTransaction:
         """Returns the changes between a new packed-refs file and the refs at the time of its lock."""
         lock = self._local.file(b"packed-refs.lock")
         if lock is None or (lock.uid, lock.pid) != (file.uid, file.pid):
-            raise errors.InvalidArgument("packed-refs is replaced by whoever has locked it")
+            raise errors.InvalidArgument("packed-refs can only be replaced by the process that locked it")
         lock.check_kept()
         locked = dict(lock.packed.refs if lock.packed else ())
         wanted = parse(file.content(PACKED_REFS_BYTES_MAX))

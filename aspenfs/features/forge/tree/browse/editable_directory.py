@@ -36,7 +36,7 @@ class EditableDirectory(BrowseNode):
 
     mode = stat.S_IFDIR | 0o777
     is_live = True
-    advice = "only the files that are here can be written"
+    advice = "only the existing files of this directory can be written"
 
     def fields(self) -> Mapping[bytes, EditableField]:
         """Returns the editable files that this directory always has, by name."""
@@ -97,7 +97,7 @@ class EditableDirectory(BrowseNode):
         self, name: bytes, target: ForgeNode, new_name: bytes, flags: int, caller: Caller
     ) -> None:
         if flags & ~RENAME_NOREPLACE:  # which the kernel has checked
-            raise errors.InvalidArgument("flags of renameat2(2)")
+            raise errors.InvalidArgument("these renameat2(2) flags are not supported")
         source = await self.find(name, caller)
         workspace = self.view.workspace
         is_temporary = _TEMPORARY.fullmatch(new_name)

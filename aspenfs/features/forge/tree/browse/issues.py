@@ -235,7 +235,7 @@ class LabelsDirectory(ItemNode):
         self, name: bytes, target: ForgeNode, new_name: bytes, flags: int, caller: Caller
     ) -> None:
         if target.key != self.key or flags > 1:  # RENAME_NOREPLACE was checked by the kernel
-            raise errors.CrossTree("create the one and remove the other")
+            raise errors.CrossTree("cannot move this file: create the new one and remove the old one")
         with self.view.changing(caller.uid):
             await self._change(caller, [_decoded(new_name)], [_decoded(name)])
 
@@ -272,5 +272,5 @@ class OpenLabelFile(FrozenFile):
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
         if bytes(data).strip():
-            raise errors.InvalidArgument("a label or an assignee has only a name")
+            raise errors.InvalidArgument("the file of a label or an assignee must be empty")
         return len(data)

@@ -193,7 +193,7 @@ class ChecksDirectory(ByCommitDirectory):
 
 
 class CheckResultsDirectory(EditableDirectory):
-    advice = "a slash in the name of a check is written %2F"
+    advice = "a slash in the name of a check must be written as %2F"
 
     def __init__(self, view: BrowseContext, commit: str, time_ns: int) -> None:
         super().__init__(view, ("checks", commit), time_ns)

@@ -37,7 +37,7 @@ class ThreadsDirectory(ItemNode, EditableDirectory):
 
 
 class ThreadDirectory(ItemNode, EditableDirectory):
-    advice = "to answer, write a file in comments/"
+    advice = "to reply, write a file in comments/"
 
     def __init__(self, view: BrowseContext, number: int, thread: int) -> None:
         super().__init__(view, number, str(thread))

@@ -55,7 +55,7 @@ class EditorDraft:
 
     def check_kept(self) -> None:
         if self.is_lost:
-            raise errors.Lost("a temporary file was in the memory of the previous daemon: write it again")
+            raise errors.Lost("a temporary file was lost when the daemon restarted: write it again")
 
     def truncate(self, size: int) -> None:
         self.is_lost &= size > 0  # emptying a lost draft makes it usable again

@@ -40,7 +40,7 @@ _TTLS_S: Final = tuple(days * 86_400 for days in (1, 7, 30, 90, 365))
 def requester_of(visit: Visit, visitor: Visitor) -> Requester:
     """Returns the visitor as the caller of self-service methods. Raises AccessDenied without a token."""
     if visitor.is_anonymous:
-        raise errors.AccessDenied("this needs a sign-in")
+        raise errors.AccessDenied("you must sign in to see this page")
     return visitor.requester(CallerCredentials(visit.token, remote=visit.peer.remote))
 
 

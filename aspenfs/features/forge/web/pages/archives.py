@@ -34,7 +34,9 @@ async def archive(place: RepositoryVisit) -> Response:
     """Serves `archive/REVISION.tar.gz` or `.zip`. Its files are in one directory, named like the archive."""
     named = re.fullmatch(rb"(.+)\.(tar\.gz|zip)", place.rest)
     if named is None:
-        raise errors.NotFound("the name of an archive is a branch, a tag or a commit id, and .tar.gz or .zip")
+        raise errors.NotFound(
+            "the name of an archive must be a branch, a tag or a commit id, followed by .tar.gz or .zip"
+        )
     commit = await place.history.resolve(named[1])
     form = named[2].decode()
     stem = f"{place.repository.settings.name.rpartition('/')[2]}-{named[1].decode(errors='replace')}"

@@ -33,7 +33,9 @@ async def search(place: RepositoryVisit) -> WebPage:
     await place.history.entry(at.commit, at.path)  # raises NotFound for a missing path
     values = await location_values(place, at)
     if len(text) > TEXT_CHARS_MAX or "\n" in text or "\0" in text:
-        refusal = errors.InvalidArgument(f"search for one line of at most {TEXT_CHARS_MAX} characters")
+        refusal = errors.InvalidArgument(
+            f"the search text must be one line of at most {TEXT_CHARS_MAX} characters"
+        )
         return place.page("search.html", "code", found=None, **values).refused(refusal)
     return place.page("search.html", "code", found=await _grep(place, at, text) if text else None, **values)
 

@@ -65,7 +65,7 @@ def _page(place: RepositoryVisit, removed: RefRule | None = None) -> WebPage:
     settings = place.repository.settings
     visitor = place.visitor
     if visitor.authorizer is None or not settings.may_administer(visitor.who):
-        raise errors.NotPermitted(f"the settings are for the admins of {settings.name}")
+        raise errors.NotPermitted(f"only the admins of {settings.name} may open its settings")
     if not visitor.may_manage(place.repository):
         advice = advice_for(visitor.authorizer, SecretsOperation.UPDATE, f"forge/{settings.name}")
         raise errors.NotPermitted(f"no policy lets you change the settings of {settings.name}: {advice}")

@@ -45,9 +45,9 @@ class HttpExchange:
         with trio.move_on_after(HTTP_JSON_S):
             data = await self.read(bytes_max + 1)
             if len(data) > bytes_max:
-                raise errors.TooLarge(f"this request may have {bytes_max} bytes")
+                raise errors.TooLarge(f"the request is too large: the limit is {bytes_max} bytes")
             return data
-        raise errors.InvalidArgument("the body of the request did not come in time")
+        raise errors.InvalidArgument("the body of the request did not arrive in time")
 
     async def drop_rest(self, bytes_max: int = HTTP_DROPPED_BYTES_MAX, timeout_s: int = HTTP_JSON_S) -> None:
         """Discards the rest of the request body, because a client that is still sending does not read the
@@ -84,9 +84,9 @@ class HttpExchange:
                 if piece := self._inflater.decompress(packed, _INFLATED_BYTES):
                     return piece
             except zlib.error as error:
-                raise errors.InvalidArgument(f"the body is not gzip: {error}") from None
+                raise errors.InvalidArgument(f"the body is not valid gzip: {error}") from None
             if not packed and not self._inflater.eof:
-                raise errors.InvalidArgument("the body ends within its gzip stream")
+                raise errors.InvalidArgument("the body's gzip stream is truncated")
         if self._inflater.unused_data or await self._raw():
             raise errors.InvalidArgument("the body continues after its gzip stream")
         return b""

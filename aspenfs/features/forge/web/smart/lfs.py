@@ -59,7 +59,7 @@ async def answer(exchange: HttpExchange, visitor: Visitor, repository: Repositor
         force = (await _body(exchange)).get("force") is True
         result = {"lock": describe_lock(await locks.unlock(repository, matched[1], who, force=force))}
     else:
-        raise errors.NotFound("Git LFS has no such request")
+        raise errors.NotFound("unknown Git LFS request")
     has_written = method != "GET" and path not in ("objects/batch", "locks/verify")
     if has_written:
         await repository.store.committed(repository.store.revision)
@@ -94,7 +94,9 @@ async def _batch(exchange: HttpExchange, visitor: Visitor, repository: Repositor
     if not isinstance(objects, list) or not all(isinstance(entry, dict) for entry in objects):
         raise errors.InvalidArgument("objects: must be a list, each with oid and size")
     if len(objects) > BATCH_OBJECTS_MAX:
-        raise errors.TooLarge(f"a batch may have {BATCH_OBJECTS_MAX} objects: lower lfs.transfer.batchSize")
+        raise errors.TooLarge(
+            f"a batch may have at most {BATCH_OBJECTS_MAX} objects: lower lfs.transfer.batchSize"
+        )
     if transfers and not (isinstance(transfers, list) and "basic" in transfers):
         raise errors.InvalidArgument("transfers: only basic is supported")
     if batch.get("hash_algo") not in (None, "", "sha256"):
@@ -144,7 +146,7 @@ async def _upload(exchange: HttpExchange, visitor: Visitor, repository: Reposito
     pusher(visitor, repository)
     length = exchange.request.headers.get("content-length", "")
     if not length.isdecimal():
-        raise errors.InvalidArgument("an upload needs the header Content-Length")
+        raise errors.InvalidArgument("an upload needs a Content-Length header")
     client_of(exchange.request.scope).expect_bulk()
     await lfs.receive(repository, check_pointer(oid, int(length)), exchange.read, visitor.service.forge.clock)
     return {}

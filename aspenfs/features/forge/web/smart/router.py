@@ -103,7 +103,7 @@ class _Endpoint:
         try:
             # A browser adds a password that it has once been given to the requests of any page.
             if "origin" in request.headers:
-                raise errors.NotPermitted("web pages may not send this request: leave the header Origin out")
+                raise errors.NotPermitted("web pages may not send this request: omit the Origin header")
             visitor = await authentication.visitor(self._service, request)
             repository = visitor.find(check_repository(request.path_params["name"]))
             repository.settings.check_kind(self._kind)

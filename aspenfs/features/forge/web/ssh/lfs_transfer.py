@@ -192,7 +192,7 @@ class _Transfer:
             data = await self._session.read(size)
             if len(data) == size:
                 return data
-        raise errors.ProtocolError("this is not the protocol of git-lfs-transfer")
+        raise errors.ProtocolError("malformed git-lfs-transfer request")
 
     async def _read_lines(self) -> list[str]:
         """Returns the lines up to the next delimiter or flush."""

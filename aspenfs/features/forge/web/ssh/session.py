@@ -44,15 +44,17 @@ class SshSession:
                 raise errors.TooLarge("the command or the key is too long")
             fields = (await self.read(size)).decode(errors="replace").split("\0")
             if len(fields) != 6 or fields[0] != _VERSION:
-                raise errors.InvalidArgument("this host's daemon is of another release: `aspen restart`")
+                raise errors.InvalidArgument(
+                    "this host's daemon runs another release: run `aspen restart` on it"
+                )
             _, verb, key, connection, self.protocol, self.command = fields
             self.is_lookup, self.remote = verb == "lookup", connection.partition(" ")[0]
             try:
                 self.key = base64.b64decode(key, validate=True)
             except ValueError:
-                raise errors.InvalidArgument("the key is not in base64") from None
+                raise errors.InvalidArgument("the key is not valid base64") from None
             return
-        raise errors.Closed("the relay says nothing")
+        raise errors.Closed("timed out waiting for the relay's request")
 
     @property
     def key_type(self) -> str:
@@ -102,7 +104,7 @@ class SshSession:
         """Returns the next line with its newline, or what is left at the end. Raises TooLarge."""
         while not (size := self._buffer.find(b"\n", 0, bytes_max) + 1):
             if (known := len(self._buffer)) >= bytes_max:
-                raise errors.TooLarge(f"a line may have {bytes_max} bytes")
+                raise errors.TooLarge(f"a line may have at most {bytes_max} bytes")
             if len(await self.peek(known + 1)) == known:
                 return await self.read(known)
         return await self.read(size)
@@ -116,7 +118,7 @@ class SshSession:
             with trio.fail_after(SILENT_S):
                 return bytes(await self._stream.receive_some(_PIECE_BYTES))
         except (trio.BrokenResourceError, trio.TooSlowError):
-            raise errors.Closed("the client has gone, or is silent") from None
+            raise errors.Closed("the client disconnected, or stopped sending") from None
 
     # --- its output; one task at a time may write ---
 
@@ -135,11 +137,11 @@ class SshSession:
 
     async def _send(self, channel: int, number: int, data: bytes) -> None:
         if self._is_broken:
-            raise errors.Closed("the client has gone")
+            raise errors.Closed("the client disconnected")
         self._is_broken = True  # it stays so if only a part of the frame is sent
         try:
             with trio.fail_after(SEND_S):
                 await self._stream.send_all(bytes([channel]) + number.to_bytes(4) + data)
         except (trio.BrokenResourceError, trio.TooSlowError):
-            raise errors.Closed("the client has gone, or reads nothing") from None
+            raise errors.Closed("the client disconnected, or stopped reading") from None
         self._is_broken = False

@@ -62,7 +62,7 @@ def test_only_the_caller_has_access_whatever_the_umask(tmp_path):
 @pytest.mark.parametrize("mode", [0o750, 0o701, 0o1777])
 def test_a_folder_that_is_open_to_others_is_refused_and_keeps_its_mode(tmp_path, mode):
     tmp_path.chmod(mode)
-    with pytest.raises(Failure, match="open to other users") as raised, private_folder(str(tmp_path)):
+    with pytest.raises(Failure, match="accessible to other users") as raised, private_folder(str(tmp_path)):
         pass
     assert f"chmod 700 {tmp_path}" in raised.value.advice
     assert tmp_path.stat().st_mode & 0o7777 == mode

@@ -53,13 +53,13 @@ def test_an_index_has_version_2_and_offsets_of_64_bits() -> None:
 @pytest.mark.parametrize(
     ("stored", "call", "cause"),
     [
-        (entry(BLOB, b"abc", size=2), "open", "another size"),
-        (entry(BLOB, b"abc", size=4), "open", "another size"),
-        (entry(BLOB, random.Random(1).randbytes(5_000))[:50], "open", "another size"),
+        (entry(BLOB, b"abc", size=2), "open", "size does not match"),
+        (entry(BLOB, b"abc", size=4), "open", "size does not match"),
+        (entry(BLOB, random.Random(1).randbytes(5_000))[:50], "open", "size does not match"),
         (b"\x33no zlib", "open", "decompressing"),
         (b"\x73" + NAME + b"no zlib", "size", "decompressing"),
         (entry(REF_DELTA, b"\x80", NAME), "size", "no header"),
-        (entry(REF_DELTA, DELTA, NAME), "open", "without an end"),
+        (entry(REF_DELTA, DELTA, NAME), "open", "too long or circular"),
         (entry(REF_DELTA, DELTA, b"1" * 20), "open", "no base"),
         (entry(REF_DELTA, DELTA, b"1" * 20), "type", "no base"),
     ],
@@ -78,7 +78,7 @@ async def test_a_damaged_entry_is_reported_as_damage(stored: bytes, call: str, c
     ("packed", "offset", "cause"),
     [
         (b"no zlib", 0, "decompressing"),
-        (zlib.compress(b"ab"), 0, "too early"),
+        (zlib.compress(b"ab"), 0, "truncated"),
         (zlib.compress(b"abc"), 3, "beyond the end"),
         (zlib.compress(b"abc"), BLOCK_BYTES, "beyond the end"),
     ],

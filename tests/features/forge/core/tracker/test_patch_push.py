@@ -69,7 +69,7 @@ async def test_a_wrong_push_names_its_fault_and_changes_nothing(team: Team) -> N
     before = team.store.revision
     for end, value, reason in (
         ("mian", new, "no such branch"),
-        ("main", "", "commits only"),
+        ("main", "", "only commits"),
         ("main", blob, "not a commit"),
         ("main", team.first, "no new commits"),
         ("main%patch=x", new, "number"),

@@ -133,7 +133,7 @@ async def test_pushes_to_its_branch_become_revisions_of_a_patch(team: Team):
     await tracker.edit(1, ANN, state="closed")
     assert await extend() == []
     await tracker.open_patch(BOB, "topic")
-    with pytest.raises(errors.InvalidArgument, match="patch 2 proposes"):
+    with pytest.raises(errors.InvalidArgument, match="patch 2 already proposes"):
         await tracker.edit(1, ANN, state="open")
     await tracker.edit(2, BOB, state="closed")
     assert (await tracker.edit(1, ANN, state="open")).head == team.ref(TOPIC)

@@ -32,7 +32,7 @@ async def test_a_request_for_changes_stands_until_it_is_lifted(team: Team, lift)
     await tracker.review(1, CY, "approve")
     with pytest.raises(errors.NotPermitted):
         await tracker.dismiss(1, ANN, "bob")
-    with pytest.raises(errors.InvalidArgument, match="requests no changes"):
+    with pytest.raises(errors.InvalidArgument, match="has not requested changes"):
         await tracker.dismiss(1, ADMIN, "cy")
     for refused in (tracker.merge(1, ANN), team.push(MAIN, head)):
         with pytest.raises(errors.NotPermitted, match="bob requests changes"):
