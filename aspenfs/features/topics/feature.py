@@ -98,7 +98,7 @@ async def _run(resources: Resources, tree: TopicsTree) -> None:
             await maintenance.run(lambda: recurring.TOPICS.succeeded("retention"))
         except Exception as error:
             failed(error)
-            log.exception("topics: upkeep failed, and starts again in a minute")
+            log.exception("topics: maintenance failed, and will be retried in a minute")
             await trio.sleep(60)
 
 

@@ -71,7 +71,7 @@ def test_what_a_login_cannot_do_is_refused_with_the_next_step(site, tmp_path):
         ("aspen topic consume refusals -g typo", "cannot create topics or groups"),
         ("aspen topic consume refusals -g g", "is partitioned"),
         ("aspen topic publish missing job", "no topic"),
-        ("aspen topic publish a/../b job", "cannot name a topic"),
+        ("aspen topic publish a/../b job", "is not a valid topic name"),
         ("head -c 1048577 /dev/zero | aspen topic publish refusals --file -", "at most 1 MiB"),
         ("aspen topic create other", "run it on a member"),
     ]:
@@ -125,7 +125,7 @@ def test_a_worker_stops_after_a_logout_and_warns_if_it_cannot_log_in_again(site,
         assert wait_for(lambda: host.read("done"))
         host.says("aspen logout")
         assert worker.wait(DEADLINE_S) == 1
-    assert ("will stop when its token ends" in host.read("log")) == proof.startswith("<")
+    assert ("will stop when its token expires" in host.read("log")) == proof.startswith("<")
     assert "run `aspen login" in host.read("log")
 
 

@@ -225,11 +225,11 @@ def test_commands_report_their_results_and_the_mistakes_in_their_arguments(desk:
     expect(
         desk.mount,
         ("topic set t", False, "at least one setting"),
-        ("topic set t --consumer no-such-user", False, "this host knows no"),
+        ("topic set t --consumer no-such-user", False, "this host has no user or group"),
         ("topic set t --consumer '*' --json", True, '["all"]'),
         ("topic show t --json", True, '["all"]'),
         ("topic publish t a --header b", False, "NAME=VALUE"),
-        ("topic publish t a --null", False, "MESSAGE and --null exclude each other"),
+        ("topic publish t a --null", False, "MESSAGE and --null are mutually exclusive"),
         ("topic publish t a --producer p --json", True, "false}"),
         ("topic publish t a --producer p --json", True, "true}"),
         (
@@ -239,7 +239,7 @@ def test_commands_report_their_results_and_the_mistakes_in_their_arguments(desk:
         ),
         ("topic consume t -g g --exec ' '", False, "would acknowledge every message"),
         ("topic consume t --partition 2", False, "partitions 0 to 1"),
-        ("topic consume t --json --raw", False, "exclude each other"),
+        ("topic consume t --json --raw", False, "are mutually exclusive"),
         ("topic group create t other", True, ""),
         ("topic group set t other", False, "at least one setting"),
         ("topic group set t other --timeout 7m", True, ""),

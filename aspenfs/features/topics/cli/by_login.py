@@ -90,7 +90,9 @@ class LoginTopics(AbstractContextManager["LoginTopics"]):
             if failure.name == "NotFound":
                 failure.advice = "a login cannot create topics or groups: do that on a member of the cluster"
             elif failure.name == "InvalidArgument":
-                failure.advice = "a worker by login needs a competing group, and members of 0.10.0 or newer"
+                failure.advice = (
+                    "a worker that uses a login needs a competing group, and members of 0.10.0 or newer"
+                )
             raise
         return ControlResponse(None, [{**answer, "mode": model.COMPETING}])
 
@@ -126,8 +128,8 @@ def batches(messages: Iterable[model.TopicMessage]) -> Iterator[list[model.Topic
         for message in whole:
             if len(message.payload) > PAYLOAD_BYTES_MAX:
                 raise errors.TooLarge(
-                    f"by login, a payload has at most {PAYLOAD_BYTES_MAX // MIB} MiB: publish it on a "
-                    "member, or store it elsewhere and publish its address"
+                    f"with a login, a payload may have at most {PAYLOAD_BYTES_MAX // MIB} MiB: "
+                    "publish it on a member, or store it elsewhere and publish its address"
                 )
             parts = [message.payload, message.key]
             parts += [name.encode() + value for name, value in message.headers.items()]

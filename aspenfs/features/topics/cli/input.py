@@ -62,7 +62,8 @@ class MessageFormat(NamedTuple):
         except ValueError:
             pass
         raise record.failure(
-            f"no {os.fsdecode(self.separator)!r} ends the key: {escape_bytes(record.content, limit=60)}",
+            f"missing the key separator {os.fsdecode(self.separator)!r}: "
+            f"{escape_bytes(record.content, limit=60)}",
             "a tab is written $'\\t' in bash" if self.separator == b"\\t" else "",
         )
 
@@ -123,7 +124,9 @@ def _text_lines(records: list[InputRecord]) -> list[InputRecord]:
     cleaned = [line._replace(content=line.content.removeprefix(codecs.BOM_UTF8)) for line in records]
     for line in cleaned:
         if b"\0" in line.content:
-            raise line.failure("a NUL byte is no text", "save the input as UTF-8, or publish it with --file")
+            raise line.failure(
+                "text cannot contain a NUL byte", "save the input as UTF-8, or publish it with --file"
+            )
     return [line for line in cleaned if line.content.strip()]
 
 
@@ -152,7 +155,7 @@ def _records(pieces: Iterable[tuple[bytes, bool]], end: bytes, unit: str) -> Ite
             count = count + len(whole)
         if not is_valid:
             raise InputRecord(b"", unit, count + 1).failure(
-                "the input begins as UTF-16 or UTF-32, but is cut off or damaged here",
+                "the input begins as UTF-16 or UTF-32, but is truncated or damaged at this line",
                 "save it again as UTF-8, or publish it whole with --file",
             )
         if len(rest) > model.PAYLOAD_BYTES_MAX:

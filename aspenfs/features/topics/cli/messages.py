@@ -38,7 +38,7 @@ def printer(*, as_json: bool, null: bool, raw: bool) -> Callable[[TopicClient, R
     characters, unless `raw`.
     """
     if as_json + null + raw > 1:
-        raise click.UsageError("--json, --null and --raw exclude each other")
+        raise click.UsageError("--json, --null and --raw are mutually exclusive")
     escapes = os.isatty(1) and not raw
     end = b"" if raw else b"\0" if null else b"\n"
 

@@ -68,7 +68,7 @@ def _users(ctx: click.Context, param: click.Parameter, given: tuple[str, ...]) -
             return f"gid:{int(name) if name.isdecimal() else getgrnam(name).gr_gid}"
         except KeyError:
             raise click.BadParameter(
-                f"this host knows no {who!r}: give a user, @group, a number or '*'"
+                f"this host has no user or group {who!r}: give a user, @group, a number or '*'"
             ) from None
 
     return [user(who) for who in given if who] if given else None
@@ -126,15 +126,15 @@ topic_settings: Final = _all(
         type=RETENTION,
         help="Remove messages older than this, such as 7d. 0: never.",
     ),
-    click.option("--max-messages", type=NUMBER, metavar="N", help="Keep N in each partition."),
-    click.option("--max-bytes", type=SIZE, help="Keep so much payload in each partition, such as 500M."),
+    click.option("--max-messages", type=NUMBER, metavar="N", help="Keep N messages in each partition."),
+    click.option("--max-bytes", type=SIZE, help="Keep this much payload in each partition, such as 500M."),
     click.option(
         "--publisher",
         "publishers",
         multiple=True,
         metavar="WHO",
         callback=_users,
-        help="Who may publish through the mount: a user, @group or '*'; several times. '': nobody.",
+        help="Who may publish through the mount: a user, @group or '*'; repeatable. '': nobody.",
     ),
     click.option(
         "--consumer",
@@ -156,7 +156,8 @@ group_settings: Final = _all(
         "--max-deliveries",
         type=NUMBER,
         metavar="N",
-        help="Failed deliveries that make a dead letter. 0: no limit.  [new groups: 5; in a queue: 0]",
+        help="Failed deliveries after which a message is a dead letter. 0: no limit.  [new groups: 5; "
+        "in a queue: 0]",
     ),
 )
 forms: Final = _all(

@@ -94,15 +94,15 @@ def _table(records: Sequence[dict[str, Any]], columns: str, as_json: bool, empty
     "--queue",
     is_flag=True,
     default=None,
-    help="Make a job queue: it retries failed jobs without end, and removes only finished ones.",
+    help="Create a job queue: it retries failed jobs indefinitely, and removes only finished ones.",
 )
 @options.topic_settings
 @if_missing(Reason.TOPIC_EXISTS)
 @options.of_topic
 def create(settings: "GlobalOptions", name: str, as_json: bool, **chosen: Any) -> None:
-    """Make a topic. Without a limit it keeps every message.
+    """Create a topic. Without a limit it keeps every message.
 
-    A queue takes no limit. It keeps a job until all groups have finished it, and for a day after that unless
+    A queue has no limit. It keeps a job until all groups have finished it, and for a day after that unless
     space is short. A failed job waits for a second, and twice as long after each further failure, up to an
     hour. Later jobs with its key wait for it.
     """
@@ -138,7 +138,7 @@ def _users(settings: "GlobalOptions", name: str) -> dict[str, list[str]]:
 
 @declare(Property.DESTRUCTIVE)
 @topic.command()
-@click.option("--yes", is_flag=True, help="Delete it although it has messages.")
+@click.option("--yes", is_flag=True, help="Delete it even if it has messages.")
 @options.of_topic
 def delete(settings: "GlobalOptions", name: str, as_json: bool, yes: bool) -> None:
     """Delete a topic with its messages and groups. Dead-letter topics stay."""
@@ -154,7 +154,7 @@ def delete(settings: "GlobalOptions", name: str, as_json: bool, yes: bool) -> No
 @click.pass_obj
 def list_(settings: "GlobalOptions", as_json: bool) -> None:
     """Show all topics."""
-    empty = "no topics: `aspen topic create NAME` makes one"
+    empty = "no topics: `aspen topic create NAME` creates one"
     _table(_call(settings, "list").items, "topic partitions messages bytes groups", as_json, empty)
 
 
@@ -199,7 +199,9 @@ def show(settings: "GlobalOptions", name: str, as_json: bool) -> None:
     help="Drop carriage returns, byte order marks and blank lines of the input.",
 )
 @click.option("--key", default="", help="Messages with the same key keep their order.")
-@click.option("--key-separator", "separator", default="", help="Each record is a key, this, and the payload.")
+@click.option(
+    "--key-separator", "separator", default="", help="Each record is a key, this separator, and the payload."
+)
 @click.option(
     "--header",
     "pairs",
@@ -248,7 +250,7 @@ def publish(
     if text := next(filter(user_files.is_at_file, texts), None):
         raise click.UsageError(f"{text!r} can mean a file or this text: use --file, or pipe the text in")
     if not all("=" in pair for pair in pairs):
-        raise click.UsageError("--header takes NAME=VALUE")
+        raise click.UsageError("--header must have the form NAME=VALUE")
     headers = {pair.partition("=")[0]: os.fsencode(pair.partition("=")[2]) for pair in pairs}
     if delay_ms and delay_ms > model.DELAY_MS_MAX:
         raise click.UsageError(f"--delay must be at most {exact_time(model.DELAY_MS_MAX)}")
@@ -315,7 +317,7 @@ def _input(
 
 def _exclusive(chosen: dict[str, object]) -> None:
     if len(names := [name for name, value in chosen.items() if value]) > 1:
-        raise click.UsageError(f"{' and '.join(names)} exclude each other")
+        raise click.UsageError(f"{' and '.join(names)} are mutually exclusive")
 
 
 def _needs(needed: str, present: object, chosen: dict[str, object]) -> None:
@@ -330,7 +332,7 @@ def _needs(needed: str, present: object, chosen: dict[str, object]) -> None:
     "-g",
     "--group",
     metavar="GROUP",
-    help="Share the messages with this group. A missing one is made; in a queue, only the first.",
+    help="Share the messages with this group. A missing group is created; in a queue, only its first group.",
 )
 @click.option("--exec", "command", metavar="COMMAND", help="Run this shell command for each message.")
 @click.option(
@@ -343,8 +345,8 @@ def _needs(needed: str, present: object, chosen: dict[str, object]) -> None:
 @click.option(
     "--retry-delay",
     type=TIME,
-    help="After a failed command; doubles with each failure, six times at most.  "
-    "[default: 1s; in a queue it doubles up to 1h]",
+    help="The delay after a failed command; doubles with each failure, six times at most.  [default: 1s; "
+    "in a queue it doubles up to 1h]",
 )
 @click.option(
     "--name", "member", metavar="NAME", help="In a partitioned group: replace the member of this name."
@@ -378,15 +380,15 @@ def consume(
     that retention removed first are reported on standard error. A failed command leaves its exit code as the
     job's reason, but none of its output.
 
-    With --follow it outlasts outages and restarts of the daemon, however long. Without, it gives up when one
+    With --follow it survives outages and restarts of the daemon, however long. Without, it gives up when one
     lasts longer than `aspen --timeout`.
 
     COMMAND gets the payload on standard input, and ASPEN_TOPIC, ASPEN_GROUP, ASPEN_PARTITION, ASPEN_OFFSET,
     ASPEN_KEY, ASPEN_ATTEMPT, ASPEN_TOKEN and ASPEN_HEADER_<NAME>. SIGTERM lets running commands finish.
     When the consumer exits or is killed, every process that its commands have started is killed too.
 
-    By login it needs a competing group that exists. It turns to another member if one fails, and logs in
-    again when its token ends, if `aspen login` has had a machine's certificate or --proof-file.
+    With a login it needs an existing competing group. It switches members if one fails, and logs in
+    again when its token expires, if `aspen login` was given a machine's certificate or --proof-file.
     """
     if command is not None and not command.strip():
         raise click.UsageError("--exec is empty, and would acknowledge every message")
@@ -407,8 +409,8 @@ def consume(
             )
             if follow and entrance.will_end:
                 messages.note(
-                    "this worker will stop when its token ends; to have it log in again, use "
-                    "`aspen login --method approle --proof-file FILE`"
+                    "this worker will stop when its token expires; to have it log in again, "
+                    "use `aspen login --method approle --proof-file FILE`"
                 )
             topic_workers.work(job, workers, member, entrance.connect, entrance.client_type)
             return
@@ -421,7 +423,7 @@ def consume(
         edge = "end" if from_end else "first"
         starts = [bounds[edge] if offset is None else offset for bounds in topic["partitions"]]
         if partition is not None and partition >= len(starts):
-            raise Failure(f"topic {name} has the partitions 0 to {len(starts) - 1}", name="NotFound")
+            raise Failure(f"topic {name} has only the partitions 0 to {len(starts) - 1}", name="NotFound")
         offsets = [start if partition in (None, index) else None for index, start in enumerate(starts)]
         for message in link.read(topic, offsets, follow=follow, count=count or 0, after_batch=output.flush):
             print_message(link, message)
@@ -431,7 +433,7 @@ def consume(
 
 
 def _no_groups(name: str) -> str:
-    return f"no groups: `aspen topic group create {name} NAME` makes one"
+    return f"no groups: `aspen topic group create {name} NAME` creates one"
 
 
 @topic.command()
@@ -558,7 +560,7 @@ def retry(
 @topic.command()
 @options.of_jobs
 def drop(settings: "GlobalOptions", name: str, group: str, job_names: tuple[str, ...], as_json: bool) -> None:
-    """Make dead letters of jobs, such as 0/17.
+    """Turn jobs, such as 0/17, into dead letters.
 
     The next job with the same key then has its turn. A worker that is running the job is not stopped.
     `aspen topic jobs` shows the names, and `aspen topic redrive` brings dead letters back.
@@ -585,7 +587,7 @@ def group_() -> None:
 @if_missing(Reason.GROUP_EXISTS)
 @options.of_group
 def create_group(settings: "GlobalOptions", name: str, as_json: bool, **chosen: Any) -> None:
-    """Make a group."""
+    """Create a group."""
     _change(settings, as_json, "create_group", topic=name, **chosen)
 
 
@@ -648,7 +650,7 @@ def seek_group(
 
 @declare(Property.DESTRUCTIVE)
 @group_.command("delete")
-@click.option("--force", is_flag=True, help="In a queue: delete it although it has unfinished jobs.")
+@click.option("--force", is_flag=True, help="In a queue: delete it even if it has unfinished jobs.")
 @options.of_group
 def delete_group(settings: "GlobalOptions", name: str, group: str, as_json: bool, force: bool) -> None:
     """Delete a group and its offsets. Its dead-letter topic stays."""

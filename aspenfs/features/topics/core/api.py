@@ -110,7 +110,7 @@ class Topics(TopicCatalog):
         model.check_name("topic", topic)
         if topic.endswith(model.DEAD_SUFFIX):
             raise errors.InvalidArgument(
-                f"names that end in {model.DEAD_SUFFIX} are for dead letters: use another"
+                f"names that end in {model.DEAD_SUFFIX} are reserved for dead letters: use another name"
             )
         check_number("partitions", partitions, 1, model.PARTITIONS_MAX)
         model.check_settings(settings, TopicSettings._fields)
@@ -253,7 +253,7 @@ class Topics(TopicCatalog):
         if not self.topic(topic).is_queue:
             raise errors.InvalidArgument(
                 f"topic {topic} is not a queue, so it cannot delay a message: "
-                "`aspen topic create NAME --queue` makes one"
+                "`aspen topic create NAME --queue` creates one"
             )
         header = {model.DELAY_HEADER: b"%d" % delay_ms}
         return [message._replace(headers={**message.headers, **header}) for message in messages]
@@ -312,9 +312,13 @@ class Topics(TopicCatalog):
         """
         check_number("offset", offset)
         if type(data) is not bytes or not 0 < len(data) <= CHUNK_BYTES_MAX or offset % CHUNK_BYTES_MAX:
-            raise errors.InvalidArgument(f"each part of an upload but the last has {CHUNK_BYTES_MAX} bytes")
+            raise errors.InvalidArgument(
+                f"each part of an upload but the last must have {CHUNK_BYTES_MAX} bytes"
+            )
         if type(upload) is not bytes or len(upload) != (16 if offset else 0):
-            raise errors.InvalidArgument("each part of an upload but the first names the id of the upload")
+            raise errors.InvalidArgument(
+                "each part of an upload but the first must include the id of the upload"
+            )
         if offset + len(data) > model.PAYLOAD_BYTES_MAX:
             raise model.too_large()
         await self._require(topic)
@@ -569,7 +573,7 @@ class Topics(TopicCatalog):
         self, topic: str, group: str, verdict: str, ids: Sequence[str], delay_ms: int, reason: str = ""
     ) -> list[str]:
         if not isinstance(ids, list | tuple) or len(ids) > model.BATCH_MESSAGES_MAX:
-            raise errors.InvalidArgument(f"ids is a list of at most {model.BATCH_MESSAGES_MAX}")
+            raise errors.InvalidArgument(f"ids must be a list of at most {model.BATCH_MESSAGES_MAX}")
         receipts = list(map(_receipt, ids))
         size = _RECEIPT_BYTES * len(ids)
         arguments = verdict, receipts, delay_ms, *self._if_understood(reason)
@@ -612,14 +616,14 @@ def _check_batch(messages: Sequence[TopicMessage], producer: bytes, sequence: in
     """Checks a batch to be published, and returns its weight. Raises InvalidArgument or TooLarge."""
     check_number("sequence", sequence, 0, 1 << 63)
     if type(producer) is not bytes or len(producer) > _PRODUCER_BYTES_MAX:
-        raise errors.InvalidArgument(f"the name of a producer is up to {_PRODUCER_BYTES_MAX} bytes")
+        raise errors.InvalidArgument(f"the name of a producer must have at most {_PRODUCER_BYTES_MAX} bytes")
     for message in messages:
         model.check_message(message)
     size = sum(map(model.weight, messages))
     if len(messages) > model.BATCH_MESSAGES_MAX or size > model.BATCH_BYTES_MAX:
         raise errors.TooLarge(
-            f"a batch has at most {model.BATCH_MESSAGES_MAX} messages "
-            f"and {model.BATCH_BYTES_MAX} bytes: split it"
+            f"a batch may have at most {model.BATCH_MESSAGES_MAX} messages and {model.BATCH_BYTES_MAX} "
+            "bytes: split it"
         )
     return size
 
@@ -631,5 +635,5 @@ def _delivery(receipt: Receipt, attempt: int, message: StoredMessage) -> Message
 def _receipt(text: object) -> Receipt:
     matched = _ID.fullmatch(text) if isinstance(text, str) else None
     if matched is None:
-        raise errors.InvalidArgument(f"{text!r:.60} is not the id of a delivery, which looks like 0-17-42")
+        raise errors.InvalidArgument(f"{text!r:.60} is not a valid delivery id, such as 0-17-42")
     return Receipt(*map(int, matched.groups()))

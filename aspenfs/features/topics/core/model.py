@@ -185,7 +185,7 @@ def job_name(partition: int | None, offset: int) -> str:
 def parse_job_name(name: object) -> tuple[int | None, int]:
     matched = re.fullmatch("(dead|[0-9]{1,3})/([0-9]{1,18})", name) if isinstance(name, str) else None
     if matched is None:
-        raise errors.InvalidArgument(f"{name!r:.60} is not the name of a job, which looks like 0/17")
+        raise errors.InvalidArgument(f"{name!r:.60} is not a valid job name, such as 0/17")
     return None if matched[1] == "dead" else int(matched[1]), int(matched[2])
 
 
@@ -237,7 +237,7 @@ def check_name(kind: str, name: object) -> None:
     pattern, rule = _NAMES[kind]
     if not isinstance(name, str) or not re.fullmatch(pattern, name, re.ASCII):
         raise errors.InvalidArgument(
-            f"{name!r:.140} cannot name a {kind}: use {rule}, and begin with a letter or digit"
+            f"{name!r:.140} is not a valid {kind} name: use {rule}, and begin with a letter or digit"
         )
 
 
@@ -259,13 +259,15 @@ def check_number(what: str, number: object, least: int = 0, most: int = NUMBER_M
 def check_message(message: TopicMessage) -> None:
     payload, key, headers, upload = message
     if not (type(payload) is type(key) is type(upload) is bytes and isinstance(headers, dict)):
-        raise errors.InvalidArgument("payload and key of a message are bytes, and its headers are a map")
+        raise errors.InvalidArgument(
+            "the payload and key of a message must be bytes, and its headers must be a map"
+        )
     if upload and (payload or len(upload) != 16):
-        raise errors.InvalidArgument("a message has either a payload or the id of an upload")
+        raise errors.InvalidArgument("a message must have either a payload or the 16-byte id of an upload")
     if len(payload) > PAYLOAD_BYTES_MAX:
         raise too_large()
     if len(key) > KEY_BYTES_MAX:
-        raise errors.TooLarge(f"a key of {len(key)} bytes; the most is {KEY_BYTES_MAX}")
+        raise errors.TooLarge(f"the key is too long: {len(key)} bytes, the limit is {KEY_BYTES_MAX}")
     size = 0
     for name, value in headers.items():
         check_name("header", name)
@@ -274,13 +276,13 @@ def check_message(message: TopicMessage) -> None:
         size += len(name) + len(value)
     if len(headers) > HEADERS_MAX or size > HEADER_BYTES_MAX:
         raise errors.TooLarge(
-            f"a message has at most {HEADERS_MAX} headers, of {HEADER_BYTES_MAX} bytes in all"
+            f"a message may have at most {HEADERS_MAX} headers, of {HEADER_BYTES_MAX} bytes in all"
         )
 
 
 def too_large() -> errors.TooLarge:
     return errors.TooLarge(
-        f"a payload has at most {PAYLOAD_BYTES_MAX // MIB} MiB: put it into files/ and publish its path"
+        f"a payload may have at most {PAYLOAD_BYTES_MAX // MIB} MiB: put it into files/ and publish its path"
     )
 
 
@@ -290,13 +292,15 @@ def check_settings(changes: Mapping[str, Any], known: Sequence[str]) -> None:
     """
     for name, value in changes.items():
         if name not in known:
-            raise errors.InvalidArgument(f"no setting {name!r:.40}; there are {', '.join(known)}")
+            raise errors.InvalidArgument(f"unknown setting {name!r:.40}; the settings are {', '.join(known)}")
         if name in ("publishers", "consumers"):
             if not isinstance(value, list | tuple) or len(value) > USERS_MAX or not all(map(_is_user, value)):
-                raise errors.InvalidArgument(f"{name} is a list of up to {USERS_MAX} of uid:N, gid:N and all")
+                raise errors.InvalidArgument(
+                    f"{name} must be a list of at most {USERS_MAX} entries, each uid:N, gid:N or all"
+                )
         elif name == "mode":
             if value not in (COMPETING, PARTITIONED):
-                raise errors.InvalidArgument(f"the mode of a group is {COMPETING} or {PARTITIONED}")
+                raise errors.InvalidArgument(f"the mode of a group must be {COMPETING} or {PARTITIONED}")
         elif name == "timeout_ms":
             check_number(name, value, 100, DELAY_MS_MAX)
         else:

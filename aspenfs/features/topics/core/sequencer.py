@@ -24,7 +24,7 @@ from aspenfs.state_machine.types import Operation, RowReader
 from aspenfs.state_machine.watch import Signal
 
 _RETRIES_MAX: Final = 15  # of a transaction whose compare fails
-_SUPERSEDED: Final = "another envelope of that node has arrived"
+_SUPERSEDED: Final = "the request was superseded by a newer batch from the same node"
 GATHER_NS_MAX: Final = 10_000_000  # the longest wait of a batching client or the sequencer for more requests
 
 

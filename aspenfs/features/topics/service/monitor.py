@@ -51,7 +51,7 @@ class TopicsMonitor:
             )
             findings.append(
                 conditions.TOPIC_MESSAGES_SKIPPED(
-                    f"retention took unacknowledged messages from: {format_counts(skipped)}",
+                    f"retention removed unacknowledged messages from: {format_counts(skipped)}",
                     advice,
                     subject=conditions.HOST,
                 )

@@ -103,7 +103,7 @@ def _command(
                 Reason.UNKNOWN_FIELD
             )
         if type(params.get("topic", "")) is not str or type(params.get("group", "")) is not str:
-            raise errors.InvalidArgument("the names of topics and groups are text")
+            raise errors.InvalidArgument("the names of topics and groups must be strings")
         return await (method(call, **params) if takes_call else method(**params))
 
     return Command(handle, lasting=lasting, slow=slow, audited=audited)
@@ -157,7 +157,9 @@ class _Methods:
         try:
             batch = [TopicMessage(**fields) for fields in messages]
         except TypeError:
-            raise errors.InvalidArgument("messages is a list of {payload, key, headers, upload}") from None
+            raise errors.InvalidArgument(
+                "messages must be a list of {payload, key, headers, upload}"
+            ) from None
         caller = _caller(producer, call.client) if producer else None
         result = await self._topics.publish_batch(topic, batch, producer, sequence, caller, delay_ms=delay_ms)
         return _published(result)
@@ -189,7 +191,7 @@ class _Methods:
                     f"topic {topic} was deleted and created again: read it from its beginning"
                 )
             if not isinstance(offsets, list) or len(offsets) != len(state.partitions):
-                raise errors.InvalidArgument("offsets has a number or nil for each partition")
+                raise errors.InvalidArgument("offsets must have a number or nil for each partition")
             readers = []
             for span, offset in zip(rows.spans(state), offsets, strict=True):
                 if offset is not None:
@@ -221,7 +223,7 @@ class _Methods:
 
     async def download(self, call: Call, upload: bytes) -> None:
         if type(upload) is not bytes or len(upload) != 16:
-            raise errors.InvalidArgument("the id of an upload has 16 bytes")
+            raise errors.InvalidArgument("the id of an upload must have 16 bytes")
         await self._store.barrier()
         async for part in self._topics.parts(upload):
             await call.item(part)

@@ -42,7 +42,7 @@ def _checked(command: Command, tree: TopicsTree, kind: TopicPathKind, polls: All
         if kind is not TopicPathKind.ROOT:
             topic = params.get("topic", "")
             if type(topic) is not str:
-                raise errors.InvalidArgument("the names of topics and groups are text")
+                raise errors.InvalidArgument("the names of topics and groups must be strings")
             if not 0 < len(topic) <= NAME_BYTES_MAX:
                 raise errors.NotFound(f"no topic {topic!r:.40}")
         if type(producer := params.get("producer")) is bytes and producer:

@@ -37,7 +37,7 @@ class UnpublishedBudget:
 
     def _reserve(self, growth: int) -> None:
         if growth > self._left:
-            raise errors.NoSpace("too many bytes wait to be published: remove files in topics/*/tmp/")
+            raise errors.NoSpace("too much data is waiting to be published: remove files in topics/*/tmp/")
         self._left -= growth
 
 
@@ -56,7 +56,7 @@ class MessageDraft:
         if self._is_gone:
             raise errors.Stale("the file was published or removed")
         if self.is_lost:
-            raise errors.Lost("the file was in the memory of the previous daemon: write it again")
+            raise errors.Lost("the file was lost when the daemon restarted: write it again")
 
     def before_change(self) -> None:
         self.check()
@@ -157,7 +157,7 @@ class MessageDrafts:
         if (topic_id, name) in self._named:
             raise errors.AlreadyExists(name)
         if len(self._named) >= DRAFTS_MAX:
-            raise errors.NoSpace(f"{DRAFTS_MAX} files wait in topics/*/tmp/: remove some")
+            raise errors.NoSpace(f"topics/*/tmp/ has reached the limit of {DRAFTS_MAX} files: remove some")
         draft = self._named[topic_id, name] = MessageDraft(
             next(self._serials), (caller.uid, caller.gid), self._budget, self._clock
         )

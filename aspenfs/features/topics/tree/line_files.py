@@ -149,7 +149,9 @@ class LineFile(LineWriter):
         *lines, rest = parts
         first_length = len(self._unfinished) + len(parts[0])
         if first_length > LINE_BYTES_MAX or max(map(len, parts)) > LINE_BYTES_MAX:
-            raise errors.TooLarge(f"a line has at most {LINE_BYTES_MAX} bytes: publish by tmp/ and new/")
+            raise errors.TooLarge(
+                f"a line may have at most {LINE_BYTES_MAX} bytes: publish through tmp/ and new/"
+            )
         if lines:
             self.line_number += 1
             lines[0] = self._unfinished.whole() + lines[0]
@@ -180,14 +182,16 @@ class LineFile(LineWriter):
                     decide = topics.ack if place.kind is TopicPathKind.ACK else topics.extend
                     refused += await decide(place.topic, place.group, ids)
         if refused:
-            raise errors.Stale(f"the message of {refused[0]} was handed out again, or has had its verdict")
+            raise errors.Stale(
+                f"the message of {refused[0]} was delivered again, or was already acked or nacked"
+            )
 
     def _verdict(self, line: bytes) -> tuple[str, int, str]:
         """Returns a line's delivery id, its delay in ms, and its reason."""
         matched = _VERDICT.fullmatch(line.removeprefix(codecs.BOM_UTF8).strip())
         if matched is None or (matched[2] and self._place.kind is not TopicPathKind.NACK):
             raise errors.InvalidArgument(
-                "each line is the id of a delivery; nack takes seconds and a reason after it"
+                "each line must be the id of a delivery; nack takes seconds and a reason after it"
             )
         reason = (matched[3] or b"").decode(errors="replace")
         return matched[1].decode(), round(float(matched[2] or 0) * 1000), reason
@@ -206,4 +210,4 @@ def _keyed(lines: Sequence[bytes]) -> list[model.TopicMessage]:
         pairs = [pair for line in lines if (pair := text_encoding.keyed(line, b"\t"))]
         if all(0 < len(key) <= model.KEY_BYTES_MAX for key, _ in pairs):
             return [model.TopicMessage(payload, key) for key, payload in pairs]
-    raise errors.InvalidArgument("each line is a key, a tab and the payload")
+    raise errors.InvalidArgument("each line must be a key, a tab and the payload")

@@ -141,7 +141,7 @@ class TopicStreamFiles:
     def open(self, place: TopicPath) -> TopicStreamFile:
         if place not in self._windows:
             if len(self._windows) >= STREAMS_MAX:
-                raise errors.Overloaded(f"{STREAMS_MAX} streams are open on this mount")
+                raise errors.Overloaded(f"too many open streams on this mount: the limit is {STREAMS_MAX}")
             self.add(place)
         return self._windows[place].opened()
 

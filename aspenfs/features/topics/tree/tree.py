@@ -244,7 +244,7 @@ class TopicsTree(Tree):
         elif self.topics.topic(topic).settings.allows(act, uid, is_member):
             listed = Listed(True, f"among the {role}s of {topic}")
         else:
-            advice = f"root lists who may, with `aspen topic set {topic} --{role} USER`"
+            advice = f"root can allow it with `aspen topic set {topic} --{role} USER`"
             listed = Listed(False, f"uid {uid} may not {act} in topic {topic}: {advice}")
         return decide(subject, *policy_request(topic, act, group, verb), listed)
 
@@ -264,7 +264,7 @@ class TopicsTree(Tree):
             self._require(place._replace(group=group), user.uid, user.gid, user.groups.__contains__)
             wanted = os.W_OK if ACCESS[kind].mode & stat.S_IWUSR else os.R_OK
             if not view.allows(user, wanted, Ownership(self._mode(place), *owner)):
-                raise errors.AccessDenied(f"the options of the mount close topic {topic} to uid {user.uid}")
+                raise errors.AccessDenied(f"the mount options deny uid {user.uid} access to topic {topic}")
 
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         place = self._inodes.item(ino)
@@ -314,7 +314,7 @@ class TopicsTree(Tree):
         place = self._inodes.item(ino)
         changes_access = any(value is not None for value in (wanted.mode, wanted.uid, wanted.gid))
         if changes_access and place.kind is not TopicPathKind.DRAFT:
-            raise errors.NotPermitted("`aspen topic set` changes who may publish and consume")
+            raise errors.NotPermitted("use `aspen topic set` to change who may publish and consume")
         if wanted.size is not None:
             _check_writable(place)
             if place.kind is TopicPathKind.DRAFT:
@@ -353,7 +353,7 @@ class TopicsTree(Tree):
         source = self._tmp(parent)
         target = self._inodes.item(new_parent)
         if flags & ~RENAME_NOREPLACE:
-            raise errors.InvalidArgument("only a plain rename publishes")
+            raise errors.InvalidArgument("only a plain rename can publish a file")
         if target.kind is not TopicPathKind.NEW or caller is None:
             raise errors.NotPermitted("a file in tmp/ can only move to new/")
         self._admit(target, caller)
@@ -367,7 +367,7 @@ class TopicsTree(Tree):
         place = self._inodes.item(parent)
         text = name.decode(errors="replace")
         if not self._is_operator(caller):
-            raise errors.AccessDenied("topics and groups are created by root and the daemon's user")
+            raise errors.AccessDenied("only root and the daemon's user may create topics and groups")
         subject = by_process(self._subjects(caller.uid, caller.gid), caller.pid)
         if place.kind is TopicPathKind.ROOT:
             with administering(subject, "topic.create", {"topic": text}):
@@ -377,11 +377,11 @@ class TopicsTree(Tree):
             with administering(subject, "topic.create_group", {"topic": place.topic, "group": text}):
                 await self.topics.create_group(place.topic, text)
         else:
-            raise errors.NotPermitted("mkdir creates a topic in topics/, or a group in groups/")
+            raise errors.NotPermitted("mkdir can only create a topic in topics/, or a group in groups/")
         return await self.lookup(parent, name)
 
     async def rmdir(self, parent: int, name: bytes) -> None:
-        raise errors.NotPermitted("`aspen topic` deletes topics and groups")
+        raise errors.NotPermitted("use `aspen topic` to delete topics and groups")
 
     # --- takeover ---
 

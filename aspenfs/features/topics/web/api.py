@@ -48,7 +48,8 @@ async def _answer(topics: Topics, exchange: ApiExchange) -> None:
     update = SecretsOperation.UPDATE
     if (matched := _PATH.fullmatch(path)) is None:
         raise errors.NotFound(
-            "the paths are topics/TOPIC/publish and topics/TOPIC/groups/GROUP/receive, ack, nack and extend"
+            "unknown path: use topics/TOPIC/publish and topics/TOPIC/groups/GROUP/receive, ack, "
+            "nack and extend"
         )
     topic = matched[1]
     group = matched[2]
@@ -81,7 +82,7 @@ async def _publish(topics: Topics, topic: str, fields: JSON, identity: CallerIde
     if not isinstance(messages, list) or not messages:
         raise errors.InvalidArgument('messages must be a list, such as [{"payload": "hello"}]')
     if len(messages) > model.BATCH_MESSAGES_MAX:  # before the work of decoding them
-        raise errors.TooLarge(f"a batch has at most {model.BATCH_MESSAGES_MAX} messages: split it")
+        raise errors.TooLarge(f"a batch may have at most {model.BATCH_MESSAGES_MAX} messages: split it")
     producer = _bytes({"producer": "", **fields}, "producer")
     if bool(producer) != ("sequence" in fields):
         raise errors.InvalidArgument("producer and sequence go together: give both or neither")

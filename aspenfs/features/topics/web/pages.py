@@ -29,10 +29,10 @@ async def _answer(site: Site, catalog: TopicCatalog, secrets: AccessCore, visit:
     visit.audits_itself = True
     await site.identify(visit)
     if not visit.token:
-        raise errors.AccessDenied("this needs a token")
+        raise errors.AccessDenied("a token is required")
     authorizer = await secrets.admit(CallerCredentials(visit.token, remote=visit.peer.remote), "topics")
     if visit.is_post:
-        raise HTTPException(405, "these pages change nothing")
+        raise HTTPException(405, "these pages are read-only")
     topic, _, group = visit.path.partition(b"/")[2].decode(errors="replace").partition("/")
     if not topic:
         return await _list(catalog, authorizer, visit)

@@ -59,11 +59,11 @@ def test_payloads_keep_their_bytes_with_a_note_and_keys_lose_a_mark(capsys: Any)
 @pytest.mark.parametrize(
     ("data", "words"),
     [
-        (b"k=1\n\nno key\n", "line 3: no '=' ends the key"),
-        (b"k=1\n" + b"k" * 1025 + b"=1", "line 2: a key of 1025 bytes"),
-        ("k=1\nk=2".encode("utf-16")[:-1], "line 2: .* cut off"),
+        (b"k=1\n\nno key\n", "line 3: missing the key separator '='"),
+        (b"k=1\n" + b"k" * 1025 + b"=1", "line 2: the key is too long: 1025 bytes"),
+        ("k=1\nk=2".encode("utf-16")[:-1], "line 2: .* truncated"),
         ("k=1\nk=2\nk=\ud800 \n".encode("utf-16", "surrogatepass"), "line 3: .* damaged"),
-        ("k=1\nk=\0\n".encode("utf-16"), "line 2: a NUL"),
+        ("k=1\nk=\0\n".encode("utf-16"), "line 2: text cannot contain a NUL"),
     ],
     ids=range(5),
 )
@@ -75,6 +75,6 @@ def test_an_error_names_its_line(data: bytes, words: str) -> None:
 def test_a_line_without_an_end_is_not_read_beyond_the_limit(tmp_path: Path) -> None:
     with open(tmp_path / "input", "w+b", buffering=0) as file:
         size = file.truncate(2 * PAYLOAD_BYTES_MAX)
-        with pytest.raises(Failure, match="line 1: a payload has at most"):
+        with pytest.raises(Failure, match="line 1: a payload may have at most"):
             next(input.lines(file.fileno(), is_text=False, has_keys=False))
         assert file.tell() < size

@@ -316,7 +316,7 @@ async def test_settings_that_a_queue_would_ignore_are_refused(node, topics):
         (lambda: topics.create_group("t", "p", mode=model.PARTITIONED), "cannot be partitioned"),
         (lambda: topics.publish_batch("plain", [TopicMessage(b"")], b"", 0, delay_ms=1), "not a queue"),
         (lambda: topics.drop("plain", "g", "0/0"), "tracks no single jobs"),
-        (lambda: topics.retry("t", "g", "17"), "looks like 0/17"),
+        (lambda: topics.retry("t", "g", "17"), "such as 0/17"),
         (lambda: topics.nack("t", "g", [], reason=b"x"), "must be text"),
     ):
         with pytest.raises(errors.InvalidArgument, match=text):

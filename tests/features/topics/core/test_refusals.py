@@ -39,11 +39,11 @@ def after_a_valid_message(**fields: Any) -> dict[str, Any]:
     ("method", "params", "words"),
     [
         ("create", {"topic": "a.dead"}, "for dead letters"),
-        ("configure", {"timeout_ms": 1}, "no setting"),
+        ("configure", {"timeout_ms": 1}, "unknown setting"),
         ("publish", {}, "missing parameters: messages"),
         ("publish", after_a_valid_message(payload=b"a", upload=UNKNOWN), "either a payload"),
         ("publish", after_a_valid_message(upload=UNKNOWN), "has expired"),
-        ("publish", after_a_valid_message(key=bytes(1025)), "a key of 1025"),
+        ("publish", after_a_valid_message(key=bytes(1025)), "key is too long: 1025"),
         ("publish", after_a_valid_message(headers={"a": "text"}), "must be bytes"),
         ("publish", after_a_valid_message(headers={"a": bytes(16_384)}), "at most 32 headers"),
         ("publish", {"messages": [{"payload": b""}] * 1001}, "split it"),
@@ -77,7 +77,7 @@ async def test_topics_groups_members_and_payloads_are_bounded(node: Node, topics
         async with trio.open_nursery() as nursery:
             for number in range(count):
                 nursery.start_soon(add, f"n{number}")
-        with pytest.raises(errors.AspenError, match="has at most"):
+        with pytest.raises(errors.AspenError, match=r"(has|may have) at most"):
             await add("more")
 
     await topics.create("t")
