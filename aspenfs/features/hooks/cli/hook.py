@@ -58,13 +58,13 @@ def _statuses(ctx: click.Context, param: click.Parameter, given: str | None) -> 
     try:
         return None if given is None else [int(status) for status in given.replace(",", " ").split()]
     except ValueError:
-        raise click.BadParameter("write HTTP statuses with commas, such as 404,410") from None
+        raise click.BadParameter("must be HTTP statuses separated by commas, such as 404,410") from None
 
 
 def _pairs(option: str, given: Sequence[str], example: str) -> list[tuple[str, str]]:
     """Splits each NAME=VALUE argument into a pair, with the name quoted for TOML."""
     if not all("=" in pair for pair in given):
-        raise click.BadParameter(f"write {example}", param_hint=option)
+        raise click.BadParameter(f"must have the form {example}", param_hint=option)
     return [(_toml(pair.partition("=")[0]), pair.partition("=")[2]) for pair in given]
 
 
@@ -122,9 +122,14 @@ Examples:
     "--dead-on",
     metavar="STATUS,...",
     callback=_statuses,
-    help="Give an event up at once; '' for never.  [default: 400,410,413,415,422]",
+    help="Give up an event at once on these HTTP statuses; '' for none.  [default: 400,410,413,415,422]",
 )
-@click.option("--pause-on", metavar="STATUS,...", callback=_statuses, help="Pause the hook; usually 410.")
+@click.option(
+    "--pause-on",
+    metavar="STATUS,...",
+    callback=_statuses,
+    help="Pause the hook on these HTTP statuses; usually 410.",
+)
 @click.option("--topic", metavar="TOPIC", help="Publish each event to this topic.")
 @click.option("--forward", metavar="SECRET", help="The path of the secret with another cluster's ticket.")
 @click.option(
@@ -148,7 +153,8 @@ Examples:
     "--wait-for-receiver",
     is_flag=True,
     default=None,
-    help="Use up no attempts while the receiver of a webhook or forward is away, so events keep their order.",
+    help="Do not count attempts while the receiver of a webhook or forward is unavailable, "
+    "so events keep their order.",
 )
 @click.pass_obj
 def put(settings: GlobalOptions, /, name: str, file: IO[bytes] | None, **options: Any) -> None:
@@ -164,7 +170,7 @@ def put(settings: GlobalOptions, /, name: str, file: IO[bytes] | None, **options
     is_new = _ask(settings, "put", name=name, text=text).result
     click.echo(f"{'declared' if is_new else 'replaced'} {name}")
     if options["webhook"] and ("?" in options["webhook"] or options["text"]):
-        click.echo("The URL is stored in clear. If it has a token, use --url-secret.", err=True)
+        click.echo("The URL is stored unencrypted. If it has a token, use --url-secret.", err=True)
     if refusal := _ask(settings, "dry_run", text=text).result["refusal"]:
         click.echo(f"This host cannot run it: {_line(refusal)}", err=True)
 
@@ -300,7 +306,9 @@ def replay(settings: GlobalOptions, name: str, revision: int) -> None:
 @click.argument("name", required=False)
 @click.option("--file", "-f", type=click.File("rb"), help="A declaration in place of the hook NAME.")
 @click.option("--from-revision", "revision", type=_POSITIVE, metavar="REV", help="Default: the oldest kept.")
-@click.option("--limit", type=_POSITIVE, default=100, show_default=True, help="The most events to show.")
+@click.option(
+    "--limit", type=_POSITIVE, default=100, show_default=True, help="The maximum number of events to show."
+)
 @json_option
 @click.pass_obj
 def dry_run(
@@ -408,7 +416,7 @@ def _print_attempts(entries: Sequence[dict[str, Any]], empty: str, output: bool,
 def redrive(settings: GlobalOptions, name: str, as_json: bool) -> None:
     """Try the dead letters of a hook again.
 
-    They arrive after the events that were delivered meanwhile. A note names the letters that this concerns.
+    They arrive after the events that were delivered meanwhile. A note names the affected letters.
     """
     overtaken = _overtaken(_ask(settings, "dead", name=name).items)
     count = _ask(settings, "redrive", name=name).result
@@ -443,7 +451,7 @@ def ticket() -> None:
     "addresses",
     multiple=True,
     metavar="HOST:PORT",
-    help="Where senders reach this cluster. Default: by this host's forward.listen.",
+    help="Where senders reach this cluster. Default: from this host's forward.listen.",
 )
 @click.option(
     "--ttl",
@@ -486,5 +494,5 @@ def list_tickets(settings: GlobalOptions, as_json: bool) -> None:
 @click.argument("name")
 @click.pass_obj
 def revoke_ticket(settings: GlobalOptions, name: str) -> None:
-    """Refuse a ticket from now on, on open connections too."""
+    """Revoke a ticket at once, on open connections too."""
     _ask(settings, "ticket.revoke", name=name)

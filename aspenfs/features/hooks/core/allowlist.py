@@ -66,7 +66,7 @@ def parse(text: str) -> HostAllowlist:
 def _program(table: TomlTable) -> AllowedProgram:
     takes_any = table.only("program", "user", "arguments", "any_arguments").flag("any_arguments")
     if takes_any and "arguments" in table.values:
-        raise table.refusal("arguments", "contradicts any_arguments")
+        raise table.refusal("arguments", "cannot be combined with any_arguments")
     arguments = None if takes_any else table.texts("arguments")
     return AllowedProgram(_absolute(table, "program"), table.text("user", required=True), arguments)
 

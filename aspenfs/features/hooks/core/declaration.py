@@ -135,7 +135,8 @@ class HookDeclaration:
 def check_name(name: object) -> str:
     if not isinstance(name, str) or not _NAME.fullmatch(name):
         raise errors.InvalidArgument(
-            f"{name!r:.80}: a name has 1 to 63 letters, digits and _ . -, and begins with a letter or digit"
+            f"{name!r:.80}: a name must have 1 to 63 letters, digits and _ . -, "
+            "and begin with a letter or digit"
         )
     return name
 
@@ -182,14 +183,14 @@ def _complete_handler(table: TomlTable) -> None:
 
 def _check_size(text: str) -> None:
     if len(text.encode()) > FILE_BYTES_MAX:
-        raise errors.TooLarge(f"the file of a hook has {FILE_BYTES_MAX} bytes at most")
+        raise errors.TooLarge(f"the file of a hook may have at most {FILE_BYTES_MAX} bytes")
 
 
 def _declaration(table: TomlTable, *, editor_files: bool) -> HookDeclaration:
     table.only("events", "prefix", "timeout", "where", "editor_files", "retry", *_HANDLERS)
     kinds = [kind for kind in _HANDLERS if kind in table.values]
     if len(kinds) != 1:
-        raise errors.InvalidArgument("a hook has exactly one handler: exec, webhook, topic or forward")
+        raise errors.InvalidArgument("a hook must have exactly one handler: exec, webhook, topic or forward")
     retry_table = table.table("retry").only("attempts", "delay", "max_delay", "jitter", "wait_for_receiver")
     usual = RetryPolicy()
     retry = RetryPolicy(
@@ -202,7 +203,7 @@ def _declaration(table: TomlTable, *, editor_files: bool) -> HookDeclaration:
     if retry.waits_for_receiver and kinds[0] not in ("webhook", "forward"):
         raise retry_table.refusal(
             "wait_for_receiver",
-            f"is for webhooks and forwards; with {kinds[0]}, raise retry.attempts instead",
+            f"applies only to webhooks and forwards; with {kinds[0]}, raise retry.attempts instead",
         )
     # Each setting that an older release could not read raises the feature level that the hook needs.
     has_new_retry = "jitter" in retry_table.values or max(retry.delay_s, retry.delay_s_max) > _HOUR_S
@@ -271,7 +272,9 @@ def _selection(table: TomlTable) -> EventSelection:
     if not patterns:
         raise table.refusal("events", 'is missing; for example events = ["kv.*"]')
     if not any(prefix.startswith(area) or area.startswith(prefix) for area in _AREAS):
-        raise table.refusal("prefix", f"is a path below the mount, and begins with one of {' '.join(_AREAS)}")
+        raise table.refusal(
+            "prefix", f"must be a path below the mount that begins with one of {' '.join(_AREAS)}"
+        )
     return EventSelection(types=patterns, prefix=prefix)
 
 
@@ -283,7 +286,7 @@ def _filters(table: TomlTable, above: str) -> Iterator[tuple[str, tuple[str, ...
             yield from _filters(table.table(name), f"{field}.")
             continue
         if field not in ("subject", "type") and not field.startswith("data."):
-            raise table.refusal(name, "a filter is on subject, type or data.FIELD")
+            raise table.refusal(name, "a filter must be on subject, type or data.FIELD")
         values = value if isinstance(value, list) else [value]
         if not values or not all(isinstance(choice, str | int) for choice in values):
             raise table.refusal(name, "must be a pattern, a whole number, true, false, or a list of those")
@@ -374,7 +377,7 @@ def _url_or_secret(table: TomlTable, name: str) -> Url | str:
     hidden = f"{name}_secret"
     if hidden in table.values:
         if name in table.values:
-            raise table.refusal(name, f"contradicts {hidden}")
+            raise table.refusal(name, f"cannot be combined with {hidden}")
         return _secret(table, hidden)
     if name not in table.values:
         return ""
@@ -383,7 +386,9 @@ def _url_or_secret(table: TomlTable, name: str) -> Url | str:
     except ValueError as error:
         raise table.refusal(name, str(error)) from None
     if url.login:
-        raise table.refusal(name, f"is stored in clear, so it takes no user or password: use {hidden}")
+        raise table.refusal(
+            name, f"is stored unencrypted, so it cannot contain a user or password: use {hidden}"
+        )
     return url
 
 
@@ -397,11 +402,11 @@ def _headers(table: TomlTable) -> tuple[dict[str, str], dict[str, str]]:
             if not _HEADER_NAME.fullmatch(name) or _OWN_HEADERS.fullmatch(name.lower()):
                 raise headers.refusal(name, "is not the name of a header that a hook can set")
             if name.lower() in seen or len(seen) == HEADERS_MAX:
-                raise headers.refusal(name, f"a hook sets up to {HEADERS_MAX} headers, each once")
+                raise headers.refusal(name, f"a hook may set at most {HEADERS_MAX} headers, each once")
             seen.add(name.lower())
     for name in clear.values:
         if _CREDENTIALS.search(name.lower()):
-            raise clear.refusal(name, "would be stored in clear: name a secret in secret_headers")
+            raise clear.refusal(name, "would be stored unencrypted: name a secret in secret_headers")
         if not is_header_value(clear.text(name)):
             raise clear.refusal(name, "must be one line of ASCII, without spaces at its ends")
     return (

@@ -109,7 +109,7 @@ class HookRegistry:
     async def append(self, name: str, added: str, now_ns: int) -> None:
         """Adds to a hook's newest declaration, which another writer may change. Raises like `declare`."""
         await self.store.barrier()
-        retry = Retry(f"the hook {name} changes all the time: try again", error=errors.Busy)
+        retry = Retry(f"the hook {name} keeps changing: try again", error=errors.Busy)
         while retry.attempt():
             with suppress(errors.Stale):
                 return await self._append_once(name, added, now_ns)
@@ -136,7 +136,7 @@ class HookRegistry:
 
     def _check_room(self) -> None:
         if len(self.names()) >= rows.HOOKS_MAX:
-            raise errors.NoSpace(f"a cluster has {rows.HOOKS_MAX} hooks at most: remove one")
+            raise errors.NoSpace(f"a cluster may have at most {rows.HOOKS_MAX} hooks: remove one")
 
     async def restore(self, name: str) -> bool:
         """Rebuilds a hook's progress row or cursor if `aspen check --repair` has dropped it.
@@ -183,7 +183,7 @@ class HookRegistry:
         """
         newest = await self.store.barrier()
         if revision > newest + 1:
-            raise errors.FutureRevision(f"revision {revision} lies ahead: the newest is {newest}")
+            raise errors.FutureRevision(f"revision {revision} is in the future: the newest is {newest}")
         selection = declaration.parse(self.text(name)).selection
         await self.stream.read(StreamPosition(revision), selection, gaps=False)  # raises Compacted
         await self._change(
@@ -227,7 +227,7 @@ class HookRegistry:
         await self.store.barrier()
         progress_key = rows.key(PROGRESS, name)
         owner_key = rows.key(OWNER, name)
-        retry = Retry(f"the hook {name} changes all the time: try again", error=errors.Busy)
+        retry = Retry(f"the hook {name} keeps changing: try again", error=errors.Busy)
         while retry.attempt():
             before = self.progress(name)
             owner = self.store.get(owner_key)

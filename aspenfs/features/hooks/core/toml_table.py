@@ -23,7 +23,7 @@ class TomlTable:
         try:
             return cls(tomllib.loads(text))
         except ValueError as error:
-            raise errors.InvalidArgument(f"not TOML: {error}") from None
+            raise errors.InvalidArgument(f"invalid TOML: {error}") from None
         except RecursionError:
             raise errors.InvalidArgument("lists or tables are nested too deeply") from None
 
@@ -32,7 +32,7 @@ class TomlTable:
 
     def only(self, *names: str) -> "TomlTable":
         if unknown := self.values.keys() - names:
-            raise self.refusal(min(unknown), f"no such field; there are {', '.join(names)}")
+            raise self.refusal(min(unknown), f"no such field; the fields are {', '.join(names)}")
         return self
 
     def table(self, name: str) -> "TomlTable":
@@ -46,7 +46,7 @@ class TomlTable:
     def text(self, name: str, *, required: bool = False) -> str:
         value = self.values.get(name, "")
         if not _is_text(value):
-            raise self.refusal(name, "must be a text without NUL")
+            raise self.refusal(name, "must be a string without NUL")
         if required and not value:
             raise self.refusal(name, "is missing")
         return str(value)
@@ -54,7 +54,7 @@ class TomlTable:
     def texts(self, name: str) -> tuple[str, ...]:
         value = self.values.get(name, [])
         if not isinstance(value, list) or not all(map(_is_text, value)):
-            raise self.refusal(name, 'must be a list of texts, such as ["a", "b"]')
+            raise self.refusal(name, 'must be a list of strings, such as ["a", "b"]')
         return tuple(value)
 
     def flag(self, name: str) -> bool:
@@ -73,7 +73,9 @@ class TomlTable:
             return default
         seconds = parse_duration_s(str(self.values[name]), HOOK_FORM)
         if seconds is None or not 0.01 <= seconds <= hours_max * 3600:
-            raise self.refusal(name, f'must be a time from "10ms" to "{hours_max}h", such as "30s" or "5m"')
+            raise self.refusal(
+                name, f'must be a duration from "10ms" to "{hours_max}h", such as "30s" or "5m"'
+            )
         return seconds
 
 

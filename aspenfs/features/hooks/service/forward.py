@@ -87,7 +87,7 @@ class ForwardLink:
             self._addresses, self._context = list(addresses.parse_all(ticket.addresses)), _context(ticket)
         except (ValueError, TypeError, AttributeError, zlib.error, ssl.SSLError, errors.InvalidArgument):
             raise errors.NotPermitted(
-                "the secret is not a whole ticket of `aspen hook ticket create`"
+                "the secret is not a complete ticket from `aspen hook ticket create`"
             ) from None
         self._text = text
         self.close()
@@ -146,7 +146,7 @@ class ForwardLink:
 
 def _context(ticket: ForwardTicket) -> ssl.SSLContext:
     if not ticket.authorities:
-        raise errors.InvalidArgument("without a CA the context would trust anybody")
+        raise errors.InvalidArgument("the ticket contains no CA certificate")
     context = credentials.client_context(ca.load_certificates(ticket.authorities))
     load_identity(context, ticket.identity)
     return context

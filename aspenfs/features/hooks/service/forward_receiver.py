@@ -87,12 +87,10 @@ class ForwardReceiver:
         await self._store.barrier()
         self._handlers.check_topic(topic)
         if len(self.tickets()) >= TICKETS_MAX:
-            raise errors.NoSpace(f"a cluster has {TICKETS_MAX} tickets for forwards at most: revoke one")
+            raise errors.NoSpace(f"a cluster may have at most {TICKETS_MAX} tickets for forwards: revoke one")
         bundle = await trio.to_thread.run_sync(credentials.load_bundle, self._resources.directory)
         if not bundle:
-            raise errors.NotSupported(
-                "this cluster has no certificates yet: `aspen ticket create` makes them"
-            )
+            raise errors.NotSupported("this cluster has no certificates yet: run `aspen ticket create` first")
         parsed = addresses.parse_all(places or await self._own_places(), own=True)
         keyed = [address if address.key else await self._with_key(address) for address in parsed]
         private, certificate = forward.new_identity()
@@ -121,7 +119,7 @@ class ForwardReceiver:
     async def _own_places(self) -> list[str]:
         if not (listen := (await self._handlers.allowance()).listen):
             path = self._resources.options["hooks"]
-            raise errors.InvalidArgument(f"this host receives no forwards: set forward.listen in {path}")
+            raise errors.InvalidArgument(f"this host does not accept forwards: set forward.listen in {path}")
         addresses.require_extra([listen])
         listener = addresses.parse(listen, listen=True)
         if listener.host not in ("", "0.0.0.0", "::"):
@@ -242,27 +240,33 @@ class ForwardReceiver:
 
     async def _publish(self, certificate: bytes, request: Mapping[str, Any]) -> None:
         if self._links[certificate] > LINKS_MAX:
-            raise errors.Overloaded(f"a ticket has {LINKS_MAX} connections at most: use another one too")
+            raise errors.Overloaded(
+                f"a ticket may have at most {LINKS_MAX} connections: use an additional ticket"
+            )
         await self._store.barrier()
         matching = [(name, row) for name, row in self.tickets().items() if row["certificate"] == certificate]
         if not matching:
             raise errors.TicketUnknown("the ticket was revoked")
         name, ticket = matching[0]
         if ticket["expires_ns"] <= self._resources.clock.time_ns():
-            raise errors.TicketExpired("the ticket has expired: make another with `aspen hook ticket create`")
+            raise errors.TicketExpired(
+                "the ticket has expired: create another with `aspen hook ticket create`"
+            )
         series, event = _read(request)
         if event.source == self._source:
-            raise errors.LoopDetected("the event comes from this very cluster: use the handler topic")
+            raise errors.LoopDetected("the event comes from this same cluster: use a topic handler instead")
         await self._handlers.publish(ticket["topic"], event, series, "ticket", name)
 
 
 def _read(request: Mapping[str, Any]) -> tuple[str, StreamEvent]:
     if request.get("forward") != forward.VERSION:
-        raise errors.NotSupported(f"this address takes forwarded events of protocol {forward.VERSION} only")
+        raise errors.NotSupported(
+            f"this address accepts only forwarded events of protocol version {forward.VERSION}"
+        )
     with suppress(KeyError, TypeError, ValueError, OverflowError, RecursionError):
         series = request["series"]
         event = from_envelope(json.loads(request["event"]))
         event.envelope()  # its time may be out of range
         if isinstance(series, str) and len(series) <= _SERIES_CHARS_MAX:
             return series, event
-    raise errors.ProtocolError("not a forwarded event")
+    raise errors.ProtocolError("malformed forwarded event")

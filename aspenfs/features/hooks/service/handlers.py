@@ -126,7 +126,9 @@ class HookHandlers:
             raise errors.NotPermitted("certificate_secret needs a URL with https://")
         proxy = await self._route(hook.proxy, allowance) if hook.proxy else None
         if proxy and not is_proxy(proxy.url):
-            raise errors.NotPermitted(f"{hook.proxy}: a proxy is http://USER:PASSWORD@HOST:PORT")
+            raise errors.NotPermitted(
+                f"{hook.proxy}: the proxy must have the form http://USER:PASSWORD@HOST:PORT"
+            )
         context = await self._in_thread(
             self._threads, "ca_file", partial(webhook.tls_context, allowance.ca_file, identity)
         )
@@ -194,7 +196,7 @@ class HookHandlers:
             value = fields.get("value")
         except errors.Sealed:
             webhook.forget_identities()
-            raise errors.NotPermitted("the secrets are not open: see `aspen secrets status`") from None
+            raise errors.NotPermitted("the secrets are not available: see `aspen secrets status`") from None
         except (errors.NotFound, errors.InvalidArgument, errors.NotSupported, errors.AccessDenied):
             value = None
         # A file that an editor has saved may begin with a byte order mark.

@@ -44,7 +44,7 @@ def read(path: str) -> str:
         if status.st_uid not in (0, os.geteuid()) or status.st_mode & 0o022:
             raise errors.NotPermitted(f"other users can write {path}: chown root, chmod go-w")
         if not stat.S_ISREG(status.st_mode) or status.st_size > MIB:
-            raise errors.InvalidArgument("must be a regular file of 1 MiB at most")
+            raise errors.InvalidArgument("must be a regular file of at most 1 MiB")
         return decode_text(file.read())
 
 

@@ -20,9 +20,9 @@ def _dead_letters(hooks: _Hooks) -> conditions.Finding | None:
         return None
     cause = f"hooks have dead letters: {format_counts(dead)}"
     advice = (
-        f"`aspen hook dead {names[0]}` shows why; `aspen hook redrive {names[0]}` tries again, "
-        f"and `aspen hook discard {names[0]}` gives them up; "
-        "with --wait-for-receiver, an outage makes no dead letters of a webhook or forward"
+        f"`aspen hook dead {names[0]}` shows why; `aspen hook redrive {names[0]}` tries again, and "
+        f"`aspen hook discard {names[0]}` gives them up; with --wait-for-receiver, an outage causes no dead "
+        "letters for a webhook or forward"
     )
     return conditions.HOOK_DEAD_LETTERS(cause, advice, subject=conditions.HOST)
 
@@ -31,8 +31,8 @@ def _failing(hooks: _Hooks) -> conditions.Finding | None:
     names = [name for name, hook in hooks.items() if hook["state"] == "retrying" and not _is_throttled(hook)]
     if not names:
         return None
-    cause = f"the deliveries of hooks fail: {first_few(names)}"
-    advice = f"`aspen hook history {names[0]}` shows why; fix the receiver, and the next retry works"
+    cause = f"hook deliveries are failing: {first_few(names)}"
+    advice = f"`aspen hook history {names[0]}` shows why; fix the receiver, and the next retry will succeed"
     return conditions.HOOK_FAILING(cause, advice, subject=conditions.HOST)
 
 
@@ -40,7 +40,7 @@ def _waiting(hooks: _Hooks) -> conditions.Finding | None:
     names = [name for name, hook in hooks.items() if hook["state"] == "waiting" and not _is_throttled(hook)]
     if not names:
         return None
-    cause = f"hooks wait for their receivers: {first_few(names)}"
+    cause = f"hooks are waiting for their receivers: {first_few(names)}"
     advice = (
         f"`aspen hook history {names[0]}` shows why; when the receiver is back, it gets the events in order"
     )
@@ -53,7 +53,7 @@ def _expiring(hooks: _Hooks) -> conditions.Finding | None:
     if not names:
         return None
     listed = first_few([f"{name} ({percents[name]}%, {hooks[name]['state']})" for name in names])
-    cause = f"the events that wait for hooks near the journal's limit of age or size: {listed}"
+    cause = f"pending events of hooks are close to the journal's age or size limit: {listed}"
     advice = (
         "at 100% the oldest are lost; `aspen hook list` shows why they wait: fix that, or resume the hook"
     )
@@ -79,8 +79,8 @@ def _lagging(hooks: _Hooks) -> conditions.Finding | None:
     lagging = first_few([f"{name} ({lags_s[name]:,} s, {hooks[name]['state']})" for name in names])
     advice = f"`aspen hook history {names[0]}` shows how long its attempts take, and why they fail"
     if hooks[names[0]]["state"] == "paused":
-        advice = f"`aspen hook resume {names[0]}` delivers the events that wait"
-    return conditions.HOOK_LAGGING(f"hooks lag: {lagging}", advice, subject=conditions.HOST)
+        advice = f"`aspen hook resume {names[0]}` delivers the pending events"
+    return conditions.HOOK_LAGGING(f"hooks are lagging: {lagging}", advice, subject=conditions.HOST)
 
 
 def _no_standby(hooks: _Hooks) -> conditions.Finding | None:

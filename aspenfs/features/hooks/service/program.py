@@ -111,7 +111,7 @@ async def _attend(
             del output[:-OUTPUT_BYTES_MAX]
             await trio.sleep(_READ_PAUSE_S)
 
-    verdict = "the program does not exit, although it was killed"
+    verdict = "the program did not exit, although it was killed"
     async with trio.open_nursery() as nursery:
         nursery.start_soon(children.feed, process, body)
         nursery.start_soon(keep)

@@ -44,7 +44,7 @@ class RenamedRepositories:
             self._cached_version = version
         if not self._cached_hooks:
             return []
-        cause = f"hooks wait for the former name of a repository: {first_few(self._cached_hooks)}"
+        cause = f"hooks still refer to the former name of a repository: {first_few(self._cached_hooks)}"
         advice = "write the new name into cluster/hooks/NAME.toml, and into the hook's script"
         return [conditions.HOOK_LEFT_BEHIND(cause, advice, subject=conditions.HOST)]
 

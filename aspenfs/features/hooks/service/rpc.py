@@ -159,7 +159,7 @@ class HookControl:
     async def _create_ticket(self, call: Call) -> dict[str, Any]:
         ttl_s = duration_s(call.params, "ttl")
         if not 0 < ttl_s <= _TICKET_YEARS_MAX * 366 * 86_400:
-            raise errors.InvalidArgument(f"ttl: a ticket is valid for 1 s to {_TICKET_YEARS_MAX} years")
+            raise errors.InvalidArgument(f"ttl: must be between 1 s and {_TICKET_YEARS_MAX} years")
         forward_receiver = (await self._service.running()).forward_receiver
         places = _param(call, "addresses", list, [])
         ticket = await forward_receiver.create(

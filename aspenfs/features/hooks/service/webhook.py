@@ -74,7 +74,9 @@ def signing_key(secret: str) -> bytes:
     try:
         return base64.b64decode(secret.removeprefix(_KEY_PREFIX).encode(), validate=True)
     except binascii.Error:
-        raise errors.NotPermitted(f"a key that begins with {_KEY_PREFIX} must continue in base64") from None
+        raise errors.NotPermitted(
+            f"a key that begins with {_KEY_PREFIX} must be valid base64 after that prefix"
+        ) from None
 
 
 def signature(key: bytes, identity: str, time_s: int, body: bytes) -> str:

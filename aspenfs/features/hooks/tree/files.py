@@ -114,7 +114,7 @@ class HookFiles:
         The modes do not suffice, because the mount options uid= and umask= can change them.
         """
         if caller is not None and caller.uid not in (0, self._owner[0]):
-            raise errors.AccessDenied("hooks are for root and the daemon's user")
+            raise errors.AccessDenied("only root and the daemon's user may access hooks")
 
     def _audited(self, method: str, hook: str, by: Sequence[int]) -> AbstractContextManager[None]:
         """Records a change as its control method does. `by` has uid, gid and pid, if they are known."""
@@ -205,7 +205,7 @@ class HookFiles:
             check_name(hook)
         elif name.isdigit():
             # vim's probe. If it fails, vim writes in place and does not move the hook to a backup.
-            raise errors.AccessDenied("the file of a hook is NAME.toml")
+            raise errors.AccessDenied("the file of a hook must be named NAME.toml")
         elif name not in self._drafts:
             self._draft(name, b"")
         ino = self._assign_ino(name)
@@ -218,7 +218,7 @@ class HookFiles:
         """
         self._check(caller)
         if wanted.size is not None:
-            raise errors.NotSupported("write the whole text")
+            raise errors.NotSupported("cannot resize the file of a hook: write the whole text")
         return self.getattr(ino)
 
     async def unlink(self, name: bytes, caller: Caller | None) -> None:
@@ -235,7 +235,7 @@ class HookFiles:
         if flags and self._find(new_name):
             raise errors.AlreadyExists(new_name)
         if name not in self._drafts:
-            raise errors.NotPermitted("a hook keeps its name, to which its cursor belongs")
+            raise errors.NotPermitted("a hook cannot be renamed, because its cursor is tied to its name")
         ino = self._assign_ino(name)
         for edit in [edit for edit in self.edits if edit.ino == ino]:
             await edit.commit()
@@ -320,7 +320,7 @@ class OpenHookFile(DraftFile):
         self._by = by
         self._writes = flags & os.O_ACCMODE != os.O_RDONLY
         self._stored = content if flags & os.O_APPEND else None  # an appender does not store this part again
-        too_large = f"the file of a hook has {FILE_BYTES_MAX} bytes at most"
+        too_large = f"the file of a hook may have at most {FILE_BYTES_MAX} bytes"
         buffer = Buffer(content or b"", _BYTES_MAX, too_large)
         super().__init__(buffer, is_changed=self._writes and content is None)
         files.edits.append(self)

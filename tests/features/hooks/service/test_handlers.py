@@ -123,9 +123,9 @@ def test_the_resolved_address_decides_however_it_is_spelled(host: str) -> None:
         ("webhook = 1", "must be a table"),
         ('exec.program = "/bin/true"', "must be written"),
         ('[[exec]]\nprogram = "true"', "absolute path"),
-        ("[[exec]]\nprogram = 1", "must be a text"),
+        ("[[exec]]\nprogram = 1", "must be a string"),
         ('[[exec]]\nany_arguments = "no"', "true or false"),
-        ("[[exec]]\nany_arguments = true\narguments = []", "contradicts"),
+        ("[[exec]]\nany_arguments = true\narguments = []", "cannot be combined with"),
     ],
 )
 def test_a_mistake_in_the_host_file_allows_nothing(tmp_path: Path, text: str, words: str) -> None:
@@ -151,7 +151,7 @@ def test_what_a_host_lacks_is_refused_with_its_cause(tmp_path: Path) -> None:
         (
             ForwardLink().use,
             ForwardTicket(("inlet.example:1",), (), b"".join(new_identity())).encode(),
-            "whole ticket",
+            "complete ticket",
         ),
     ]
     for function, *arguments, words in cases:

@@ -31,7 +31,7 @@ async def test_a_missing_secret_and_a_sealed_one_have_their_own_advice() -> None
     with pytest.raises(errors.NotPermitted, match="aspen secrets put secret/a"):
         await subject.prepare(hook, forward.ForwardLink())
     await secrets("update", "sys/seal")
-    with pytest.raises(errors.NotPermitted, match="not open"):
+    with pytest.raises(errors.NotPermitted, match="secrets are not available"):
         await subject.prepare(hook, forward.ForwardLink())
 
 
@@ -142,7 +142,7 @@ def test_a_ticket_has_a_limited_number_of_connections() -> None:
                 nursery.start_soon(subject._receive, idle, b"ticket")
             await wait_all_tasks_blocked()
             await subject._receive(extra, b"ticket")
-        assert b"connections at most" in extra.send.await_args.args[0][0]
+        assert b"connections: use an additional ticket" in extra.send.await_args.args[0][0]
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
 
