@@ -263,7 +263,7 @@ def test_an_import_tells_a_failing_git_from_a_missing_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "objects").mkdir()
-    for cause in ("could not fetch public", "has no git"):
+    for cause in ("could not fetch public", "git is not installed"):
         with pytest.raises(Failure, match=cause):
             remotes._fetch(str(tmp_path), str(tmp_path / "none"), "public", read_listing(b""))
         monkeypatch.setenv("PATH", str(tmp_path))

@@ -129,7 +129,7 @@ class Hooked:
         async def prepare(*_: object) -> object:
             handlers.checks += 1
             if not handlers.is_unsealed:
-                raise errors.NotPermitted("the secrets are not open")
+                raise errors.NotPermitted("the secrets are not available")
             return deliver
 
         return (handlers := SimpleNamespace(prepare=prepare, is_unsealed=is_unsealed, checks=0))
@@ -170,7 +170,7 @@ def test_every_node_reports_a_hook_that_lags_gives_up_or_has_no_standby() -> Non
             await scene.store.txn([], [put(b"k/a", b"")])
             assert (await scene.after(LAGGING_S - 1))[0] == []
             lagging = {"hook_lag_seconds": LAGGING_S, "hook_standbys": 1}
-            assert await scene.after(1) == ([f"hooks lag: h ({LAGGING_S} s, active)"], lagging)
+            assert await scene.after(1) == ([f"hooks are lagging: h ({LAGGING_S} s, active)"], lagging)
             assert scene.seals[1].checks == checks, "each check may read a secret, which is audited"
             scene.answered.set()
             scene.is_up = False
@@ -179,7 +179,7 @@ def test_every_node_reports_a_hook_that_lags_gives_up_or_has_no_standby() -> Non
             await scene.registry.discard("h")
             await scene.registry.pause("h", True)
             await scene.store.txn([], [put(b"k/a", b"")])
-            assert (await scene.after(60))[0] == ["hooks lag: h (60 s, paused)"]
+            assert (await scene.after(60))[0] == ["hooks are lagging: h (60 s, paused)"]
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
@@ -240,6 +240,6 @@ def test_a_rate_limit_of_the_receiver_is_no_failure() -> None:
     hook = {"name": "h", "state": "retrying", "dead": 0, "gaps": 0, "lag_ms": 0, "no_standbys": {}}
     hook["journal_percent"] = 0
     monitor = HooksMonitor(lambda: [hook], FakeClock())
-    for error, expected in ("HTTP 429", []), ("HTTP 500", ["the deliveries of hooks fail: h"]):
+    for error, expected in ("HTTP 429", []), ("HTTP 500", ["hook deliveries are failing: h"]):
         hook["error"] = error
         assert causes(monitor) == expected

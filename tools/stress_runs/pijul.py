@@ -264,7 +264,7 @@ def _check_refusals(scene: Scene, member: int) -> None:
     mallory.refused(f"pijul clone {https(mallory.token)} copy", "404")
     mallory.refused(f"pijul clone {ssh} copy", "no repository")
     for url in (ssh, https(eve.token)):
-        eve.refused(f"pijul clone --path ann {url} part", "clone all of it")
+        eve.refused(f"pijul clone --path ann {url} part", "clone the whole channel")
         eve.refused(
             f"pijul clone --channel none {url} part", "no channel" if url == ssh else "Channel not found"
         )

@@ -777,7 +777,7 @@ def test_a_sealed_member_still_records_and_a_lost_one_is_named(site):
     assert "this node is sealed" in aspen("access check eve write forge/app")
     assert "sealed" in aspen("access who secret/app", REFUSED)
     assert "records may be missing" in aspen("audit search eve")
-    assert "could lift the deny" in aspen("forge rename app other", REFUSED)
+    assert "cannot check the deny rules" in aspen("forge rename app other", REFUSED)
     assert {one["name"] for one in who(site, "kv/open/key")["rights"] if "policy" in one["rule"]} <= {"root"}
     assert "may be missing (it is sealed)" in Aspen(site.cluster[3].state)("access who secret/app")
     site.cluster[3].kill()

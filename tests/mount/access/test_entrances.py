@@ -136,7 +136,7 @@ def check_second_factor(site):
     assert "Enter your code" in post("/sign-in", {"mount": "userpass", **own})
     new = dict.fromkeys(("new_password", "repeated_password"), "a long password")
     form = {"action": "change-password", "user": "userpass:twice", **own, **new}
-    assert "needs a code" in post("/account", form, Cookie=shown["session"])
+    assert "second factor is also required" in post("/account", form, Cookie=shown["session"])
     login, code = "/v1/auth/userpass/login/twice", totp.next_code(begun["key"])
     auth = json.loads(post(login, own))["auth"]
     assert not auth["client_token"]

@@ -99,7 +99,7 @@ def test_a_person_without_a_host_follows_the_manual_until_she_is_disabled(server
         assert b"\n+caf\xe9\n" in host.aspen("patch", "diff", "team/app", "3")
         stale = host.run(BIN / "aspen", "patch", "merge", "team/app", "3", "--head", "0" * 7, check=False)
         assert (stale.returncode, b"read it again" in stale.stderr) == (3, True)
-        assert "personal token does not open" in ann.get("/account").text()
+        assert "personal token cannot access" in ann.get("/account").text()
         server.git(work, "fetch", url, "main")
         log = server.git(work, "log", "-2", "--first-parent", "--format=%an|%cn <%ce>", "FETCH_HEAD").split(
             "\n"
@@ -210,14 +210,14 @@ def test_a_new_password_needs_the_present_one_and_guesses_lock_the_login(server)
         other = browse(server)
         other.submit(other.get("/sign-in"), "Sign in", status, username="cy", password=password)
 
-    assert "differ" in change(400, "first-word", repeated_password="nxet-word")
-    assert "no such login" in change(404, "secret", user="userpass:bob")
+    assert "do not match" in change(400, "first-word", repeated_password="nxet-word")
+    assert "no such password login" in change(404, "secret", user="userpass:bob")
     for path in ("forge-account/password", "auth/userpass/users/cy/password"):
         server.write("sys/policies/acl/frozen", policy=f'path "{path}" {{ capabilities = ["deny"] }}')
         assert path in change(403, "first-word")
     server.write("sys/policies/acl/frozen", policy='path "other" { capabilities = ["deny"] }')
     tokens = server.mount.aspen("secrets", "list", "auth/token/accessors")
-    assert "is changed" in change(200, "first-word")
+    assert "was changed" in change(200, "first-word")
     assert server.mount.aspen("secrets", "list", "auth/token/accessors") == tokens
     sign_in(200, "next-word")
     for present in ("first-word", "other-word", "next-word"):

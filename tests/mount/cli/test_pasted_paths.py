@@ -61,7 +61,7 @@ def sh(site):
         ("watch keys//z --count 1 2>&1 | (read started; aspen kv put /z 2; cat)", 0, "kv//z"),
         ("forge show $M/forge/team/app.git", 0, "0 branches"),
         ("repo view $URL/forge/team/app.git", 0, "0 branches"),
-        ("forge delete --yes https://example.invalid/forge/team/app.git", 1, "this cluster's"),
+        ("forge delete --yes https://example.invalid/forge/team/app.git", 1, "a known URL of this cluster"),
         ("issue list forge/team/app", 1, "you may mean team/app"),
         ("topic show $M/topics/jobs", 0, "PARTITION"),
         ("read secret/db", 1, "`aspen secrets get secret/db`"),

@@ -208,7 +208,7 @@ def test_a_webhook_waits_for_its_receiver_and_a_redrive_keeps_the_id(host: Host,
         host.until(dead=0, delivered=2)
     *failed, newer, redriven = [one.headers["webhook-id"] for one in receiver.received.queue]
     assert set(failed) == {redriven} != {newer}
-    with pytest.raises(errors.InvalidArgument, match="is for webhooks and forwards"):
+    with pytest.raises(errors.InvalidArgument, match="applies only to webhooks and forwards"):
         host.declare('retry.wait_for_receiver = true\ntopic.name = "t"')
 
 
@@ -270,7 +270,7 @@ def test_a_ticket_publishes_each_event_once_and_is_good_for_nothing_else(host: H
 
     new = replace(event, revision=8)
     own = replace(new, source=f"/aspenfs/demo/{status['cluster_id']}")
-    assert "this very cluster" in trio.run(send, text, own)
+    assert "this same cluster" in trio.run(send, text, own)
     assert wait_for(lambda: "expired" in trio.run(send, brief, own), 60)
     for changed in (
         ticket._replace(identity=b"".join(forward.new_identity())),
@@ -313,13 +313,17 @@ def test_commands_manage_a_hook_and_name_mistakes(host: Host, tmp_path: Path) ->
         ("hook pause h", True, ""),
         ("hook list --json", True, '"paused"'),
         ("hook resume h", True, ""),
-        ("hook replay h --from-revision 99999999", False, "lies ahead"),
+        ("hook replay h --from-revision 99999999", False, "is in the future"),
         ("hook dry-run", False, "either NAME or --file"),
         ("hook put h", False, "either --file"),
-        ("hook put a/b --on kv.* --topic t", False, "a name has 1 to 63"),
+        ("hook put a/b --on kv.* --topic t", False, "a name must have 1 to 63"),
         ("hook put h --on kv.* --topic \udcff", False, "not UTF-8"),
         ("hook put h --on kv.* --topic t --where a", False, "FIELD=PATTERN"),
-        (f"hook put h --on kv.* --shell {'a' * (FILE_BYTES_MAX + 1)}", False, "bytes at most"),
+        (
+            f"hook put h --on kv.* --shell {'a' * (FILE_BYTES_MAX + 1)}",
+            False,
+            f"at most {FILE_BYTES_MAX} bytes",
+        ),
     )
     host.until(state="active")
     expect(

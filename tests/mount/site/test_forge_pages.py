@@ -627,7 +627,7 @@ def test_a_branch_is_proposed_discussed_line_by_line_mended_and_merged(site: Sit
     page = ann.submit(ann.get(form), "Open patch", title="Mend", body="Fixes #1")
     here = f"{address}/-/patches/2"
     assert page.response.url == site.url + here
-    assert "proposes this branch already" in ann.get(form).text()
+    assert "already proposes this branch" in ann.get(form).text()
     assert alert(ann.get(f"{address}/-/patches/new?source=none", 400)).startswith("there is no branch none")
 
     page = bob.get(f"{here}/changes?view=split")

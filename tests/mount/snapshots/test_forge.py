@@ -192,7 +192,7 @@ def test_repositories_come_back_whole_and_outlive_the_snapshot(scene: Scene) -> 
     aspen("forge", "rename", "team/demo", "moved")
     done = restore(scene, "forge", "--delete")
     for name in ("added", "old/gone"):
-        assert "deletes no repository" in done.pop(f"forge/{name}/")
+        assert "cannot delete a repository" in done.pop(f"forge/{name}/")
         aspen("forge", "delete", name, "--yes")
     assert done == {"forge/team/demo/": "restored", "forge/gone/": "restored"}
     assert aspen("snapshot", "diff", "s") == b"M forge/team/demo/issues/1-a-bug/\n"

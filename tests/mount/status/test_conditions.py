@@ -326,7 +326,7 @@ def objects_are_deleted(site, volume):
         (quota_is_full, "quota_full", None, "warning", "has used 95%"),
         (job_never_succeeds, "topic_dead_letters", None, "warning", f"{PRIVATE}/g"),
         (mirror_is_gone, "mirror_failing", "n2", "warning", f"mirror of {PRIVATE}"),
-        (receiver_refuses, "hook_failing", None, "warning", f"fail: {PRIVATE}"),
+        (receiver_refuses, "hook_failing", None, "warning", f"failing: {PRIVATE}"),
         (repository_is_renamed, "hook_left_behind", None, "warning", f"now {PRIVATE}2"),
         (backup_is_deleted, "backup_missing", "n2", "warning", f"/{PRIVATE}"),
         (backup_is_moved, "backup_missing", "n2", "warning", f"/{PRIVATE}"),
