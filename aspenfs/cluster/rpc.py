@@ -76,8 +76,8 @@ TICKET_ID_BYTES: Final = 5  # of its hash: ten digits to type
 _NS_PER_S: Final = 1_000_000_000
 _FIND_S: Final = 10.0  # for members to connect from where they are
 _HAS_ADDRESSES: Final = (
-    f"this node has its addresses already: change them in {peer_settings.FILE_NAME} of the state directory, "
-    "or with the mount options listen= and advertise=, and mount again"
+    f"this node already has addresses: change them in {peer_settings.FILE_NAME} of the state directory, or "
+    "with the mount options listen= and advertise=, and mount again"
 )
 _ACTS: Final[Mapping[str, Act]] = {"promote": "promote", "demote": "demote", "remove": "remove"}
 # The answering node may apply a change later than the leader, and a demoted leader still leads for a moment.
@@ -196,7 +196,7 @@ class ClusterControl:
         listen = params.get("listen") or ""
         advertise = params.get("advertise") or ()
         if type(listen) is not str or not all(type(text) is str for text in advertise):
-            raise InvalidArgument("listen is an address, advertise a list of them")
+            raise InvalidArgument("listen must be an address, and advertise a list of addresses")
         if self._peering.network is not None:
             if listen or advertise:
                 raise InvalidArgument(_HAS_ADDRESSES)
@@ -260,8 +260,8 @@ class ClusterControl:
             matches = [candidate for candidate in known if candidate.hex().startswith(text.lower())]
         if len(matches) != 1:
             raise errors.NotFound(
-                f"{'several tickets are' if matches else 'no ticket is'} called {text[:20]}: "
-                "`aspen ticket list` shows those there are"
+                f"{'several tickets are' if matches else 'no ticket is'} called {text[:20]}: `aspen ticket "
+                "list` shows the tickets"
             )
         return matches[0]
 
@@ -288,10 +288,10 @@ class ClusterControl:
         act = _ACTS.get(call.params.get("act", ""))
         word = call.params.get("member")
         if act is None or type(word) is not str:
-            raise InvalidArgument("act is promote, demote or remove; member is an id or a name")
+            raise InvalidArgument("act must be promote, demote or remove, and member must be an id or a name")
         force = call.params.get("force", False)
         if type(force) is not bool or (force and act == "promote"):
-            raise InvalidArgument("force is true or false, and only for demote and remove")
+            raise InvalidArgument("force must be true or false, and applies only to demote and remove")
         member = self._find(word)
         sources = self._members.removal_warnings if act == "remove" else ()
         warnings = [warning for source in sources for warning in source(member.node)]
@@ -326,11 +326,11 @@ class ClusterControl:
         texts: Any = call.params.get("addresses")
         network = self._peering.network
         if type(texts) not in (list, tuple) or not all(type(text) is str for text in texts):
-            raise InvalidArgument("addresses is a list of texts")
+            raise InvalidArgument("addresses must be a list of strings")
         if not 0 < len(texts) <= PEER_SEEK_ADDRESSES_MAX:
-            raise InvalidArgument(f"{len(texts)} addresses; 1 to {PEER_SEEK_ADDRESSES_MAX} can be looked at")
+            raise InvalidArgument(f"give 1 to {PEER_SEEK_ADDRESSES_MAX} addresses, not {len(texts)}")
         if network is None:
-            raise NotSupported("this node has no network, and so no other members")
+            raise NotSupported("this node has no cluster network, and so no other members")
         before = network.connected()
         network.seek([addresses.parse(text) for text in texts])
         with trio.move_on_after(_FIND_S):
@@ -349,7 +349,7 @@ class ClusterControl:
     def _find(self, word: str) -> Member:
         member = self._members.find(word)
         if member.state == "removed":
-            raise InvalidArgument(f"node {member.node} ({member.name}) was removed, and never comes back")
+            raise InvalidArgument(f"node {member.node} ({member.name}) was removed, and cannot rejoin")
         return member
 
     async def leader_transfer(self, call: Call) -> dict[str, Any]:
@@ -359,7 +359,7 @@ class ClusterControl:
         """
         word = call.params.get("member")
         if type(word) is not str:
-            raise InvalidArgument("member is an id or a name")
+            raise InvalidArgument("member must be an id or a name")
         node = self._find(word).node if word else self._best_follower()
         await self._members.change("lead", node)
         return {"node": node, "name": name_of(self._members, node), "warnings": self._warnings(node, node)}
@@ -370,7 +370,9 @@ class ClusterControl:
         followers = [node for node in configuration.voters if self._members.role(node) != "leader"]
         lags = {node: lag for node in followers if (lag := self._lags.of(node)) is not None}
         if not lags:
-            raise errors.Busy("no other voter can lead now: `aspen member list` shows them")
+            raise errors.Busy(
+                "no other voter can become the leader now: `aspen member list` shows the voters"
+            )
         return min(lags, key=lambda node: (len(self._warnings(node, node)), lags[node], node))
 
     # --- certificates ---
@@ -379,10 +381,10 @@ class ClusterControl:
         """Rotates the cluster's CA, and sends progress lines as items. A repeated call resumes a rotation."""
         certificates = self._peering.certificates
         if certificates is None:
-            raise NotSupported("this cluster has no CA yet: `aspen ticket create` makes it")
+            raise NotSupported("this cluster has no CA yet: `aspen ticket create` creates it")
         overlap_s = call.params.get("overlap_s", 0)
         if type(overlap_s) is not int or not 0 <= overlap_s <= CA_CERTIFICATE_S:
-            raise InvalidArgument("overlap_s: a number of seconds is needed, of 20 years at most")
+            raise InvalidArgument("overlap_s must be a number of seconds, and at most 20 years")
         outbox, lines = trio.open_memory_channel[str](64)
         failure: AspenError | None = None
 

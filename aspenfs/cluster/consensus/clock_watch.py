@@ -109,8 +109,9 @@ class ClockWatch:
         for node in doubts.keys() - self._logged:
             rate = doubts[node]
             logger.warning(
-                "node=%d clock: it gains %+d to %+d ppm on this node's (over %d s; more than %d is doubted): "
-                "no reads under a lease here until it has run well for %d s; aspen status shows more",
+                "node=%d clock drift is %+d to %+d ppm relative to this node (over %d s; the limit is %d): "
+                "lease reads are disabled on this node until the drift has stayed within the limit for %d "
+                "s; see aspen status",
                 node,
                 rate.low_ppm,
                 rate.high_ppm,
@@ -120,7 +121,8 @@ class ClockWatch:
             )
         if rates.leap_ns and _OWN not in self._logged:
             logger.warning(
-                "clock: this machine has slept for %.3f s: no reads under a lease here for %d s",
+                "clock: this machine was suspended for %.3f s: lease reads are disabled on this node for %d "
+                "s",
                 rates.leap_ns / _NS_PER_S,
                 CLOCK_CLEAN_S,
             )
@@ -137,4 +139,4 @@ def _parse_answer(answer: Any) -> tuple[int, int]:
     match answer:
         case (int(incarnation), int(boot_ns), *_) if 0 <= incarnation < 1 << 63 and 0 <= boot_ns < 1 << 63:
             return incarnation, boot_ns
-    raise errors.ProtocolError(f"not the reading of a clock: {str(answer)[:80]}")
+    raise errors.ProtocolError(f"malformed clock reading: {str(answer)[:80]}")

@@ -335,7 +335,7 @@ class Consensus:
 
     def _new_waiter(self) -> _Waiter:
         if self.run_inline:
-            raise errors.NoQuorum("this node does not run: there is nobody to agree with")
+            raise errors.NoQuorum("this node is not running, so it cannot reach a quorum")
         return _Waiter()
 
     # --- `ReplicaOwner`, where these methods are documented ---
@@ -401,7 +401,7 @@ class Consensus:
                 command = commands.decode(data[HEADER.size :] if entry.kind == _PROPOSAL else data)
             except errors.InvalidArgument as error:
                 # Every node of every release refuses these bytes, so the entry changes nothing anywhere.
-                logger.error("index=%d not a command: %s", entry.index, error)
+                logger.error("index=%d invalid command: %s", entry.index, error)
                 self._accept(entry.index, nothing_changed(error))
                 return error
         outcome = None

@@ -27,7 +27,7 @@ class IncompleteMember(NamedTuple):
     @property
     def cause(self) -> str:
         if self.error is not None:
-            return f"{self.name} does not confirm that it has all chunks of files ({self.error})"
+            return f"{self.name} has not confirmed that it has all chunks of files ({self.error})"
         if self.missing:
             return f"{self.name} is still fetching {self.missing} chunks of files"
         return f"{self.name} is still fetching or counting the chunks of files"

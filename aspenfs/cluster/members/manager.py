@@ -176,7 +176,7 @@ class MemberManager:
         if not matches:
             raise errors.NotFound(f"no member {word!r}: `aspen member list` shows them")
         if len(matches) > 1:
-            raise errors.InvalidArgument(f"{len(matches)} members are called {word!r}: name one by its id")
+            raise errors.InvalidArgument(f"{len(matches)} members are called {word!r}: specify one by its id")
         return matches[0]
 
     # --- changes, on the leader ---
@@ -204,7 +204,9 @@ class MemberManager:
         free = compare_mod_revision(key_of(node), _EQUAL, 0)
         done = await self._store.txn([free, *compares], [put(key_of(node), pack(member)), *operations])
         if not done.succeeded:
-            raise errors.Conflict(f"node {node} is known already, or its ticket was used meanwhile")
+            raise errors.Conflict(
+                f"node {node} is already a member, or its ticket has been used in the meantime"
+            )
         await self._store.committed(done.revision)
         await self._change(ChangeKind.ADD_LEARNER, node)
 
@@ -280,7 +282,7 @@ class MemberManager:
         if node not in voters:
             raise errors.InvalidArgument(f"node {node} is {self.role(node)}, not a voter")
         if len(voters) == 1:
-            raise errors.InvalidArgument("the only voter cannot be demoted: promote another one before")
+            raise errors.InvalidArgument("the only voter cannot be demoted: promote another member first")
         self._check_quorum_without(node)
         warnings = [] if force else await self._check_rest("demote", node)
         await self._write(node, promote=False)
@@ -304,7 +306,7 @@ class MemberManager:
         if node == own_id:
             heir = self._best_successor()
             if heir is None:
-                raise errors.Busy(f"node {node} leads, and no other voter is there to take over")
+                raise errors.Busy(f"node {node} is the leader, and no other voter is available to take over")
             await self.lead(heir)
             raise errors.NotLeader(leader=heir)
         if self.role(node) != "none":
@@ -335,7 +337,7 @@ class MemberManager:
         consensus = self._consensus
         self._lead()
         if node not in self.configuration.voters:
-            raise errors.InvalidArgument(f"node {node} is {self.role(node)}: only a voter can lead")
+            raise errors.InvalidArgument(f"node {node} is {self.role(node)}: only a voter can be the leader")
         if node == consensus.node_id:
             return
         self._consensus.replica.transfer_leader(node)
@@ -412,9 +414,11 @@ class MemberManager:
                 await trio.sleep(TICK_MS / 1000)
                 # The next leader may have committed another entry at `index`.
                 if consensus.term != term and not self._is_in_effect(kind, node):
-                    raise errors.NotLeader("leadership changed meanwhile: look at `aspen member list`")
+                    raise errors.NotLeader(
+                        "the leader changed during the operation: check the result with `aspen member list`"
+                    )
             return
-        raise errors.NoQuorum("the change of members has no quorum yet: `aspen status` says why")
+        raise errors.NoQuorum("the membership change has not reached a quorum yet: `aspen status` says why")
 
     def _is_in_effect(self, kind: ChangeKind, node: int) -> bool:
         configuration = self.configuration
@@ -440,7 +444,7 @@ class MemberManager:
                 if self._requests is not None and error.leader != self._consensus.node_id:
                     return await self._forward(error.leader, act, node, force)
             await trio.sleep(TICK_MS / 1000)
-        raise errors.NotLeader("leadership moves about: try again")
+        raise errors.NotLeader("the leader keeps changing: try again")
 
     async def _remove_with_retries(self, node: int, force: bool) -> list[str]:
         """Removes a member through the current leader, and retries across changes of leader.

@@ -29,9 +29,10 @@ _DAY_S: Final = 86_400
 _EXPIRY_WARNING_S: Final = 30 * _DAY_S  # a certificate is renewed when 120 days are left: something is wrong
 
 _REFUSED_COPY: Final = (
-    "to start it again does not help: it may have forgotten what it had promised. If its own directory is "
-    "still there, put that back and start only that; else remove the old member (aspen member remove, on "
-    "another node), empty the directory, and join again with a new ticket (aspen join)"
+    "restarting it does not help, because it may have lost votes and entries that it had acknowledged. If "
+    "its original state directory still exists, put that back and start only that one. Otherwise remove the "
+    "old member (aspen member remove, on another node), empty the directory, and join again with a new "
+    "ticket (aspen join)"
 )
 _COPY: Final = (
     "unmount this copy. To make this host a member of its own, empty its state directory and join with a new "
@@ -41,41 +42,45 @@ _REFUSED: Final[Mapping[str, str]] = {
     OLD_COPY: _REFUSED_COPY,
     COPIED: _REFUSED_COPY,
     RUNS: _COPY,
-    OUTDATED: "install the release that the other members run on this host, and mount again; what it stores "
-    "stays",
+    OUTDATED: (
+        "install the release that the other members run on this host, and mount again; its data is kept"
+    ),
 }
 _NO_QUORUM: Final = (
-    "start them again, or fix the network; if all hosts have got other addresses, aspen member find HOST... "
-    "on one of them. Until then writes fail after a while, and only mounts with -o consistency=stale or "
+    "start them again, or fix the network; if the addresses of all hosts have changed, run aspen member "
+    "find HOST... on one of them. Until then writes time out, and only mounts with -o consistency=stale or "
     "outage_reads can read; if they are permanently lost, see aspen recover --help"
 )
 _NO_LEADER: Final = (
-    "an election takes a second or two; if it stays so, the voters do not reach each other: look at "
-    "aspen status on each of them"
+    "an election takes a second or two; if this persists, the voters cannot reach each other: check aspen "
+    "status on each of them"
 )
 _LOST: Final = "start it again, or fix the network; if it is permanently lost"
 # What OpenSSL says, here or in release 0.1.0 at the other end.
 _BY_CLOCK: Final = ("certificate is not yet valid", "certificate has expired", "certificate expired")
 _OTHER_CLOCK: Final = (
-    "compare the clocks of these hosts (date), and set the wrong one right, best by a time service "
-    "(timedatectl set-ntp true; chronyc makestep): they connect by themselves then. If the clocks are "
-    "right, the member with the expired certificate was away too long: aspen member remove it, empty its "
-    "state directory, and let it join again"
+    "compare the clocks of these hosts (date), and correct the wrong one, preferably with a time service "
+    "(timedatectl set-ntp true; chronyc makestep): they then reconnect automatically. If the clocks are "
+    "right, the member with the expired certificate was offline for too long: run aspen member remove for "
+    "it, empty its state directory, and let it join again"
 )
 _LEARNER_NS: Final = 10 * _NS_PER_S  # one that joins is admitted before it listens
-_GETTING_WELL: Final = "that is done by itself; aspen status there shows how far it is"
-_NOT_WELL: Final = "if that does not come: are they connected, and what does daemon.log say?"
+_GETTING_WELL: Final = "this happens automatically; aspen status on that member shows the progress"
+_NOT_WELL: Final = "if it does not recover, check that the members are connected, and read daemon.log"
 _NOBODY_KNOWS: Final = (
-    "nothing was touched. Find out which node is right (aspen check on each, your backups), aspen member "
-    "remove the others, empty their state directories, and let them join again"
+    "nothing was changed. Find out which node is right (aspen check on each, your backups), remove the "
+    "others with aspen member remove, empty their state directories, and let them join again"
 )
 _CLOCKS: Final = (
-    "reads here ask a quorum each time, slower and still right, until the clocks have run alike for a "
-    "minute; on both hosts see whether the time service corrects the clock (chronyc tracking, timedatectl "
-    "timesync-status) and what is in /sys/devices/system/clocksource/clocksource0/current_clocksource; if "
-    "several hosts complain of one, that one is wrong"
+    "each read on this node now needs a quorum, which is slower but still correct, until the clocks have "
+    "run at the same rate for a minute; on both hosts, check whether the time service is adjusting the "
+    "clock (chronyc tracking, timedatectl timesync-status), and check "
+    "/sys/devices/system/clocksource/clocksource0/current_clocksource; if several hosts report the same "
+    "host, its clock is the wrong one"
 )
-_RENEWAL: Final = "it is renewed by itself while a voter is connected: daemon.log says why it was not"
+_RENEWAL: Final = (
+    "it is normally renewed automatically while a voter is connected: see daemon.log for why it was not"
+)
 
 _NODE: Final = re.compile(r"\bnode (\d+)")
 
@@ -205,7 +210,7 @@ def _refused_members(lost: Sequence[Row]) -> str:
             advice = f"{row['name']} is refused: {row['cause']}"
             if row["code"] in (OLD_COPY, COPIED, RUNS):
                 advice += (
-                    ". Start it from its own directory; if that is lost: aspen member remove "
+                    ". Start it from its original state directory; if that is lost: aspen member remove "
                     f"{row['name']}, then join another one"
                 )
             return advice
@@ -331,8 +336,8 @@ def duplicate_process_problems(
 ) -> list[ClusterProblem]:
     """Returns a problem for each process that was refused as a copy of a member."""
     advice = (
-        "unmount it there; to make that host a member of its own, empty its state directory and join with a "
-        "new ticket (aspen join). If the right one runs there, aspen status there has more"
+        "unmount it on that host; to make that host a separate member, empty its state directory and join "
+        "with a new ticket (aspen join). If that host runs the original, see aspen status there"
     )
     return [
         conditions.MEMBER_DUPLICATED(
@@ -355,10 +360,10 @@ def iroh_problems(rows: Sequence[Row]) -> list[ClusterProblem]:
 def _lost_learner(row: Row, name: str) -> conditions.Finding:
     where = " ".join(row["addresses"])
     return conditions.LEARNER_UNREACHABLE(
-        f"the learner {name} is unreachable at {where}: it gets nothing, and is not promoted",
-        "start it, or fix the network; if it is found elsewhere, mount it with -o advertise=HOST:PORT; if "
-        f"it is permanently lost: aspen member remove {name}; if it is often off: "
-        f"aspen mute learner_unreachable --member {name}",
+        f"the learner {name} is unreachable at {where}: it receives no changes, and is not promoted",
+        "start it, or fix the network; if its address has changed, mount it with -o advertise=HOST:PORT; if "
+        f"it is permanently lost: aspen member remove {name}; if it is often off: aspen mute "
+        f"learner_unreachable --member {name}",
         members=[name],
     )
 
@@ -373,12 +378,12 @@ def state_problems(
     """
     if marker is not None:
         what = "state differs from the majority's" if marker.found else "state database is damaged"
-        cause = f"this node's {what} (entry {marker.index}): it serves nothing"
+        cause = f"this node's {what} (entry {marker.index}): it serves no requests"
         sources = ", ".join(map(name, marker.sources))
         return [
             conditions.STATE_DIVERGED(
                 cause,
-                f"it is fetching the state of {sources}, and then serves again; {_NOT_WELL}",
+                f"it is fetching the state of {sources}, and will then serve again; {_NOT_WELL}",
                 members=[name(own)],
             )
         ]
@@ -390,7 +395,7 @@ def state_problems(
         difference = (
             f"the state of {', '.join(bad)} was found to differ from the majority's (entry {verdict.index})"
         )
-        cause = f"{difference}: it serves nothing until it has fetched another"
+        cause = f"{difference}: it serves no requests until it has fetched a new copy"
         return [conditions.STATE_DIVERGED(cause, _GETTING_WELL, members=bad)] if bad else []
     if not verdict.differing:
         return []
@@ -407,7 +412,9 @@ def clock_problem(doubts: Mapping[int, RateBounds], name: Callable[[int], str]) 
     if not doubts:
         return None
     ways = [f"{name(node)}'s is {'fast' if rate.low_ppm > 0 else 'slow'}" for node, rate in doubts.items()]
-    return conditions.CLOCK_DRIFTING(f"clocks run apart: beside this node's {', '.join(ways)}", _CLOCKS)
+    return conditions.CLOCK_DRIFTING(
+        f"clock drift: compared with this node's clock, {', '.join(ways)}", _CLOCKS
+    )
 
 
 def certificate_problem(expires_ns: int, now_ns: int) -> ClusterProblem | None:

@@ -19,7 +19,7 @@ from aspenfs.host.problem import ClusterProblem
 
 APART_S: Final = 5  # longer than a report is out of date
 _MEND: Final = (
-    'forward a port to one of the two, and name it as "advertise" in its peer.json (for Iroh a UDP port, as '
+    'forward a port to one of the two, and set it as "advertise" in its peer.json (for Iroh a UDP port, as '
     "iroh:HOST:PORT)"
 )
 
@@ -98,16 +98,19 @@ def describe_apart(
     advice = f"aspen member demote {name(first)}, or {_MEND}"
     is_problem = True
     if first == leader:
-        cost = f"{name(second)} gets no changes and serves nothing while {name(first)} leads"
+        cost = f"{name(second)} receives no changes and serves no requests while {name(first)} is the leader"
         advice = f"aspen leader transfer to a voter that reaches both, or {_MEND}"
     elif second in voters:
-        cost = "their votes do not add up, so the cluster survives fewer failures"
+        cost = "they cannot form a quorum together, so the cluster survives fewer failures"
         advice = f"aspen member demote one of them, or {_MEND}"
     elif first in voters and 2 * len(missed) >= len(voters):
-        cost = f"{name(second)} reaches no majority of the voters, so it cannot write files of 16 KiB or more"
+        cost = (
+            f"{name(second)} cannot reach a majority of the voters, so it cannot write files of 16 KiB or "
+            "more"
+        )
     else:
         cost = "files and locks pass between them more slowly, through a third member"
-        advice = f"all else works; to fix it, {_MEND}"
+        advice = f"everything else works; to fix it, {_MEND}"
         is_problem = False
     kind = conditions.MEMBERS_APART if is_problem else conditions.MEMBERS_RELAYED
     return kind(

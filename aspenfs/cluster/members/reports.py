@@ -201,7 +201,7 @@ def _parse_report(report: Any) -> tuple[int, tuple[ClusterProblem, ...], dict[in
                 parsed = [ClusterProblem(*pair) for pair in problems if _is_pair(pair, str)]
                 release = str(report.get("release", ""))[:RELEASE_CHARS_MAX]
                 return time_ns, tuple(parsed), dict(pair for pair in reached if _is_pair(pair, int)), release
-    raise errors.ProtocolError(f"not the report of a member: {str(report)[:80]}")
+    raise errors.ProtocolError(f"malformed member report: {str(report)[:80]}")
 
 
 def _bounded(text: str) -> str:

@@ -76,7 +76,7 @@ class Roles:
                     await members.lead(heir)
                     logger.info("node=%d leads now, because it reaches all members", heir)
                 except errors.AspenError as error:
-                    self._log_once(heir, f"does not lead yet: {error}")
+                    self._log_once(heir, f"is not the leader yet: {error}")
 
     async def _promote(self, node: int) -> None:
         """Promotes a learner if fresh reports show no obstacle. Raises Busy with the obstacle."""

@@ -14,7 +14,7 @@ from aspenfs.limits import WALL_CLOCKS_APART_S
 
 _APART_NS: Final = WALL_CLOCKS_APART_S * 1_000_000_000
 _UNITS: Final = ((86_400, "days"), (3_600, "hours"), (60, "minutes"), (1, "seconds"))
-_SET: Final = "set it right, best by a time service (timedatectl set-ntp true; chronyc makestep)"
+_SET: Final = "correct it, preferably with a time service (timedatectl set-ntp true; chronyc makestep)"
 
 
 def wall_clock_problems(
@@ -44,7 +44,7 @@ def wall_clock_problems(
         return [
             conditions.CLOCK_WRONG(
                 "the clocks of the members differ, and no majority agrees",
-                f"beside this host's, {offsets}: see which is wrong (date), and {_SET}",
+                f"compared with this host's clock, {offsets}: find the wrong one (date), and {_SET}",
             )
         ]
     wrong_by_ns = {
@@ -53,8 +53,8 @@ def wall_clock_problems(
     return [
         conditions.CLOCK_WRONG(
             f"the clock of {'this host' if node == own else name(node)} is {_side(ahead)}",
-            f"by {_span(ahead)}, as most members have it: {_SET}; until then files written there are "
-            "dated wrongly",
+            f"by {_span(ahead)}, compared with most members: {_SET}; until then files written on that host "
+            "get wrong timestamps",
             members=[name(node)],
         )
         for node, ahead in wrong_by_ns.items()

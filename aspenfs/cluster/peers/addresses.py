@@ -72,15 +72,19 @@ def parse(text: str, *, listen: bool = False, own: bool = False) -> PeerAddress:
     needs_key = not (listen or own)
     if match is None or (needs_key and not match[1]):
         raise InvalidArgument(
-            f"address {text!r}: one of Iroh is iroh:KEY@HOST:PORT, with the 64 hex digits that `aspen member "
-            "list` shows; a relay is named with +https://HOST at its end"
+            f"address {text!r}: an Iroh address must have the form iroh:KEY@HOST:PORT, where KEY is the 64 "
+            "hex digits that `aspen member list` shows; append +https://HOST to use a relay"
         )
     key, host_and_port, relay = match.groups(default="")
     address = parse_tcp(host_and_port, listen=listen)._replace(key=key, relay=relay)
     if len(str(address._replace(key="0" * 64))) > PEER_ADDRESS_BYTES_MAX:
-        raise InvalidArgument(f"address {text!r}: longer than {PEER_ADDRESS_BYTES_MAX} bytes with its key")
+        raise InvalidArgument(
+            f"address {text!r} is too long: the limit is {PEER_ADDRESS_BYTES_MAX} bytes, including its key"
+        )
     if listen and 0 < address.port < 1024:
-        raise InvalidArgument(f"address {text!r}: Iroh runs without root's rights: choose a port from 1024")
+        raise InvalidArgument(
+            f"address {text!r}: the port must be 1024 or higher, because Iroh runs without root privileges"
+        )
     return address
 
 
@@ -90,7 +94,9 @@ def parse_tcp(text: str, *, listen: bool = False) -> PeerAddress:
     if text.startswith("["):
         host, bracket, port = text[1:].partition("]")
         if not bracket or port[:1] not in ("", ":") or ":" not in host:
-            raise InvalidArgument(f"address {text!r}: an IPv6 address with a port is written [address]:port")
+            raise InvalidArgument(
+                f"address {text!r}: an IPv6 address with a port must be written as [address]:port"
+            )
     elif text.count(":") == 1:
         host, _, port = text.partition(":")
         port = f":{port}"
@@ -98,12 +104,12 @@ def parse_tcp(text: str, *, listen: bool = False) -> PeerAddress:
     if port:  # with its colon, as in ":7420"
         port_min = int(not listen)
         if not re.fullmatch(r":[0-9]{1,5}", port, re.ASCII) or not port_min <= int(port[1:]) <= 65_535:
-            raise InvalidArgument(f"address {text!r}: a port is a number from 1 to 65535")
+            raise InvalidArgument(f"address {text!r}: the port must be a number from 1 to 65535")
         number = int(port[1:])
     if listen and host == "*":
         return PeerAddress("", number)
     if len(text) > PEER_ADDRESS_BYTES_MAX or not _is_host(host):
-        forms = "the forms are HOST:PORT and iroh:KEY@HOST:PORT; to listen, also *:PORT and iroh:*:PORT"
+        forms = "use HOST:PORT or iroh:KEY@HOST:PORT; to listen, you can also use *:PORT or iroh:*:PORT"
         raise InvalidArgument(f"address {text!r}: neither a host name nor an IP address; {forms}")
     return PeerAddress(host, number)
 
@@ -130,7 +136,7 @@ def parse_all(texts: Iterable[str], *, own: bool = False) -> tuple[PeerAddress, 
     """Parses the addresses of one node. Raises InvalidArgument unless there are 1 to PEER_ADDRESSES_MAX."""
     parsed = tuple(dict.fromkeys(parse(text, own=own) for text in texts))
     if not 1 <= len(parsed) <= PEER_ADDRESSES_MAX:
-        raise InvalidArgument(f"{len(parsed)} addresses; a node has 1 to {PEER_ADDRESSES_MAX}")
+        raise InvalidArgument(f"a node must have 1 to {PEER_ADDRESSES_MAX} addresses, not {len(parsed)}")
     return parsed
 
 
@@ -154,7 +160,7 @@ def with_key(address: PeerAddress, key_file: Path) -> PeerAddress:
         return address
     public_key = iroh_key.public(iroh_key.load(key_file))
     if address.key not in ("", public_key):
-        raise InvalidArgument(f"{address}: {key_file} has another key; write {address._replace(key='')}")
+        raise InvalidArgument(f"{address}: the key does not match {key_file}; use {address._replace(key='')}")
     return address._replace(key=public_key)
 
 

@@ -123,7 +123,7 @@ class JoinRateLimiter:
         ahead_s = (self._until.get(host, 0) - self._clock.monotonic_ns()) / _NS_PER_S
         wait_s = ahead_s - (JOIN_FAILURES_MAX - 1) * JOIN_FAILURE_S
         if wait_s > 0:
-            raise errors.Overloaded(f"too many wrong tickets from {host}: try again in {wait_s:.0f} s")
+            raise errors.Overloaded(f"too many invalid tickets from {host}: try again in {wait_s:.0f} s")
 
     def note(self, host: str) -> None:
         """Counts a failed join of `host`."""
@@ -166,10 +166,10 @@ class JoinServer:
             bundle = map(ca.der, self._certificates.bundle)
             return frames.encode_authorities(cluster_id, bundle, *self._certificates.endorsements())
         if kind != PeerFrameType.JOIN:
-            raise ProtocolError("a certificate of this cluster, or a ticket, is needed")
+            raise ProtocolError("a certificate of this cluster, or a ticket, is required")
         self._failures.check(host)
         if self._under_way >= JOINS_MAX:
-            raise errors.Overloaded(f"{JOINS_MAX} nodes are joining just now: try again")
+            raise errors.Overloaded(f"{JOINS_MAX} nodes are already joining: try again")
         self._under_way += 1
         try:
             admitted = await self._admit(self._candidate(payload))
@@ -184,8 +184,8 @@ class JoinServer:
         join = frames.decode_join(payload)
         if join.cluster_id != self._network.credentials.name.cluster_id:
             raise errors.ForeignCluster(
-                "this node is of another cluster than the ticket: correct the "
-                "address, or use a ticket of this cluster"
+                "the ticket is for a different cluster than this node's: correct the address, or use a "
+                "ticket of this cluster"
             )
         ticket = tickets.secret_hash(join.cluster_id, join.secret)
         return _validate_candidate(JoinCandidate(ticket, *join[2:]))
@@ -204,7 +204,8 @@ class JoinServer:
             except (errors.NotLeader, errors.PeerUnreachable) as error:
                 log.info("join: name=%s not yet: %s", candidate.name, error)
         raise errors.NoQuorum(
-            "the cluster has no leader just now: try again; `aspen status` on a member shows who is missing"
+            "the cluster currently has no leader: try again; `aspen status` on a member shows which members "
+            "are unreachable"
         )
 
     async def _forward(self, leader: int, candidate: JoinCandidate) -> JoinResponse:
@@ -224,7 +225,7 @@ class JoinServer:
             ):
                 if all(type(place) is str for place in places):
                     return await self._admit_here(_validate_candidate(JoinCandidate(*body)))
-        raise InvalidArgument("not a candidate")
+        raise InvalidArgument("malformed join request")
 
     async def _admit_here(self, candidate: JoinCandidate) -> JoinResponse:
         if self._cluster.leader != self._network.node_id:
@@ -233,7 +234,9 @@ class JoinServer:
         own_name = self._network.credentials.name
         self._certificates.check_signs()  # before anything is changed
         await self._store.barrier()
-        retry = Retry("others took the ticket: make a new one with `aspen ticket create`", _ATTEMPTS)
+        retry = Retry(
+            "another node has used the ticket: create a new one with `aspen ticket create`", _ATTEMPTS
+        )
         while retry.attempt():
             try:
                 node = await self._member_for(candidate, ca.key_fingerprint(public_key))
@@ -260,8 +263,8 @@ class JoinServer:
         ticket_row = tickets.find(self._store, candidate.ticket)
         if ticket_row is None:
             raise errors.TicketUnknown(
-                "the cluster knows no such ticket: it was withdrawn, or is long over; "
-                "make a new one with `aspen ticket create`"
+                "unknown ticket: it was revoked, or expired long ago; create a new one with `aspen ticket "
+                "create`"
             )
         ticket, mod_revision = ticket_row
         self._check_level(candidate)
@@ -269,13 +272,13 @@ class JoinServer:
             # The ticket was used. If this same node used it, its answer was lost, and it gets another.
             if (ticket.log_id, ticket.key) != (candidate.log_id, key):
                 raise errors.TicketUsed(
-                    f"node {ticket.node} has joined with this ticket; each node needs its "
-                    "own: `aspen ticket create` makes one"
+                    f"node {ticket.node} has already joined with this ticket; each node needs its own: "
+                    "create one with `aspen ticket create`"
                 )
             await self._cluster.readmit(ticket.node, candidate.level)
             return ticket.node
         if ticket.expires_ns <= self._clock.time_ns():
-            raise errors.TicketExpired("the ticket is over; make a new one with `aspen ticket create`")
+            raise errors.TicketExpired("the ticket has expired; create a new one with `aspen ticket create`")
         if any(map(addresses.is_iroh, candidate.addresses)):
             await self._store.require_level(levels.IROH)
         self._check_addresses(candidate)
@@ -315,7 +318,10 @@ class JoinServer:
         """Returns a random unused node id of 63 bits. Raises InvalidArgument if the cluster is full."""
         table = self._cluster.table()
         if sum(member.state != "removed" for member in table.values()) >= MEMBERS_MAX:
-            raise InvalidArgument(f"the cluster has {MEMBERS_MAX} members: `aspen member remove` one before")
+            raise InvalidArgument(
+                f"the cluster already has {MEMBERS_MAX} members, which is the limit: remove one first with "
+                "`aspen member remove`"
+            )
         while True:
             node = int.from_bytes(self._entropy.random_bytes(8), "big") >> 1
             if node > 1 and node not in table:
@@ -339,12 +345,15 @@ def check_node_name(name: str) -> None:
     has_valid_length = 0 < len(name.encode()) <= NODE_NAME_BYTES_MAX
     has_separator = any(separator in name for separator in "/ ,")
     if not has_valid_length or not name.isprintable() or has_separator:
-        raise InvalidArgument(f"node name {name!r}: 1 to {NODE_NAME_BYTES_MAX} bytes without / , or space")
+        raise InvalidArgument(
+            f"node name {name!r} must have 1 to {NODE_NAME_BYTES_MAX} bytes, without slashes, commas or "
+            "spaces"
+        )
 
 
 def _validate_candidate(candidate: JoinCandidate) -> JoinCandidate:
     check_node_name(candidate.name)
     addresses.parse_all(candidate.addresses)
     if len(candidate.log_id) != identity.LOG_ID_BYTES:
-        raise InvalidArgument("not a log id")
+        raise InvalidArgument("invalid log id")
     return candidate

@@ -178,11 +178,13 @@ def check_request(der: bytes) -> ec.EllipticCurvePublicKey:
         public_key = csr.public_key()
         valid = csr.is_signature_valid
     except Exception as error:  # what parsing hostile DER may raise is not documented as closed
-        raise InvalidArgument(f"not a certificate signing request: {error}") from None
+        raise InvalidArgument(f"invalid certificate signing request: {error}") from None
     if not valid or not isinstance(public_key, ec.EllipticCurvePublicKey):
-        raise InvalidArgument("a certificate signing request of this kind or signature is not taken")
+        raise InvalidArgument(
+            "the certificate signing request has an unsupported type or an invalid signature"
+        )
     if not isinstance(public_key.curve, ec.SECP256R1):
-        raise InvalidArgument("a certificate signing request must be for a key on P-256")
+        raise InvalidArgument("the certificate signing request must be for a P-256 key")
     return public_key
 
 
@@ -214,7 +216,7 @@ def fingerprint(certificate: x509.Certificate) -> bytes:
 
 def key_fingerprint(public_key: object) -> bytes:
     if not isinstance(public_key, ec.EllipticCurvePublicKey):
-        raise InvalidArgument(f"a key of type {type(public_key).__name__} is not one of this cluster's")
+        raise InvalidArgument(f"this cluster does not use keys of type {type(public_key).__name__}")
     return hashlib.sha256(public_key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).digest()
 
 
@@ -238,8 +240,8 @@ def check_time(certificate: x509.Certificate, now_ns: int, where: str) -> None:
         end = certificate.not_valid_after_utc
         now = _utc(now_ns)
         raise PeerRefused(
-            f"the certificate of {whose}, good until {end:%Y-%m-%d}, has expired by the clock "
-            f"of {where}, which says {now:%Y-%m-%d %H:%M} UTC",
+            f"the certificate of {whose}, valid until {end:%Y-%m-%d}, has expired by the clock of {where}, "
+            f"which shows {now:%Y-%m-%d %H:%M} UTC",
             EXPIRED,
             node,
         )
@@ -261,9 +263,9 @@ def load_key(pem: bytes) -> ec.EllipticCurvePrivateKey:
     try:
         key = load_pem_private_key(pem, None)
     except (ValueError, TypeError) as error:
-        raise InvalidArgument(f"not a private key: {error}") from None
+        raise InvalidArgument(f"invalid private key: {error}") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise InvalidArgument(f"a private key of type {type(key).__name__}")
+        raise InvalidArgument(f"unsupported type of private key: {type(key).__name__}")
     return key
 
 
@@ -288,7 +290,7 @@ def load_bundle(pem: bytes) -> list[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(pem)
     except ValueError as error:
-        raise InvalidArgument(f"not certificates: {error}") from None
+        raise InvalidArgument(f"invalid certificates: {error}") from None
 
 
 def bundle_pem(certificates: Iterable[x509.Certificate]) -> bytes:
@@ -304,4 +306,4 @@ def load_certificates(ders: Sequence[bytes]) -> list[x509.Certificate]:
     try:
         return [x509.load_der_x509_certificate(encoded) for encoded in ders]
     except (ValueError, TypeError) as error:
-        raise InvalidArgument(f"not a certificate: {error}") from None
+        raise InvalidArgument(f"invalid certificate: {error}") from None

@@ -205,7 +205,7 @@ class CertificateManager:
             raise InvalidArgument("a certificate signing request was expected")
         member = self._cluster.table().get(peer)
         if member is None or member.state == "removed" or not member.log_id:
-            raise AccessDenied(f"node {peer} is no member that could have a certificate")
+            raise AccessDenied(f"node {peer} cannot get a certificate: it is not a member")
         name = NodeName(self._network.credentials.name.cluster_id, peer, member.log_id)
         certificate = self.sign(ca.check_request(body), name)
         log.info("ca: node=%d certificate renewed", peer)
@@ -214,9 +214,9 @@ class CertificateManager:
     async def _hand_out_keys(self, peer: int, body: Any) -> bytes:
         """Answers `ca.keys`: returns all CA keys as PEM. Raises AccessDenied unless the sender is a voter."""
         if not self._cluster.is_voter(peer):
-            raise AccessDenied(f"node {peer} is not a voter: the keys of the CA are for voters")
+            raise AccessDenied(f"node {peer} is not a voter: only voters may hold the keys of the CA")
         if not self._authorities:
-            raise NotSupported(f"node {self._network.node_id} has no {identity.CA_KEY_FILE} itself")
+            raise NotSupported(f"node {self._network.node_id} does not have {identity.CA_KEY_FILE} either")
         return ca.keys_pem(authority.key for authority in self._authorities)
 
     async def _answer_state(self, peer: int, body: Any) -> RotationProgress:
@@ -303,7 +303,7 @@ class CertificateManager:
             if not missing:
                 log.info("ca: keys received")
         if missing:
-            raise NotSupported("no voter that is connected has all keys of the CA")
+            raise NotSupported("no connected voter has all keys of the CA")
 
     def _held(self) -> set[bytes]:
         return {authority.fingerprint for authority in self._authorities}
@@ -347,7 +347,7 @@ class CertificateManager:
             request = ca.request(ca.keys_pem([key]), f"node {shown.name.node_id}")
             certificate = await self._ask_voters(RENEW, request, self._read_renewed)
         if ca.name_of(certificate) != shown.name:
-            raise InvalidArgument("the certificate that came names another node")
+            raise InvalidArgument("the received certificate is for another node")
         await self._install(certificate, shown.bundle)
         log.info("ca: certificate renewed")
 
@@ -359,8 +359,8 @@ class CertificateManager:
         (certificate,) = ca.load_certificates([der])
         if ca.is_due(certificate, self._clock.time_ns()):
             raise InvalidArgument(
-                "a voter signed a certificate that is as good as over: the clock of that "
-                "voter, or of this node, is wrong"
+                "a voter signed a certificate that is already due for renewal: the clock of that voter, or "
+                "of this node, is wrong"
             )
         return certificate
 
@@ -458,9 +458,9 @@ class CertificateManager:
                 return row, revision
             if await self._wait_for_keys(row):
                 return row, revision
-            progress("the new CA was lost with the node that made it: making another one")
+            progress("the new CA was lost with the node that created it: creating another one")
         else:
-            progress("making a new CA")
+            progress("creating a new CA")
         async with self._lock:
             authority = ca.new_authority(self._name(), self._clock.time_ns())
             await self._add_keys([authority.key])  # the key must be on disk before the row names its CA
@@ -485,7 +485,7 @@ class CertificateManager:
     def _known_row(self) -> tuple[AuthorityRow, int]:
         stored = read_row(self._store)
         if stored is None:
-            raise NotSupported("this cluster has no CA yet: `aspen ticket create` makes it")
+            raise NotSupported("this cluster has no CA yet: `aspen ticket create` creates it")
         return stored
 
     async def _write_row(self, row: AuthorityRow, revision: int) -> int:
@@ -543,7 +543,7 @@ def _parse_progress(answer: Any) -> RotationProgress:
         case (tuple() as trusted, bytes() as issuer, tuple() as keys):
             if all(type(fingerprint) is bytes for fingerprint in (*trusted, *keys)):
                 return RotationProgress(trusted, issuer, keys)
-    raise InvalidArgument("not an answer to ca.state")
+    raise InvalidArgument("malformed response to ca.state")
 
 
 def _has_both(fingerprints: set[bytes]) -> Callable[[RotationProgress, bool], bool]:

@@ -49,7 +49,7 @@ class FrameGuard:
         if isinstance(error, AspenError):
             raise ProtocolError(str(error)) from None
         log.error("peers: node=%d a frame could not be read", self._peer, exc_info=error)
-        raise ProtocolError("a frame that this node failed to read; its log has the cause") from error
+        raise ProtocolError("this node failed to read a frame; its log has the cause") from error
 
 
 class PeerChannel(ABC):
@@ -185,7 +185,7 @@ class PeerChannel(ABC):
         """Closes the connection because the peer has sent a refusal."""
         if not self.cause:
             self._refusal = refusal
-        self.end(f"it says: {refusal}")
+        self.end(f"it reports: {refusal}")
 
     def failure(self, text: str) -> PeerUnreachable:
         """Returns the PeerUnreachable for users of this ended connection, with the refusal's code if any."""
@@ -237,7 +237,7 @@ class PeerChannel(ABC):
             now = trio.current_time()
             # After a stop of this very process, what came in meanwhile has not been read yet.
             if now - looked < 2 * interval and now - self.stream.received_at > time_limit:
-                self.end(f"nothing was heard of it for {time_limit:g} s")
+                self.end(f"nothing was received from it for {time_limit:g} s")
             looked = now
             self._on_ping_interval()
 

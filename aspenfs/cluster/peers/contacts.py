@@ -17,7 +17,7 @@ from aspenfs.host import identity
 FILE_NAME: Final = "contacts.json"
 FORMAT: Final = 1
 
-_ADVICE = "remove it if this node has been running before; else join again with a new ticket"
+_ADVICE = "remove it if this node has run before; otherwise join again with a new ticket"
 
 
 def write(directory: Path, members: Mapping[int, BootstrapPeer]) -> None:
@@ -44,4 +44,4 @@ def read(directory: Path) -> dict[int, BootstrapPeer]:
     except FileNotFoundError:
         return {}
     except (ValueError, KeyError, TypeError) as error:
-        raise Corrupt(str(path), 0, f"not a list of members: {error!r}", _ADVICE) from error
+        raise Corrupt(str(path), 0, f"invalid list of members: {error!r}", _ADVICE) from error

@@ -88,14 +88,18 @@ def load(directory: Path) -> NodeCredentials | None:
     name = ca.name_of(certificate)
     here = identity.read(directory)
     if name is None or here is None or (name.cluster_id, name.node_id) != (here.cluster_id, here.node_id):
-        raise Corrupt(str(path), 0, f"the certificate is not for the node of {identity.FILE_NAME}", _ADVICE)
+        raise Corrupt(
+            str(path), 0, f"the certificate does not match the node in {identity.FILE_NAME}", _ADVICE
+        )
     identity.check_log_id(directory, name.log_id)
     key = node_key(directory)
     if key is None or ca.key_fingerprint(key.public_key()) != ca.fingerprint(certificate):
-        raise Corrupt(str(path), 0, f"{identity.NODE_KEY_FILE} is not its key", _ADVICE)
+        raise Corrupt(str(path), 0, f"{identity.NODE_KEY_FILE} does not match the certificate", _ADVICE)
     bundle = load_bundle(directory)
     if ca.issued_by(certificate, bundle) is None:
-        raise Corrupt(str(path), 0, f"no CA of {identity.CA_BUNDLE_FILE} signed it", _ADVICE)
+        raise Corrupt(
+            str(path), 0, f"the certificate is not signed by any CA in {identity.CA_BUNDLE_FILE}", _ADVICE
+        )
     return NodeCredentials(directory, name, certificate, tuple(bundle))
 
 

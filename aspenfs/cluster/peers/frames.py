@@ -106,7 +106,9 @@ def encode(kind: PeerFrameType, value: Any) -> bytes:
     """Encodes one frame. Raises TooLarge, or InvalidArgument for a value that msgpack cannot carry."""
     payload = pack(value)
     if len(payload) >= PEER_FRAME_BYTES_MAX:
-        raise errors.TooLarge(f"a frame of {len(payload)} bytes; the most is {PEER_FRAME_BYTES_MAX}")
+        raise errors.TooLarge(
+            f"the frame is too large: {len(payload)} bytes, the limit is {PEER_FRAME_BYTES_MAX}"
+        )
     return b"%b%c%b" % ((len(payload) + 1).to_bytes(4, "big"), kind, payload)
 
 
@@ -133,7 +135,9 @@ def _parts(kind: PeerFrameType, value: Any, name: str) -> Parts:
     payload = pack(value)
     if len(payload) > PEER_REQUEST_BYTES_MAX + 128:  # its number and kind are not counted
         what = f"{kind.name.lower()} {name}"
-        raise errors.TooLarge(f"a {what} of {len(payload)} bytes; the most is {PEER_REQUEST_BYTES_MAX}")
+        raise errors.TooLarge(
+            f"the {what} is too large: {len(payload)} bytes, the limit is {PEER_REQUEST_BYTES_MAX}"
+        )
     return b"%b%c" % ((len(payload) + 1).to_bytes(4, "big"), kind), payload
 
 
@@ -218,13 +222,15 @@ def unpack(payload: memoryview | bytes, items_max: int = PEER_ITEMS_MAX) -> Any:
             max_ext_len=0,
         )
     except (ValueError, msgpack.exceptions.UnpackException) as error:  # UnicodeDecodeError is a ValueError
-        raise errors.ProtocolError(f"not msgpack that is allowed here: {error}") from None
+        raise errors.ProtocolError(f"invalid or unsupported msgpack data: {error}") from None
 
 
 def unpack_greeting(payload: memoryview | bytes) -> Any:
     """Decodes msgpack with the tighter size limits for an unauthenticated peer."""
     if len(payload) > PEER_GREETING_BYTES_MAX:
-        raise errors.ProtocolError(f"{len(payload)} bytes where {PEER_GREETING_BYTES_MAX} are allowed")
+        raise errors.ProtocolError(
+            f"the greeting is too large: {len(payload)} bytes, the limit is {PEER_GREETING_BYTES_MAX}"
+        )
     return unpack(payload, _GREETING_ITEMS_MAX)
 
 
@@ -232,17 +238,19 @@ def decode_hello(payload: memoryview) -> PeerHello:
     """Decodes the connecting end's greeting. Raises NotSupported if no protocol version is shared."""
     (link, cluster_id, node_id, incarnation, process), more = _after_magic(payload, 5)
     if link not in (LinkKind.MESSAGES, LinkKind.BULK) or type(link) is not int:
-        raise errors.ProtocolError(f"a link of kind {link!r}")
+        raise errors.ProtocolError(f"unknown link kind {link!r}")
     if type(cluster_id) is not bytes or len(cluster_id) != CLUSTER_ID_BYTES:
-        raise errors.ProtocolError("not a cluster id")
+        raise errors.ProtocolError("invalid cluster id")
     _check_numbers((node_id, process))
     _check_incarnation(incarnation)
     # The rest is optional, since older releases send less: addresses, former, level, direction.
     addresses = more[0] if more else ()
     if type(addresses) is not tuple or len(addresses) > PEER_ADDRESSES_MAX:
-        raise errors.ProtocolError(f"addresses must be a list of at most {PEER_ADDRESSES_MAX}")
+        raise errors.ProtocolError(f"addresses must be a list of at most {PEER_ADDRESSES_MAX} items")
     if not all(type(address) is str and len(address) <= PEER_ADDRESS_BYTES_MAX for address in addresses):
-        raise errors.ProtocolError(f"an address is text of at most {PEER_ADDRESS_BYTES_MAX} characters")
+        raise errors.ProtocolError(
+            f"an address must be a string of at most {PEER_ADDRESS_BYTES_MAX} characters"
+        )
     former = _check_former(more[1] if len(more) > 1 else ())
     level = _read_level(more[2:])
     direction = Direction(more[3]) if len(more) > 3 and more[3] in tuple(Direction) else Direction.FORWARD
@@ -264,7 +272,7 @@ def _check_version(versions: Any) -> None:
 def decode_welcome(payload: memoryview) -> PeerWelcome:
     value = unpack_greeting(payload)
     if type(value) is not tuple or len(value) < 3:
-        raise errors.ProtocolError("not a welcome")
+        raise errors.ProtocolError("malformed reply to the greeting")
     # The fields: version, incarnation, process, and optionally former and level.
     _check_version(value[:1])
     _check_incarnation(value[1])
@@ -297,7 +305,7 @@ def decode_join(payload: bytes) -> JoinRequest:
         case (bytes(), bytes(), bytes(), bytes(), str(), tuple() as addresses, bool()):
             if all(type(address) is str for address in addresses):
                 return JoinRequest(*fields, _read_level(more))  # type: ignore[call-arg]  # eight
-    raise errors.ProtocolError("not a request to join")
+    raise errors.ProtocolError("malformed join request")
 
 
 def read_admitted(value: Any) -> JoinResponse:
@@ -307,7 +315,7 @@ def read_admitted(value: Any) -> JoinResponse:
             if all(type(der) is bytes for der in bundle) and all(map(_is_contact, members)):
                 _check_numbers((node,))
                 return JoinResponse(*value)
-    raise errors.ProtocolError("not an admission")
+    raise errors.ProtocolError("malformed reply to the join request")
 
 
 def _is_contact(value: Any) -> bool:
@@ -320,7 +328,7 @@ def _is_contact(value: Any) -> bool:
 def decode_admitted(payload: memoryview) -> JoinResponse:
     value = unpack(payload)
     if type(value) is not tuple or not value:
-        raise errors.ProtocolError("not an admission")
+        raise errors.ProtocolError("malformed reply to the join request")
     _check_version(value[:1])
     return read_admitted(value[1 : 1 + len(JoinResponse._fields)])
 
@@ -332,7 +340,7 @@ def decode_authorities(payload: memoryview) -> tuple[bytes, tuple[bytes, ...]]:
             _check_version((version,))
             if all(type(der) is bytes for der in bundle):
                 return cluster_id, bundle
-    raise errors.ProtocolError("not an answer about CAs")
+    raise errors.ProtocolError("malformed reply to the request for CAs")
 
 
 def decode_endorsements(payload: memoryview) -> tuple[Any, ...]:
@@ -354,18 +362,18 @@ def decode_messages(payload: memoryview) -> tuple[Any, ...]:
 def decode_request(payload: memoryview) -> PeerRequest:
     value = unpack(payload)
     if type(value) is not tuple or len(value) != 3:
-        raise errors.ProtocolError("a request is number, kind and body")
+        raise errors.ProtocolError("a request must have a number, a kind and a body")
     number, kind, body = value
     _check_numbers((number,))
     if type(kind) is not str or not 0 < len(kind) <= _KIND_BYTES_MAX:
-        raise errors.ProtocolError("a request has a kind")
+        raise errors.ProtocolError("a request must have a kind")
     return PeerRequest(number, kind, body)
 
 
 def decode_answer(payload: memoryview) -> tuple[int, Any]:
     value = unpack(payload)
     if type(value) is not tuple or len(value) != 2:
-        raise errors.ProtocolError("an answer is number and body")
+        raise errors.ProtocolError("a response must have a number and a body")
     _check_numbers(value[:1])
     return value
 
@@ -411,11 +419,13 @@ def _read_level(rest: tuple[Any, ...]) -> int:
 
 def _check_former(value: Any) -> tuple[int, ...]:
     if type(value) is not tuple or len(value) > PEER_PREVIOUS_NONCES_MAX:
-        raise errors.ProtocolError(f"former lives must be a list of at most {PEER_PREVIOUS_NONCES_MAX}")
+        raise errors.ProtocolError(
+            f"the nonces of earlier starts must be a list of at most {PEER_PREVIOUS_NONCES_MAX} items"
+        )
     _check_numbers(value)
     return value
 
 
 def _check_incarnation(value: Any) -> None:
     if type(value) is not int or not 0 < value <= INCARNATION_MAX:
-        raise errors.ProtocolError(f"{value!r} is not an incarnation")
+        raise errors.ProtocolError(f"invalid incarnation {value!r}")

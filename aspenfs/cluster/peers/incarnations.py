@@ -102,7 +102,7 @@ class IncarnationTracker:
         try:
             known = self._latest.get(peer)
             if known and incarnation.number > known.number and await self._is_alive(peer, known):
-                raise PeerRefused(f"node {peer} runs already: {WORDS[COPIED]}", RUNS, peer)
+                raise PeerRefused(f"node {peer} is already running: {WORDS[COPIED]}", RUNS, peer)
             return self._record(peer, incarnation)
         except PeerRefused as refusal:
             if host:
@@ -138,14 +138,14 @@ class IncarnationTracker:
                     peer,
                 )
             if starts_since == 0 and incarnation.nonce != known.nonce:
-                raise PeerRefused(f"node {peer} runs twice: {WORDS[COPIED]}", COPIED, peer)
+                raise PeerRefused(f"node {peer} is running twice: {WORDS[COPIED]}", COPIED, peer)
             if (
                 0 < starts_since <= len(incarnation.previous)
                 and incarnation.previous[starts_since - 1] != known.nonce
             ):
                 raise PeerRefused(
-                    f"node {peer} does not know of its start number {known.number}, which "
-                    f"was seen here: {WORDS[OLD_COPY]}",
+                    f"node {peer} has no record of its start number {known.number}, which this node has "
+                    f"seen: {WORDS[OLD_COPY]}",
                     OLD_COPY,
                     peer,
                 )

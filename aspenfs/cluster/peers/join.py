@@ -42,8 +42,8 @@ T = TypeVar("T")
 _NS_PER_S = 1_000_000_000
 _HERE = "this host"
 _ONLY_HERE = (
-    " (the ticket has no other address, and here that means this very host: if the cluster is elsewhere, "
-    "make a new ticket there when it has an address on a network)"
+    " (the ticket has only loopback addresses, which lead to this host: if the cluster is on another host, "
+    "give it a network address and create a new ticket)"
 )
 # After these errors no further address is tried, since every member would answer the same.
 _FINAL = (
@@ -92,8 +92,8 @@ async def join(
     addresses.require_extra(ticket.addresses)
     if ticket.expires_s * _NS_PER_S <= clock.time_ns():
         raise errors.TicketExpired(
-            "the ticket is over (or the clock of this host is wrong): make a new one "
-            "with `aspen ticket create`"
+            "the ticket has expired (or the clock of this host is wrong): create a new one with `aspen "
+            "ticket create`"
         )
     log_id, key = await trio.to_thread.run_sync(_prepare, directory, entropy)
     request = ca.request(key, name)
@@ -109,7 +109,7 @@ async def join(
 def _prepare(directory: Path, entropy: Entropy) -> tuple[bytes, bytes]:
     """Returns the new node's log id and key (PEM), and creates them unless an earlier attempt has."""
     if identity.read(directory) is not None or (directory / "state").exists():
-        raise errors.AlreadyExists(f"{directory} belongs to a node already: choose another state directory")
+        raise errors.AlreadyExists(f"{directory} already belongs to a node: choose another state directory")
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     log_id = identity.create_log_id(directory, entropy)
     return log_id, ca.keys_pem([credentials.make_node_key(directory)])
@@ -136,7 +136,7 @@ async def _try_addresses(
             raise failure
     causes = "; ".join(str(error) for error in failures)
     if len(failures) > 1:
-        causes = f"no address of the ticket let this node in: {causes}"
+        causes = f"cannot join through any address in the ticket: {causes}"
     if all(addresses.parse(text).is_loopback for text in ticket.addresses):
         causes += _ONLY_HERE
     raise PeerUnreachable(causes)
@@ -156,9 +156,9 @@ async def _fetch_authority(address: PeerAddress, ticket: JoinTicket) -> x509.Cer
         if ca.fingerprint(certificate) == ticket.fingerprint:
             return certificate
     raise errors.ForeignCluster(
-        f"{address}: what answers there does not have the CA of the ticket: it is "
-        f"another cluster than {ticket.cluster_name!r}, or its CA was changed since; "
-        "make a new ticket with `aspen ticket create`"
+        f"{address}: the server does not have the ticket's CA: it belongs to a cluster other than "
+        f"{ticket.cluster_name!r}, or the CA has been rotated; create a new ticket with `aspen ticket "
+        "create`"
     )
 
 
@@ -171,7 +171,7 @@ async def _request_admission(
         certificate = stream.peer_certificate(clock.time_ns(), _HERE)
         name = ca.name_of(certificate) if certificate is not None else None
         if name is None or name.cluster_id != ticket.cluster_id:
-            raise errors.ForeignCluster(f"{address}: what answers there is no node of the ticket's cluster")
+            raise errors.ForeignCluster(f"{address}: the server is not a node of the ticket's cluster")
         payload = await _answer(
             stream, frames.encode_join(wish), PeerFrameType.ADMITTED, PEER_FRAME_BYTES_MAX
         )
@@ -213,7 +213,7 @@ async def _answer(stream: TlsStream, frame: bytes, wanted: PeerFrameType, bytes_
             raise refusal
         raise PeerRefused(str(refusal))
     if kind != wanted:
-        raise ProtocolError(f"a frame of type {kind} was not expected")
+        raise ProtocolError(f"unexpected frame of type {kind}")
     return payload
 
 
@@ -230,7 +230,7 @@ def _install_identity(
     (certificate,) = ca.load_certificates([admitted.certificate])
     ca.check_time(certificate, clock.time_ns(), _HERE)  # the leader's clock may be years behind
     if ca.name_of(certificate) != NodeName(ticket.cluster_id, admitted.node, log_id):
-        raise ProtocolError("the certificate that came is not for this node")
+        raise ProtocolError("the received certificate is not for this node")
     credentials.install(directory, certificate, bundle)
     here = NodeIdentity(ticket.cluster_id, admitted.cluster_name, admitted.node)
     members = {node: BootstrapPeer(places, peer_log_id) for node, places, peer_log_id in admitted.members}

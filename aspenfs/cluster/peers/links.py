@@ -126,7 +126,7 @@ class OutgoingChannel(PeerChannel):
             await super().run()
         finally:
             self.due.set()
-            cause = f"node {self.peer} went away before it answered: {self.cause}"
+            cause = f"node {self.peer} disconnected before it answered: {self.cause}"
             for number in list(self._asked):
                 self._answered(number, self.failure(cause))
             self._waiting.unpark_all()
@@ -254,7 +254,7 @@ class OutgoingChannel(PeerChannel):
         elif kind == PeerFrameType.DIAL_BACK and self.dial_back is not None:
             self.dial_back()
         else:
-            raise ProtocolError(f"a frame of type {kind} is not for the end that connected")
+            raise ProtocolError(f"unexpected frame of type {kind} on an outgoing connection")
 
 
 class PeerLink:
@@ -416,7 +416,9 @@ class PeerLink:
             refusal = frames.decode_refusal(payload)
             raise refusal if isinstance(refusal, errors.ClusterError) else PeerRefused(str(refusal))
         if kind != PeerFrameType.WELCOME:
-            raise ProtocolError(f"node {self.peer} answers a greeting with a frame of type {kind}")
+            raise ProtocolError(
+                f"node {self.peer} answered the greeting with an unexpected frame of type {kind}"
+            )
         return certificate, frames.decode_welcome(payload)
 
     # --- reversed connections ---

@@ -432,7 +432,9 @@ class PeerNetwork:
         if name.node_id != peer:
             if address is not None:
                 self.add_relayed_addresses({name.node_id: str(address)})
-            raise PeerRefused(f"node {name.node_id} answers where node {peer} should: correct its address")
+            raise PeerRefused(
+                f"node {name.node_id} answered at the address of node {peer}: correct its address"
+            )
         self._check_member(peer, name.log_id)
 
     def check_level(self, peer: int, level: int) -> None:
@@ -450,7 +452,7 @@ class PeerNetwork:
             return
         for channel in self._channels(peer):
             if channel.incarnation < incarnation.number:
-                channel.end("the node was started again")
+                channel.end("the node has restarted")
         self._hurry(peer)
 
     def link_up(self, peer: int, kind: LinkKind) -> None:
@@ -476,7 +478,7 @@ class PeerNetwork:
             # This node runs from a copied state directory, so it leaves the other members too.
             for other in self._members.keys() - {peer}:
                 for channel in self._channels(other):
-                    channel.end(f"this node is a copy, as node {peer} says")
+                    channel.end(f"node {peer} reports that this node is a copy")
 
     async def serve_reversed(self, greeted: Greeted, kind: LinkKind, address: PeerAddress) -> None:
         stream, certificate, welcome = greeted
@@ -506,21 +508,22 @@ class PeerNetwork:
 
     def _check_name(self, name: NodeName | None) -> None:
         if name is None:
-            raise PeerRefused("the certificate is not a node's")
+            raise PeerRefused("the certificate is not a node certificate")
         if name.cluster_id != self.credentials.name.cluster_id:
             raise errors.ForeignCluster(
-                f"the certificate is of the cluster {name.cluster_id.hex()}, "
-                f"not {self.credentials.name.cluster_id.hex()}"
+                f"the certificate belongs to the cluster {name.cluster_id.hex()}, not "
+                f"{self.credentials.name.cluster_id.hex()}"
             )
 
     def _check_member(self, peer: int, log_id: bytes) -> None:
         if peer == self.node_id:
             raise PeerRefused(
-                f"node {peer} calls itself: its state directory was copied, or its address is another node's"
+                f"node {peer} has connected to itself: its state directory was copied, or its address is "
+                "another node's"
             )
         member = self._members.get(peer)
         if member is None:
-            raise PeerRefused(f"node {peer} is not among the members that node {self.node_id} knows")
+            raise PeerRefused(f"node {peer} is not in the member list of node {self.node_id}")
         if member.state == "removed":
             raise PeerRefused(
                 f"node {peer} {WORDS[REMOVED]}: empty its state directory and join again with a new ticket",
@@ -541,7 +544,7 @@ class PeerNetwork:
         """
         refuser = next((other for other in self._errors if other != peer and self._is_copy_for(other)), 0)
         if refuser:
-            raise PeerRefused(f"this node is a copy, as node {refuser} says")
+            raise PeerRefused(f"node {refuser} reports that this node is a copy")
 
     def _is_copy_for(self, peer: int) -> bool:
         """Whether `peer` refuses this node as a copy whose original still runs."""
@@ -601,11 +604,11 @@ class PeerNetwork:
             raise ProtocolError(str(error)) from None
         for message in messages:
             if message.sender != peer or message.to != self.node_id:
-                raise ProtocolError(f"a message from node {message.sender} to node {message.to}")
+                raise ProtocolError(f"misaddressed message from node {message.sender} to node {message.to}")
         self._incarnations.received(peer, messages)
         return messages
 
     async def answer_unauthenticated(self, kind: int, payload: bytes, host: str) -> bytes:
         if self.strangers is None:
-            raise PeerRefused("a certificate of this cluster is needed")
+            raise PeerRefused("a certificate of this cluster is required")
         return await self.strangers(kind, payload, host)

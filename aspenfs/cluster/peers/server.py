@@ -148,7 +148,7 @@ class IncomingChannel(PeerChannel):
             if scope := self._running.pop(number, None):
                 scope.cancel()
         else:
-            raise ProtocolError(f"a frame of type {kind} is not for the end that accepted")
+            raise ProtocolError(f"unexpected frame of type {kind} on an incoming connection")
         return ()
 
     def _on_ping_interval(self) -> None:
@@ -176,7 +176,7 @@ class IncomingChannel(PeerChannel):
         try:
             at_once = self._owner.handlers_at_once.get(request.kind)
             if at_once is None:
-                raise errors.NotSupported(f"this node answers no requests of kind {request.kind!r}")
+                raise errors.NotSupported(f"this node does not support requests of kind {request.kind!r}")
             at_once(self.peer, request.body, done)
         except Exception as error:
             done(error)
@@ -208,7 +208,7 @@ class IncomingChannel(PeerChannel):
             log.info("peers: node=%d request=%s refused: %s", self.peer, kind, outcome)
         elif not isinstance(outcome, AspenError):
             log.error("peers: node=%d request=%s failed", self.peer, kind, exc_info=outcome)
-            outcome = errors.RemoteFailure(f"the node failed at {kind}; its log has the cause")
+            outcome = errors.RemoteFailure(f"the node failed to handle {kind}; its log has the cause")
         return frames.encode_failure(number, outcome)
 
 
@@ -248,7 +248,7 @@ class PeerServer:
         stranger = _UnauthenticatedClient(host)
         self._strangers[stranger] = None
         channel = None
-        cause = "no greeting in time"
+        cause = "the greeting timed out"
         try:
             with stranger.scope:
                 channel, cause = await self._meet(stream, stranger)
@@ -265,7 +265,10 @@ class PeerServer:
         elif channel is not None:  # a client mount
             await channel.run()
         elif cause:
-            self._tell(address, "it was crowded out" if stranger.crowded_out else cause)
+            self._tell(
+                address,
+                "it was dropped to make room for newer connections" if stranger.crowded_out else cause,
+            )
 
     async def serve_member(self, channel: IncomingChannel, address: str) -> None:
         """Runs a member's connection until it ends."""
@@ -299,7 +302,7 @@ class PeerServer:
             refusal = error
         except Exception:
             log.exception("peers: a greeting failed")
-            refusal = errors.RemoteFailure("the node failed at the greeting; its log has the cause")
+            refusal = errors.RemoteFailure("the node failed to handle the greeting; its log has the cause")
         with contextlib.suppress(Broken):
             await stream.send([frames.encode_refusal(refusal)])
         return None, str(refusal)
@@ -309,7 +312,7 @@ class PeerServer:
         received = await stream.receive(PEER_GREETING_BYTES_MAX)
         kind, payload = frames.split(received[0])
         if len(received) > 1:
-            raise ProtocolError("more was sent before the greeting was answered")
+            raise ProtocolError("the peer sent more data before its greeting was answered")
         certificate = self._owner.certificate_of(stream)
         if certificate is None:
             # A join or a login may need the leader and a commit.
@@ -321,7 +324,7 @@ class PeerServer:
             return None
         name = ca.name_of(certificate)
         if name is None or kind != PeerFrameType.HELLO:
-            raise ProtocolError("a certificate or a greeting that is not a node's")
+            raise ProtocolError("the certificate or the greeting is not that of a node")
         hello = frames.decode_hello(payload)
         await self._owner.check_client(name, hello, stranger.host)
         await stream.send([frames.encode_welcome(self._owner.welcome())])
@@ -348,7 +351,7 @@ class PeerServer:
             self._untold += 1
             return
         self._written_at.append(now)
-        more = f" ({self._untold} more before it)" if self._untold else ""
+        more = f" ({self._untold} earlier ones were not logged)" if self._untold else ""
         self._untold = 0
         log.info("peers: address=%s refused: %s%s", address, cause, more)
 
@@ -375,7 +378,7 @@ async def open_listeners(wanted: Sequence[PeerAddress], directory: Path) -> list
             listener.socket.close()
         cause = f"cannot listen on {address}: {getattr(error, 'strerror', None) or error}"
         if error.errno == errno.EADDRINUSE:
-            raise errors.Busy(f"{cause}: another daemon is there, choose another port") from None
+            raise errors.Busy(f"{cause}: another daemon is using that port, choose another port") from None
         if error.errno == errno.EADDRNOTAVAIL:
             cause += (
                 ": this host does not have that address (any more); mount with -o listen=HOST:PORT, or "

@@ -84,10 +84,11 @@ def decide(name: str = "", listen: str = "", advertise: Sequence[str] = ()) -> P
         shown = tuple(map(str, addresses.parse_all(advertise, own=True)))
         if where.is_iroh and not all(map(addresses.is_iroh, shown)):
             raise InvalidArgument(
-                f"a node on {where} has no TCP: advertise iroh:HOST:PORT, or listen without iroh:"
+                f"a node that listens on {where} cannot accept TCP connections: advertise iroh:HOST:PORT, "
+                "or listen without iroh:"
             )
     elif where.port == 0:
-        raise InvalidArgument(f"--listen {listen}: whoever chooses that port must name it with --advertise")
+        raise InvalidArgument(f"--listen {listen}: port 0 requires --advertise with the actual port")
     else:
         # Without any network there may still be other nodes on this host.
         shown = _reachable(where) or (str(where._replace(host=_NOWHERE)),)
@@ -173,9 +174,14 @@ def check_name(name: str) -> str:
     has_valid_length = 1 <= len(name.encode()) <= NODE_NAME_BYTES_MAX
     has_separator = any(separator in name for separator in "/ ,")
     if not has_valid_length or not name.isprintable() or has_separator:
-        raise InvalidArgument(f"node name {name!r}: 1 to {NODE_NAME_BYTES_MAX} bytes without / , or space")
+        raise InvalidArgument(
+            f"node name {name!r} must have 1 to {NODE_NAME_BYTES_MAX} bytes, without slashes, commas or "
+            "spaces"
+        )
     if name.isdigit():
-        raise InvalidArgument(f"node name {name!r}: a name of digits alone looks like an id")
+        raise InvalidArgument(
+            f"node name {name!r} must not consist only of digits, since it would look like an id"
+        )
     return name
 
 
@@ -192,7 +198,7 @@ def read(directory: Path) -> PeerSettings | None:
         # Without this check, a text in place of `advertise` would be taken for a list of its characters.
         kinds: dict[str, type] = {"name": str, "listen": str, "advertise": list}
         if wrong := [name for name, kind in kinds.items() if type(fields.get(name)) is not kind]:
-            raise ValueError(f'"{wrong[0]}" is missing, or not what it must be')
+            raise ValueError(f'"{wrong[0]}" is missing or invalid')
         is_edited = fields.get("detected", fields["advertise"]) != fields["advertise"]
         is_detected = False if is_edited else fields.get("found")
         settings = PeerSettings(fields["name"], fields["listen"], tuple(fields["advertise"]), is_detected)
@@ -233,5 +239,5 @@ def recreate(directory: Path, name: str, listed: Sequence[str]) -> PeerSettings:
     is_iroh = bool(listed) and all(map(addresses.is_iroh, listed))
     settings = decide(name, f"iroh:*:{port}" if is_iroh else f"*:{port}")
     write(directory, settings)
-    logger.warning("%s was gone: it is made again, listen=%s", directory / FILE_NAME, settings.listen)
+    logger.warning("%s was missing and has been recreated, listen=%s", directory / FILE_NAME, settings.listen)
     return settings

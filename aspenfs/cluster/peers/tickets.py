@@ -46,7 +46,7 @@ TEXT_BYTES_MAX: Final = 10_000  # more than any ticket has, with the text around
 SECRET_BYTES: Final = 20  # 160 bits: guessing is hopeless even at the speed of the hash
 
 _NS_PER_S = 1_000_000_000
-_ADVICE = "make a new one with `aspen ticket create` on a node of the cluster"
+_ADVICE = "create a new one with `aspen ticket create` on a node of the cluster"
 
 
 class TicketStore(Protocol):
@@ -90,7 +90,9 @@ def new(
 ) -> JoinTicket:
     """Makes a ticket with a fresh secret, for `create` to store. Raises InvalidArgument for bad arguments."""
     if not 0 < ttl_s <= TICKET_TTL_S_MAX:
-        raise InvalidArgument(f"a ticket is good for 1 s to {TICKET_TTL_S_MAX // 86_400} days")
+        raise InvalidArgument(
+            f"the lifetime of a ticket must be between 1 s and {TICKET_TTL_S_MAX // 86400} days"
+        )
     peer_addresses.parse_all(addresses)
     expires_s = now_ns // _NS_PER_S + ttl_s
     secret = entropy.random_bytes(SECRET_BYTES)
@@ -106,10 +108,10 @@ def decode(text: str) -> JoinTicket:
     try:
         packed = pasted_text.find(TEXT_PREFIX, text)
     except ValueError:
-        raise TicketMalformed("the join ticket is damaged or cut off: copy it again, all of it") from None
+        raise TicketMalformed("the join ticket is damaged or cut off: copy all of it again") from None
     if packed is None:
         hint = "; this is a client's line, for `aspen attach`" if "aspenclient" in text else ""
-        raise TicketMalformed(f"no join ticket: one begins with {TEXT_PREFIX}{hint}")
+        raise TicketMalformed(f"not a join ticket: it must begin with {TEXT_PREFIX}{hint}")
     return _unpack_ticket(packed)
 
 
@@ -133,7 +135,7 @@ def _validate_fields(value: Any) -> JoinTicket:
         sets_up or not more,
     )
     if not all(checks):
-        raise ValueError("a field of it is no such thing")
+        raise ValueError("one of its fields is invalid")
     identity.check_name(cluster_name)
     peer_addresses.parse_all(addresses)
     return JoinTicket(cluster_id, cluster_name, addresses, fingerprint, secret, expires_s, sets_up)
@@ -208,7 +210,9 @@ def create(store: TicketStore, ticket: JoinTicket, now_ns: int) -> Transaction:
         elif known.expires_ns > now_ns and not known.node:
             open_tickets += 1
     if open_tickets >= TICKETS_MAX:
-        raise InvalidArgument(f"{open_tickets} tickets are open: withdraw some before you make another one")
+        raise InvalidArgument(
+            f"{open_tickets} tickets are open, which is the limit: revoke some before you create another one"
+        )
     key = key_of(ticket.hash)
     known = TicketRow(ticket.expires_s * _NS_PER_S, now_ns)
     return [absent(key)], [put(key, pack(known)), *outdated[: TXN_OPS_MAX // 2]]

@@ -259,7 +259,7 @@ class TlsStream:
             if not 0 < size <= frame_bytes_max:
                 if frames:  # hand out the good frames first; the next call raises
                     break
-                raise ProtocolError(f"a frame of {size} bytes; 1 to {frame_bytes_max} are allowed")
+                raise ProtocolError(f"invalid frame size: {size} bytes, must be 1 to {frame_bytes_max}")
             wanted = _HEADER + size
             if end - start < wanted:
                 break
@@ -365,7 +365,7 @@ def _cause(error: OSError) -> str:
         reason = (error.reason or str(error)).replace("_", " ").lower()
         if "alert" in reason:
             return f"it refuses this node: {reason.partition('alert ')[2] or reason}"
-        return f"no TLS as it is spoken here: {reason}"
+        return f"the TLS protocol failed: {reason}"
     if error.errno in (errno.ECONNRESET, errno.EPIPE):
         return "it closed the connection"
     return error.strerror or str(error)

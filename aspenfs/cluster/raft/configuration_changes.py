@@ -72,14 +72,18 @@ class ConfigurationChange(NamedTuple):
                 data, use_list=False, max_array_len=2 * MEMBERS_MAX, max_map_len=0, max_ext_len=0
             )
         except (ValueError, msgpack.exceptions.UnpackException) as error:
-            raise errors.InvalidArgument(f"not a change of the configuration: {error}") from None
+            raise errors.InvalidArgument(f"malformed configuration change: {error}") from None
         if type(value) is not tuple or len(value) != 4 or type(value[0]) is not int or value[0] != _FORMAT:
-            raise errors.InvalidArgument("not a change of the configuration that this release knows")
+            raise errors.InvalidArgument(
+                "this release does not support the format of the configuration change"
+            )
         _, transition, changes, context = value
         if type(transition) is not int or transition not in _TRANSITIONS or type(changes) is not tuple:
-            raise errors.InvalidArgument("a bad transition, or bad changes")
+            raise errors.InvalidArgument(
+                "the configuration change has an invalid transition or list of changes"
+            )
         if type(context) is not bytes or len(context) > RAFT_CONTEXT_BYTES_MAX:
-            raise errors.InvalidArgument("a bad context")
+            raise errors.InvalidArgument("the configuration change has an invalid context")
         return cls(tuple(_read_change(change) for change in changes), transition, context)
 
 
@@ -89,10 +93,10 @@ _TRANSITIONS: Final = frozenset(map(int, Transition))
 
 def _read_change(value: object) -> MemberChange:
     if type(value) is not tuple or len(value) != 2:
-        raise errors.InvalidArgument("a change is an array of 2")
+        raise errors.InvalidArgument("a change must be an array of 2 items")
     kind, node = value
     if type(kind) is not int or kind not in _KINDS or type(node) is not int or not 0 <= node <= _ID_MAX:
-        raise errors.InvalidArgument("a bad kind of change, or a bad id")
+        raise errors.InvalidArgument("a change has an invalid kind or node id")
     return MemberChange(kind, node)
 
 
@@ -103,15 +107,15 @@ def read_configuration(value: Any) -> Configuration:
     """Builds a configuration from decoded msgpack. Raises InvalidArgument if it is malformed."""
     # The fields: four sets of ids, and `auto_leave`.
     if not isinstance(value, (tuple, list)) or len(value) != 5 or type(value[4]) is not bool:
-        raise errors.InvalidArgument("a configuration is an array of 5")
+        raise errors.InvalidArgument("a configuration must be an array of 5 items")
     sets: list[tuple[int, ...]] = []
     for ids in value[:4]:
         if not isinstance(ids, (tuple, list)) or len(ids) > MEMBERS_MAX:
-            raise errors.InvalidArgument("a set of members is no array, or too long")
+            raise errors.InvalidArgument("a set of members is not an array, or is too long")
         last = 0
         for node in ids:
             if type(node) is not int or not last < node <= _ID_MAX:
-                raise errors.InvalidArgument("members are ids in ascending order")
+                raise errors.InvalidArgument("members must be ids in ascending order")
             last = node
         sets.append(tuple(ids))
     voters, outgoing, learners, learners_next = sets
@@ -128,11 +132,11 @@ def find_inconsistency(configuration: Configuration) -> str:
     """
     voters, outgoing, learners, learners_next = map(frozenset, configuration[:4])
     if learners & (voters | outgoing):
-        return "a member is voter and learner"
+        return "a member cannot be both a voter and a learner"
     if not learners_next <= outgoing:
-        return "who becomes a learner is no outgoing voter"
+        return "a member that becomes a learner must be an outgoing voter"
     if learners_next & voters:
-        return "a member becomes a learner and stays a voter"
+        return "a member cannot become a learner and stay a voter"
     if configuration.auto_leave and not outgoing:
         return "only a joint configuration can be left"
     return ""

@@ -78,11 +78,11 @@ class Follower:
         if lost is not None:
             first, leader_term = lost
             own_term = log.term_at(first)
-            of_term = "" if own_term is None else f", of term {own_term}"
+            of_term = "" if own_term is None else f" of term {own_term}"
             raise errors.EntriesLost(
-                f"entry {first} is committed here{of_term}; but node {message.sender}, the leader of term "
-                f"{message.term}, has another one there, of term {leader_term}: it has lost entries up to "
-                f"{log.committed}, or never had them. {LOST_ELSEWHERE}"
+                f"entry {first}{of_term} is committed on this node, but node {message.sender}, the leader "
+                f"of term {message.term}, has an entry of term {leader_term} at that index: it has lost "
+                f"entries up to {log.committed}, or never had them. {LOST_ELSEWHERE}"
             )
         return True
 
@@ -117,8 +117,9 @@ class Follower:
         log = self._log
         if message.commit > log.last_index:
             raise errors.EntriesLost(
-                f"node {message.sender}, the leader of term {message.term}, was promised the entries up to "
-                f"{message.commit}, and the log here ends at {log.last_index}. {LOST_HERE}"
+                f"node {message.sender}, the leader of term {message.term}, has this node's acknowledgement "
+                f"of the entries up to {message.commit}, but this node's log ends at {log.last_index}. "
+                f"{LOST_HERE}"
             )
         log.commit_to(message.commit)
         fetching = 0 if self.fetching is None else self.fetching.index

@@ -168,7 +168,8 @@ class Leader:
         too_much = uncommitted and uncommitted + size > limits.uncommitted_bytes_max
         if too_much or log.unapplied_bytes > limits.unapplied_bytes_max:
             raise errors.Overloaded(
-                f"{uncommitted} bytes of the log wait for a quorum, {log.unapplied_bytes} to be applied"
+                f"{uncommitted} bytes of the log are waiting for a quorum, and {log.unapplied_bytes} to be "
+                "applied"
             )
         return self._append(entries)
 
@@ -178,7 +179,7 @@ class Leader:
         `Raft.ready` must have handed out all earlier entries. The owner limits the uncommitted bytes.
         """
         if not self._alone:
-            raise errors.NotLeader("this node is not alone", self._node_id)
+            raise errors.NotLeader("this node is not the only member", self._node_id)
         entry = _new(Entry, (self.term, self.log.last_index + 1, kind, data))
         self.log.append_written(entry)
         return entry
@@ -309,8 +310,8 @@ class Leader:
         if index > log.last_index:
             # This leader never sent that entry, so the member acknowledges its own commit index.
             raise errors.EntriesLost(
-                f"node {message.sender} has entries up to {index} that are committed, and the log of this "
-                f"leader of term {self.term} ends at {log.last_index}: here they are lost. {LOST_ELSEWHERE}"
+                f"node {message.sender} has committed entries up to {index}, but the log of this leader of "
+                f"term {self.term} ends at {log.last_index}: this node has lost them. {LOST_ELSEWHERE}"
             )
         is_news = progress.maybe_update(index)
         # A repeated acknowledgement is ignored, unless it answers a probe: that shows where the logs agree.
@@ -449,7 +450,7 @@ class Leader:
         self._check_change()
         configuration, _ = Changer.of(self._members).apply(change)
         if len(configuration.members) > MEMBERS_MAX:
-            raise errors.InvalidArgument(f"a cluster has at most {MEMBERS_MAX} members")
+            raise errors.InvalidArgument(f"a cluster can have at most {MEMBERS_MAX} members")
         self._pending_change = self._append([(_CONFIGURATION, change.encode())])
         return self._pending_change
 
@@ -509,7 +510,7 @@ class Leader:
     def transfer(self, to: int) -> None:
         """Hands leadership to the voter `to` once its log is complete; gives up after an election timeout."""
         if to not in self._members.configuration.voters:
-            raise errors.InvalidArgument(f"node {to} is no voter: it cannot lead")
+            raise errors.InvalidArgument(f"node {to} is not a voter, so it cannot be the leader")
         if self._leaving or to in (self._node_id, self._transferee):
             return
         # Sticky voters may vote for the transferee, at any later time: no lease holds in this term any more.

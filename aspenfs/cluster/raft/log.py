@@ -21,14 +21,14 @@ ENTRY_OVERHEAD_BYTES: Final = 64  # added to the size of each entry, since an em
 
 # The advice in an EntriesLost.
 LOST_HERE: Final = (
-    "This node has lost entries that it had promised to keep: it was started from an old copy of its state "
-    "directory, or its disk lost what it had synced. It must not come back under its old id: remove the old "
-    "member (`aspen member remove`), empty the directory, and join again with a new ticket (`aspen join`)"
+    "This node has lost entries that it had acknowledged: it was started from an old copy of its state "
+    "directory, or its disk lost synced data. It must not rejoin under its old id: remove the old member "
+    "(`aspen member remove`), empty the directory, and join again with a new ticket (`aspen join`)"
 )
 LOST_ELSEWHERE: Final = (
-    "Probably a node was started from an old copy of its state directory, or a disk lost what it had synced. "
-    "Stop all nodes and keep their state directories. Then `aspen recover --force-new-cluster` on the node "
-    "that has most, or restore a backup, and let the others join again with empty directories"
+    "Probably a node was started from an old copy of its state directory, or a disk lost synced data. Stop "
+    "all nodes and keep their state directories. Then run `aspen recover --force-new-cluster` on the node "
+    "with the most recent data, or restore a backup, and let the others join again with empty directories"
 )
 
 _term = attrgetter("term")

@@ -152,7 +152,7 @@ def from_wire(value: object) -> Message:
     The caller must check `sender` against the link's peer.
     """
     if not isinstance(value, (tuple, list)) or len(value) != _FIELDS:
-        raise errors.InvalidArgument(f"a message is an array of {_FIELDS}")
+        raise errors.InvalidArgument(f"a message must be an array of {_FIELDS} items")
     number, to, sender, term, log_term, index, commit, entries, reject, reject_hint, context, position = value
     # All eight numbers are tested at once: their bitwise OR is negative or too large if any of them is.
     if not (
@@ -160,20 +160,20 @@ def from_wire(value: object) -> Message:
         and int is type(log_term) is type(index) is type(commit) is type(reject_hint)
         and 0 <= (number | to | sender | term | log_term | index | commit | reject_hint) <= NUMBER_MAX
     ):
-        raise errors.InvalidArgument("a number in a message is not one, or out of range")
+        raise errors.InvalidArgument("a numeric field of a message is not an integer, or is out of range")
     kind = _TYPES.get(number)
     if kind is None:
-        raise errors.InvalidArgument(f"no message is of type {number}")
+        raise errors.InvalidArgument(f"unknown message type {number}")
     if not to or not sender or not term:
-        raise errors.InvalidArgument("a message needs to, sender and term")
+        raise errors.InvalidArgument("a message must have the fields `to`, `sender` and `term`")
     if type(reject) is not bool or type(context) is not bytes or len(context) > RAFT_CONTEXT_BYTES_MAX:
-        raise errors.InvalidArgument("a message with a bad reject or context")
+        raise errors.InvalidArgument("a message has an invalid field `reject` or `context`")
     if not isinstance(entries, (tuple, list)):
-        raise errors.InvalidArgument("entries are an array")
+        raise errors.InvalidArgument("the entries of a message must be an array")
     entries = _read_entries(kind, entries, index, log_term, term) if entries else ()
     has_position = position is not None
     if has_position != (kind is MessageType.SNAP):
-        raise errors.InvalidArgument("SNAP has a state transfer, and nothing else has")
+        raise errors.InvalidArgument("a SNAP message must have a state transfer, and other messages must not")
     if position is not None:
         position = _read_state_position(position)
     return _new(
@@ -193,21 +193,23 @@ def _read_entries(
     ranges are checked. Types are compared exactly, because a peer's `true` would pass `isinstance` as an int.
     """
     if kind is not MessageType.APP and kind is not MessageType.PROP:
-        raise errors.InvalidArgument(f"{kind.name} has no entries")
+        raise errors.InvalidArgument(f"a {kind.name} message must not have entries")
     if len(values) > RAFT_APPEND_ENTRIES_MAX:
-        raise errors.InvalidArgument(f"{len(values)} entries; the most is {RAFT_APPEND_ENTRIES_MAX}")
+        raise errors.InvalidArgument(
+            f"too many entries in a message: {len(values)}, the limit is {RAFT_APPEND_ENTRIES_MAX}"
+        )
     is_append = kind is MessageType.APP
     expected_index = index
     previous_term = log_term
     entries = []
     for value in values:
         if not isinstance(value, (tuple, list)) or len(value) != 4:
-            raise errors.InvalidArgument("an entry is an array of 4")
+            raise errors.InvalidArgument("an entry must be an array of 4 items")
         entry_term, entry_index, entry_kind, data = value
         if type(entry_term) is not int or type(entry_index) is not int or type(entry_kind) is not int:
-            raise errors.InvalidArgument("a number in an entry is not one")
+            raise errors.InvalidArgument("a numeric field of an entry is not an integer")
         if type(data) is not bytes or len(data) > WAL_FRAME_BYTES_MAX or not 1 <= entry_kind <= _KIND_MAX:
-            raise errors.InvalidArgument("an entry of a bad kind, or with bad data")
+            raise errors.InvalidArgument("an entry has an invalid kind or invalid data")
         if is_append:
             expected_index += 1
             if entry_index != expected_index or not previous_term <= entry_term <= term or not entry_term:
@@ -217,15 +219,17 @@ def _read_entries(
             raise errors.InvalidArgument("a number in an entry is out of range")
         entries.append(_new(Entry, (entry_term, entry_index, entry_kind, data)))
     if expected_index > NUMBER_MAX:
-        raise errors.InvalidArgument("entries out of range")
+        raise errors.InvalidArgument("the index of an entry is out of range")
     return entries
 
 
 def _read_state_position(value: object) -> StatePosition:
     if not isinstance(value, (tuple, list)) or len(value) != 3:
-        raise errors.InvalidArgument("a state transfer is an array of 3")
+        raise errors.InvalidArgument("a state transfer must be an array of 3 items")
     index, term, configuration = value
     for number in (index, term):
         if type(number) is not int or not 0 < number <= NUMBER_MAX:
-            raise errors.InvalidArgument("a number in a state transfer is not one, or out of range")
+            raise errors.InvalidArgument(
+                "a numeric field of a state transfer is not an integer, or is out of range"
+            )
     return StatePosition(index, term, read_configuration(configuration))

@@ -46,7 +46,7 @@ _PROPOSAL: Final = int(EntryKind.PROPOSAL)
 _COUNT_MASK: Final = (1 << INCARNATION_SHIFT) - 1
 _WITHHELD_MAX: Final = 256  # proposals that wait for the leader to acknowledge earlier ones
 _SLOW_BYTES_A_TICK: Final = 256 * KIB * TICK_MS // 1000  # a link of 2 Mbit/s
-_REPLACED: Final = "this node took over a newer state meanwhile"
+_REPLACED: Final = "this node has installed a newer state in the meantime"
 
 
 class TrackedProposal:

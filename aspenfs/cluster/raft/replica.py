@@ -294,7 +294,7 @@ class Replica:
     def _no_quorum(self) -> errors.NoQuorum:
         leader = self.raft.leader
         voters = len(self.raft.configuration.voters)
-        cause = f"leader {leader} does not get it through" if leader else "there is no leader"
+        cause = f"leader {leader} has not completed the request" if leader else "there is no leader"
         return errors.NoQuorum(f"no quorum of {voters} voters has agreed in time: {cause}")
 
     def synced(self, ticket: int, index: int) -> None:

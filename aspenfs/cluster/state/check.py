@@ -64,8 +64,8 @@ def verify_file(
         raise Corrupt(path, error.offset, str(error), ADVICE) from error
     except OSError as error:
         if error.errno in _PASSING:
-            raise StorageError(f"{path} can not be checked now: {error.strerror}; try again") from error
-        raise Corrupt(path, 0, f"it can not be read: {os.strerror(error.errno or 0)}", ADVICE) from error
+            raise StorageError(f"{path} cannot be checked now: {error.strerror}; try again") from error
+        raise Corrupt(path, 0, f"it cannot be read: {os.strerror(error.errno or 0)}", ADVICE) from error
     return verifier.summary()
 
 
@@ -112,9 +112,9 @@ class _Verifier:
 
     def summary(self) -> StateCheckSummary:
         if unlinked := self._above.keys() - self._entered:
-            raise self._corrupt(min(unlinked), "a link without its node")
+            raise self._corrupt(min(unlinked), "a link refers to a missing node")
         if self._above and int.from_bytes(max(self._above), "big") > self._last_node:
-            raise self._corrupt(max(self._above), "a node newer than the newest one")
+            raise self._corrupt(max(self._above), "a node's id is higher than the last one allocated")
         return StateCheckSummary(
             self._applied_index,
             self._keys,
@@ -140,14 +140,14 @@ class _Verifier:
             is_link = len(key) == KEY_PART_BYTES + NODE_ID_BYTES
             self._entered.add(node)
             if node not in self._above:  # ids ascend from a link to what is below it
-                raise self._corrupt(node, "a node without a link")
+                raise self._corrupt(node, "no link refers to this node")
             self._entry(self._above[node] + key[NODE_ID_BYTES:], key, stored, is_link)
 
     def meta(self, key: bytes, stored: bytes) -> None:
         if key != stateformat.KEY:
             value = self._value(key, stored)
             if value is None:
-                raise self._corrupt(key, "what the database keeps about itself is not what was written")
+                raise self._corrupt(key, "the database's metadata does not match its checksum")
             if key == LAST_NODE:
                 self._last_node = int.from_bytes(value, "big")
             elif key == APPLIED_KEY:
@@ -158,7 +158,7 @@ class _Verifier:
         value = self._value(key, stored)
         if is_link:
             if value is None or len(value) != NODE_ID_BYTES or value in self._above:
-                raise self._corrupt(key, "a link to a node that is not one's own")
+                raise self._corrupt(key, "a link is invalid, or refers to a node that already has one")
             self._above[value] = name
             return
         self._keys += 1
@@ -176,7 +176,7 @@ class _Verifier:
         except Corrupt:
             # A value of an older release has no checksum of its key; one whose tag byte is damaged still has.
             if (is_sealed(stored) or self._seals.complete) and not has_its_key(key, stored):
-                raise self._corrupt(key, "a row under a key that is not its own") from None
+                raise self._corrupt(key, "a row is stored under the wrong key") from None
             return None
         if not is_sealed(stored):
             self._unsealed += 1

@@ -89,7 +89,7 @@ class Checksums:
         return stored
 
     def damaged(self, name: bytes) -> Corrupt:
-        return Corrupt(self._path, 0, f"the row {name[:80].hex()} is not what was written", _ADVICE, name)
+        return Corrupt(self._path, 0, f"the row {name[:80].hex()} does not match its checksum", _ADVICE, name)
 
 
 def _nobody(_: Corrupt) -> None:

@@ -121,7 +121,7 @@ class StateDb:
         self.written_keys = WrittenKeys()
         new = not os.path.exists(os.path.join(self._path, "data.mdb"))
         if new and readonly:
-            raise Corrupt(self._path, 0, "there is no state here", "is this a state directory?")
+            raise Corrupt(self._path, 0, "the state database is missing", "is this a state directory?")
         try:
             self._open(map_bytes, readonly, new, syncing, seals)
         except lmdb.Error as error:
@@ -342,7 +342,7 @@ class StateDb:
         for those values is enough, instead of room for the worst case.
         """
         if self._is_halted:
-            raise NoSpace(f"{self._path}: the last commit found no space")
+            raise NoSpace(f"{self._path}: the last commit failed for lack of space")
         need = 0
         try:
             with self._env.begin(write=True, db=self._root) as txn:
@@ -448,7 +448,7 @@ class StateDb:
     def _check_room(self, need: int) -> None:
         free = self.free_bytes()
         if free < need:
-            raise NoSpace(f"{self._path}: {need} bytes to write, {free} free")
+            raise NoSpace(f"{self._path}: {need} bytes must be written, but only {free} are free")
 
     def _free_bytes_of_file_system(self) -> int:
         status = os.statvfs(self._path)
@@ -470,7 +470,9 @@ class StateDb:
                     size += len(raw)
                     put(key, store(key, raw))
             elif not 0 < len(key) <= STORE_KEY_BYTES_MAX:
-                raise InvalidArgument(f"a key of the store has 1..{STORE_KEY_BYTES_MAX} bytes: {len(key)}")
+                raise InvalidArgument(
+                    f"a key of the store must have 1 to {STORE_KEY_BYTES_MAX} bytes, not {len(key)}"
+                )
             elif record is None:
                 longkeys.delete(txn, self._databases, key)
             else:
@@ -492,9 +494,11 @@ class StateDb:
             with self._env.begin(write=True, db=self._root) as txn:
                 for key, raw in rows:
                     if not 0 < len(key) <= STORE_KEY_BYTES_MAX:
-                        raise InvalidArgument(f"a key of {len(key)} bytes, at most {STORE_KEY_BYTES_MAX}")
+                        raise InvalidArgument(
+                            f"the key is too long: {len(key)} bytes, the limit is {STORE_KEY_BYTES_MAX}"
+                        )
                     if key <= last:
-                        raise InvalidArgument(f"key {key[:80].hex()} does not come behind the one before")
+                        raise InvalidArgument(f"key {key[:80].hex()} is out of order")
                     last = key
                     if len(key) < KEY_PART_BYTES:
                         txn.put(key, self._databases.seals.stored(key, raw), append=True)

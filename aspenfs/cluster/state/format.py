@@ -34,7 +34,9 @@ def unpack(path: str, stored: bytes | None) -> StateFormat:
     format_byte = stored[0] if stored is not None and len(stored) == 1 else 0
     known = StateFormat(format_byte & _LEVEL, bool(format_byte & _SOME), bool(format_byte & _ALL))
     if known.level < levels.FIRST or (known.complete and not known.seals):
-        raise Corrupt(path, 0, f"state format {stored!r}", "restore a backup, or another node's state")
+        raise Corrupt(
+            path, 0, f"unknown state format {stored!r}", "restore a backup, or another node's state"
+        )
     check_known(path, known.level)
     return known
 
@@ -42,9 +44,8 @@ def unpack(path: str, stored: bytes | None) -> StateFormat:
 def check_known(path: str, level: int) -> None:
     if level > levels.KNOWN:
         raise UpgradeNeeded(
-            f"{path} has feature level {level}, and this release of aspenfs knows levels up "
-            f"to {levels.KNOWN}: install the release that wrote it, or a newer "
-            "one"
+            f"{path} has feature level {level}, but this release of aspenfs supports levels up to "
+            f"{levels.KNOWN}: install the release that wrote it, or a newer one"
         )
 
 

@@ -207,7 +207,7 @@ class PageWalker:
         size = _TREE.unpack_from(first, _TREES_AT)[0]
         is_power_of_two = not size & (size - 1)
         if not is_power_of_two or not _PAGE_BYTES_MIN <= size <= _PAGE_BYTES_MAX:
-            raise DamagedPage(0, f"pages of {size} bytes")
+            raise DamagedPage(0, f"invalid page size of {size} bytes")
         self._page_bytes = size
         return [first[:_PAGE_BYTES_MIN], self._read(1)[:_PAGE_BYTES_MIN]]
 
@@ -220,18 +220,18 @@ class PageWalker:
         at = number * self._page_bytes
         expected = number, _HEAD, _MAGIC, _VERSION, self._page_bytes
         if (stored_number, flags, magic, version, free.pad) != expected:
-            raise DamagedPage(at, "this is no head of a file of LMDB")
+            raise DamagedPage(at, "invalid LMDB file header")
         if (free.flags, main.flags, main.pad) != (_NUMBERS, 0, 0):
-            raise DamagedPage(at, "its first trees are none of LMDB's")
+            raise DamagedPage(at, "the header has invalid LMDB root trees")
         if not 0 < last < _FILE_BYTES_MAX // self._page_bytes:
-            raise DamagedPage(at, f"its last page would be page {last}")
+            raise DamagedPage(at, f"the header has an invalid last page number {last}")
         return _Head(transaction, last, free, main)
 
     def _note_tree(self, entries: Sequence[_Entry]) -> None:
         for name, value in entries:
             tree = _Tree(*_TREE.unpack(value)) if len(value) == _TREE.size else None
             if tree is None or tree.pad or tree.flags:
-                raise DamagedPage(self._parent * self._page_bytes, "an entry that is no tree of ours")
+                raise DamagedPage(self._parent * self._page_bytes, "invalid entry in the list of trees")
             self._trees[name] = tree
 
     def _note_free(self, entries: Sequence[_Entry]) -> None:
@@ -239,7 +239,7 @@ class PageWalker:
         for _, value in entries:
             count = _NUMBER.unpack_from(value)[0] if len(value) >= _NUMBER.size else len(value)
             if (count + 1) * _NUMBER.size > len(value):
-                raise DamagedPage(self._parent * self._page_bytes, "a list of free pages that is too short")
+                raise DamagedPage(self._parent * self._page_bytes, "a list of free pages is too short")
             for page in Struct(f"<{count}Q").unpack_from(value, _NUMBER.size):
                 self._use(page)
 
@@ -250,16 +250,18 @@ class PageWalker:
         read = os.pread if self._gaps is None else _read_what_is_left
         pages = read(self._file, size, number * self._page_bytes)
         if len(pages) < size:
-            raise DamagedPage(number * self._page_bytes, "the file ends before this page does")
+            raise DamagedPage(number * self._page_bytes, "the file ends within this page")
         return pages
 
     def _use(self, number: int, count: int = 1) -> None:
         """Marks `count` pages from `number` as used. Raises DamagedPage if one is in use or out of range."""
         used = self._used
         if number + count > len(used):
-            raise DamagedPage(self._parent * self._page_bytes, f"it names page {number}, beyond the end")
+            raise DamagedPage(
+                self._parent * self._page_bytes, f"it refers to page {number}, beyond the end of the file"
+            )
         if any(used[number : number + count]):
-            raise DamagedPage(self._parent * self._page_bytes, f"it names page {number}, which is in use")
+            raise DamagedPage(self._parent * self._page_bytes, f"it refers to page {number}, which is in use")
         used[number : number + count] = b"\1" * count
 
     def _walk(self, walk: _Walk) -> None:
@@ -273,7 +275,7 @@ class PageWalker:
         counted = (walk.branch_pages, walk.leaf_pages, walk.overflow_pages, walk.entries)
         recorded = (tree.branch_pages, tree.leaf_pages, tree.overflow_pages, tree.entries)
         if counted != recorded or (tree.root == _NO_ROOT) != (tree.depth == 0):
-            raise DamagedPage(0, f"a tree of {counted} pages and entries, it should have {recorded}")
+            raise DamagedPage(0, f"a tree has {counted} pages and entries, but should have {recorded}")
 
     def _descend(
         self, walk: _Walk, parent: int, number: int, level: int, low: bytes, high: bytes | None
@@ -300,18 +302,20 @@ class PageWalker:
         is_leaf = level == walk.tree.depth
         at = number * self._page_bytes
         if (stored_number, flags) != (number, _LEAF if is_leaf else _BRANCH):
-            raise DamagedPage(at, f"another page: number {stored_number}, flags {flags}")
+            raise DamagedPage(at, f"unexpected page: number {stored_number}, flags {flags}")
         # The places, of two bytes each, end at `lower`. The nodes begin at `upper`.
         if lower & 1 or not _PAGE.size < lower <= upper <= self._page_bytes:
-            raise DamagedPage(at, f"its head makes no sense: nodes from {upper}, their places up to {lower}")
+            raise DamagedPage(
+                at, f"invalid page header: the nodes begin at {upper}, and their offsets end at {lower}"
+            )
         places = Struct(f"<{(lower - _PAGE.size) // 2}H").unpack_from(page, _PAGE.size)
         if min(places) < upper or max(places) + _NODE.size > self._page_bytes:
-            raise DamagedPage(at, "a node outside of it")
+            raise DamagedPage(at, "a node lies outside the page")
         self._parent = number
         read = self._leaf if is_leaf else self._branch
         entries, node_bytes = read(walk, page, places)
         if node_bytes != self._page_bytes - upper:
-            raise DamagedPage(at, "its nodes do not fill it")
+            raise DamagedPage(at, "the nodes do not fill the page")
         # Little-endian numbers sort as bytes once they are reversed.
         keys = [key[::-1] for key, _ in entries] if walk.numbers else [key for key, _ in entries]
         if not is_leaf:
@@ -357,7 +361,7 @@ class PageWalker:
                 end = key_end + _NUMBER.size  # in place of the value stands the number of its first page
                 value = self._large(walk, page, key_end, length | length_high << 16)
             elif length_high or end > size or flags & ~_SUBTREE:
-                raise DamagedPage(self._parent * self._page_bytes, "a node that makes no sense")
+                raise DamagedPage(self._parent * self._page_bytes, "malformed node in the page")
             else:
                 value = page[key_end:end]
             node_bytes += (end - place + 1) & ~1  # nodes are padded to an even size
@@ -373,7 +377,7 @@ class PageWalker:
         stored_number, _, flags, _, _ = _PAGE.unpack_from(pages)
         (count,) = _OVERFLOW_PAGES.unpack_from(pages)
         if (stored_number, flags) != (first, _OVERFLOW) or not needed <= count <= len(self._used) - first:
-            raise DamagedPage(first * self._page_bytes, "not the pages of a large value")
+            raise DamagedPage(first * self._page_bytes, "invalid overflow pages of a large value")
         self._use(first + needed, count - needed)
         walk.overflow_pages += count
         return pages[_PAGE.size : _PAGE.size + length]

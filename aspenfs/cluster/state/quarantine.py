@@ -37,12 +37,12 @@ class StateQuarantine(NamedTuple):
     def cause(self) -> str:
         if not self.found:
             return "the state database of this node is damaged"
-        return "the state of this node differs from that of the majority there"
+        return "the state of this node differs from that of the majority"
 
     def error(self) -> Diverged:
         return Diverged(
-            f"{self.cause} (entry {self.index}): nothing is answered from it; another one is being fetched, "
-            "`aspen status` shows how far that is"
+            f"{self.cause} (entry {self.index}): it serves no requests while a new copy is being fetched; "
+            "`aspen status` shows the progress"
         )
 
 
@@ -64,8 +64,11 @@ def read(directory: Path) -> StateQuarantine | None:
     except FileNotFoundError:
         return None
     except (ValueError, KeyError, TypeError) as error:
-        advice = "the state beside it is bad: empty the state directory and join again with a new ticket"
-        raise Corrupt(str(path), 0, f"not a quarantine: {error!r}", advice) from error
+        advice = (
+            "the state in this directory cannot be trusted: empty the state directory and join again with a "
+            "new ticket"
+        )
+        raise Corrupt(str(path), 0, f"invalid quarantine file: {error!r}", advice) from error
 
 
 def write(directory: Path, quarantine: StateQuarantine) -> None:
@@ -85,5 +88,7 @@ def check_others(marker: StateQuarantine, configuration: Configuration, node: in
     state from.
     """
     if configuration == Configuration((node,)):
-        cause = f"the state was found to be bad at entry {marker.index}, and no other member is left"
+        cause = (
+            f"the state was quarantined at entry {marker.index}, and no other member is left to replace it"
+        )
         raise Corrupt(FILE_NAME, 0, cause, "restore a backup")

@@ -30,7 +30,9 @@ CONFIGURATION: Final = "configuration"  # as of the applied index
 SEALS_FROM: Final = "seals-from"  # wall clock in ns from which a node alone writes checksums
 MAP_BYTES_MIN: Final = 1 << 30
 DISK_ERRORS: Final = (errno.EIO, errno.ENOSPC, errno.EDQUOT)
-ADVICE: Final = "restore the state directory from another node or a backup; the log alone may not reach back"
+ADVICE: Final = (
+    "restore the state directory from another node or a backup; the log alone may not go back far enough"
+)
 
 
 class Environment:

@@ -55,7 +55,9 @@ def replay(
     """
     applied = state.applied_index
     if not wal.first_index - 1 <= applied <= wal.last_index:
-        cause = f"it has entries {wal.first_index} to {wal.last_index}, the state ends with entry {applied}"
+        cause = (
+            f"it has entries {wal.first_index} to {wal.last_index}, but the state ends with entry {applied}"
+        )
         raise Corrupt(directory, 0, cause, _ADVICE)
     apply_at = _APPLY_AT_BYTES
     tail: list[Entry] = []
@@ -71,7 +73,7 @@ def replay(
         command = _decoded(frame)
         if verify is not None and not verify(command, engine.get):
             if (frame.segment, frame.offset) < wal.synced_at_open:
-                cause = f"entry {frame.index} names blobs that are not here"
+                cause = f"entry {frame.index} refers to chunks that are missing on this node"
                 raise Corrupt(segment_name(frame.segment), frame.offset, cause, _ADVICE)
             break
         index, outcome = engine.submit(command)
@@ -130,5 +132,5 @@ def _decoded(frame: ReplayedEntry) -> Command:
     try:
         return commands.decode(frame.payload)
     except InvalidArgument as error:
-        cause = f"entry {frame.index} is not a command ({error})"
+        cause = f"entry {frame.index} is not a valid command ({error})"
         raise Corrupt(segment_name(frame.segment), frame.offset, cause, _ADVICE) from error

@@ -240,11 +240,11 @@ class _Pin:
         except _GivenUp:
             return None
         except Corrupt as error:
-            logger.error("index=%d the state can not be read: %s", self.index, error)
+            logger.error("index=%d the state cannot be read: %s", self.index, error)
             state_digest = StateDigest(self.index, UNREADABLE, 0)
         except Exception:
             # An unreadable state differs from the other members', whatever the cause.
-            logger.exception("index=%d the state can not be read", self.index)
+            logger.exception("index=%d the state cannot be read", self.index)
             state_digest = StateDigest(self.index, UNREADABLE, 0)
         return CheckpointDigest(
             self.index, state_digest.digest, state_digest.rows, time.thread_time() - began_s

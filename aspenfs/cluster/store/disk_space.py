@@ -132,7 +132,7 @@ class DiskSpace:
     def note_stall(self, reason: NoSpace) -> None:
         """Records that the applier has no space for a batch, and releases the reserve."""
         if self.stall is None:
-            logger.warning("revision=%d the state does not grow: %s", self._revision(), reason)
+            logger.warning("revision=%d the state database cannot grow: %s", self._revision(), reason)
         self.stall = reason
         self._release_reserve(reason)
 
@@ -150,7 +150,7 @@ class DiskSpace:
         if self._reserve is not None:
             released_bytes = self._reserve.give_up()
             if released_bytes:
-                logger.warning("revision=%d reserve given up bytes=%d", self._revision(), released_bytes)
+                logger.warning("revision=%d disk reserve released bytes=%d", self._revision(), released_bytes)
             self.refusal = reason
 
     def refill_reserve(self) -> None:

@@ -221,7 +221,9 @@ class DivergenceDetector:
                 await trio.to_thread.run_sync(quarantine.write, self._store.directory, bad)
             except OSError as error:
                 logger.error(
-                    "index=%d quarantine not written down, a start would not know of it: %s", bad.index, error
+                    "index=%d cannot save the quarantine marker, so a restart would ignore it: %s",
+                    bad.index,
+                    error,
                 )
 
     async def _compare_when_damaged(self) -> None:
@@ -356,7 +358,7 @@ class DivergenceDetector:
             case {"index": int(index), "hurry": bool(hurry)}:
                 pass
             case _:
-                raise errors.InvalidArgument("a checkpoint is asked for by its index")
+                raise errors.InvalidArgument("a checkpoint request must have an index")
         if self._store.quarantine is not None:
             return {"why": IN_QUARANTINE}
         if hurry:
@@ -374,14 +376,14 @@ class DivergenceDetector:
             case {"index": int(index)}:
                 pass
             case _:
-                raise errors.InvalidArgument("a comparison is asked for by its index, or 0")
+                raise errors.InvalidArgument("a comparison request must have an index, or 0")
         comparison = self._round
         if not index or comparison is None or comparison.index != index:
             comparison = await self._begin(hurry=True)
         with trio.move_on_after(_ANSWER_S):
             await comparison.over.wait()
         if comparison.over.is_set() and comparison.verdict is None:
-            raise errors.NoQuorum("the comparison came to nothing: try again")
+            raise errors.NoQuorum("the comparison ended without a result: try again")
         return {
             "index": comparison.index,
             "verdict": pack(comparison.verdict) if comparison.verdict is not None else None,
@@ -395,7 +397,9 @@ class DivergenceDetector:
         the comparison.
         """
         if self._store.alone:
-            raise errors.InvalidArgument("this node is alone: there is nothing to compare its state with")
+            raise errors.InvalidArgument(
+                "this node is the only member: there is nothing to compare its state with"
+            )
         own_id = self._store.node_id
         failures = 0
         index = 0
@@ -424,7 +428,7 @@ class DivergenceDetector:
                 case {"index": int(index)}:
                     await waits(index)
                 case _:
-                    raise errors.ProtocolError(f"node {leader} answers what is no comparison")
+                    raise errors.ProtocolError(f"node {leader} sent a malformed comparison result")
 
     # --- verdicts in the log ---
 

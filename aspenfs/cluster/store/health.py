@@ -52,10 +52,10 @@ class StoreHealth:
         if self.failure is not None:
             return
         if isinstance(error, AspenError):
-            logger.error("revision=%d the store stops: %s", self._engine.revision, error)
+            logger.error("revision=%d stopping the store: %s", self._engine.revision, error)
             failure = error
         else:
-            logger.error("revision=%d the store stops", self._engine.revision, exc_info=error)
+            logger.error("revision=%d stopping the store", self._engine.revision, exc_info=error)
             failure = StorageError(f"the store has stopped: {error!r}")
             failure.__cause__ = error
         self._stop(failure)

@@ -124,7 +124,7 @@ class NodeStore:
         )
         self.replaced.append(self.ahead.state_replaced)
         # Groups carry no compares, so work that was evaluated on a bad state must not reach other nodes.
-        self.suspended.append(lambda: self.ahead.abandon(errors.Lost("this node's state was bad")))
+        self.suspended.append(lambda: self.ahead.abandon(errors.Lost("this node's state was quarantined")))
         health.stopped.append(self.ahead.abandon)
         self.maintenance = StoreMaintenance(
             engine, pipeline, writer, health, space, self.ahead, storage.directory
@@ -331,8 +331,8 @@ class NodeStore:
         outdated = [name for check in self.level_checks for name in check(level)]
         if outdated:
             raise errors.UpgradeNeeded(
-                f"this needs feature level {level}, which not all members know: install this release "
-                f"of aspenfs on {', '.join(outdated)}"
+                f"this needs feature level {level}, which not all members support: install this release of "
+                f"aspenfs on {', '.join(outdated)}"
             )
 
     def get(self, key: bytes, *, revision: int | None = None) -> Record | None:

@@ -54,12 +54,12 @@ class StateReplacement:
         if not self._health.is_sound:
             return
         logger.error(
-            "index=%d quarantine: %s (%s here, %s at nodes %s): it serves nothing until it has "
-            "fetched their state. If that does not finish, look at aspen status",
+            "index=%d quarantine: %s (%s on this node, %s on nodes %s): it serves no requests until it has "
+            "fetched their state. If that does not finish, check aspen status",
             marker.index,
             marker.cause,
             marker.found.hex()[:16] or "unreadable",
-            marker.digest.hex()[:16] or "a sound one",
+            marker.digest.hex()[:16] or "intact",
             " ".join(map(str, marker.sources)),
         )
         self._health.begin_quarantine(marker)
@@ -101,7 +101,10 @@ class StateReplacement:
         The replica retries a refused write at each tick, and those entries would not continue an emptied log.
         """
         if self._replica.is_stalled:
-            logger.warning("the fetched state waits for space for the log: free some on its file system")
+            logger.warning(
+                "cannot install the fetched state until there is space for the log: free some on its file "
+                "system"
+            )
         while self._replica.is_stalled:
             self._health.check_not_stopped()
             await trio.sleep(TICK_MS / 1000)

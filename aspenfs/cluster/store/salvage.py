@@ -89,7 +89,7 @@ def rebuild(
     except BaseException as error:
         state_swap.remove_tree(disk, new)
         if isinstance(error, OSError):
-            raise storage_error(error, f"making a new state in {directory}") from error
+            raise storage_error(error, f"creating a new state in {directory}") from error
         raise
     state_swap.commit(disk, state_swap.Swap((STATE_DIRECTORY,)))  # its first sync makes the kept name durable
     state_swap.carry_out(disk)

@@ -306,6 +306,6 @@ class CommandWriter:
                 if self._passes_stall(stall, operations, deadline):
                     return
             elif trio.current_time() > deadline:
-                raise NoQuorum("what was proposed before is still under way: `aspen status` shows why")
+                raise NoQuorum("earlier writes are still pending: `aspen status` shows why")
             self._pipeline.applier.request(self._engine.committed_revision)
             await trio.sleep(_POLL_S)

@@ -80,5 +80,10 @@ def finish_load(state: StateDb, index: int, term: int, configuration: bytes | No
     with state.read_view() as read_view:
         read_back = digest_of(read_view)
     if read_back.digest != digest:
-        raise Corrupt("the state just made", 0, "it reads back as another one", "try again; check the disk")
+        raise Corrupt(
+            "the newly created state",
+            0,
+            "its digest differs when it is read back",
+            "try again; check the disk",
+        )
     state.sync()

@@ -132,7 +132,7 @@ class StateTransferClient:
                     logger.info("a state transfer was lost on its way: %s", error)
                 except Corrupt as error:
                     damaged += 1
-                    logger.warning("a state transfer was damaged on its way: %s", error)
+                    logger.warning("a state transfer was damaged in transit: %s", error)
                     if damaged == _DAMAGED_MAX:
                         raise
                 await trio.sleep(self._pause_s)
@@ -278,7 +278,7 @@ class _Loader:
     def add(self, block: _Block) -> None:
         self._hasher.update(block.rows)
         if self._hasher.digest() != block.digest:
-            raise self._corrupt("the rows are not those that the digest names")
+            raise self._corrupt("the rows do not match the digest")
         try:
             self.rows += self._state.load(rows.unpack(block.rows))
         except InvalidArgument as error:
@@ -286,7 +286,7 @@ class _Loader:
         self.bytes += len(block.rows)
 
     def _corrupt(self, cause: str) -> Corrupt:
-        return Corrupt("a state transfer on its way", self.bytes, cause, "it is fetched again")
+        return Corrupt("an incoming state transfer", self.bytes, cause, "it will be fetched again")
 
 
 def _reason_in(answer: Any, name: str) -> str:
@@ -306,24 +306,30 @@ def _source(node: int, answer: Any, min_index: int) -> _Source:
             "configuration": bytes() | None as configuration,
         }:
             if algorithm != DIGEST:
-                raise _bad_answer(node, f"it names states by {algorithm}, this release by {DIGEST}")
+                raise _bad_answer(
+                    node, f"it uses the digest algorithm {algorithm}, but this release uses {DIGEST}"
+                )
             if index < min_index:
-                raise _bad_answer(node, f"it offers a state transfer of entry {index}, asked for {min_index}")
+                raise _bad_answer(
+                    node,
+                    f"it offers a state transfer of entry {index}, but at least entry {min_index} was "
+                    "requested",
+                )
             return _Source(node, transfer_id, index, term, configuration, count, size)
-    raise _bad_answer(node, "it offers what is no state transfer")
+    raise _bad_answer(node, "malformed offer of a state transfer")
 
 
 def _block(node: int, answer: Any) -> _Block:
     match answer:
         case {"rows": bytes(block), "last": bytes(last), "digest": bytes(digest), "end": bool(end)}:
             if not block and not end:
-                raise _bad_answer(node, "a block without rows is not the last one")
+                raise _bad_answer(node, "only the last block may be empty")
             return _Block(block, last, digest, end)
-    raise _bad_answer(node, "it sends what is no block of a state transfer")
+    raise _bad_answer(node, "malformed block of a state transfer")
 
 
 def _bad_answer(node: int, cause: str) -> Corrupt:
-    return Corrupt(f"a state transfer of node {node}", 0, cause, "do all nodes run the same release?")
+    return Corrupt(f"a state transfer from node {node}", 0, cause, "do all nodes run the same release?")
 
 
 # --- installing ---

@@ -111,7 +111,7 @@ class StateTransferServer:
                 self.expire()
         finally:
             for number in list(self._pins):
-                self._end(number, "the node stops")
+                self._end(number, "the node is stopping")
 
     def expire(self) -> None:
         """Ends the transfers that are too old, idle or costly in disk space; all, if the state is refused."""
@@ -150,7 +150,7 @@ class StateTransferServer:
         wanted = _natural(body, "index")
         for number, pin in list(self._pins.items()):
             if pin.node == node:
-                self._end(number, "another one was asked for")
+                self._end(number, "a newer transfer was requested")
         if (refusal := self._refusal()) is not None:
             return {"refused": str(refusal)}
         if len(self._pins) >= TRANSFERS_MAX:
@@ -160,7 +160,9 @@ class StateTransferServer:
         pin = _Transfer(node, self._state)
         if pin.index < wanted:
             pin.end("too old")
-            return {"refused": f"entry {wanted} is not applied here yet, the newest is {pin.index}"}
+            return {
+                "refused": f"entry {wanted} has not been applied on the sender yet; its newest is {pin.index}"
+            }
         number = self._entropy.random_bytes(_ID_BYTES)
         self._pins[number] = pin
         rows, size = pin.read_view.size()
@@ -183,7 +185,7 @@ class StateTransferServer:
         most = _natural(body, "max")
         pin = self._pin(node, body)
         if pin is None:
-            return {"gone": "there is no such state transfer any more"}
+            return {"gone": "the state transfer no longer exists"}
         async with pin.lock:
             if not pin.ended and after in pin.hashers:
                 most = min(most, TRANSFER_BLOCK_BYTES)
@@ -193,7 +195,7 @@ class StateTransferServer:
             pin.end(pin.ended)  # closes the read view, if the transfer ended while the thread was reading
             return {"gone": pin.ended}
         if after not in pin.hashers:
-            return {"gone": "it can only be read from the last key on, or the one before"}
+            return {"gone": "a transfer can only continue from its last block, or the one before"}
         if block.end:
             self.sent[node] = pin.index
         return {"rows": block.rows, "last": block.last, "digest": digest, "end": block.end}
@@ -229,7 +231,7 @@ async def digest_of_state(state: StateDb) -> StateDigest:
 def _natural(body: Any, name: str) -> int:
     value = body.get(name) if isinstance(body, dict) else None
     if type(value) is not int or value < 0:
-        raise ProtocolError(f"{name} must be a natural number")
+        raise ProtocolError(f"{name} must be a non-negative integer")
     return value
 
 

@@ -24,7 +24,9 @@ def load(path: Path) -> bytes:
         if not path.exists():
             identity.write_file(path, b"%b\n" % os.urandom(32).hex().encode())
     if not re.fullmatch(rb"[0-9a-f]{64}", text := path.read_bytes().strip()):
-        raise Corrupt(str(path), 0, "not 64 hex digits", "remove it: the node gets a new key and address")
+        raise Corrupt(
+            str(path), 0, "the key must be 64 hex digits", "remove it: the node gets a new key and address"
+        )
     return bytes.fromhex(text.decode())
 
 

@@ -111,7 +111,7 @@ class Tunnel:
         async with self._binding:
             if relay not in self._dialling:
                 if len(self._dialling) > _RELAYS_MAX:
-                    raise OSError(f"more than {_RELAYS_MAX} relays")
+                    raise OSError(f"too many relays: the limit is {_RELAYS_MAX}")
                 # With a key of its own: a copy of this node that dials must not attract the original's peers.
                 self._dialling[relay] = await _bind((), relay, None)
                 self._spawn(_ignore_callers(self._dialling[relay]))
@@ -236,7 +236,7 @@ class Tunnel:
 
 def _cause(message: str) -> str:
     if "UnknownIssuer" in message or "not a valid public key" in message:
-        return "that is not the listener's key: compare the address with `aspen member list`"
+        return "the key does not match the listener's: compare the address with `aspen member list`"
     return message.partition("\n")[0]
 
 

@@ -131,7 +131,7 @@ async def connect(key: str, host: str, port: int, relay: str) -> socket.socket:
     with trio.move_on_after(PEER_CONNECT_S):
         places = await _resolve(host, port)
     if not places:
-        raise OSError(errno.ETIMEDOUT, f"no address for that name in {PEER_CONNECT_S} s")
+        raise OSError(errno.ETIMEDOUT, f"the host name was not resolved within {PEER_CONNECT_S} s")
     return await _ask({"key": key, "places": places, "relay": relay}, socket.SOCK_STREAM)
 
 

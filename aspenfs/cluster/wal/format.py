@@ -35,8 +35,8 @@ CLUSTER_ID_BYTES: Final = 16
 FIRST_FRAME: Final = 512  # frames start in a sector of their own, so the header is never rewritten
 FRAME_HEADER_BYTES: Final = 40
 ADVICE: Final = (
-    "remove this node from its cluster, and join it again with an empty directory; on a single node, "
-    "`aspen check --offline --repair` saves what is left, or `aspen restore` makes a new cluster of a backup"
+    "remove this node from its cluster, and join it again with an empty directory; on a single node, `aspen "
+    "check --offline --repair` saves what is left, or `aspen restore` creates a new cluster from a backup"
 )
 
 _HEADER: Final = Struct("<8sII16sQQI")  # magic, version, first frame, cluster id, number, size, tag
@@ -144,8 +144,8 @@ def decode_header(file: DiskFile, name: str) -> WalSegmentHeader:
         raise Corrupt(name, 0, "this is not a log segment", ADVICE)
     if version != FORMAT_VERSION or first_frame != FIRST_FRAME:
         raise StorageError(
-            f"{name}: log format version {version} is not known to this program (it knows {FORMAT_VERSION}); "
-            "run the aspenfs release that wrote it, or a newer one"
+            f"{name}: log format version {version} is not supported by this release (it supports "
+            f"{FORMAT_VERSION}); run the aspenfs release that wrote it, or a newer one"
         )
     return WalSegmentHeader(cluster_id, number, size, tag)
 

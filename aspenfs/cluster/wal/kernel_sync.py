@@ -78,7 +78,7 @@ class KernelSync:
         """
         assert self._left == 0
         if not 0 < len(files) <= _FILES_MAX:
-            raise OverflowError(f"{len(files)} files at once")
+            raise OverflowError(f"cannot sync {len(files)} files at once")
         operations = [linux_aio.Operation.fdsync(file.fileno()) for file in files]
         for operation in operations:
             operation.set_callback(self._ended)
@@ -86,7 +86,7 @@ class KernelSync:
         self._done = done
         self._left = self._context.submit(*operations)
         if self._left < len(operations):
-            self._error = OSError(errno.EAGAIN, "the kernel took only some of the files")
+            self._error = OSError(errno.EAGAIN, "the kernel accepted only some of the files")
 
     def _ended(self, result: int) -> None:
         # Must not raise: the error would be lost. caio 0.12.10 gives a negative errno as an unsigned number.

@@ -283,7 +283,9 @@ class Wal:
         hard_state = self._hard_state
         for kind, term, index, payload in frames:
             if len(payload) > WAL_FRAME_BYTES_MAX:
-                raise TxnTooLarge(f"a log entry of {len(payload)} bytes (at most {WAL_FRAME_BYTES_MAX})")
+                raise TxnTooLarge(
+                    f"the log entry is too large: {len(payload)} bytes, the limit is {WAL_FRAME_BYTES_MAX}"
+                )
             size += (FRAME_HEADER_BYTES + len(payload) + 7) & ~7
             if kind == WalFrameKind.HARD_STATE:
                 assert len(payload) <= VOTE_BYTES_MAX
@@ -589,8 +591,8 @@ def make_durable(found: RecoveredLog, pool: SegmentPool, directory: str) -> None
     pool.retire_now([segment.name for segment in found.dropped])
     if found.torn_bytes:
         logger.warning(
-            "wal torn tail dropped directory=%s bytes=%d: what no sync had covered; expected after loss "
-            "of power, damage after anything less",
+            "wal torn tail dropped directory=%s bytes=%d: this data was never synced; that is expected "
+            "after a power loss, and indicates damage otherwise",
             directory,
             found.torn_bytes,
         )

@@ -161,7 +161,7 @@ class RecoveredLog:
             segment.base = frame.index
             self.truncations.append(((segment.number, frame.offset), 0))
         elif kind != WalFrameKind.MARK:
-            cause = f"frame type {kind} is not known to this program"
+            cause = f"frame type {kind} is not supported by this release"
             raise Corrupt(segment.name, frame.offset, cause, "run the aspenfs release that wrote it")
         self._note(segment, frame)
 
@@ -249,7 +249,7 @@ def _open_segment(disk: Disk, directory: str, number: int, cluster_id: bytes | N
             )
         size = file.size()
         if size < header.size:
-            raise Corrupt(name, size, f"the file was made with {header.size} bytes and is cut off", ADVICE)
+            raise Corrupt(name, size, f"the file was created with {header.size} bytes and is cut off", ADVICE)
     except BaseException:
         file.close()
         raise
@@ -277,7 +277,7 @@ def _follow_chain(candidates: list[WalSegment], found: RecoveredLog) -> None:
             segment.begin = begin
             begins[segment.number] = (frame, begin)
             if begin.previous_segment in successors:
-                raise Corrupt(segment.name, FIRST_FRAME, "two segments follow the same one", ADVICE)
+                raise Corrupt(segment.name, FIRST_FRAME, "two segments have the same predecessor", ADVICE)
             successors[begin.previous_segment] = segment
     here: WalSegment | None = candidates[0] if candidates else None
     while here is not None:

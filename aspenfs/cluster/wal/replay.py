@@ -77,6 +77,6 @@ def replay(
         finally:
             file.close()
         if offset != piece.end and expected <= last_index:
-            raise Corrupt(name, offset, "the frame here does not read back as it was written", ADVICE)
+            raise Corrupt(name, offset, "the frame does not read back as it was written", ADVICE)
     if expected <= last_index:
         raise Corrupt(directory, 0, f"entry {expected} is missing from the log", ADVICE)

@@ -173,7 +173,7 @@ class SegmentPool:
         try:
             segment = self._fill(number)
         except OSError as error:
-            raise self._fail(storage_error(error, "making the next log segment")) from error
+            raise self._fail(storage_error(error, "creating the next log segment")) from error
         self._next_number = number + 1
         self._has_spare = False
         try:
@@ -181,7 +181,7 @@ class SegmentPool:
         except OSError as error:
             segment.file.close()
             self._has_spare = True
-            raise self._fail(storage_error(error, "making the next log segment")) from error
+            raise self._fail(storage_error(error, "creating the next log segment")) from error
         try:
             self._sync_directory()
         except SyncFailed:

@@ -131,7 +131,9 @@ class Syncer:
         try:
             self._kernel.start(pending.files, self._kernel_ended)  # type: ignore[arg-type]
         except (OverflowError, SystemError, ValueError) as error:
-            logger.warning("syncs are made by the thread from now on: the kernel refused one: %s", error)
+            logger.warning(
+                "the kernel refused an asynchronous sync, so a thread syncs the log from now on: %s", error
+            )
             self._kernel = None
             self._pending = None
             self._wal.abandon_sync()

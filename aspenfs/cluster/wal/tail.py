@@ -154,6 +154,8 @@ class WalTail:
         except OSError:
             if self.refusal is None:  # not at each retry
                 logger.warning(
-                    "wal leftover of a failed append not blanked segment=%s offset=%d", segment.name, self.end
+                    "wal cannot erase the remains of a failed append segment=%s offset=%d",
+                    segment.name,
+                    self.end,
                 )
         return storage_error(error, f"appending to log segment {segment.name}")
