@@ -171,5 +171,5 @@ def private_parts_missing() -> str | None:
     """
     status = getattr(trio.lowlevel.current_task(), "_cancel_status", None)
     if not isinstance(getattr(status, "effectively_cancelled", None), bool):
-        return "trio keeps its cancel status elsewhere"
+        return "this version of trio stores its cancel status differently"
     return polling.private_parts_missing()

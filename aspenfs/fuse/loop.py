@@ -140,7 +140,7 @@ def _wrong_pyfuse3() -> str | None:
     if vars(pyfuse3).get("trio") is not trio:
         return "pyfuse3 does not use trio (asyncio mode, or another hook)"
     if not {"_session_loop", "_wait_fuse_readable"} <= vars(pyfuse3).keys():
-        return "pyfuse3 has another main loop"
+        return "pyfuse3 has an unexpected main loop"
     return None
 
 

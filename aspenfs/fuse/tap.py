@@ -60,8 +60,8 @@ def _load() -> ctypes.CDLL:
         return ctypes.CDLL(str(_LIBRARY), mode=ctypes.RTLD_GLOBAL)
     except OSError as error:
         raise ImportError(
-            f"aspenfs is not installed whole, its compiled part does not load: {error}\n"
-            "next step: in a checkout, run tools/up --install; elsewhere, install aspenfs again with pip"
+            f"the installation of aspenfs is incomplete: its compiled part cannot be loaded: {error}\nnext "
+            "step: in a checkout, run tools/up --install; elsewhere, install aspenfs again with pip"
         ) from error
 
 
@@ -98,8 +98,9 @@ def check() -> None:
     """Raises TapError unless requests pass through the tap. Call it after `pyfuse3.init`."""
     if _fd.value < 0:
         raise TapError(
-            "pyfuse3 mounted past aspenfs's tap, so locks and synced writes would not work: pyfuse3 was "
-            "loaded before aspenfs.fuse, or links libfuse statically; install aspenfs again with pip"
+            "pyfuse3 bypassed aspenfs's tap when mounting, so locks and synced writes would not work: "
+            "pyfuse3 was loaded before aspenfs.fuse, or links libfuse statically; install aspenfs again "
+            "with pip"
         )
 
 
@@ -148,7 +149,7 @@ def patch(unique: int, offset: int, set_bits: int, clear_bits: int = 0) -> None:
     an error. Call it right before the reply, with no await in between.
     """
     if _library.tap_patch(unique, offset, set_bits, clear_bits):
-        raise TapError("replies that were to be changed were never sent")
+        raise TapError("too many patched replies were never sent")
 
 
 # --- requests that are answered here ---

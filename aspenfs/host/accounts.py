@@ -87,7 +87,9 @@ def load() -> None:
     """Reads the files of ASPEN_ACCOUNTS_DIR, so that no later lookup fails. Raises InvalidArgument."""
     if directory():
         if not os.path.isabs(directory()):
-            raise errors.InvalidArgument(f"{DIRECTORY_VARIABLE} is an absolute path; not {directory()!r}")
+            raise errors.InvalidArgument(
+                f"{DIRECTORY_VARIABLE} must be an absolute path, not {directory()!r}"
+            )
         _USERS.index()
         _GROUPS.index()
 

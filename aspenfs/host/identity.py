@@ -44,8 +44,8 @@ CA_KEY_FILE = "ca.key"
 _SECTOR_NONCES = 23  # so many keep the incarnation within 512 bytes, which a disk writes atomically
 _DATA_DIRECTORIES = ("wal", "state")
 _ADVICE = (
-    "join the cluster again with an empty directory, or mend the file: "
-    "the cluster id also stands in the head of each file in wal/"
+    "join the cluster again with an empty directory, or fix the file: the cluster id is also in the header "
+    "of each file in wal/"
 )
 
 
@@ -68,7 +68,7 @@ def read(directory: Path) -> NodeIdentity | None:
             raise Corrupt(str(path), 0, f"format {fields['format']!r}", "use the version that wrote it")
         identity = NodeIdentity(bytes.fromhex(fields["cluster_id"]), fields["name"], fields["node_id"])
     except (ValueError, KeyError, TypeError) as error:
-        raise Corrupt(str(path), 0, f"not an identity: {error!r}", _ADVICE) from error
+        raise Corrupt(str(path), 0, f"invalid identity file: {error!r}", _ADVICE) from error
     if (
         len(identity.cluster_id) != CLUSTER_ID_BYTES
         or type(identity.name) is not str
@@ -104,8 +104,8 @@ def check_name(name: str) -> None:
     """Raises InvalidArgument if `name` is not a valid cluster name."""
     size = len(name.encode())
     if not 1 <= size <= CLUSTER_NAME_BYTES_MAX or not name.isprintable() or {*"/: ,"} & {*name}:
-        wanted = f"1 to {CLUSTER_NAME_BYTES_MAX} bytes without / : , or space"
-        raise InvalidArgument(f"cluster name {name!r}: {wanted}")
+        wanted = f"must have 1 to {CLUSTER_NAME_BYTES_MAX} bytes, without slashes, colons, commas or spaces"
+        raise InvalidArgument(f"cluster name {name!r} {wanted}")
 
 
 # --- the log id ---
@@ -123,7 +123,7 @@ def read_log_id(directory: Path) -> bytes | None:
     except ValueError:
         log_id = b""
     if len(log_id) != LOG_ID_BYTES:
-        raise Corrupt(str(path), 0, "not a log id", "join again with an empty state directory")
+        raise Corrupt(str(path), 0, "invalid log id", "join again with an empty state directory")
     return log_id
 
 
@@ -147,9 +147,9 @@ def check_log_id(directory: Path, expected: bytes) -> None:
     if read_log_id(directory) != expected:
         raise IdentityLost(
             f"{directory} has the certificate of a cluster member, but not the log that belongs to it: the "
-            "disk was replaced, or the log was removed. A node that has forgotten its votes must not come "
-            "back under its old id: remove the old member (`aspen member remove`), empty the directory, and "
-            "join again with a new ticket"
+            "disk was replaced, or the log was removed. A node that has lost its votes must not rejoin "
+            "under its old id: remove the old member (`aspen member remove`), empty the directory, and join "
+            "again with a new ticket"
         )
 
 
@@ -164,10 +164,10 @@ def check_data_present(directory: Path) -> None:
     if not any(_has_files(directory / name) for name in _DATA_DIRECTORIES):
         names = ", ".join(_DATA_DIRECTORIES)
         raise IdentityLost(
-            f"{directory} was a node's, but its log and its state ({names}) are not there: a "
-            "disk is not mounted, or they were removed. Nothing was changed. Mount the disk that is missing; "
-            f"else move {directory} away, and restore a backup (`aspen restore`), join the other members "
-            "again (`aspen join`), or begin with an empty cluster (`aspen init`)"
+            f"{directory} belonged to a node, but its log and its state ({names}) are missing: a disk is "
+            "not mounted, or they were removed. Nothing was changed. Mount the missing disk; otherwise move "
+            f"{directory} away, and restore a backup (`aspen restore`), join the other members again "
+            "(`aspen join`), or begin with an empty cluster (`aspen init`)"
         )
 
 
@@ -207,7 +207,7 @@ def _read_incarnations(directory: Path) -> tuple[int, list[int]]:
     nonces_fit = all(nonce < 1 << 8 * NONCE_BYTES for nonce in nonces)
     if type(number) is not int or not 0 < number <= INCARNATION_MAX or len(nonces) > number or not nonces_fit:
         advice = "write the number of the member's row (`aspen member list`), or any greater one, into it"
-        raise Corrupt(str(path), 0, "not an incarnation", advice)
+        raise Corrupt(str(path), 0, "invalid incarnation file", advice)
     return number, nonces
 
 
@@ -216,7 +216,9 @@ def begin_incarnation(directory: Path, entropy: Entropy) -> Incarnation:
     number, previous = _read_incarnations(directory)
     number += 1
     if number > INCARNATION_MAX:
-        raise InvalidArgument(f"{directory} has seen {INCARNATION_MAX} starts: join again with a new ticket")
+        raise InvalidArgument(
+            f"{directory} has reached the limit of {INCARNATION_MAX} starts: join again with a new ticket"
+        )
     previous = previous[-PEER_PREVIOUS_NONCES_MAX:]
     started = Incarnation(
         number, int.from_bytes(entropy.random_bytes(NONCE_BYTES)) | 1, tuple(reversed(previous))

@@ -56,7 +56,7 @@ class Listeners:
         with trio.move_on_after(FIRST_ATTEMPT_S):
             await self._try(option, attempt)
             return
-        self._failed[option, attempt] = f"{option}: its address or its files do not answer"
+        self._failed[option, attempt] = f"{option}: opening its address or its files has timed out"
 
     async def run(self) -> None:
         """Retries the listeners that have failed so far, until all listen."""

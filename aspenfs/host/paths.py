@@ -79,8 +79,9 @@ def state_directory(environ: Mapping[str, str], uid: int, override: str | None =
     directory = StateDirectory(Path(os.path.normpath(path)))
     if len(os.fsencode(directory.control_socket)) > SOCKET_PATH_BYTES_MAX:
         raise errors.InvalidArgument(
-            f"{path}: the state directory's path is too long: its control socket may have "
-            f"{SOCKET_PATH_BYTES_MAX} bytes; choose a shorter one with {STATE_DIR_VARIABLE} or -o state_dir="
+            f"{path}: the state directory's path is too long: the path of its control socket must have at "
+            f"most {SOCKET_PATH_BYTES_MAX} bytes; choose a shorter one with {STATE_DIR_VARIABLE} or -o "
+            "state_dir="
         )
     return directory
 
@@ -209,6 +210,7 @@ def _xdg_state_home(environ: Mapping[str, str]) -> Path:
     home = Path(environ.get("HOME", ""))
     if not home.is_absolute():
         raise errors.InvalidArgument(
-            f"no place for the state: neither {STATE_DIR_VARIABLE} nor XDG_STATE_HOME nor HOME is set"
+            f"cannot choose a state directory: neither {STATE_DIR_VARIABLE} nor XDG_STATE_HOME nor HOME is "
+            "set"
         )
     return home / ".local" / "state"

@@ -189,12 +189,12 @@ def private_parts_missing() -> str | None:
     """Checks the running loop for the trio internals that `Poller` uses. Returns what is missing, or None."""
     runner = _runner()
     if getattr(runner, "is_guest", None) is not False or not hasattr(runner, "runq"):
-        return "not trio's own run loop (guest mode)"
+        return "trio runs in guest mode"
     if not isinstance(getattr(getattr(runner, "io_manager", None), "_epoll", None), select.epoll | Poller):
-        return "trio does not wait by epoll"
+        return "trio does not use epoll"
     clock = getattr(runner, "clock", None)
     if type(clock).__name__ != "SystemClock" or not hasattr(clock, "deadline_to_sleep_time"):
         return "trio does not run on the system clock"
     if not callable(getattr(getattr(runner, "deadlines", None), "next_deadline", None)):
-        return "trio keeps its deadlines elsewhere"
+        return "this version of trio stores its deadlines differently"
     return None

@@ -42,9 +42,11 @@ class ProofSource(NamedTuple):
         except OSError as error:
             raise errors.InvalidArgument(f"{self}: {error.strerror}") from None
         except errors.TooLarge:
-            raise errors.InvalidArgument(f"{self}: a proof has {PROOF_BYTES_MAX} bytes at most") from None
+            raise errors.InvalidArgument(
+                f"the credential from {self} is too large: the limit is {PROOF_BYTES_MAX} bytes"
+            ) from None
         if not text:
-            raise errors.InvalidArgument(f"{self} gives no proof: it is empty")
+            raise errors.InvalidArgument(f"the credential from {self} is empty")
         return text
 
     def _bytes(self) -> bytes:

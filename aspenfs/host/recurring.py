@@ -21,7 +21,7 @@ from aspenfs.host.shared_timer import Check
 
 PATIENCE_S: Final = 30.0  # a transient error must recur for so long to become a condition
 RUN_S_MAX: Final = 3600.0  # a longer run counts as hanging; the gc of a large repository takes minutes
-_HANGS: Final = f"a run has not ended within {RUN_S_MAX / 60:g} minutes"
+_HANGS: Final = f"a run has not finished within {RUN_S_MAX / 60:g} minutes"
 _WITH_CONDITIONS: Final = (errors.ClusterError, errors.Sealed)  # all tasks would repeat those
 _CAUSE_CHARS_MAX: Final = 300
 
@@ -130,7 +130,7 @@ def warnings() -> list[conditions.Finding]:
     hanging = [
         conditions.TASK_FAILING(
             f"the task {name} seems to hang: {_HANGS}",
-            "check the disks and the object store; `aspen restart` starts the task anew",
+            "check the disks and the object store; `aspen restart` restarts the task",
             subject=conditions.HOST,
         )
         for name, outcome in _outcomes().items()
@@ -143,7 +143,7 @@ def warnings() -> list[conditions.Finding]:
             failing.append(
                 conditions.TASK_FAILING(
                     f"the task {name} fails ({last_success(outcome.succeeded_ns)}): {causes[0]}",
-                    "fix that cause, of which daemon.log may have more; the task is tried again by itself",
+                    "fix the cause (daemon.log may have details); the task is retried automatically",
                     subject=conditions.HOST,
                 )
             )
@@ -172,10 +172,10 @@ def series() -> Mapping[str, int]:
 
 AUDIT_CONDENSING = RecurringTask("audit_condensing", "condenses the files that leave the audit trail")
 AUDIT_COPIES = RecurringTask("audit_copies", "copies the audit trails of the other members")
-AUDIT_HEADS = RecurringTask("audit_heads", "tells the cluster how far the audit trail is")
+AUDIT_HEADS = RecurringTask("audit_heads", "reports the progress of the audit trail to the cluster")
 BACKUPS = RecurringTask("backups", "takes this host's scheduled backups")
 BACKUP_REPORTS = RecurringTask(
-    "backup_reports", "looks for the files of backups, and tells the other members"
+    "backup_reports", "checks that the backup files exist, and reports them to the other members"
 )
 BACKUP_STANDBY = RecurringTask(
     "backup_standby", "checks the bucket of continuous backups, and takes them over from a failed member"
@@ -190,7 +190,7 @@ CLIENT_SESSIONS = RecurringTask("client_sessions", "maintains the sessions of cl
 CONTINUOUS_BACKUPS = RecurringTask("continuous_backups", "takes the cluster's continuous backups")
 DISK_USAGE = RecurringTask("disk_usage", "finds the tree that fills a disk which is short of space")
 EARLY_WARNINGS = RecurringTask(
-    "early_warnings", "looks for what expires soon, or would fail at the next start"
+    "early_warnings", "checks for anything that expires soon, or would fail at the next start"
 )
 FILES = RecurringTask("files", "maintains locks, deleted files, the trash and quotas")
 FILE_HISTORY = RecurringTask("file_history", "adds to the history of files, and expires and bounds it")

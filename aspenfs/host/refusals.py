@@ -32,8 +32,9 @@ def outdated(who: str, known: int, level: int, node: int = 0) -> PeerRefused:
     `node` is its id, or 0 if it is no member yet.
     """
     return PeerRefused(
-        f"{who} has a release of aspenfs that knows feature level {known}, but this cluster has level "
-        f"{level}, for good: install the release there that the members run, and then mount or join again",
+        f"{who} runs a release of aspenfs that supports feature level {known}, but this cluster has level "
+        f"{level}, which cannot be lowered: install the release that the members run on that host, and then "
+        "mount or join again",
         OUTDATED,
         node,
     )

@@ -31,7 +31,9 @@ STATE_DIRECTORY: Final = "state"
 PARTS: Final = ("cluster.json", WAL_DIRECTORY, STATE_DIRECTORY, "blobs")  # what can be replaced
 NEW: Final = ".new"
 
-_ADVICE = "restore it: it says which of the parts ending in .new, if any, shall take their places"
+_ADVICE = (
+    "restore this file: it records which of the parts ending in .new, if any, must replace the current ones"
+)
 
 
 class Swap(NamedTuple):
@@ -157,10 +159,10 @@ def _read(disk: Disk) -> Swap | None:
             raise Corrupt(MARKER, 0, f"format {fields['format']!r}", "use the version that wrote it")
         swap = Swap(tuple(fields["replace"]), tuple(fields["remove"]), fields["log_index"])
     except (ValueError, KeyError, TypeError) as error:
-        raise Corrupt(MARKER, 0, f"not a swap: {error!r}", _ADVICE) from error
+        raise Corrupt(MARKER, 0, f"invalid swap file: {error!r}", _ADVICE) from error
     named = all(type(name) is str and name and "/" not in name for name in swap.replace + swap.remove)
     if not named or not {*swap.replace} <= {*PARTS}:
-        raise Corrupt(MARKER, 0, "the names in it are not those of parts of a state directory", _ADVICE)
+        raise Corrupt(MARKER, 0, "it names files that are not parts of a state directory", _ADVICE)
     if swap.log_index is not None and (type(swap.log_index) is not int or swap.log_index < 0):
-        raise Corrupt(MARKER, 0, f"log index {swap.log_index!r}", _ADVICE)
+        raise Corrupt(MARKER, 0, f"invalid log index {swap.log_index!r}", _ADVICE)
     return swap

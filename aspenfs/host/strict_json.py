@@ -24,7 +24,7 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     members: dict[str, Any] = {}
     for name, value in pairs:
         if name in members:
-            raise ValueError(f"{name!r} stands twice in one object")
+            raise ValueError(f"duplicate key {name!r} in an object")
         members[name] = value
     return members
 
@@ -32,5 +32,5 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 def _finite(text: str) -> float:
     number = exact_json.parse_fraction(text)
     if not math.isfinite(number):
-        raise ValueError(f"{text[:40]} is not a number that JSON has")
+        raise ValueError(f"{text[:40]} is not a valid JSON number")
     return number

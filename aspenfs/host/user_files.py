@@ -39,7 +39,7 @@ def read_bytes(file: UserFile, bytes_max: int) -> bytes:
         with open(file, "rb") as opened:
             return read_bytes(opened, bytes_max)
     if len(data := file.read(bytes_max + 1)) > bytes_max:
-        raise errors.TooLarge(f"{name_of(file)}: more than {bytes_max} bytes, which is the limit")
+        raise errors.TooLarge(f"{name_of(file)} is too large: the limit is {bytes_max} bytes")
     return data
 
 

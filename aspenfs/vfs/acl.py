@@ -34,7 +34,7 @@ Acl = list[AclEntry]
 def parse(value: bytes) -> Acl:
     """Decodes an ACL from the value of an extended attribute. Raises InvalidArgument if it is not valid."""
     if not value.startswith(_VERSION) or (len(value) - 4) % _ENTRY.size:
-        raise InvalidArgument("not an access control list of version 2")
+        raise InvalidArgument("invalid access control list: it must have version 2")
     acl = [AclEntry(*fields) for fields in _ENTRY.iter_unpack(value[4:])]
     tags = [entry.tag for entry in acl]
     has_base_entries = all(tags.count(tag) == 1 for tag in (USER_OBJ, GROUP_OBJ, OTHER))
@@ -44,7 +44,8 @@ def parse(value: bytes) -> Acl:
     are_bits_known = all(entry.permissions <= 7 for entry in acl)
     if not (has_base_entries and has_valid_mask and are_tags_known and are_bits_known):
         raise InvalidArgument(
-            "an access control list needs one owner, group, other, and a mask if it names others"
+            "an access control list must have one entry each for owner, group and other, and a mask if it "
+            "has named users or groups"
         )
     return acl
 

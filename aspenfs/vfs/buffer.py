@@ -29,7 +29,7 @@ class Buffer:
         self._content = bytearray(content)
         self._bytes_max = bytes_max
         self._reserve = reserve
-        self._too_large = too_large or f"this file has {bytes_max} bytes at most"
+        self._too_large = too_large or f"this file can have at most {bytes_max} bytes"
         self._refusal: errors.AspenError | None = None
         self._is_edited_in_place = bool(content)
 

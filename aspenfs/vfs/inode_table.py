@@ -72,7 +72,7 @@ class InodeTable(Generic[T]):
         """Returns the item with this inode number. Raises Stale if the kernel has forgotten it."""
         item = self._items.get(ino)
         if item is None:
-            raise errors.Stale(f"inode {ino} is forgotten")
+            raise errors.Stale(f"inode {ino} is no longer known")
         return item
 
     def items(self) -> Mapping[int, T]:

@@ -33,14 +33,16 @@ Lines:  ID TYPE SUBJECT FIELD=VALUE...      ID is REVISION.ORDINAL
 @declare(Property.FOR_USERS)
 @click.command(epilog=_EXAMPLES)
 @click.argument("prefix", default="")
-@click.option("--type", "types", metavar="PATTERN", multiple=True, help="Only these types, as in 'files.*'.")
+@click.option(
+    "--type", "types", metavar="PATTERN", multiple=True, help="Show only these types, such as 'files.*'."
+)
 @click.option(
     "--from-revision", metavar="REV", type=click.IntRange(0, 2**63 - 1), help="Begin with this revision."
 )
 @click.option("--after", metavar="ID", help="Begin after the event with this id.")
 @click.option("--count", metavar="N", type=click.IntRange(min=1), help="Exit after this many events.")
 @require_leader_option
-@click.option("--json", "as_json", is_flag=True, help="One CloudEvent on each line.")
+@click.option("--json", "as_json", is_flag=True, help="Print one CloudEvent per line.")
 @click.pass_obj
 def watch(
     settings: GlobalOptions,
@@ -119,7 +121,7 @@ def _below_mount(settings: GlobalOptions, prefix: str) -> str:
     place = place_of(prefix, [addressed.node_mountpoint(settings)])
     if place is None or f"{place.tree}/" not in _AREAS:
         raise click.UsageError(
-            f"PREFIX is a path below the mount: begin it with one of {', '.join(_AREAS)}. "
-            "For keys, there is also `aspen kv watch PREFIX`."
+            f"PREFIX must be a path below the mount that begins with one of {', '.join(_AREAS)}. For keys, "
+            "there is also `aspen kv watch PREFIX`."
         )
     return f"{place.tree}/{place.name}"

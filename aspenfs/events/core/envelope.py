@@ -130,7 +130,7 @@ def from_envelope(
             f"versions up to {1 + len(upcasts)}: upgrade aspenfs on this host"
         )
     if version < 1:
-        raise errors.InvalidArgument(f"not an event: schema version {version}")
+        raise errors.InvalidArgument(f"invalid event: bad schema version {version}")
     for step in upcasts[version - 1 :]:
         envelope = step(envelope)
     kind, subject, source, time, revision = (
@@ -142,13 +142,15 @@ def from_envelope(
         time_ns = (datetime.fromisoformat(time) - _EPOCH) // timedelta(microseconds=1) * 1000
         return StreamEvent(kind, subject, data, int(revision), ordinal, time_ns, source, is_last=kind == GAP)
     except (TypeError, ValueError):
-        raise errors.InvalidArgument(f"not an event: time {time!r:.40}, revision {revision!r:.40}") from None
+        raise errors.InvalidArgument(
+            f"invalid event: bad time {time!r:.40} or revision {revision!r:.40}"
+        ) from None
 
 
 def _attribute(envelope: object, name: str, kind: type) -> Any:
     value = envelope.get(name) if isinstance(envelope, Mapping) else None
     if type(value) is not kind:
-        raise errors.InvalidArgument(f"not an event: {name} must be {kind.__name__}")
+        raise errors.InvalidArgument(f"invalid event: {name} must be {kind.__name__}")
     return value
 
 

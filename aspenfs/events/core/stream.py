@@ -295,7 +295,9 @@ class EventStream:
         if position.revision < (oldest := journal_reader.oldest(self.store)):
             raise errors.Compacted(oldest)
         if position.revision > now.revision:
-            raise errors.FutureRevision(f"revision {position.revision}; the newest is {now.revision - 1}")
+            raise errors.FutureRevision(
+                f"revision {position.revision} is in the future; the newest is {now.revision - 1}"
+            )
 
     def leave(self) -> None:
         self.guest_count -= 1

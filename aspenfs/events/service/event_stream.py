@@ -59,7 +59,9 @@ def commands(stream: EventStream) -> Mapping[str, Command]:
     async def watch_as_user(call: Call) -> ItemSubscription:
         types = call.params.get("types")
         if isinstance(types, list) and len(str(types)) > _USER_TYPES_CHARS_MAX:
-            raise errors.InvalidArgument(f"the types may have {_USER_TYPES_CHARS_MAX} characters in all")
+            raise errors.InvalidArgument(
+                f"the types must have at most {_USER_TYPES_CHARS_MAX} characters in total"
+            )
         selection = _selection(call.params)
         if len(selection.prefix) > 4 * KEY_BYTES_MAX:  # an escaped byte has four characters
             raise errors.NameTooLong("the prefix is longer than any key")
@@ -76,7 +78,7 @@ def _selection(params: Mapping[str, Any]) -> EventSelection:
     types = params.get("types", [])
     prefix = params.get("prefix", "")
     if not isinstance(types, list) or not all(isinstance(text, str) for text in (prefix, *types)):
-        raise errors.InvalidArgument("types must be a list of texts, and prefix a text")
+        raise errors.InvalidArgument("types must be a list of strings, and prefix a string")
     return EventSelection(types, prefix)
 
 

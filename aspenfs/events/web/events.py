@@ -68,7 +68,7 @@ def _types(exchange: ApiExchange) -> list[str]:
     field = exchange.fields.get("type", [])
     patterns: list[str] = [field] if isinstance(field, str) else field
     if any(len(pattern) > _PATTERN_CHARS_MAX for pattern in patterns):
-        raise errors.InvalidArgument(f"a type has at most {_PATTERN_CHARS_MAX} characters")
+        raise errors.InvalidArgument(f"a type must have at most {_PATTERN_CHARS_MAX} characters")
     return patterns
 
 

@@ -75,7 +75,7 @@ class GeneratedFiles:
 
     def read_pages(self, inode: int, offset: int, size: int) -> bytes:
         if inode not in self._pages:
-            raise errors.InvalidArgument("each open file has its own content here: use read(2)")
+            raise errors.InvalidArgument("each open of this file has its own content: use read(2)")
         return self._pages[inode][offset : offset + size]
 
     def for_kernel(self, inode: int, timeouts: CacheTimeouts, attr: Attr) -> tuple[CacheTimeouts, Attr]:

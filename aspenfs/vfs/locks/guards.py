@@ -104,7 +104,7 @@ class LockGuards:
             conditions.LOCK_LOST(
                 f"{self._path(guard) if with_paths and guard.name else f'inode {guard.inode}'} has lost its "
                 f"lock, so renames and removals by uid {guard.uid} fail in its directory and below",
-                "end the program that has the file open, and run it again",
+                "stop the program that has the file open, and run it again",
                 subject=conditions.HOST,
             )
             for guard in list(self._lost())[:_WARNINGS_MAX]

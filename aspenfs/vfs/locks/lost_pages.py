@@ -58,7 +58,7 @@ class LostPages:
     def check_read(self, inode: int, offset: int, size: int) -> None:
         if inode in self.inodes and any(key in self._pages for key in self._keys(inode, offset, size)):
             raise errors.Lost(
-                f"a mapped page of inode {inode} could not be stored: end all programs that have it open"
+                f"a mapped page of inode {inode} could not be stored: stop all programs that have it open"
             )
 
     def forget(self, inode: int) -> None:

@@ -28,9 +28,11 @@ async def check_crossing(source: TreeEntry, target: TreeEntry, caller: Caller | 
         return
     source_keys = await tree.key_position(parent, name)
     if source_keys is not None and target_keys.prefix.startswith(source_keys.prefix):
-        raise errors.NotSupported("kv/ and secrets/keys/ show the same keys: this would move onto itself")
+        raise errors.NotSupported("cannot move a key onto itself: kv/ and secrets/keys/ show the same keys")
     if target_keys.publishes and not await _is_public(tree, await tree.lookup_by(parent, name, caller)):
-        raise errors.NotSupported("everybody could read this in kv/: move it there, or guard the target")
+        raise errors.NotSupported(
+            "everyone could read this in kv/: move it there directly, or guard the target"
+        )
 
 
 async def _is_public(tree: Tree, top: Attr) -> bool:

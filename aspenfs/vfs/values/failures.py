@@ -19,7 +19,10 @@ log = logging.getLogger(__name__)
 
 _WARNING_NS: Final = 3600 * 10**9
 NOT_STORED: Final = "a value that was written to this file has not been stored: write it again"
-EMPTY: Final = "it was empty, and its writer may have been killed; only a sync before the close stores that"
+EMPTY: Final = (
+    "it was empty, and its writer may have been killed; to store an empty value, sync the file before "
+    "closing it"
+)
 CUT_LINE: Final = "its last line had no newline and was dropped, since its writer failed or could not be seen"
 
 

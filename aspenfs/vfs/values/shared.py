@@ -135,7 +135,9 @@ class Shared:
             large = self.large.setdefault(handle.uid, set())
             may_be_full = len(large) * MIB >= USER_BYTES_MAX  # a value has at most 1 MiB
             if may_be_full and _bytes_of(large) + size > USER_BYTES_MAX:
-                raise errors.TooManyFiles(f"a user has at most {USER_BYTES_MAX // MIB} MiB of values open")
+                raise errors.TooManyFiles(
+                    f"a user can have at most {USER_BYTES_MAX // MIB} MiB of values open"
+                )
             large.add(handle)
 
 
