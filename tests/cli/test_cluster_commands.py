@@ -118,7 +118,7 @@ class Answers:
         return {"node": 22, "name": "db2"}
 
     async def ca_rotate(self, call: Call) -> Any:
-        for line in ("making a new CA", "waiting for node 22 to trust the new CA"):
+        for line in ("creating a new CA", "waiting for node 22 to trust the new CA"):
             await call.item(line)
         return {"expires_ns": 1_800_000_000 * S_NS}
 
@@ -217,7 +217,7 @@ def test_a_comparison_without_a_majority_is_not_clean(answers: Answers) -> None:
 
 def test_rotation_of_the_ca_tells_how_far_it_is(answers: Answers) -> None:
     lines = run(answers, "ca", "rotate").splitlines()
-    assert lines[:2] == ["making a new CA", "waiting for node 22 to trust the new CA"]
+    assert lines[:2] == ["creating a new CA", "waiting for node 22 to trust the new CA"]
     assert json.loads(run(answers, "ca", "rotate", "--json")) == {"expires": "2027-01-15T08:00:00.000000000Z"}
 
 

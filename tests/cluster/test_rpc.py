@@ -19,7 +19,7 @@ def control(peering: Mock) -> ClusterControl:
 
 def test_a_node_without_a_network_finds_no_members() -> None:
     call = Call({"addresses": ["127.0.0.1:1"]}, b"", 0, AsyncMock(), lambda: None)
-    with pytest.raises(errors.NotSupported, match="no network"):
+    with pytest.raises(errors.NotSupported, match="no cluster network"):
         trio.run(control(Mock(network=None)).member_find, call)
 
 
@@ -37,5 +37,8 @@ def test_a_change_of_roles_avoids_or_names_members_that_cannot_reach_each_other(
 
     chosen = ask(methods.leader_transfer, member="")
     assert (chosen["node"], chosen["warnings"]) == (3, [])
-    assert "serves nothing" in ask(methods.leader_transfer, member="2")["warnings"][0]
-    assert "do not add up" in ask(methods.member_change, act="promote", member="4")["warnings"][0]
+    assert "serves no requests" in ask(methods.leader_transfer, member="2")["warnings"][0]
+    assert (
+        "cannot form a quorum together"
+        in ask(methods.member_change, act="promote", member="4")["warnings"][0]
+    )

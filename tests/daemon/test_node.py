@@ -26,7 +26,7 @@ def causes(node: Node) -> str:
 @pytest.mark.parametrize(
     ("fault", "cause"),
     [
-        ((ClockRates, "doubts", {2: RateBounds(90_000, 91_000, 1)}), "clocks run apart"),
+        ((ClockRates, "doubts", {2: RateBounds(90_000, 91_000, 1)}), "clock drift"),
         (
             (ChunkParts, "facts", lambda _: ChunkFacts(unavailable=3)),
             "3 chunks of files are not on any reachable node",

@@ -30,7 +30,7 @@ def test_a_trio_with_other_private_parts_is_noticed(
     ("name", "value", "find", "cause"),
     [
         ("PINNED", {"trio": "0.0."}, loop._wrong_version, "instead of 0.0.x"),
-        ("pyfuse3", SimpleNamespace(trio=trio), loop._wrong_pyfuse3, "another main loop"),
+        ("pyfuse3", SimpleNamespace(trio=trio), loop._wrong_pyfuse3, "unexpected main loop"),
         ("_exercise", Mock(side_effect=KeyError), loop.self_test, "KeyError"),
     ],
 )

@@ -418,6 +418,6 @@ def test_a_trio_without_the_cancel_status_is_detected() -> None:
         task = SimpleNamespace(_runner=trio.lowlevel.current_task()._runner)
         with patch("aspenfs.fuse.idle.trio") as other:
             other.lowlevel.current_task.return_value = task
-            assert idle.private_parts_missing() == "trio keeps its cancel status elsewhere"
+            assert idle.private_parts_missing() == "this version of trio stores its cancel status differently"
 
     trio.run(main)

@@ -53,7 +53,7 @@ def test_the_end_goes_on_when_the_connection_cannot_be_aborted(caplog: pytest.Lo
     with patch.object(mounts, "abort", side_effect=PermissionError("not root")):
         session._abort(Mock(stop=lambda timeout_s: False), Mock(minor=51))
     assert "the connection cannot be aborted: not root" in caplog.messages
-    assert "the kernel does not let go of the notifier" in caplog.messages
+    assert "cannot stop the notifier: it is blocked in the kernel" in caplog.messages
 
 
 def test_a_mount_is_ready_although_sysfs_is_read_only(

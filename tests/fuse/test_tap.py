@@ -192,4 +192,4 @@ def test_a_change_of_a_reply_is_refused_when_the_table_is_full() -> None:
         [sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT, timeout=DEADLINE_S
     )
     assert done.stdout.split()[-1] == "8"
-    assert "TapError: replies that were to be changed were never sent" in done.stderr
+    assert "TapError: too many patched replies were never sent" in done.stderr

@@ -141,7 +141,7 @@ def test_a_run_that_hangs_is_reported_until_it_ends():
             await trio.sleep(120)
             (found,) = recurring.warnings()
             assert "task files" in found.cause
-            assert "has not ended" in recurring.for_status()[0]["failure"]
+            assert "has not finished" in recurring.for_status()[0]["failure"]
             assert recurring.series()['task_failing{task="files"}'] == 1
             answer.set()
             await trio.sleep(1)

@@ -177,7 +177,7 @@ def test_a_clock_that_runs_otherwise_ends_leases_and_reads_go_on(
     trio.run(main)
     told = loud(caplog)
     assert len(told) == 4  # each of two of one, that one of two; once
-    assert all("clock: it gains" in line for line in told)
+    assert all("clock drift is" in line for line in told)
 
 
 def test_a_machine_that_slept_says_so_and_uses_no_lease(
@@ -196,7 +196,7 @@ def test_a_machine_that_slept_says_so_and_uses_no_lease(
             assert _clock_metrics(part.watch.rates)["read_leases_off"] == 1
 
     trio.run(main)
-    assert [line for line in loud(caplog) if "this machine has slept for 0.050 s" in line]
+    assert [line for line in loud(caplog) if "this machine was suspended for 0.050 s" in line]
 
 
 def test_a_node_of_an_older_release_hurts_nobody(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -31,7 +31,7 @@ def depose(store: NodeStore) -> None:
 
 def test_a_change_without_a_majority_is_sent_and_times_out(store: NodeStore) -> None:
     store.consensus.connect(network := Mock())
-    with pytest.raises(errors.NoQuorum, match="no quorum yet"):
+    with pytest.raises(errors.NoQuorum, match="not reached a quorum yet"):
         run(lambda: MemberManager(store, store.consensus).demote(2))
     assert [call[0] for call in network.mock_calls[-2:]] == ["send", "flush"]
 
@@ -103,7 +103,7 @@ def test_a_follower_without_a_network_changes_nothing(store: NodeStore) -> None:
     depose(store)
     with pytest.raises(errors.NotLeader, match="try again"):
         run(lambda: MemberManager(store, store.consensus).change("promote", 3))
-    with pytest.raises(errors.PeerUnreachable, match="no network"):
+    with pytest.raises(errors.PeerUnreachable, match="no cluster network"):
         run(lambda: MemberManager(store, store.consensus, DeferredPeers()).change("promote", 3))
 
 

@@ -256,7 +256,7 @@ def test_changes_that_cannot_work_are_refused_with_their_cause(tmp_path: Path) -
                 (["demote", 2], errors.InvalidArgument, "not a voter"),
                 (["demote", 1], errors.InvalidArgument, "only voter"),
                 (["remove", 1], errors.InvalidArgument, "only voter"),
-                (["lead", 2], errors.InvalidArgument, "only a voter can lead"),
+                (["lead", 2], errors.InvalidArgument, "only a voter can be the leader"),
                 (["crown", 2], errors.InvalidArgument, "not a change"),
             ):
                 with pytest.raises(error, match=cause):

@@ -130,7 +130,7 @@ def test_a_node_that_is_refused_as_a_copy_is_told_so_and_nothing_else(code: str)
     rows = [row(1, "here"), refused, row(3, "unreachable")]
     (problem,) = problems(rows, Configuration((1, 2, 3)), 0, 1, NOW_NS)
     assert problem.cause == f"this node is refused: n1 was seen before: {why}"
-    assert "start it again does not help" in problem.advice
+    assert "restarting it does not help" in problem.advice
     refused |= {"cause": f"node 2 was seen before: {why}", "refused": 2}  # this node refuses the other
     (problem,) = problems(rows, Configuration((1, 2, 3)), 0, 1, NOW_NS)
     assert problem.cause.startswith("no quorum")

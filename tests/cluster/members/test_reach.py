@@ -51,9 +51,9 @@ def test_only_a_hidden_leader_that_misses_a_member_hands_over():
 def test_the_cost_depends_on_the_roles():
     for voters, leader, serious, cost in (
         ([1, 2, 3], 1, False, "files and locks pass between them more slowly"),
-        ([1, 2, 4], 4, True, "n3 gets no changes and serves nothing while n4 leads"),
+        ([1, 2, 4], 4, True, "n3 receives no changes and serves no requests while n4 is the leader"),
         ([1, 3, 4], 1, True, "the cluster survives fewer failures"),
-        ([1, 3], 1, True, "n4 reaches no majority of the voters"),
+        ([1, 3], 1, True, "n4 cannot reach a majority of the voters"),
     ):
         problem, is_problem = describe_apart((3, 4), [(3, 4)], voters, leader, NAME)
         assert cost in problem.cause

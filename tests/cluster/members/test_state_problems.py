@@ -28,7 +28,7 @@ def test_nothing_is_said_where_nothing_is_wrong() -> None:
 
 def test_a_node_in_quarantine_says_where_it_gets_well() -> None:
     (problem,) = state_problems(None, StateQuarantine(7, A, B, (2, 3)), HERE, name)
-    assert "it serves nothing" in problem.cause
+    assert "it serves no requests" in problem.cause
     assert "entry 7" in problem.cause
     assert "n2, n3" in problem.advice
 
@@ -46,5 +46,5 @@ def test_without_a_majority_all_are_named_with_what_they_have() -> None:
     verdict = DigestComparison(7, 0, b"", {1: A, 2: b""}, {})
     (problem,) = state_problems(verdict, None, HERE, name)
     assert f"n1 {A.hex()[:8]}, n2 unreadable" in problem.cause
-    assert "nothing was touched" in problem.advice
+    assert "nothing was changed" in problem.advice
     assert [*_comparison_metrics(verdict).values()] == [0, 1, 7]

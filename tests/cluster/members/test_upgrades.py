@@ -168,7 +168,7 @@ def test_who_does_not_know_the_level_is_not_let_in_though_its_ticket_was_used(tm
             await until(lambda: found.levels() == {NEW})
             leader = found.members[leader_of(found.cluster)]
             newcomer = NewMember(4, "n4", ("192.0.2.4:7420",), b"", False, OLD)
-            with pytest.raises(errors.PeerRefused, match="n4 has a release"):
+            with pytest.raises(errors.PeerRefused, match="n4 runs a release"):
                 await leader.admit(newcomer, [], [])
             assert leader.configuration.members == {1, 2, 3}
             await found.cluster.start(4)

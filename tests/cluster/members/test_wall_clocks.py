@@ -21,7 +21,7 @@ def test_clocks_that_differ_by_seconds_are_right(ahead_ns: tuple[int, ...]) -> N
 def test_the_clock_that_most_others_disagree_with_is_wrong() -> None:
     ((cause, advice),) = found(2 * HOUR, S)
     assert cause == "the clock of n2 is ahead"
-    assert advice.startswith("by 2 hours, as most members have it: set it right")
+    assert advice.startswith("by 2 hours, compared with most members: correct it")
     ((cause, advice),) = found(-400 * 24 * HOUR, -400 * 24 * HOUR)
     assert cause == "the clock of this host is ahead"
     assert advice.startswith("by 400 days,")

@@ -108,7 +108,7 @@ def test_an_address_of_iroh_has_a_key_unless_it_is_the_own_one() -> None:
     ):
         with pytest.raises(InvalidArgument, match="address"):
             addresses.parse(f"iroh:{bad}")
-    with pytest.raises(InvalidArgument, match="from 1024"):
+    with pytest.raises(InvalidArgument, match="1024 or higher"):
         addresses.parse("iroh:*:443", listen=True)
     with pytest.raises(InvalidArgument):
         addresses.parse_tcp("iroh:127.0.0.1:8200", listen=True)

@@ -20,9 +20,9 @@ KEY: Any = Ed25519PrivateKey.from_private_bytes(bytes(32))
 @pytest.mark.parametrize(
     ("call", "cause"),
     [
-        (lambda: ca.key_fingerprint(KEY.public_key()), "not one of this cluster's"),
-        (lambda: ca.load_key(ca.keys_pem([KEY])), "a private key of type"),
-        (lambda: frames.read_admitted((2, "c", b"", (), ("member",))), "not an admission"),
+        (lambda: ca.key_fingerprint(KEY.public_key()), "does not use keys of type"),
+        (lambda: ca.load_key(ca.keys_pem([KEY])), "unsupported type of private key"),
+        (lambda: frames.read_admitted((2, "c", b"", (), ("member",))), "malformed reply to the join request"),
         (lambda: tickets.decode(tickets.TEXT_PREFIX + "a" * 100_000), "damaged or cut off"),
     ],
 )

@@ -264,9 +264,9 @@ async def test_a_rotation_replaces_the_ca_under_running_links(tmp_path: Path) ->
         assert keys_of(first) == keys_of(second) == [new]
         assert not (third.directory / identity.CA_KEY_FILE).exists()
         await settled(running)
-        assert lines[0] == "making a new CA"
+        assert lines[0] == "creating a new CA"
         # Tickets name the CA that they were made under.
-        with pytest.raises(errors.ForeignCluster, match="its CA was changed since"):
+        with pytest.raises(errors.ForeignCluster, match="the CA has been rotated"):
             await running.join(old_ticket, "fourth")
         await running.add("fourth")
         await settled(running)
@@ -312,7 +312,7 @@ async def test_a_rotation_whose_new_key_was_lost_begins_anew(tmp_path: Path) -> 
         )
         lines: list[str] = []
         await second.certificates.rotate(lines.append)
-        assert "the new CA was lost with the node that made it: making another one" in lines
+        assert "the new CA was lost with the node that created it: creating another one" in lines
         new = first.certificates.signing_fingerprint
         assert new not in (ca.fingerprint(lost), found[0].signing)
         assert first.certificates.state().trusted == second.certificates.state().trusted == (new,)
@@ -374,11 +374,11 @@ async def test_a_founder_signs_but_does_not_rotate_before_its_ca_is_in_the_store
 async def test_a_learner_has_no_keys_to_give_and_gets_no_certificate_once_removed(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as running:
         first, second = await running.found(), await running.add("second")
-        with pytest.raises(errors.NotSupported, match=f"has no {identity.CA_KEY_FILE}"):
+        with pytest.raises(errors.NotSupported, match=f"does not have {identity.CA_KEY_FILE}"):
             await second.network.handlers[KEYS](first.id, None)
         running.cluster.write(second.id, running.cluster.table()[second.id]._replace(state="removed"))
         request = ca.request(ca.keys_pem([credentials.make_node_key(second.directory)]), "second")
-        with pytest.raises(errors.AccessDenied, match="no member"):
+        with pytest.raises(errors.AccessDenied, match="not a member"):
             await first.network.handlers[RENEW](second.id, request)
 
 
@@ -393,7 +393,7 @@ async def test_a_renewed_certificate_that_names_another_node_is_not_installed(
         first.network.handlers[RENEW] = lambda peer, request: renew(first.id, request)
         running.clock.ahead_ns = CERTIFICATE_S * 10**9 * 3 // 4
         second.certificates.stir()
-        await until(lambda: "the certificate that came names another node" in caplog.text)
+        await until(lambda: "the received certificate is for another node" in caplog.text)
         assert serial(second) == before
 
 

@@ -208,7 +208,7 @@ def test_plaintext_is_refused_at_once(target: Target, caplog: pytest.LogCaptureF
         send(sock, data)
         until_closed(sock)
     target.check_unharmed()
-    assert any("refused: no TLS as it is spoken here" in record.message for record in caplog.records)
+    assert any("refused: the TLS protocol failed" in record.message for record in caplog.records)
 
 
 def test_a_connection_that_says_nothing_is_closed_in_time(
@@ -218,7 +218,7 @@ def test_a_connection_that_says_nothing_is_closed_in_time(
     with target.connect() as sock:
         until_closed(sock)
     assert time.monotonic() - began > PEER_HANDSHAKE_S - 1
-    assert wait_for(lambda: "refused: no greeting in time" in caplog.text)
+    assert wait_for(lambda: "refused: the greeting timed out" in caplog.text)
 
 
 def test_a_handshake_byte_by_byte_is_closed_in_time(target: Target, caplog: pytest.LogCaptureFixture) -> None:
@@ -240,7 +240,7 @@ def test_a_handshake_byte_by_byte_is_closed_in_time(target: Target, caplog: pyte
                 break
         else:
             raise AssertionError("each byte puts the deadline off")
-    assert wait_for(lambda: "refused: no greeting in time" in caplog.text)
+    assert wait_for(lambda: "refused: the greeting timed out" in caplog.text)
 
 
 def test_connections_that_say_nothing_are_bounded_and_keep_no_member_out(
@@ -344,7 +344,7 @@ def test_a_certificate_of_another_cluster_is_refused(target: Target, tmp_path: P
     shown = make_credentials(tmp_path / "other", target.authority, 3, cluster_id=b"o" * 16)
     with target.as_member(shown) as tls:
         send(tls, frames.encode_hello(PeerHello(LinkKind.MESSAGES, CLUSTER_ID, 3, 1, 1)))
-        assert "is of the cluster" in refusal(tls)
+        assert "belongs to the cluster" in refusal(tls)
 
 
 # --- greetings ---
@@ -417,13 +417,13 @@ def test_a_later_version_of_the_protocol_is_told_which_one_is_spoken(target: Tar
 def test_a_greeting_of_a_length_that_is_not_allowed_is_refused_at_once(target: Target, size: int) -> None:
     with target.as_member() as tls:
         send(tls, size.to_bytes(4, "big"))
-        assert f"a frame of {size} bytes" in refusal(tls)
+        assert f"invalid frame size: {size} bytes" in refusal(tls)
 
 
 def test_more_than_a_greeting_is_refused(target: Target) -> None:
     with target.as_member() as tls:
         send(tls, 2 * frames.encode_hello(PeerHello(LinkKind.MESSAGES, CLUSTER_ID, 3, 1, 1)))
-        assert "before the greeting was answered" in refusal(tls)
+        assert "before its greeting was answered" in refusal(tls)
 
 
 # --- members gone bad ---
@@ -507,7 +507,7 @@ def test_a_member_that_asks_too_much_at_once_is_cut_off(target: Target) -> None:
 def test_a_member_that_falls_silent_is_cut_off(target: Target, caplog: pytest.LogCaptureFixture) -> None:
     with target.greeted() as tls:
         until_closed(tls)
-    assert wait_for(lambda: "disconnected: nothing was heard of it" in caplog.text)
+    assert wait_for(lambda: "disconnected: nothing was received from it" in caplog.text)
 
 
 def test_a_member_that_does_not_read_its_answers_is_cut_off(target: Target) -> None:

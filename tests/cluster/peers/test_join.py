@@ -75,7 +75,7 @@ async def test_a_ticket_is_good_once(tmp_path: Path) -> None:
         await running.found()
         ticket = await running.make_ticket()
         joined = await running.join(ticket, "second")
-        says = rf"node {joined.identity.node_id} has joined.*aspen ticket create"
+        says = rf"node {joined.identity.node_id} has already joined.*aspen ticket create"
         with pytest.raises(errors.TicketUsed, match=says):
             await running.join(ticket, "third")
         assert not (tmp_path / "third" / identity.FILE_NAME).exists()
@@ -157,7 +157,7 @@ async def test_without_a_leader_the_cause_is_named(tmp_path: Path) -> None:
         await running.found()
         ticket = await running.make_ticket()
         running.cluster.leader = 0
-        with pytest.raises(errors.NoQuorum, match="no leader just now"):
+        with pytest.raises(errors.NoQuorum, match="currently has no leader"):
             await running.join(ticket, "second")
         running.cluster.leader = 99  # a leader that this node cannot reach
         with pytest.raises(errors.NoQuorum):
@@ -195,7 +195,7 @@ async def test_the_secret_is_not_told_to_who_does_not_have_the_cas_key(tmp_path:
             return await answer(kind, payload, host)
 
         other.network.strangers = impostor
-        says = r"does not have the CA of the ticket.*aspen ticket create"
+        says = r"does not have the ticket's CA.*aspen ticket create"
         with pytest.raises(errors.ForeignCluster, match=says):
             await ours.join(ticket, "second")
         assert asked == [PeerFrameType.AUTHORITIES]
@@ -219,7 +219,7 @@ async def test_a_ticket_of_another_cluster_with_the_same_ca_is_refused(tmp_path:
     async with running_cluster(tmp_path) as running:
         await running.found()
         ticket = await running.make_ticket()
-        with pytest.raises(errors.ForeignCluster, match="no node of the ticket's cluster"):
+        with pytest.raises(errors.ForeignCluster, match="not a node of the ticket's cluster"):
             await running.join(ticket._replace(cluster_id=b"o" * 16), "second")
 
 
@@ -229,7 +229,7 @@ async def test_addresses_that_do_not_answer_are_passed_over_and_named(tmp_path: 
         first = await running.found()
         good = f"127.0.0.1:{first.network.ports[0]}"
         refused = [rf"127\.0\.0\.1:{port}: Connection refused" for port in (1, 2)]
-        says = rf"{refused[0]}; {refused[1]} \(the ticket has no other address.*make a new ticket"
+        says = rf"{refused[0]}; {refused[1]} \(the ticket has only loopback addresses.*create a new ticket"
         with pytest.raises(errors.PeerUnreachable, match=says):
             await running.join(await running.make_ticket("127.0.0.1:1", "127.0.0.1:2"), "second")
         await running.join(await running.make_ticket("127.0.0.1:1", good), "second")
@@ -252,7 +252,7 @@ async def test_something_else_at_the_address_is_named(tmp_path: Path) -> None:
 
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(speak)
-                with pytest.raises(errors.PeerUnreachable, match="no TLS as it is spoken here: wrong"):
+                with pytest.raises(errors.PeerUnreachable, match="the TLS protocol failed: wrong"):
                     await running.join(ticket, "second")
 
 
@@ -320,7 +320,7 @@ async def test_wrong_tickets_in_a_row_have_to_wait(tmp_path: Path) -> None:
         for number in range(JOIN_FAILURES_MAX):
             with pytest.raises(errors.TicketUnknown):
                 await running.join(ticket._replace(secret=bytes([number]) * 20), "second")
-        says = r"too many wrong tickets from 127\.0\.0\.1: try again in [1-6] s"
+        says = r"too many invalid tickets from 127\.0\.0\.1: try again in [1-6] s"
         with pytest.raises(errors.PeerRefused, match=says):
             await running.join(ticket, "second")
         clock.now_ns += 7 * 10**9
@@ -395,7 +395,7 @@ async def test_a_join_beyond_the_limit_is_refused_and_keeps_its_ticket(
 
         async def admit_slowly(*arguments: Any) -> None:
             monkeypatch.setattr(running.cluster, "admit", admit)
-            with pytest.raises(errors.PeerRefused, match="joining just now"):
+            with pytest.raises(errors.PeerRefused, match="already joining"):
                 await running.join(ticket, "third")
             await admit(*arguments)
 
@@ -412,7 +412,7 @@ async def test_an_admission_that_conflicts_is_tried_three_times(
     async with running_cluster(tmp_path) as running:
         await running.found()
         monkeypatch.setattr(running.cluster, "admit", admit := AsyncMock(side_effect=errors.Conflict("")))
-        with pytest.raises(errors.PeerRefused, match="others took the ticket"):
+        with pytest.raises(errors.PeerRefused, match="another node has used the ticket"):
             await running.join(await running.make_ticket(), "second")
         assert admit.await_count == 3
 
@@ -437,6 +437,6 @@ async def test_a_wrong_answer_makes_no_node(tmp_path: Path, monkeypatch: pytest.
         with pytest.raises(errors.ProtocolError, match="not for this node"):
             await running.join(ticket, "second")
         first.network.strangers = AsyncMock(return_value=frames.encode(PeerFrameType.PONG, (0,)))
-        with pytest.raises(errors.ProtocolError, match="was not expected"):
+        with pytest.raises(errors.ProtocolError, match="unexpected frame"):
             await running.join(ticket, "second")
         assert identity.read(tmp_path / "second") is None

@@ -57,7 +57,9 @@ async def test_a_level_that_rises_ends_the_connections_of_who_does_not_know_it(t
             return error is not None and (error.code, error.refused) == (OUTDATED, 2)
 
         await until(lambda: refused(new, 2) and refused(old, 1))
-        with pytest.raises(errors.PeerUnreachable, match="install the release there") as caught:
+        with pytest.raises(
+            errors.PeerUnreachable, match="install the release that the members run"
+        ) as caught:
             await old.network.request(1, "any", None, timeout_s=1)
         assert (caught.value.code, caught.value.node) == (OUTDATED, 2)
         assert new.network.connected() == {3}
@@ -73,7 +75,7 @@ async def test_who_joins_with_an_older_release_is_refused_and_keeps_its_ticket(t
         wish = frames.JoinRequest(
             ticket.cluster_id, ticket.secret, csr, b"b" * 16, "second", ("127.0.0.1:1",), True
         )
-        with pytest.raises(errors.PeerRefused, match=r"second has a release .* join again") as caught:
+        with pytest.raises(errors.PeerRefused, match=r"second runs a release .* join again") as caught:
             await first.reception.answer(PeerFrameType.JOIN, frames.encode_join(wish)[5:], "host")
         assert caught.value.code == OUTDATED
         assert running.cluster.admissions == 0

@@ -134,7 +134,7 @@ async def test_a_silent_connection_ends_at_the_first_ping_after_the_idle_time(tm
             assert not link.outgoing.over.is_set()
             clock.jump(PEER_PING_MS / 1000)
             await wait_all_tasks_blocked()
-        assert "nothing was heard" in link.outgoing.cause
+        assert "nothing was received" in link.outgoing.cause
 
 
 @timeless
@@ -142,7 +142,7 @@ async def test_a_frame_in_the_wrong_direction_ends_the_connection(tmp_path: Path
     async with connection(tmp_path) as link:
         link.incoming.push(frames.encode(PeerFrameType.PING, (1,)))
         await wait_all_tasks_blocked()
-        assert "not for the end that connected" in link.outgoing.cause
+        assert "on an outgoing connection" in link.outgoing.cause
 
 
 @timeless

@@ -312,7 +312,7 @@ async def test_a_request_whose_peer_goes_away_fails_at_once(tmp_path: Path) -> N
     two.network.handle("for_ever", for_ever)
 
     async def ask() -> None:
-        with pytest.raises(errors.PeerUnreachable, match="went away"):
+        with pytest.raises(errors.PeerUnreachable, match="disconnected before it answered"):
             await one.network.request(2, "for_ever", None, timeout_s=NEVER_S)
 
     async with running(one):
@@ -386,7 +386,7 @@ async def test_a_node_that_is_not_in_the_table_is_refused_and_let_in_when_it_is(
         await until(lambda: one.network.peer_error(2))
         error = one.network.peer_error(2)
         assert error is not None
-        assert "node 1 is not among the members that node 2 knows" in error.cause
+        assert "node 1 is not in the member list of node 2" in error.cause
         two.network.set_members({1: one.row, 2: two.row})
         await until(lambda: one.network.connected() == {2} and two.network.connected() == {1})
         assert one.network.peer_error(2) is None
@@ -426,7 +426,7 @@ async def test_who_answers_under_another_members_address_is_not_taken_for_it(tmp
         one.network.set_members({1: one.row, 2: three.row._replace(log_id=b""), 3: three.row})
         await until(lambda: one.network.connected() == {3})
         await until(lambda: one.network.peer_error(2))
-        assert "node 3 answers where node 2 should" in one.network.peer_error(2).cause  # type: ignore[union-attr]
+        assert "node 3 answered at the address of node 2" in one.network.peer_error(2).cause  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize("count", [2, 4])
@@ -529,7 +529,7 @@ async def test_a_copy_that_is_started_beside_the_original_is_refused_and_the_ori
         for node in (one, original):
             node.network.set_members(table)
         await until(lambda: one.network.connected() == {2} and original.network.connected() == {1})
-        for copy, says in zip(copies, ("runs already", "runs twice"), strict=True):
+        for copy, says in zip(copies, ("is already running", "is running twice"), strict=True):
             copy.network.set_members(table)
             await until(lambda c=copy, s=says: s in cause_at(c, 1), what=says)  # type: ignore[misc]
             assert one.network.refused[2].host == "127.0.0.1"
@@ -552,7 +552,7 @@ def test_a_member_that_stalls_while_it_listens_for_the_original_still_refuses_th
         await known.admit(2, Incarnation(6, 60, ()))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(stall)
-            with pytest.raises(errors.PeerRefused, match="runs already"):
+            with pytest.raises(errors.PeerRefused, match="is already running"):
                 await known.admit(2, Incarnation(7, 70, (60,)))
 
     trio.run(main, clock=clock)
@@ -574,9 +574,9 @@ async def test_a_copy_leaves_members_that_do_not_know_the_original(tmp_path: Pat
         three.network.set_members({2: copy.row, 3: three.row})
         await until(lambda: copy.network.connected() == {3} and three.network.connected() == {2})
         copy.network.set_members({1: one.row, 2: copy.row, 3: three.row})
-        await until(lambda: "runs already" in cause_at(copy, 1))
+        await until(lambda: "is already running" in cause_at(copy, 1))
         await until(lambda: not copy.network.connected() and not three.network.connected())
-        assert "is a copy, as node 1 says" in cause_at(copy, 3)
+        assert "node 1 reports that this node is a copy" in cause_at(copy, 3)
 
 
 @in_trio_without_leaks
@@ -627,7 +627,7 @@ async def test_an_old_copy_is_refused_however_often_it_is_started(tmp_path: Path
             for copy in copies:
                 copy.network.set_members({1: one.row, 2: copy.row})
                 await until(lambda copy=copy: copy.network.peer_error(1))  # type: ignore[misc]
-                says = "node 2 does not know of its start number 6, which was seen here"
+                says = "node 2 has no record of its start number 6, which this node has seen"
                 assert cause_at(copy, 1) == f"{says}: its state directory is an old copy"
 
 
@@ -682,7 +682,7 @@ async def test_a_node_does_not_talk_to_itself(tmp_path: Path) -> None:
         one.network.set_members({1: one.row})
         copy.network.set_members({1: copy.row, 2: one.row._replace(log_id=b"")})
         await until(lambda: copy.network.peer_error(2))
-        assert "node 1 answers where node 2 should" in copy.network.peer_error(2).cause  # type: ignore[union-attr]
+        assert "node 1 answered at the address of node 2" in copy.network.peer_error(2).cause  # type: ignore[union-attr]
 
 
 # --- renewal, ends ---

@@ -34,7 +34,7 @@ async def test_no_port_stays_open_when_one_is_taken() -> None:
 @in_trio_without_leaks
 async def test_a_certificate_without_a_node_or_with_this_node_is_refused(tmp_path: Path) -> None:
     [node] = make_nodes(tmp_path, 1)
-    for name, cause in ((None, "not a node's"), (node.credentials.name, "calls itself")):
+    for name, cause in ((None, "not a node certificate"), (node.credentials.name, "has connected to itself")):
         with pytest.raises(errors.PeerRefused, match=cause):
             node.network.check_server(node.id, name)
 
@@ -58,7 +58,7 @@ async def test_a_greeting_that_goes_wrong_costs_one_attempt(
     welcomes = [KeyError("a bug"), frames.encode(PeerFrameType.PONG, (0,))]
     monkeypatch.setattr(frames, "encode_welcome", Mock(side_effect=welcomes))
     async with running(server):
-        for cause in ("its log has the cause", "answers a greeting with a frame of type"):
+        for cause in ("its log has the cause", "answered the greeting with an unexpected frame of type"):
             with pytest.raises(errors.AspenError, match=cause):
                 await connect(client, server)
         monkeypatch.undo()

@@ -124,7 +124,7 @@ def test_a_node_listens_by_iroh_if_it_advertises_such_an_address() -> None:
     assert decide("a", "iroh:127.0.0.1").listeners == ("iroh:127.0.0.1:7420",)
     both = decide("a", "*:7421", ["db1", "iroh:db1:443+https://relay.example"])
     assert both.listeners == ("*:7421", "iroh:*:7421+https://relay.example")
-    with pytest.raises(errors.InvalidArgument, match="has no TCP"):
+    with pytest.raises(errors.InvalidArgument, match="cannot accept TCP"):
         decide("a", "iroh:*", ["db1"])
 
 
@@ -138,7 +138,7 @@ def test_own_addresses_of_iroh_get_the_key_of_the_state_directory(tmp_path: Path
     file.write_text("9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60")  # RFC 8032 §7.1
     public = "d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a"
     assert peer_settings.with_key(wanted, tmp_path).advertise == ("db1:7420", f"iroh:{public}@db1:7420")
-    with pytest.raises(errors.InvalidArgument, match="another key; write iroh:db1:7420"):
+    with pytest.raises(errors.InvalidArgument, match=r"does not match .*; use iroh:db1:7420"):
         peer_settings.with_key(first, tmp_path)
     file.write_text("9d61")
     with pytest.raises(errors.Corrupt, match="remove it"):

@@ -120,7 +120,7 @@ async def test_frames_before_a_bad_length_are_received_first(shown: NodeCredenti
     async with pair(shown) as (client, server):
         await client.send([frame(b"good") + frame(bytes(101))])
         assert [bytes(each) for each in await server.receive(100)] == [b"good"]
-        with pytest.raises(ProtocolError, match="a frame of 101 bytes"):
+        with pytest.raises(ProtocolError, match="invalid frame size: 101 bytes"):
             await server.receive(100)
 
 

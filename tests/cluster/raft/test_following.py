@@ -475,7 +475,7 @@ LOST = [
 @pytest.mark.parametrize(("compacted", "message"), LOST)
 def test_a_leader_without_what_is_committed_here_stops_this_node(compacted: int, message: Message) -> None:
     raft = with_committed(1, 1, 2, 2, compacted=compacted)
-    with pytest.raises(errors.EntriesLost, match=r"committed here.*recover --force-new-cluster"):
+    with pytest.raises(errors.EntriesLost, match=r"committed on this node.*recover --force-new-cluster"):
         raft.step(message)
     assert not raft.has_ready
     raft.tick()

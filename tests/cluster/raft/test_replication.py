@@ -234,7 +234,7 @@ def test_a_follower_that_lost_acknowledged_entries_stops() -> None:
     leader.raft.tick()
     leader.pump()
     heartbeat = next(each for each in cluster.mail if each.to == 2)
-    with pytest.raises(errors.EntriesLost, match="the log here ends at 1"):
+    with pytest.raises(errors.EntriesLost, match="this node's log ends at 1"):
         cluster.deliver(heartbeat)
 
 

@@ -103,7 +103,7 @@ def test_every_answer_is_right_or_an_error_whatever_byte_has_changed(
 def test_a_file_that_ends_early_is_refused(tmp_path: Path, sound: tuple[bytes, Items]) -> None:
     data, _ = sound
     (tmp_path / "data.mdb").write_bytes(data[: len(data) // 2])
-    with pytest.raises(Corrupt, match="the file ends before this page does"):
+    with pytest.raises(Corrupt, match="the file ends within this page"):
         before_start(tmp_path, 0.0)  # however large it is: LMDB would die of SIGBUS
 
 

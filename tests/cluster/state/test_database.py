@@ -183,7 +183,7 @@ def test_readonly_opens_and_verifies_without_writing(tmp_path: Path) -> None:
     assert offline.verify().keys == len(LONG)
     offline.close()
     assert (tmp_path / "state" / "data.mdb").read_bytes() == before
-    with pytest.raises(Corrupt, match="no state"):
+    with pytest.raises(Corrupt, match="state database is missing"):
         StateDb(tmp_path / "elsewhere", readonly=True)
 
 
@@ -266,10 +266,10 @@ def test_a_file_that_is_not_lmdb_is_corrupt(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("database", "key", "value", "cause"), [
-    ("root", b"k" * KEY_PART_BYTES, b"short", "not one's own"),
-    ("root", b"k" * KEY_PART_BYTES, (1).to_bytes(8, "big"), "not one's own"),
-    ("root", b"k" * KEY_PART_BYTES, (99).to_bytes(8, "big"), "without its node"),
-    ("nodes", (99).to_bytes(8, "big") + b"x", records.pack(record(b"v")), "without a link"),
+    ("root", b"k" * KEY_PART_BYTES, b"short", "a link is invalid"),
+    ("root", b"k" * KEY_PART_BYTES, (1).to_bytes(8, "big"), "a link is invalid"),
+    ("root", b"k" * KEY_PART_BYTES, (99).to_bytes(8, "big"), "a missing node"),
+    ("nodes", (99).to_bytes(8, "big") + b"x", records.pack(record(b"v")), "no link refers"),
 ])  # fmt: skip
 def test_verify_names_what_is_wrong(db: StateDb, database: str, key: bytes, value: bytes, cause: str) -> None:
     db.apply([(b"k/" + b"a" * KEY_PART_BYTES, record(b"v"))], 1)
@@ -284,7 +284,7 @@ def test_verify_refuses_a_node_newer_than_the_newest(db: StateDb) -> None:
     with db._env.begin(write=True) as txn:
         txn.put(b"k" * KEY_PART_BYTES, sealed(b"k" * KEY_PART_BYTES, node), db=db._databases.root)
         txn.put(node + b"x", sealed(node + b"x", records.pack(record(b"v"))), db=db._databases.nodes)
-    with pytest.raises(Corrupt, match="newer"):
+    with pytest.raises(Corrupt, match="higher than the last"):
         db.verify()
 
 

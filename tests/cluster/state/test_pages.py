@@ -62,19 +62,19 @@ def overwrite(file: Path, structure: str, offset: int, new: bytes) -> None:
 
 
 @pytest.mark.parametrize(("structure", "offset", "new", "cause"), [
-    ("file", FREE_TREE, b"\x01", r"pages of \d+ bytes"),
-    ("head", 16, b"\x00", "no head of a file"),
-    ("head", MAIN_TREE + 4, b"\x01", "its first trees"),
-    ("configuration", 0, b"?", "keeps about itself"),
+    ("file", FREE_TREE, b"\x01", r"page size of \d+ bytes"),
+    ("head", 16, b"\x00", "invalid LMDB file header"),
+    ("head", MAIN_TREE + 4, b"\x01", "invalid LMDB root trees"),
+    ("configuration", 0, b"?", "metadata does not match"),
     ("free list", 0, b"\xff", "list of free pages"),
     ("root tree", -1, b"z", "'root' is missing"),
-    ("root tree", 4, b"\x01", "no tree of ours"),
-    ("root tree", ENTRIES, b"\x09", "it should have"),
+    ("root tree", 4, b"\x01", "entry in the list of trees"),
+    ("root tree", ENTRIES, b"\x09", "but should have"),
     ("root tree", ROOT, b"\xff", "beyond the end"),
     ("root tree", ROOT, b"\x01", "which is in use"),
-    ("leaf", 0, b"\xff", "another page"),
-    ("leaf", 14, b"\xff\xff", "its head makes no sense"),
-    ("overflow", 12, b"\xff", "not the pages of a large value"),
+    ("leaf", 0, b"\xff", "unexpected page"),
+    ("leaf", 14, b"\xff\xff", "invalid page header"),
+    ("overflow", 12, b"\xff", "invalid overflow pages of a large value"),
 ])  # fmt: skip
 def test_damage_is_named_and_salvage_keeps_the_intact_rows(
     file: Path, structure: str, offset: int, new: bytes, cause: str
@@ -87,7 +87,7 @@ def test_damage_is_named_and_salvage_keeps_the_intact_rows(
 
 def test_a_file_that_is_empty_or_unreadable_is_damage(tmp_path: Path) -> None:
     (tmp_path / "empty").touch()
-    for path, cause in ((tmp_path / "empty", "the file ends"), (tmp_path, "can not be read")):
+    for path, cause in ((tmp_path / "empty", "the file ends"), (tmp_path, "cannot be read")):
         with pytest.raises(Corrupt, match=cause):
             verify_file(str(path))
 
@@ -154,7 +154,7 @@ def test_on_a_machine_with_another_page_layout_lmdb_reads_the_rows(
     overwrite(file, "file", file.read_bytes().index(b"SMALL") + 5, b"!")  # its checksum
     assert state.verify().damaged == (b"k/small",)
     overwrite(file, "file", file.read_bytes().index(b"k/small") - 2, b"\0")  # the size of its key
-    with pytest.raises(Corrupt, match="not what was written"):
+    with pytest.raises(Corrupt, match="does not match its checksum"):
         state.verify()
     overwrite(file, "leaf", 10, b"\0")  # its flags
     with pytest.raises(Corrupt, match="MDB_CORRUPTED"):

@@ -73,7 +73,7 @@ def test_a_file_that_ends_before_a_page_in_use_is_damaged(tmp_path: Path) -> Non
     write_file_that_ends_early(tmp_path)
     with (tmp_path / "data.mdb").open("r+b") as file:
         file.truncate(3 * 4096)
-    with pytest.raises(Corrupt, match="the file ends before this page does"):
+    with pytest.raises(Corrupt, match="the file ends within this page"):
         scrubber.before_start(tmp_path, 600)
 
 

@@ -48,9 +48,9 @@ def test_a_verdict_that_is_not_committed_is_not_reported(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(divergence_of(store, wire := Wire()).run)
             await wait_all_tasks_blocked()
-            with pytest.raises(errors.InvalidArgument, match="by its index"):
+            with pytest.raises(errors.InvalidArgument, match="must have an index"):
                 await wire.handlers[1, COMPARE](2, {})
-            with pytest.raises(errors.NoQuorum, match="came to nothing"):
+            with pytest.raises(errors.NoQuorum, match="ended without a result"):
                 await wire.handlers[1, COMPARE](2, {"index": 0})
             nursery.cancel_scope.cancel()
 

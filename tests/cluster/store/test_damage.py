@@ -123,7 +123,7 @@ def test_a_damaged_key_keeps_the_node_from_starting(tmp_path: Path) -> None:
             txn.put(b"k/41", txn.pop(b"k/4") or b"")
         state.sync()
         state.close()
-        with pytest.raises(errors.Corrupt, match="under a key that is not its own"):
+        with pytest.raises(errors.Corrupt, match="under the wrong key"):
             open_store(tmp_path)
 
     trio.run(main)

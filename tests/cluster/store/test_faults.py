@@ -251,7 +251,7 @@ def test_a_state_that_cannot_grow_holds_writers_back_and_goes_on_by_itself(
         store.close()
 
     trio.run(main)
-    assert "does not grow" in caplog.text
+    assert "cannot grow" in caplog.text
 
 
 def test_writers_faster_than_the_disk_wait_and_lose_nothing(tmp_path: Path) -> None:

@@ -88,7 +88,7 @@ def test_a_second_leader_of_one_term_stops_the_store(store: NodeStore) -> None:
 
 
 def test_a_member_that_does_not_run_refuses_writes(store: NodeStore) -> None:
-    with pytest.raises(errors.NoQuorum, match="does not run"):
+    with pytest.raises(errors.NoQuorum, match="is not running"):
         trio.run(store.txn, [], [put(b"k/a", b"")])
 
 
@@ -98,9 +98,9 @@ def test_a_congested_writer_gives_up_with_the_cause(
     monkeypatch.setattr(writer, "OVERLAY_BYTES_MAX", -1)
 
     async def main() -> None:
-        with pytest.raises(errors.NoQuorum, match="still under way"):
+        with pytest.raises(errors.NoQuorum, match="still pending"):
             await store.txn([], [put(b"k/a", b"")])
-        with pytest.raises(errors.NoQuorum, match="does not run"):  # a renewal is proposed without waiting
+        with pytest.raises(errors.NoQuorum, match="is not running"):  # a renewal is proposed without waiting
             await store.lease_keepalive(1)
         store.space.note_stall(errors.NoSpace("the state is full"))
         with pytest.raises(errors.NoSpace, match="the state is full"):
@@ -193,7 +193,7 @@ def test_entries_that_wait_for_space_are_not_written_into_the_log_that_a_fetched
             append(store, encoded_put(store, b"k/old"), commit=0)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(store.replacement.replace, fetched._replace(term=2))
-                await until(lambda: store.quarantine is None or "waits for space" in caplog.text)
+                await until(lambda: store.quarantine is None or "until there is space" in caplog.text)
                 monkeypatch.undo()
             store.consensus.receive(1, [])
             assert (store.condition, store.revision) == ("ok", 1)
@@ -286,7 +286,7 @@ def test_damage_beyond_one_row_begins_a_quarantine_even_if_its_file_cannot_be_wr
         async with running(store), trio.open_nursery() as nursery:
             nursery.start_soon(divergence_of(store, Wire()).run)
             store.damage.note(errors.Corrupt("data.mdb", 0, "a torn page", ""))
-            await until(lambda: "not written down" in caplog.text)
+            await until(lambda: "cannot save the quarantine marker" in caplog.text)
             nursery.cancel_scope.cancel()
 
     trio.run(main)

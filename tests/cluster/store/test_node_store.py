@@ -349,7 +349,7 @@ def test_a_durable_entry_that_names_what_was_lost_is_corrupt(tmp_path: Path) -> 
         await store.committed()
         await store.txn([], [put(b"f/a", b"2")])
         _abandon(store)
-        with pytest.raises(errors.Corrupt, match="entry 1 names"):
+        with pytest.raises(errors.Corrupt, match="entry 1 refers to"):
             open_store(tmp_path, verify_entry=_names(b"lost"))
         open_store(tmp_path).close()
 

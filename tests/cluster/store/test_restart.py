@@ -113,7 +113,7 @@ def test_a_start_refuses_an_entry_that_is_no_command(tmp_path: Path) -> None:
     store.close()
     with closing(Wal.open(disk, "wal", store.identity.cluster_id, segment_bytes=1 << 16)) as wal:
         wal.append(WalFrameKind.ENTRY, 1, 1, b"\xc1")
-    with pytest.raises(errors.Corrupt, match="entry 1 is not a command"):
+    with pytest.raises(errors.Corrupt, match="entry 1 is not a valid command"):
         open_store(tmp_path, disk=disk)
 
 

@@ -22,7 +22,8 @@ OFFER = {
 
 
 @pytest.mark.parametrize(
-    ("changed", "cause"), [({"digest": "other"}, "states by other"), ({"index": 4}, "asked for 5")]
+    ("changed", "cause"),
+    [({"digest": "other"}, "digest algorithm other"), ({"index": 4}, "entry 5 was requested")],
 )
 def test_an_offer_that_is_too_old_or_cannot_be_verified_is_refused(changed: Any, cause: str) -> None:
     assert client._source(2, OFFER, 5).index == 5

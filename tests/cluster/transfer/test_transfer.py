@@ -244,7 +244,7 @@ def test_what_is_always_damaged_is_refused_and_leaves_nothing(tmp_path: Path, fi
             return answer
 
         nodes.wire.change = change
-        with pytest.raises(Corrupt, match="the rows are not those"):
+        with pytest.raises(Corrupt, match="the rows do not match"):
             await nodes.fetch()
         assert list(nodes.ours.iterdir()) == []
         assert nodes.wire.count("snapshot.open") == 3
@@ -264,7 +264,7 @@ def test_rows_that_come_twice_are_refused_though_the_digest_fits(tmp_path: Path)
             return answer
 
         nodes.wire.change = change
-        with pytest.raises(Corrupt, match="does not come behind"):
+        with pytest.raises(Corrupt, match="is out of order"):
             await nodes.fetch()
 
     on(tmp_path, test)

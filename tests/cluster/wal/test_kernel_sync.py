@@ -269,7 +269,7 @@ def test_a_store_whose_kernel_refuses_goes_on_with_the_thread(
                     with trio.fail_after(DEADLINE_S):
                         await store.committed(revision)
             assert noted[0].asked >= 1
-            assert "made by the thread from now on" in caplog.text
+            assert "a thread syncs the log from now on" in caplog.text
         store.close()
 
     trio.run(main)

@@ -159,7 +159,7 @@ def test_a_newer_format_is_refused_without_calling_it_damage() -> None:
     header = bytearray(file.pread(52, 0))
     header[8] = 2
     file.pwrite(bytes(header) + crc32c(bytes(header)).to_bytes(4, "little"), 0)
-    with pytest.raises(StorageError, match="format version 2 is not known") as caught:
+    with pytest.raises(StorageError, match="format version 2 is not supported") as caught:
         open_wal(disk)
     assert not isinstance(caught.value, Corrupt)
 
@@ -385,7 +385,7 @@ def test_a_header_of_another_kind_of_file_is_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    ("previous", "cut", "cause"), [(1, None, "two segments follow the same one"), (2, -1, "offset 512")]
+    ("previous", "cut", "cause"), [(1, None, "two segments have the same predecessor"), (2, -1, "offset 512")]
 )
 def test_a_begin_frame_that_forks_the_log_or_has_half_a_vote_is_refused(
     previous: int, cut: int | None, cause: str

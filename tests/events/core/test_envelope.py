@@ -36,5 +36,5 @@ def test_an_event_passes_the_steps_from_its_version_on_and_a_newer_one_is_refuse
     "wrong", [{"schemaversion": 0}, {"time": "2026-01-01"}, {"revision": "x"}, {"data": []}, {"type": None}]
 )
 def test_what_is_no_event_is_refused(wrong: dict[str, Any]) -> None:
-    with pytest.raises(errors.InvalidArgument, match="not an event"):
+    with pytest.raises(errors.InvalidArgument, match="invalid event"):
         from_envelope({**recorded(1)[0], **wrong})

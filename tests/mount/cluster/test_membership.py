@@ -71,7 +71,7 @@ def test_ticket_that_was_withdrawn_is_refused_and_says_how_to_get_another(
     )
     cluster[2].aspen("ticket", "revoke", one["id"][:6])
     said = refused_join(stranger, ticket)
-    assert "the cluster knows no such ticket" in said
+    assert "unknown ticket" in said
     assert "aspen ticket create" in said
 
 
@@ -82,7 +82,7 @@ def test_ticket_is_good_for_one_node_and_says_later_for_which(cluster: Cluster, 
     assert members(stranger)["n4"] == "learner"
     assert "n4 (node" in cluster[2].insist("member", "remove", str(node))
     wipe(stranger)
-    assert f"node {node} has joined with this ticket" in refused_join(stranger, ticket)
+    assert f"node {node} has already joined with this ticket" in refused_join(stranger, ticket)
     cluster.wait_for(lambda: "n4" not in members(cluster[1]))
 
 
@@ -107,7 +107,7 @@ def test_a_join_that_ended_before_it_was_a_node_is_ended_by_the_same_command(
 def test_expired_ticket_is_refused(cluster: Cluster, stranger: Node) -> None:
     ticket = cluster.ticket("--ttl", "1s")
     pause(1.2)  # it is what is tested
-    assert "the ticket is over" in refused_join(stranger, ticket)
+    assert "the ticket has expired" in refused_join(stranger, ticket)
 
 
 def test_what_is_no_ticket_is_refused(cluster: Cluster, stranger: Node) -> None:
@@ -126,7 +126,7 @@ def test_ticket_of_another_cluster_with_the_same_addresses_is_refused(
     another.stop()
     shutil.rmtree(another.state)
     another.init()  # a new cluster of that name listens there now
-    assert "another cluster than 'demo'" in refused_join(stranger, ticket)
+    assert "a cluster other than 'demo'" in refused_join(stranger, ticket)
 
 
 def test_node_that_reaches_nobody_says_whom_it_tried(cluster: Cluster, stranger: Node) -> None:
@@ -191,7 +191,7 @@ def test_node_made_without_a_network_gets_one_with_its_first_ticket(
     listen, advertise = cluster.network.listen(stranger.number), cluster.network.advertise(stranger.number)
     said = stranger.aspen("ticket", "create", "--listen", listen, "--advertise", advertise).decode()
     assert f"this node listens on {listen} from now on, and is found at {advertise}" in said
-    assert "has its addresses already" in stranger.refused("ticket", "create", "--listen", listen)
+    assert "already has addresses" in stranger.refused("ticket", "create", "--listen", listen)
     another.join(stranger.aspen("ticket", "create", "--quiet").decode().strip())
     assert another.sh("cat kv/alone") == "alone\n"
     stranger.stop()
@@ -237,7 +237,7 @@ def test_member_that_was_removed_gets_nothing_any_more(cluster: Cluster, strange
     rows = json.loads(first.aspen("member", "list", "--removed", "--json"))
     node = max((row for row in rows if row["name"] == "n4"), key=lambda row: bool(row["state"] == "removed"))
     assert node["state"] == "removed"
-    assert "was removed, and never comes back" in first.refused("member", "promote", str(node["id"]))
+    assert "was removed, and cannot rejoin" in first.refused("member", "promote", str(node["id"]))
     assert "no member 'n4'" in first.refused("member", "demote", "n4")
 
 

@@ -122,8 +122,8 @@ def test_two_members_behind_nat_are_named_and_still_share_files_and_locks():
         assert roles(first) == {"n1": "voter", "n2": "voter", "n3": "voter", "n4": "learner"}
         first.insist("leader", "transfer", "n1")
         first.insist("member", "demote", "n2")
-        cluster.wait_for(lambda: "n4 reaches no majority of the voters" in str(told(office, "problems")))
+        cluster.wait_for(lambda: "n4 cannot reach a majority of the voters" in str(told(office, "problems")))
         assert "no quorum" not in str(told(office, "problems"))
         office.sh("echo small | dd of=files/small conv=fsync status=none")
         first.insist("member", "promote", "n4")
-        cluster.wait_for(lambda: "their votes do not add up" in str(told(first, "problems")))
+        cluster.wait_for(lambda: "they cannot form a quorum together" in str(told(first, "problems")))

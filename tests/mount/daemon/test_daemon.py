@@ -291,7 +291,7 @@ def test_a_node_whose_log_and_state_are_gone_is_not_mounted_as_an_empty_cluster(
         assert "aspen restore" in done.stderr
         assert not own_mount.is_mounted()
     own_mount.pid = 0
-    assert b"are not there" in own_mount.aspen("check", "--offline", check=False)
+    assert b"are missing" in own_mount.aspen("check", "--offline", check=False)
     for name in ("wal", "state", "blobs"):
         (away / name).rename(own_mount.state / name)
     own_mount.start()

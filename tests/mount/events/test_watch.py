@@ -197,7 +197,7 @@ def test_the_command_names_what_is_wrong_and_keeps_text_harmless(mount: Mount) -
     assert "never recorded" in says(mount, "watch --from-revision 1", 1)
     assert "the newest is" in says(mount, "watch --from-revision 99999999", 1)
     assert "use kv.write" in says(mount, "watch --type kv.put", 1)
-    assert "begin it with" in says(mount, "watch app/", 2)
+    assert "that begins with" in says(mount, "watch app/", 2)
     assert "id of an event" in says(mount, "watch --after 7", 2)
     for params in ({"position": [1, -1]}, {"position": "ab"}, {"types": [1]}, {"prefix": b""}):
         with ControlClient(str(mount.state / "ctl.sock")) as client, pytest.raises(errors.InvalidArgument):
@@ -243,7 +243,7 @@ def test_other_users_get_no_events_and_a_reader_does_not_keep_the_daemon() -> No
         with waiting_reader(mount.start()):
             os.kill(mount.pid, signal.SIGTERM)
             assert wait_for(lambda: not alive(mount.pid), 60)
-        assert "given up" not in mount.new_log()
+        assert "abandoning the requests" not in mount.new_log()
 
 
 def test_all_nodes_give_the_same_events_across_the_death_of_the_leader(tmp_path: Path) -> None:

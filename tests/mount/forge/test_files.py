@@ -111,7 +111,7 @@ def test_a_refused_change_fails_the_command_and_has_a_reason(top: Path, issue: P
         ("echo closed > stat", WRITER, "only the existing files"),
         ("echo > title", WRITER, "empty"),
         (r"printf 'fine\ncaf\351\n' > body.md", WRITER, "UTF-8"),
-        ("seq 20000 > body.md", WRITER, "bytes at most"),
+        ("seq 20000 > body.md", WRITER, "can have at most"),
         (r"touch labels/$'\xff'", WRITER, "UTF-8"),
         ("echo x > .mine; mkdir ../new", WRITER, "issues/NEW"),
     ):

@@ -115,7 +115,7 @@ def test_a_client_restarts_while_a_mapping_waits_for_its_upload(scene: Scene) ->
     mapper.begin("m.flush()")
     assert wait_for(lambda: "PUT" in [one.method for one in scene.proxy.requests[before:]], DEADLINE_S)
     scene.restart(scene.client)
-    assert "given up" not in (scene.client.state / "daemon.log").read_text()
+    assert "abandoning the requests" not in (scene.client.state / "daemon.log").read_text()
     assert not mapper.has_result()
     scene.mend()
     assert mapper.result() == "ok"

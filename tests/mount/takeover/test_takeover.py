@@ -243,7 +243,7 @@ def test_a_restart_leaves_a_slow_lookup_to_the_successor(kept: Mount, here: Path
         assert wait_for(lambda: not (kept.base / "fault").exists())
         kept.restart()
         assert looking.result(DEADLINE_S) == errno.ENOENT
-    assert "given up" not in kept.new_log()
+    assert "abandoning the requests" not in kept.new_log()
 
 
 def test_a_write_under_way_is_repeated_but_an_append_is_not(kept: Mount, here: Path) -> None:

@@ -20,7 +20,7 @@ from tests.support.sizes import cases, long_only, sized
 from tests.support.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.mount
-REFUSED = "install the release there that the members run"
+REFUSED = "install the release that the members run"
 
 
 @pytest.fixture(scope="module")

@@ -47,7 +47,8 @@ ANSWER_S: Final = 5.0  # of a daemon that is well, to a request for its status
 # What a change of members or leaders may have to wait for, most of all on a busy machine.
 _NOT_NOW: Final = re.compile(
     "has not caught up yet|is still fetching|did not take over|no leader now|not the leader|can lead now"
-    "|leadership (changed|moves)|the comparison came to nothing"
+    "|can become the leader now|the leader (changed|keeps changing)|the comparison ended without a result"
+    "|leadership (changed|moves)|the comparison came to nothing"  # as earlier releases word it
 )
 
 
