@@ -2,6 +2,10 @@
 
 A commit can time out and still take effect. So each change defines its effect on the table, and what replaces
 it after a failure: an unlock is repeated, whereas a request is undone. The queue is in `queues.py`.
+
+A *table* has all locks of a file. A lock with a `turn` is a request that waits; one without is held. The
+locks of an absent host are *parked*, and have *lapsed* once others may take them. A *tag* names the host or
+client whose locks they are (`parking.py`).
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -37,33 +41,33 @@ class LockChange:
 
     def __init__(self, change: Callable[[Table], Table] = _unchanged) -> None:
         self._change = change
-        self.over: Signal | None = None  # it is set after the first attempt to commit the change
+        self.done: Signal | None = None  # it is set after the first attempt to commit the change
 
-    def made(self, table: Table, conditions: list[Compare]) -> Table:
+    def apply(self, table: Table, conditions: list[Compare]) -> Table:
         """Returns the table with this change applied. Appends any further compares for its commit to
         `conditions`.
         """
         return self._change(table)
 
-    def take_lapsed(self, lapsed: Table) -> Table:
-        """Returns the lapsed locks that stay. It is called before each `made`."""
+    def filter_lapsed(self, lapsed: Table) -> Table:
+        """Returns the lapsed locks that stay. It is called before each `apply`."""
         return lapsed
 
-    def foreseen(self, table: Table) -> Table:
+    def preview(self, table: Table) -> Table:
         """Returns the table as local processes see it while the change is queued. A release counts at once,
         because it cannot be refused; a request or a deadlock check counts only once it is committed.
         """
         return self._change(table)
 
-    def failed(self, error: errors.AspenError) -> "LockChange | None":
+    def on_failure(self, error: errors.AspenError) -> "LockChange | None":
         """Returns the change to queue instead, if any, after a commit that failed or whose outcome is
         unknown.
         """
         return self
 
-    def end(self) -> None:
-        if self.over is not None:
-            self.over.set()
+    def set_done(self) -> None:
+        if self.done is not None:
+            self.done.set()
 
 
 class DelegationEnd(LockChange):
@@ -79,30 +83,38 @@ class Departure(DelegationEnd):
         self._handles = handles
         self._since = since
 
-    def made(self, table: Table, conditions: list[Compare]) -> Table:
-        gone = {lock for lock in table if lock.host == self._host and lock.handle in self._handles}
-        rest = tuple(lock for lock in table if lock.turn or lock not in gone)
-        return rest if self._since is None else rest + parked(filter(tag_of, gone), self._since)
+    def apply(self, table: Table, conditions: list[Compare]) -> Table:
+        departing = {lock for lock in table if lock.host == self._host and lock.handle in self._handles}
+        # A waiting request stays, since its caller would take its removal for the grant.
+        remaining = tuple(lock for lock in table if lock.turn or lock not in departing)
+        if self._since is None:
+            return remaining
+        reclaimable = filter(tag_of, departing)  # a reclaim finds parked locks by their tag
+        return remaining + parked(reclaimable, self._since)
 
 
 class Unparking(LockChange):
     """Removes the parked locks with a tag, whether lapsed or not."""
 
     def __init__(self, tag: int) -> None:
-        super().__init__(self.take_lapsed)
+        super().__init__(self.filter_lapsed)  # the same filter serves for those that have not lapsed
         self._tag = tag
-        self.has_found = False
+        self.has_removed = False
 
-    def take_lapsed(self, lapsed: Table) -> Table:
-        rest = tuple(lock for lock in lapsed if lock.host != PARKED or tag_of(lock) != self._tag)
-        self.has_found |= rest != lapsed
-        return rest
+    def filter_lapsed(self, lapsed: Table) -> Table:
+        remaining = tuple(lock for lock in lapsed if lock.host != PARKED or tag_of(lock) != self._tag)
+        if remaining != lapsed:
+            self.has_removed = True
+        return remaining
 
 
 class Reclaim(DelegationEnd):
-    """Replaces all locks and requests with a tag by the first of `choices` that those locks include, whose
-    index is then `chosen`. Lapsed locks count too, and so does a lock without a tag if the choices name its
-    own handle.
+    """Gives a returning host those of its locks back that no other host has taken meanwhile.
+
+    `choices` has the sets of locks that the host would accept, the best first. The first set that the locks
+    with its tag still cover replaces all its locks and requests, and `chosen_index` is then the index of that
+    set. If none is covered, the host loses them all. Lapsed locks count too, and so does a lock without a tag
+    if the choices name its own handle.
     """
 
     def __init__(self, tag: int, choices: Sequence[Table]) -> None:
@@ -110,14 +122,14 @@ class Reclaim(DelegationEnd):
         self._tag = tag
         self._choices = choices
         self._lapsed: Table = ()
-        self.chosen: int | None = None
+        self.chosen_index: int | None = None
         self.error: errors.AspenError | None = None
 
-    def take_lapsed(self, lapsed: Table) -> Table:
-        self._lapsed = lapsed
+    def filter_lapsed(self, lapsed: Table) -> Table:
+        self._lapsed = lapsed  # `apply` needs the ones that are removed here
         return tuple(lock for lock in lapsed if tag_of(lock) != self._tag)
 
-    def made(self, table: Table, conditions: list[Compare]) -> Table:
+    def apply(self, table: Table, conditions: list[Compare]) -> Table:
         # A lock that release 0.3.0 has taken gets its tag here.
         handles = {(lock.host, lock.handle) for wanted in self._choices for lock in wanted}
         table = tuple(
@@ -125,15 +137,15 @@ class Reclaim(DelegationEnd):
             for lock in table
         )
         held = [lock for lock in (*table, *self._lapsed) if tag_of(lock) == self._tag and not lock.turn]
-        rest = tuple(lock for lock in table if tag_of(lock) != self._tag)
-        self.chosen = None
+        others = tuple(lock for lock in table if tag_of(lock) != self._tag)
+        self.chosen_index = None
         for index, wanted in enumerate(self._choices):
-            if includes(held, wanted) and len(rest) + len(wanted) <= LOCKS_MAX:
-                self.chosen = index
-                return rest + wanted
-        return rest
+            if includes(held, wanted) and len(others) + len(wanted) <= LOCKS_MAX:
+                self.chosen_index = index
+                return others + wanted
+        return others
 
-    def failed(self, error: errors.AspenError) -> LockChange | None:
+    def on_failure(self, error: errors.AspenError) -> LockChange | None:
         self.error = error
         return LockChange()  # the empty change sets the fence if this one has committed after all
 
@@ -141,8 +153,9 @@ class Reclaim(DelegationEnd):
 class LockCopy(DelegationEnd):
     """Adds held locks of another file, also beside locks that conflict: a rename waits for none.
 
-    It recalls no delegation, whose node reads the rows after a barrier for each queued request. So it does
-    not suit files that are locked by `Locks.lock_now`.
+    It does not recall another node's delegation. That node still sees the new locks, because it reads the
+    rows after a barrier for each queued request. `Locks.lock_now` bypasses the queue, so this class does not
+    suit files that are locked that way.
     """
 
     def __init__(self, locks: Callable[[], Table]) -> None:
@@ -150,17 +163,21 @@ class LockCopy(DelegationEnd):
         self._locks = locks
         self.error: errors.AspenError | None = None
 
-    def made(self, table: Table, conditions: list[Compare]) -> Table:
+    def apply(self, table: Table, conditions: list[Compare]) -> Table:
         return reduce(with_lock, self._locks(), table)
 
-    def failed(self, error: errors.AspenError) -> LockChange | None:
+    def on_failure(self, error: errors.AspenError) -> LockChange | None:
         self.error = error
         return LockChange()  # the empty change sets the fence if this one has committed after all
 
 
 class LockRequest(LockChange):
-    """A request for a lock. After its commit it has an `error`, or is granted, or waits with
-    `wanted.turn`, or `needs_recall` and has changed nothing.
+    """A request for a lock. After its commit, the first of these that holds is its outcome:
+
+    - It has an `error`, and was refused.
+    - It `needs_recall`, and has changed nothing.
+    - `wanted.turn` is not 0, and it waits in the table.
+    - It was granted.
     """
 
     def __init__(self, wanted: Lock, *, waits: bool) -> None:
@@ -169,20 +186,22 @@ class LockRequest(LockChange):
         self.waits = waits
         self.before: Table | None = None  # the file had this table before the request
         self.error: errors.AspenError | None = None
-        self.is_dropped = False  # it was undone, and has no effect if it is still queued
+        self.is_cancelled = False  # it was undone, and has no effect if it is still queued
         self.needs_recall = False  # another node's delegation hides whether it conflicts
         self.awaits_delegations = False  # it is woken by every change of the rows, not only by its grant
 
-    def made(self, table: Table, conditions: list[Compare]) -> Table:
-        if self.is_dropped:
+    def apply(self, table: Table, conditions: list[Compare]) -> Table:
+        if self.is_cancelled:
             return table
         # This resets what an earlier attempt to commit it has left.
         self.before = table
         self.error = None
-        self.wanted = wanted = self.wanted._replace(turn=0)
+        wanted = self.wanted._replace(turn=0)
+        self.wanted = wanted
         self.needs_recall = not self.waits and bool(holders_to_recall(table, wanted))
         if self.needs_recall:
             return table
+        # A request that can wait also yields to earlier ones, so that those do not starve.
         is_blocked = blocking_locks(table, wanted) or (self.waits and earlier_requests(table, wanted))
         if not is_blocked:
             after = with_lock(table, wanted)
@@ -190,22 +209,22 @@ class LockRequest(LockChange):
             # As on Linux: a stronger flock(2) lock is a new one, and its owner has none meanwhile.
             after = without_range(table, wanted) if wanted.is_flock else table
             if not self.waits:
-                self.error = errors.WouldBlock("somebody else has a lock there")
+                self.error = errors.WouldBlock("the range is locked by another owner")
                 return after
             after = with_request(after, wanted)
-            self.wanted = after[-1]
-        if len(after) > max(LOCKS_MAX, len(table)):
-            self.error = errors.NoLocks(f"a file has at most {LOCKS_MAX} locked ranges")
+            self.wanted = after[-1]  # it has its turn now
+        if len(after) > max(LOCKS_MAX, len(table)):  # a table beyond the limit may change, but not grow
+            self.error = errors.NoLocks(f"a file may have at most {LOCKS_MAX} locked ranges")
             return table
         return after
 
-    def failed(self, error: errors.AspenError) -> LockChange | None:
+    def on_failure(self, error: errors.AspenError) -> LockChange | None:
         self.error = error
         return self.undo()
 
     def undo(self) -> LockChange:
-        """Drops the request; returns a change that releases the lock if it was granted."""
-        self.is_dropped = True
+        """Cancels the request; returns a change that releases the lock if it was granted."""
+        self.is_cancelled = True
 
         def undone(table: Table) -> Table:
             return table if self.before is None else with_request_undone(table, self.wanted, self.before)
@@ -217,18 +236,21 @@ class DeadlockCheck(LockChange):
     """Withdraws a request that is part of a deadlock. Only one request of a cycle is withdrawn: the
     transaction compares that the other requests still wait."""
 
-    def __init__(self, request: LockRequest, circle: Callable[[], list[Compare]]) -> None:
+    def __init__(self, request: LockRequest, cycle_compares: Callable[[], list[Compare]]) -> None:
+        """`cycle_compares` returns the compares that hold while the cycle exists, or none without a cycle."""
         super().__init__()
         self.request = request
-        self._deadlock_compares = circle
-        self.found = False
+        self._cycle_compares = cycle_compares
+        self.is_deadlocked = False
 
-    def made(self, table: Table, conditions: list[Compare]) -> Table:
-        circle = self._deadlock_compares()
-        self.found = bool(circle)
-        conditions += circle
-        return tuple(lock for lock in table if not self.found or not is_request(lock, self.request.wanted))
+    def apply(self, table: Table, conditions: list[Compare]) -> Table:
+        compares = self._cycle_compares()
+        self.is_deadlocked = bool(compares)
+        if not self.is_deadlocked:
+            return table
+        conditions += compares
+        return tuple(lock for lock in table if not is_request(lock, self.request.wanted))
 
-    def failed(self, error: errors.AspenError) -> LockChange | None:
+    def on_failure(self, error: errors.AspenError) -> LockChange | None:
         # The withdrawal may still commit, and a caller that kept waiting would take that for its grant.
-        return self.request.undo() if self.found else None
+        return self.request.undo() if self.is_deadlocked else None

@@ -44,7 +44,7 @@ class DelegationHolder:
         if not (self._is_committed() or (wanted.is_exclusive and ino in self.volume.fences.tenures)):
             return False
         request = LockRequest(wanted, waits=False)
-        table = request.made(self.tables.recorded(ino), [])
+        table = request.apply(self.tables.recorded(ino), [])
         if request.error is not None or not covers(delegation, table):
             return False
         self.tables.note(ino, table, self.session.created)

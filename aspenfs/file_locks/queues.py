@@ -56,31 +56,31 @@ class LockQueues:
         """Whether a change of the file's locks is queued, or has an unknown outcome."""
         return ino in self.by_file or ino in self.in_doubt
 
-    def foreseen(self, ino: int, table: Table) -> Table:
+    def preview(self, ino: int, table: Table) -> Table:
         """Returns the table without the locks whose release is queued."""
         for change in self.by_file.get(ino, ()):
-            table = change.foreseen(table)
+            table = change.preview(table)
         return table
 
     def enter(self, ino: int, change: LockChange) -> Signal | None:
         """Queues a change. The signal is set after the first attempt to commit it."""
         tasks = self.volume.tasks
         assert tasks is not None  # only `do` works without tasks
-        change.over = change.over or tasks.event()
+        change.done = change.done or tasks.event()
         if ino in self.by_file:
             self.by_file[ino].append(change)
         else:
             self.by_file[ino] = [change]
             tasks.spawn(partial(self._run, ino))
-        return change.over
+        return change.done
 
     async def do(self, ino: int, change: LockChange) -> None:
         """Queues a change and waits for the first attempt to commit it."""
         tasks = self.volume.tasks
         if ino in self.by_file or (tasks is not None and not self.store.alone):
-            over = self.enter(ino, change)
-            assert over is not None  # it has just been made
-            await over.wait()
+            done = self.enter(ino, change)
+            assert done is not None  # it has just been made
+            await done.wait()
             return
         self.by_file[ino] = [change]
         try:
@@ -192,8 +192,8 @@ def _after_changes(rows: lock_rows.LockRows, changes: list[LockChange], conditio
     table = rows.table
     lapsed = rows.lapsed
     for change in changes:
-        lapsed = change.take_lapsed(unopposed(lapsed, table))
-        table = change.made(table, conditions)
+        lapsed = change.filter_lapsed(unopposed(lapsed, table))
+        table = change.apply(table, conditions)
     table = with_waiters_granted(table)
     return table + unopposed(lapsed, table)
 
@@ -204,10 +204,10 @@ def _end(queue: list[LockChange], attempted: list[LockChange], failure: errors.A
     """
     retries = list[LockChange]()
     if failure is not None:
-        retries = [retry for change in attempted if (retry := change.failed(failure)) is not None]
+        retries = [retry for change in attempted if (retry := change.on_failure(failure)) is not None]
         if not isinstance(failure, TRANSIENT):
             retries.clear()
     queue[: len(attempted)] = retries
     for change in attempted:
-        change.end()
+        change.set_done()
     return not retries

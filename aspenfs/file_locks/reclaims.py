@@ -43,7 +43,7 @@ class Reclaims:
             self._is_whole.setdefault(fences.while_lasting(tenure.session), True)
             local_locks = tuple(lock for lock in self._tables.recorded(ino) if not tag_of(lock))
             if clients := tuple(filter(tag_of, self._tables.recorded(ino))):
-                clients = self._queues.foreseen(ino, clients)
+                clients = self._queues.preview(ino, clients)
                 self.of_clients.update({lock.handle: None for lock in clients})
                 exclusive = tuple(lock for lock in clients if lock.is_exclusive)
                 if exclusive or not local_locks:
@@ -69,7 +69,7 @@ class Reclaims:
         node_id = self._volume.store.node_id
         wanted = self._tables.recorded(ino)
         if ino in self._queues.in_doubt:  # a release may have been committed
-            wanted = self._queues.foreseen(ino, wanted)
+            wanted = self._queues.preview(ino, wanted)
         rows = lock_rows.read(self._volume, ino, alone=self._tables.alone)
         table = rows.table + unopposed(rows.lapsed, rows.table)
         tag = member_tag(node_id)
@@ -87,7 +87,7 @@ class Reclaims:
 
     def _lose(self, ino: int) -> None:
         """Gives up this node's locks on a file. With a journal, those on its lapsed database go too."""
-        self._locks.lose(ino, self._queues.foreseen(ino, self._tables.recorded(ino)))
+        self._locks.lose(ino, self._queues.preview(ino, self._tables.recorded(ino)))
         self._end_tenure(ino)
         self._decided(ino, (), 0)
         for database in self._fences.lapsed.intersection(self._locks.databases_of([ino])):

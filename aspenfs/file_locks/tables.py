@@ -133,8 +133,8 @@ class LockTables:
             for request in self.waiting[ino]:
                 lock = by_turn.get(request.wanted.turn)
                 is_over = lock is None or not is_request(lock, request.wanted)
-                if (is_over or request.awaits_delegations) and request.over is not None:
-                    request.over.set()
+                if (is_over or request.awaits_delegations) and request.done is not None:
+                    request.done.set()
 
     async def begin(self, *, by_kernel: bool) -> None:
         """Records for present and future members where this node keeps its locks. Call it before the mount.

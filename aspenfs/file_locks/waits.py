@@ -74,20 +74,20 @@ class LockWaits:
         try:
             # Until the delegations have ended, the rows lack locks through which the request may deadlock.
             while self._waits_for_delegations(ino, request):
-                request.over = self.volume.tasks.event()
+                request.done = self.volume.tasks.event()
                 request.awaits_delegations = True
-                await request.over.wait()
-            request.over = self.volume.tasks.event()
+                await request.done.wait()
+            request.done = self.volume.tasks.event()
             request.awaits_delegations = False
-            circle = partial(self._deadlock_compares, request.wanted)
-            if not request.wanted.is_flock and circle():
-                victim = DeadlockCheck(request, circle)
+            cycle_compares = partial(self._deadlock_compares, request.wanted)
+            if not request.wanted.is_flock and cycle_compares():
+                victim = DeadlockCheck(request, cycle_compares)
                 await self.queues.do(ino, victim)
-                if victim.found:
+                if victim.is_deadlocked:
                     request.error = errors.WouldDeadlock("it would wait for itself")
                     raise request.error
             self.tables.wake_granted(ino)
-            await request.over.wait()
+            await request.done.wait()
         finally:
             self.tables.waiting[ino].remove(request)
             if not self.tables.waiting[ino]:
@@ -125,7 +125,7 @@ class LockWaits:
         tasks = self.volume.tasks
         asked_hosts = set[int]()
         while holders := holders_to_recall(
-            table := self.queues.foreseen(ino, self.tables.rows(ino).table), wanted
+            table := self.queues.preview(ino, self.tables.rows(ino).table), wanted
         ):
             if tasks is None or self.volume.monotonic_ns() > until_ns:
                 raise errors.NoLocks(f"node {holders[0]} does not report its locks on inode {ino}")
