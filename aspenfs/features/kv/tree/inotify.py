@@ -1,8 +1,12 @@
-"""Reports the changes of kv/ for inotify."""
+"""Translates the store's events into the changes of kv/ that inotify reports.
+
+A directory exists while it has a marker (its own row) or any key below it. So the first key `app/db/port`
+also creates `app` and `app/db`, and deleting the last one removes them, without any event of their own.
+"""
 
 import zlib
 from collections.abc import AsyncIterator, Container, Hashable, Iterable, Iterator, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from aspenfs.features.kv.tree import attributes
 from aspenfs.features.kv.tree.inodes import DirectoryInode, FileInode, creation
@@ -17,13 +21,22 @@ from aspenfs.vfs.values.paths import VALUE_NAME, levels, place_of
 _REPORTED_MAX: Final = 1024  # directories whose creation or removal is reported only once
 
 
+class _Target(NamedTuple):
+    """What a name may stand for. Most names can be a file or a directory, and so have both fields."""
+
+    key: bytes | None = None  # as a file, with the keyspace
+    prefix: bytes | None = None  # as a directory
+
+
 class KeyChanges(ChangeSource):
     def __init__(self, space: KeySpace) -> None:
         self._space = space
         self._inodes = space.inodes
-        self._reported: Lru[bytes, int] = Lru(_REPORTED_MAX)  # by prefix: the store's revision then
+        # Maps a directory's prefix to the store's revision when its creation or removal was last reported.
+        # That report has covered all events up to that revision.
+        self._reported_until: Lru[bytes, int] = Lru(_REPORTED_MAX)
 
-    def _file(self, record: Record | None) -> Entry | None:
+    def _file_entry(self, record: Record | None) -> Entry | None:
         if record is None:
             return None
         mode, uid, gid = attributes.file_ownership(record.attributes, self._space.uid, self._space.gid)
@@ -34,32 +47,37 @@ class KeyChanges(ChangeSource):
         number = creation(record) + (checksum if attributes.is_symlink(record) else 0)
         return Entry(number, mode, content, (uid, gid))
 
-    def _directory(self, marker: Record | None) -> Entry:
+    def _directory_entry(self, marker: Record | None) -> Entry:
         stored = {} if marker is None else marker.attributes
         mode, uid, gid = attributes.directory_ownership(stored, self._space.uid, self._space.gid)
         return Entry(0, mode, (), (uid, gid))
 
-    def _target(self, ino: int, name: bytes) -> tuple[bytes | None, bytes | None]:
+    def _resolve(self, ino: int, name: bytes) -> _Target:
         """Returns the key in the store, and the prefix, that a place may stand for."""
         inode = self._inodes.by_ino.get(ino)
         if isinstance(inode, FileInode):
-            return inode.key if self._space.record(inode) else None, None
+            return _Target(key=inode.key) if self._space.record(inode) else _Target()
         if inode is None or inode.removed:
-            return None, None
-        key, prefix = (self._space.try_child(inode, name) or (None, None)) if name else (None, inode.prefix)
-        return None if key is None else KEYS + key, prefix
+            return _Target()
+        if name == ITSELF:
+            return _Target(prefix=inode.prefix)
+        child = self._space.try_child(inode, name)
+        if child is None:  # the name is invalid
+            return _Target()
+        key, prefix = child
+        return _Target(None if key is None else KEYS + key, prefix)
 
-    def _at(self, ino: int, name: bytes) -> Entry | None:
-        key, prefix = self._target(ino, name)
+    def _stored_entry(self, ino: int, name: bytes) -> Entry | None:
+        key, prefix = self._resolve(ino, name)
         if prefix is not None and self._space.is_directory(prefix):
-            return self._directory(self._space.marker(prefix))
-        return None if key is None else self._file(self._space.store.get(key))
+            return self._directory_entry(self._space.marker(prefix))
+        return None if key is None else self._file_entry(self._space.store.get(key))
 
     async def entry(self, ino: int, name: bytes) -> Entry | None:
         inode = self._inodes.by_ino.get(ino)
-        return (
-            self._file(inode.orphan) if isinstance(inode, FileInode) and inode.plan else self._at(ino, name)
-        )
+        if isinstance(inode, FileInode) and inode.plan:  # a new file that is not stored yet
+            return self._file_entry(inode.orphan)
+        return self._stored_entry(ino, name)
 
     async def names(self, ino: int) -> AsyncIterator[Sequence[bytes]]:
         position = None
@@ -74,22 +92,22 @@ class KeyChanges(ChangeSource):
         return isinstance(self._inodes.by_ino.get(ino), DirectoryInode)
 
     def count_watch(self, ino: int, change: int) -> None:
-        watched = self._space.watched
-        if isinstance(inode := watched.inodes.get(ino) or self._inodes.by_ino.get(ino), DirectoryInode):
+        inode = self._space.watched.inodes.get(ino) or self._inodes.by_ino.get(ino)
+        if isinstance(inode, DirectoryInode):
             self._space.count_watch(inode, change)
 
     def path_of(self, ino: int) -> Sequence[bytes]:
         return [level.name for level in levels(self._space.directory(ino).prefix)]
 
     def shared_name(self, ino: int, name: bytes) -> bytes:
-        return self._target(ino, name)[0] or b""
+        return self._resolve(ino, name).key or b""
 
     def places_of(self, ino: int) -> Iterable[Place]:
-        key = self._target(ino, ITSELF)[0]
-        return () if key is None else [self._place(key[len(KEYS) :])]
+        key = self._resolve(ino, ITSELF).key
+        return () if key is None else [self._place_of_key(key[len(KEYS) :])]
 
     def opening(self) -> Iterable[int]:
-        return (inode.ino for inode in +self._inodes.writers)  # `+` drops the counts of zero
+        return [inode.ino for inode, open_count in self._inodes.writers.items() if open_count > 0]
 
     def for_another_reader(self) -> ChangeSource:
         return KeyChanges(self._space)
@@ -97,39 +115,72 @@ class KeyChanges(ChangeSource):
     def rename_key(self, entry: Entry) -> Hashable:
         return entry.content or None
 
-    def _ino(self, prefix: bytes) -> int:
+    def _directory_ino(self, prefix: bytes) -> int:
         """Returns the inode number of a directory, or 0 if it is not in the inode table."""
         return inode.ino if (inode := self._inodes.directories.get(prefix)) else 0
 
-    def _place(self, path: bytes) -> Place:
+    def _place_of_key(self, path: bytes) -> Place:
         """Returns a key's directory and name. A key that is a directory too is that one's `%value`."""
-        prefix, name = (path + b"/", VALUE_NAME) if self._space.is_directory(path + b"/") else place_of(path)
-        return self._ino(prefix), name
+        if self._space.is_directory(path + b"/"):
+            return self._directory_ino(path + b"/"), VALUE_NAME
+        prefix, name = place_of(path)
+        return self._directory_ino(prefix), name
 
     def changes(self, revision: int, event: Event, watched: Container[int]) -> Iterator[Change]:
         key, record, previous = event
         if key.startswith(KEYS):
-            path = key[len(KEYS) :]
-            old = self._file(previous)
-            new = self._file(record)
-            prefix = place_of(path)[0]
-            yield Change(*self._place(path), old, new)
-            if record and (inode := self._inodes.files.get(key)) and inode.matches(record):
-                yield Change(inode.ino, ITSELF, old, new)
+            prefix, _ = place_of(key[len(KEYS) :])
+            yield from self._key_changes(key, record, previous)
         elif key.startswith(MARKERS):
             prefix = key[len(MARKERS) :]
-            old = self._directory(previous)
-            new = self._directory(record)
-            yield Change(self._ino(prefix), ITSELF, old, record and new)
-            # The directory's entry in its parent changes too. The root has no such entry.
-            for parent, name, _ in list(levels(prefix))[-1:] if record else ():
-                yield Change(self._ino(parent), name, old, new)
+            yield from self._marker_changes(prefix, record, previous)
         else:
             return
-        # A creation or deletion may also make the directories above it appear or vanish.
-        for parent, name, below in levels(prefix) if record is None or previous is None else ():
-            if (ino := self._ino(parent)) in watched and revision > (self._reported.get(below) or 0):
-                is_there = self._space.is_directory(below)
-                if (is_there and self._space.is_new(below, revision)) if record else not is_there:
-                    self._reported.keep(below, self._space.store.revision)
-                    yield Change(ino, name, None if record else self._directory(None), self._at(ino, name))
+        if record is None or previous is None:
+            yield from self._ancestor_changes(prefix, revision, watched, is_creation=record is not None)
+
+    def _key_changes(self, key: bytes, record: Record | None, previous: Record | None) -> Iterator[Change]:
+        """Yields the change of a key's name in its directory, and that of its own inode."""
+        old = self._file_entry(previous)
+        new = self._file_entry(record)
+        yield Change(*self._place_of_key(key[len(KEYS) :]), old, new)
+        if record is not None and (inode := self._inodes.files.get(key)) and inode.matches(record):
+            yield Change(inode.ino, ITSELF, old, new)
+
+    def _marker_changes(
+        self, prefix: bytes, marker: Record | None, previous: Record | None
+    ) -> Iterator[Change]:
+        """Yields the change of a directory's own inode, and that of its name in its parent."""
+        old = self._directory_entry(previous)
+        if marker is None:
+            # The directory stays if it has keys, so `_ancestor_changes` decides whether its name goes.
+            yield Change(self._directory_ino(prefix), ITSELF, old, None)
+            return
+        new = self._directory_entry(marker)
+        yield Change(self._directory_ino(prefix), ITSELF, old, new)
+        if path := list(levels(prefix)):  # the root has no parent
+            last = path[-1]
+            yield Change(self._directory_ino(last.parent), last.name, old, new)
+
+    def _ancestor_changes(
+        self, prefix: bytes, revision: int, watched: Container[int], *, is_creation: bool
+    ) -> Iterator[Change]:
+        """Yields the directories down to `prefix` that appear with a new row, or vanish with a deleted one.
+
+        It judges by the present state, which may be newer than the event.
+        """
+        for parent, name, directory in levels(prefix):
+            parent_ino = self._directory_ino(parent)
+            if parent_ino not in watched:
+                continue
+            if revision <= (self._reported_until.get(directory) or 0):
+                continue  # for example, one transaction has created several keys in the directory
+            exists = self._space.is_directory(directory)
+            if is_creation and exists and self._space.is_new(directory, revision):
+                old = None
+            elif not is_creation and not exists:
+                old = self._directory_entry(None)
+            else:
+                continue
+            self._reported_until.keep(directory, self._space.store.revision)
+            yield Change(parent_ino, name, old, self._stored_entry(parent_ino, name))

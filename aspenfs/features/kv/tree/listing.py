@@ -4,9 +4,14 @@ First comes `%value`, if the directory is a key too; then the components in the 
 form. The continuation directory of a long component directly follows the name that is its first piece. A
 position depends only on the name, not on whether it is a file or a directory, so an entry that stays is
 listed exactly once, whatever happens to it or its neighbours.
+
+A *component* is a part of a key between two slashes. One that is too long for a file name is cut into
+*pieces*, and each piece but the last is shown as a *continuation* directory (`vfs/values/paths.py`). A
+*marker* is the row that stores a directory, so that it exists without any key.
 """
 
 from collections.abc import Iterator
+from typing import Final
 
 from aspenfs.features.kv.tree.attributes import is_symlink
 from aspenfs.features.kv.tree.inodes import DirectoryInode
@@ -27,11 +32,16 @@ from aspenfs.vfs.values.paths import (
 )
 
 STEP_BYTES = 8 * MIB  # of the rows that one call of `list_names` passes
-_LISTED_MAX = 2048  # files in `KeySpace.listed`, whose values have 8 KiB at most
-Position = tuple[bytes, int]  # a component, and one of the three stages below
-_VALUE = -1  # the entry `%value`
-_WHOLE = 0  # the component's own entry
-_CONTINUED = 1  # the continuation directory whose first piece is the component
+_LISTED_MAX: Final = 2048  # files in `KeySpace.listed`, whose values have 8 KiB at most
+
+# A position is a component and a kind of entry. Positions compare in the order of the listing. They are plain
+# tuples of plain numbers, since one is built for each listed name.
+Position = tuple[bytes, int]
+_VALUE_ENTRY: Final = -1  # `%value`
+_OWN_ENTRY: Final = 0  # the file or directory that the component names
+_CONTINUATION_ENTRY: Final = 1  # the continuation directory whose first piece is the component
+
+_EXHAUSTED: Final = (None, None, False)  # in place of a `Component`, after the last one
 
 
 def entries(
@@ -45,91 +55,108 @@ def entries(
     that share it.
     """
     prefix = directory.prefix
-    least = directory.name_bytes_min
-    after = None if position is None or position[1] == _VALUE else position[0]
+    name_bytes_min = directory.name_bytes_min  # 0, unless the directory is a continuation
+    after = None
+    if position is not None:
+        last_component, last_kind = position
+        if last_kind != _VALUE_ENTRY:  # `%value` precedes all components, also the empty one
+            after = last_component
     keys = components(rows or space.store, KEYS + prefix, after)
     markers = components(rows or space.store, MARKERS + prefix, after)
-    for raw, record, below, continued in _merged(keys, markers):
+    for component, record, is_directory, has_continuation_marker in _merge(keys, markers):
         # A short component outside a continuation is within all limits, so it is not measured.
-        size = escaped_bytes(raw) if least or len(raw) >= PIECE_RAW_BYTES_MIN else 0
-        if size >= PIECE_BYTES and (piece := first_piece(raw)) != raw:
+        size = escaped_bytes(component) if name_bytes_min or len(component) >= PIECE_RAW_BYTES_MIN else 0
+        if size >= PIECE_BYTES and (piece := first_piece(component)) != component:
             # The continuation comes before the first component that extends `piece`, too long or not.
-            here = (piece, _CONTINUED)
-            if (position is None or position < here) and space.is_directory(prefix + piece):
-                yield here, None
-                position = here
-        if least <= size <= NAME_BYTES_MAX and (below or record is not None):
-            position = (raw, _WHOLE)
-            yield position, None if below else record
-        if continued and first_piece(raw) == raw:
-            position = (raw, _CONTINUED)
+            continuation = (piece, _CONTINUATION_ENTRY)
+            is_unlisted = position is None or position < continuation
+            if is_unlisted and space.is_directory(prefix + piece):
+                position = continuation
+                yield position, None
+        fits_in_name = name_bytes_min <= size <= NAME_BYTES_MAX
+        if fits_in_name and (is_directory or record is not None):
+            position = (component, _OWN_ENTRY)
+            yield position, None if is_directory else record
+        # An empty continuation has only its marker: no longer component leads to it.
+        if has_continuation_marker and first_piece(component) == component:
+            position = (component, _CONTINUATION_ENTRY)
             yield position, None
 
 
-def _merged(
+def _merge(
     keys: Iterator[Component], markers: Iterator[Component]
 ) -> Iterator[tuple[bytes, Record | None, bool, bool]]:
     """Yields each component of the keys and the markers once, in order: the component, the record of its key,
     whether any key or marker is below it, and whether it has the marker of a continuation.
     """
-    # Each is a triple: the component, the record of its own row, and whether any row is below it.
-    key = next(keys, None)
-    marker = next(markers, None)
-    while key is not None or marker is not None:
-        record: Record | None = None
-        below = continued = False
-        if marker is None or (key is not None and key[0] <= marker[0]):
-            assert key is not None  # the loop's condition
-            raw, record, below = key
+    key_component, key_record, has_keys_below = next(keys, _EXHAUSTED)
+    marker_component, marker_record, has_markers_below = next(markers, _EXHAUSTED)
+    while True:
+        if key_component is not None and (marker_component is None or key_component <= marker_component):
+            component = key_component
+        elif marker_component is not None:
+            component = marker_component
         else:
-            raw = marker[0]
-        if marker is not None and marker[0] == raw:
-            # A marker that ends with its component, not with "/", is that of a continuation.
-            continued = marker[1] is not None and raw != b""
-            below = below or marker[2]
-            marker = next(markers, None)
-        if key is not None and key[0] == raw:
-            key = next(keys, None)
-        yield raw, record, below, continued
+            return
+        record: Record | None = None
+        is_directory = False
+        has_continuation_marker = False
+        if marker_component == component:
+            # A marker that ends with its component, not with "/", is that of a continuation. The empty
+            # component has the marker of the listed directory itself.
+            has_continuation_marker = marker_record is not None and component != b""
+            is_directory = has_markers_below
+            marker_component, marker_record, has_markers_below = next(markers, _EXHAUSTED)
+        if key_component == component:
+            record = key_record
+            is_directory = is_directory or has_keys_below
+            key_component, key_record, has_keys_below = next(keys, _EXHAUSTED)
+        yield component, record, is_directory, has_continuation_marker
 
 
 def list_names(
-    space: KeySpace, directory: DirectoryInode, behind: Position | None, limit: int
+    space: KeySpace, directory: DirectoryInode, after: Position | None, limit: int
 ) -> tuple[list[bytes], Position | None]:
-    """Returns up to `limit` names after the position `behind`, and the position to continue from, or None at
+    """Returns up to `limit` names after the position `after`, and the position to continue from, or None at
     the end. It returns fewer names if their values are large.
     """
     names: list[bytes] = []
     if directory.removed:
         return names, None
-    if behind is None and _is_key(space, directory.prefix):
+    if after is None and _is_also_key(space, directory.prefix):
         names.append(VALUE_NAME)
-        behind = (b"", _VALUE)
-    if len(names) < limit:
-        rows = MeteredRows(space.store)
-        # `space.listed` caches the records of the listed files, for one directory until anything changes.
-        state = directory.ino, space.changes, space.store.revision
-        if space.listed_at != state or len(space.listed) > _LISTED_MAX:
-            space.listed = {}
-            space.listed_at = state
-        for position, record in entries(space, directory, behind, rows):
-            raw, stage = behind = position
-            names.append(escape(raw) + CONTINUED if stage == _CONTINUED else escape(raw))
-            if raw and record is not None and not is_symlink(record):
-                space.listed[names[-1]] = KEYS + directory.prefix + raw, record
-            if len(names) == limit or rows.passed_bytes > STEP_BYTES:
-                return names, behind
-    return names, behind if len(names) == limit else None
+        after = (b"", _VALUE_ENTRY)
+    if len(names) >= limit:
+        return names, after
+    rows = MeteredRows(space.store)
+    _drop_outdated_records(space, directory)
+    for position, record in entries(space, directory, after, rows):
+        component, kind = position
+        name = escape(component) + CONTINUED if kind == _CONTINUATION_ENTRY else escape(component)
+        names.append(name)
+        if component and record is not None and not is_symlink(record):
+            space.listed[name] = KEYS + directory.prefix + component, record
+        if len(names) == limit or rows.passed_bytes > STEP_BYTES:
+            return names, position
+    return names, None
+
+
+def _drop_outdated_records(space: KeySpace, directory: DirectoryInode) -> None:
+    """`space.listed` caches the records of the listed files, for one directory until anything changes."""
+    version = directory.ino, space.changes, space.store.revision
+    if space.listed_at != version or len(space.listed) > _LISTED_MAX:
+        space.listed = {}
+        space.listed_at = version
 
 
 def kept_names(space: KeySpace, directory: DirectoryInode) -> list[bytes]:
     """Returns the names of the directories that `list_names` leaves out, since only a watch keeps them."""
-    last = (list(levels(prefix))[-1] for prefix in space.only_kept(directory.prefix))
-    return [level.name for level in last if level.parent == directory.prefix]
+    last_levels = (list(levels(prefix))[-1] for prefix in space.only_kept(directory.prefix))
+    return [level.name for level in last_levels if level.parent == directory.prefix]
 
 
-def _is_key(space: KeySpace, prefix: bytes) -> bool:
+def _is_also_key(space: KeySpace, prefix: bytes) -> bool:
     """Returns whether the directory also has a key of the same name, which it lists as `%value`."""
-    if len(prefix) < 2 or is_continuation(prefix):
+    if len(prefix) < 2 or is_continuation(prefix):  # b"" and b"/" would stand for the empty key
         return False
     return space.store.get(KEYS + prefix[:-1]) is not None and space.is_directory(prefix)
