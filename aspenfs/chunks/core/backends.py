@@ -95,7 +95,7 @@ class ObjectTier(Protocol):
         fails.
         """
 
-    async def secure(self, digests: Sequence[bytes]) -> bool:
+    async def ensure_durable(self, digests: Sequence[bytes]) -> bool:
         """Waits until chunks that are about to be referenced are in the object store. Returns False if the
         cluster uploads nothing.
         """

@@ -92,7 +92,7 @@ class RefcountedChunks:
             if new:
                 await objects.wait_for_room()
                 if objects.writes_through:
-                    await objects.secure(new)
+                    await objects.ensure_durable(new)
         for digest, delta in named.items():
             counts.change(digest, delta)
         operations = [*then, *counts.operations()]

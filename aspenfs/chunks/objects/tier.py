@@ -177,7 +177,7 @@ class BucketTier:
 
     async def unlocated(self, digests: Sequence[bytes]) -> Sequence[bytes]:
         located = [digest for digest in digests if self.catalog.location(digest)]
-        doubtful = list(filter(self.uploader.is_insecure, located))
+        doubtful = list(filter(self.uploader.may_expire, located))
         lasting = set(located).difference(doubtful)
         if doubtful:
             lasting |= await self.catalog.lasting(doubtful)
@@ -228,8 +228,8 @@ class BucketTier:
                 f"the cache is full of chunks that the object store has not accepted yet: {cause}"
             )
 
-    async def secure(self, digests: Sequence[bytes]) -> bool:
-        return await self.uploader.secure(digests)
+    async def ensure_durable(self, digests: Sequence[bytes]) -> bool:
+        return await self.uploader.ensure_durable(digests)
 
     @property
     def takes_chunks(self) -> bool:

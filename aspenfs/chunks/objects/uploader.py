@@ -3,6 +3,9 @@
 An object is uploaded when it is full, when a writer waits for one of its chunks, or after LINGER_S. The queue
 is in memory only; after a restart the leader finds the lost entries (`backlog.py`).
 
+A chunk that no row references stays in the bucket only for a *grace period*. Uploading the chunk begins that
+period, and so does *renewing* one that is there already.
+
 A chunk that is written anew and was not cached is uploaded even if it has a location. So copying a file from
 a backup restores it after its object was lost. If the target belongs to another cluster, the writer instead
 moves such a chunk to the disks, about a second later. Both lists are in memory, and a daemon that ends in
@@ -13,6 +16,7 @@ import logging
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Final
 
 import trio
@@ -35,7 +39,18 @@ logger = logging.getLogger(__name__)
 
 LINGER_S: Final = 1.0
 RETRY_S: Final = 1.0  # after a failure; the bucket has retried with its own pauses before
-_HELD_BYTES_MAX: Final = OBJECT_UPLOADS_MAX * OBJECT_BYTES  # of queued chunks in memory; others are on disk
+_BUFFERED_BYTES_MAX: Final = OBJECT_UPLOADS_MAX * OBJECT_BYTES  # further queued chunks are read from disk
+
+
+@dataclass(slots=True)
+class _PendingChunk:
+    """A chunk that is queued, or part of an upload in flight."""
+
+    length: int
+    is_forced: bool = False  # it is uploaded although the target has it
+    is_urgent: bool = False  # a writer waits for it
+    due_at: float = math.inf  # the end of its LINGER_S
+    buffer: bytes = b""  # its data, which saves reading it again; empty if that is only on disk
 
 
 class ObjectUploader:
@@ -53,30 +68,30 @@ class ObjectUploader:
         self._chunks = chunk_store
         self._is_wanted = is_wanted
         self._now = now_ns
-        self._queue: OrderedDict[bytes, tuple[int, float]] = OrderedDict()  # length, when it is due
-        self._urgent: set[bytes] = set()  # queued, and waited for
-        self._sending: set[bytes] = set()  # taken from the queue, until their upload has ended
-        self._again: set[bytes] = set()  # to be uploaded although the target has them
-        self._held: dict[bytes, bytes] = {}  # the data of queued chunks, which saves reading it again
-        self._held_bytes = 0
-        self._secured_ns: OrderedDict[bytes, int] = OrderedDict()  # when a chunk's grace period began
+        self._queue: OrderedDict[bytes, _PendingChunk] = OrderedDict()  # by digest, the oldest first
+        self._in_flight: set[bytes] = set()  # taken from the queue, until their upload has ended
+        self._grace_began_ns: OrderedDict[bytes, int] = OrderedDict()  # by digest, the oldest first
+        self._urgent_count = 0  # of the chunks in the queue
+        self._buffered_bytes = 0
         self._wake = trio.Event()
-        self._ended = trio.Event()  # set and replaced at the end of each upload
-        self._succeeded_at = self._busy_since = -math.inf
-        self.queued_bytes = self._sending_bytes = 0
+        self._attempt_ended = trio.Event()  # set and replaced at the end of each upload
+        self._succeeded_at = -math.inf
+        self._busy_since = -math.inf
+        self._in_flight_bytes = 0
+        self.queued_bytes = 0
         self.failures = 0
         self.failure: errors.AspenError | None = None  # of the latest upload
 
     def __contains__(self, digest: bytes) -> bool:
-        return digest in self._queue or digest in self._sending
+        return digest in self._queue or digest in self._in_flight
 
     @property
     def is_idle(self) -> bool:
-        return not self._queue and not self._sending
+        return not self._queue and not self._in_flight
 
     @property
     def waiting_bytes(self) -> int:
-        return self.queued_bytes + self._sending_bytes
+        return self.queued_bytes + self._in_flight_bytes
 
     @property
     def stalled_s(self) -> float:
@@ -99,31 +114,33 @@ class ObjectUploader:
         """Queues a local chunk, unless the queue is full. With `again`, even if the target has it."""
         if digest in self or self.is_congested:
             return
-        if self._catalog.is_at_target(digest):
-            if not again:
-                return
-            self._again.add(digest)
-        self._enqueue(digest, self._chunks.length(digest) if data is None else len(data))
-        if data is not None and self._held_bytes + len(data) <= _HELD_BYTES_MAX:
-            self._held[digest] = data
-            self._held_bytes += len(data)
+        is_at_target = self._catalog.is_at_target(digest)
+        if is_at_target and not again:
+            return
+        length = self._chunks.length(digest) if data is None else len(data)
+        chunk = _PendingChunk(length, is_forced=is_at_target)
+        if data is not None and self._buffered_bytes + len(data) <= _BUFFERED_BYTES_MAX:
+            chunk.buffer = data
+            self._buffered_bytes += len(data)
+        self._enqueue(digest, chunk)
 
-    def _enqueue(self, digest: bytes, length: int) -> None:
+    def _enqueue(self, digest: bytes, chunk: _PendingChunk) -> None:
         if self.is_idle:
             self._busy_since = trio.current_time()
-        self._queue[digest] = length, trio.current_time() + LINGER_S
-        self.queued_bytes += length
-        if len(self._queue) == 1 or self._is_due():
+        chunk.due_at = trio.current_time() + LINGER_S
+        self._queue[digest] = chunk
+        self.queued_bytes += chunk.length
+        if len(self._queue) == 1 or self._is_due():  # with an empty queue, `run` has set no timer
             self._wake.set()
 
     # --- waiting ---
 
-    async def secure(self, digests: Sequence[bytes]) -> bool:
+    async def ensure_durable(self, digests: Sequence[bytes]) -> bool:
         """Waits until the chunks are at the target, and will stay long enough to be referenced.
 
         It returns and raises like `wait_while`.
         """
-        return await self.wait_while(self.is_insecure, digests)
+        return await self.wait_while(self.may_expire, digests)
 
     async def wait_while(self, is_lacking: Callable[[bytes], bool], digests: Sequence[bytes]) -> bool:
         """Uploads or renews chunks until `is_lacking` is false for all.
@@ -140,14 +157,18 @@ class ObjectUploader:
             if any(digest in self for digest in lacking):  # they wait their turn, so any progress counts
                 began = trio.current_time() if self.is_advancing else max(began, self._succeeded_at)
             if self.was_refused_since(earlier) or trio.current_time() > began + OBJECT_WAIT_S:
-                late = errors.BucketUnavailable(
+                timeout = errors.BucketUnavailable(
                     f"{len(lacking)} chunks are not uploaded after {OBJECT_WAIT_S} s"
                 )
-                raise (self.failure or late).with_traceback(None)
-            # This hurries the uploads. The chunks that the target has already need only a renewal.
-            stored = [digest for digest in lacking if not self._demand(digest)][:OBJECT_CHUNKS_MAX]
-            if stored and await self._catalog.renew(stored):
-                self._note_secured(stored)
+                raise (self.failure or timeout).with_traceback(None)
+            to_renew = []
+            for digest in lacking:
+                if digest in self or not self._catalog.is_at_target(digest):
+                    self._prioritize(digest)
+                elif len(to_renew) < OBJECT_CHUNKS_MAX:
+                    to_renew.append(digest)
+            if to_renew and await self._catalog.renew(to_renew):
+                self._restart_grace(to_renew)
             else:
                 with trio.move_on_after(RETRY_S):
                     await self.wait_for_attempt()
@@ -155,7 +176,7 @@ class ObjectUploader:
 
     async def wait_for_attempt(self) -> None:
         """Waits until the next upload ends, successfully or not."""
-        await self._ended.wait()
+        await self._attempt_ended.wait()
 
     def was_refused_since(self, earlier: errors.AspenError | None) -> bool:
         """Whether an upload after the failure `earlier` has failed in a way that waiting will not cure."""
@@ -165,32 +186,29 @@ class ObjectUploader:
     def hurry(self) -> None:
         """Uploads the queued chunks now, without waiting for LINGER_S."""
         if self._queue:
-            self._demand(next(reversed(self._queue)))
+            self._prioritize(next(reversed(self._queue)))
 
-    def _demand(self, digest: bytes) -> bool:
-        """Makes a chunk's upload urgent, if this disk has it. Returns False if the target has it already."""
-        if digest in self._sending or digest in self._urgent:
-            return True
-        if digest not in self._queue:
-            if self._catalog.is_at_target(digest):
-                return False
-            if self._chunks.has(digest):
-                self._enqueue(digest, self._chunks.length(digest))
-        if digest in self._queue:
-            self._urgent.add(digest)
+    def _prioritize(self, digest: bytes) -> None:
+        """Makes a chunk's upload urgent, and queues the chunk if necessary."""
+        if digest not in self and self._chunks.has(digest):
+            self._enqueue(digest, _PendingChunk(self._chunks.length(digest)))
+        chunk = self._queue.get(digest)  # None if it is in flight, or not on this disk
+        if chunk is not None and not chunk.is_urgent:
+            chunk.is_urgent = True
+            self._urgent_count += 1
             self._wake.set()
-        return True
 
-    def is_insecure(self, digest: bytes) -> bool:
+    def may_expire(self, digest: bytes) -> bool:
         """Whether a chunk may expire soon, because this node has not uploaded or renewed it lately."""
-        return digest not in self._secured_ns or self._now() - self._secured_ns[digest] > FRESH_NS
+        began_ns = self._grace_began_ns.get(digest)
+        return began_ns is None or self._now() - began_ns > FRESH_NS
 
-    def _note_secured(self, digests: Sequence[bytes]) -> None:
+    def _restart_grace(self, digests: Sequence[bytes]) -> None:
         for digest in digests:
-            self._secured_ns[digest] = self._now()
-            self._secured_ns.move_to_end(digest)
-        while len(self._secured_ns) > CHUNK_FACTS_MAX:
-            self._secured_ns.popitem(last=False)
+            self._grace_began_ns[digest] = self._now()
+            self._grace_began_ns.move_to_end(digest)
+        while len(self._grace_began_ns) > CHUNK_FACTS_MAX:
+            self._grace_began_ns.popitem(last=False)
 
     # --- sending ---
 
@@ -203,41 +221,40 @@ class ObjectUploader:
                     self._wake = trio.Event()
                     with trio.move_on_at(self._due_at()):
                         await self._wake.wait()
-                batch, urgent = self._take()
-                nursery.start_soon(self._send, batch, urgent, slots)
+                nursery.start_soon(self._upload, self._dequeue_batch(), slots)
 
     def _due_at(self) -> float:
-        return next(iter(self._queue.values()))[1] if self._queue else math.inf
+        return next(iter(self._queue.values())).due_at if self._queue else math.inf
 
     def _is_due(self) -> bool:
         is_full = self.queued_bytes >= OBJECT_BYTES or len(self._queue) >= OBJECT_CHUNKS_MAX
-        return is_full or bool(self._urgent) or trio.current_time() >= self._due_at()
+        return is_full or self._urgent_count > 0 or trio.current_time() >= self._due_at()
 
-    def _take(self) -> tuple[dict[bytes, int], set[bytes]]:
-        """Dequeues the chunks for the next object. Returns their lengths by digest, and the urgent ones."""
-        batch: dict[bytes, int] = {}
+    def _dequeue_batch(self) -> dict[bytes, _PendingChunk]:
+        """Takes the chunks for the next object from the queue, and returns them by digest."""
+        batch: dict[bytes, _PendingChunk] = {}
         size = 0
         while self._queue and size < OBJECT_BYTES and len(batch) < OBJECT_CHUNKS_MAX:
-            digest, (length, _) = self._queue.popitem(last=False)
-            batch[digest] = length
-            size += length
+            digest, chunk = self._queue.popitem(last=False)
+            batch[digest] = chunk
+            size += chunk.length
+            if chunk.is_urgent:
+                self._urgent_count -= 1
         self.queued_bytes -= size
-        self._sending_bytes += size
-        self._sending.update(batch)
-        urgent = self._urgent.intersection(batch)
-        self._urgent -= urgent
-        return batch, urgent
+        self._in_flight_bytes += size
+        self._in_flight.update(batch)
+        return batch
 
-    async def _send(self, batch: dict[bytes, int], urgent: set[bytes], slots: trio.Semaphore) -> None:
+    async def _upload(self, batch: dict[bytes, _PendingChunk], slots: trio.Semaphore) -> None:
         """Uploads one object. If that fails, its chunks return to the front of the queue."""
         is_done = False
         chunks = {}
         try:
-            chunks = await self._load(batch, urgent)
+            chunks = await self._load(batch)
             digests = list(chunks)  # `write` empties the dict
             is_done = not chunks or await self._catalog.write(chunks)
             if is_done and digests:
-                self._note_secured(digests)
+                self._restart_grace(digests)
                 self._succeeded_at = trio.current_time()
                 self.failure = None
                 recurring.UPLOADS.succeeded("chunks")
@@ -249,32 +266,32 @@ class ObjectUploader:
             self.failures += 1
             recurring.UPLOADS.failed(error, "chunks", has_condition=True)
             await trio.sleep(RETRY_S)
-        if is_done:
-            self._again.difference_update(batch)
-        else:
-            for digest in reversed(batch):
-                self._enqueue(digest, batch[digest])
+        if not is_done:
+            for digest, chunk in reversed(batch.items()):
+                chunk.is_urgent = False  # a writer that still waits prioritizes it again
+                self._enqueue(digest, chunk)
                 self._queue.move_to_end(digest, last=False)
-        self._sending.difference_update(batch)  # only now, or `_enqueue` would take it for idle
-        self._sending_bytes -= sum(batch.values())
-        if self.is_idle:
+        self._in_flight.difference_update(batch)  # only now, or `_enqueue` would take it for idle
+        self._in_flight_bytes -= sum(chunk.length for chunk in batch.values())
+        if self.is_idle:  # nothing is left to retry, so no later success would clear the failure
             self.failure = None
             recurring.UPLOADS.keep_only()
         slots.release()
-        self._ended.set()
-        self._ended = trio.Event()
+        self._attempt_ended.set()
+        self._attempt_ended = trio.Event()
 
-    async def _load(self, batch: dict[bytes, int], urgent: set[bytes]) -> dict[bytes, bytes]:
+    async def _load(self, batch: dict[bytes, _PendingChunk]) -> dict[bytes, bytes]:
         """Returns the data of the chunks in `batch` that still need uploading and are readable."""
         catalog = self._catalog
         chunks = {}
-        for digest in batch:
-            data = self._held.pop(digest, b"")
-            self._held_bytes -= len(data)
-            if not catalog.can_upload or (catalog.is_at_target(digest) and digest not in self._again):
+        for digest, chunk in batch.items():
+            data = chunk.buffer
+            chunk.buffer = b""
+            self._buffered_bytes -= len(data)
+            if not catalog.can_upload or (catalog.is_at_target(digest) and not chunk.is_forced):
                 continue
-            if digest in urgent or self._is_wanted(digest):
-                if not data:
+            if chunk.is_urgent or self._is_wanted(digest):
+                if not data:  # reading the disk blocks the loop, so other tasks run first
                     await trio.lowlevel.checkpoint()
                 try:
                     chunks[digest] = data or self._chunks.read(digest)

@@ -116,8 +116,8 @@ async def test_unqueued_chunks_are_uploaded_on_demand_and_only_the_latest_are_re
         digests = [s[1].chunk_store.put(b"%d" % number) for number in range(CHUNK_FACTS_MAX + 1)]
         uploader = s[1].objects.tier.uploader
         for some in digests[:1], digests[1:]:
-            assert await uploader.secure(some)
-        assert list(filter(uploader.is_insecure, digests)) == digests[:1]
+            assert await uploader.ensure_durable(some)
+        assert list(filter(uploader.may_expire, digests)) == digests[:1]
 
 
 @virtual

@@ -1,7 +1,8 @@
 """Sends this node's topic requests to the leader's sequencer, in order. Each takes effect at most once.
 
 One batch is under way at a time, and the requests that arrive meanwhile share the next one. When the leader
-fails, the same batch goes to the next leader. Each request times out by itself, unless its caller is patient.
+fails, the same batch goes to the next leader. Each request times out by itself, unless its caller is
+*patient*, which means that it waits through outages, as on a mount with the option `hard` (`patience.py`).
 """
 
 from collections import deque
@@ -18,7 +19,7 @@ from aspenfs.limits import MIB, PROPOSAL_TIMEOUT_MS
 from aspenfs.patience import PATIENCE, is_patient
 from aspenfs.seams import Clock, Entropy
 
-_REQUEST_BYTES: Final = 2_048  # added to the size of each request, which bounds their number too
+_REQUEST_OVERHEAD_BYTES: Final = 2_048  # added to the size of each request, which bounds their number too
 _QUEUE_BYTES_MAX: Final = 128 * MIB  # a largest batch from each connection of the control socket
 _RETRY_S: Final = 0.05
 
@@ -29,12 +30,12 @@ class _QueuedRequest:
     size: int
     deadline_ns: int
     done: Done
-    is_abandoned: bool = False  # its caller has left, or has got the outcome
+    is_settled: bool = False  # nobody waits for it any more: its caller has the outcome, or was cancelled
     is_patient: bool = False  # its caller waits through outages, so `deadline_ns` does not apply
 
     def finish(self, outcome: Any) -> None:
-        if not self.is_abandoned:
-            self.is_abandoned = True
+        if not self.is_settled:
+            self.is_settled = True
             self.done(outcome)
 
 
@@ -52,10 +53,10 @@ class BatchingClient:
         self._queue: deque[_QueuedRequest] = deque()
         self._queue_bytes = 0
         self._serial = 0  # of the next batch, as the last reply has given it
-        self._expected = 0  # the length of the queue at which `_gather` stops waiting
-        self._gathered = host.event()
+        self._expected_length = 0  # the length of the queue at which `_linger` stops waiting
+        self._batch_filled = host.event()
         self._is_running = False  # a batch is under way, or `_run` is about to send one
-        self._is_quiet = True  # requests have lately come one at a time
+        self._has_single_caller = True  # requests have lately come one at a time
 
     async def ask(self, *request: Any, size: int = 0) -> Any:
         """Sends a request of `requests.py`, and returns its result once it is committed.
@@ -64,75 +65,78 @@ class BatchingClient:
         """
         signal = self._host.event()
         promise = Promise(signal)
-        queued = self.post(request, size, promise.keep)
+        queued = self.post(request, size, promise.resolve)
         try:
-            queued.is_patient = PATIENCE.get().lasts()
+            # A caller on a hard mount starts out patient. After each timeout, `is_patient` checks that the
+            # mount is still served and the caller still there. If not, the request's deadline applies again.
+            is_on_hard_mount = PATIENCE.get().lasts()
+            queued.is_patient = is_on_hard_mount
             while queued.is_patient:
                 await self._host.wait(signal, PROPOSAL_TIMEOUT_MS / 1000)
-                queued.is_patient = not queued.is_abandoned and is_patient()
+                queued.is_patient = not queued.is_settled and is_patient()
             return await promise.outcome()
         finally:
-            queued.is_abandoned = True
+            queued.is_settled = True  # a cancelled request is not sent, unless it is in a batch already
 
     def post(self, request: Sequence[Any], size: int, done: Done) -> _QueuedRequest:
         """Queues a request like `ask`, but passes the outcome to `done`. May raise Overloaded."""
         if self._queue_bytes > _QUEUE_BYTES_MAX:
             raise errors.Overloaded("too many requests for topics wait on this node")
         deadline_ns = self._clock.monotonic_ns() + PROPOSAL_TIMEOUT_MS * 1_000_000
-        queued = _QueuedRequest(request, size + _REQUEST_BYTES, deadline_ns, done)
-        if self._is_quiet and not self._is_running and self._start_alone(queued):
+        queued = _QueuedRequest(request, size + _REQUEST_OVERHEAD_BYTES, deadline_ns, done)
+        if self._has_single_caller and not self._is_running and self._try_send_single(queued):
             return queued
         self._queue.append(queued)
         self._queue_bytes += queued.size
-        if len(self._queue) == self._expected:
-            self._gathered.set()
+        if len(self._queue) == self._expected_length:
+            self._batch_filled.set()
         if not self._is_running:
             self._is_running = True
             self._host.spawn(partial(self._run, []))
         return queued
 
-    def _start_alone(self, queued: _QueuedRequest) -> bool:
+    def _try_send_single(self, queued: _QueuedRequest) -> bool:
         """Tries to send a single request at once, which saves a task. Returns whether it was sent.
 
         If the reply has no result, `_run` sends the batch again.
         """
-        batch = self._batch_of([queued])
+        batch = self._new_batch([queued])
         leader = self._host.leader()
 
-        def ended(reply: Any) -> None:
+        def on_reply(reply: Any) -> None:
             try:
                 self._serial, (result,) = reply
-                outcome = _outcome(*result)
+                outcome = _decode_result(*result)
             except (TypeError, ValueError):  # an error, or a reply without a result
                 cause = str(reply) if isinstance(reply, Exception) else ""
                 self._host.spawn(partial(self._run, [queued], batch, cause))
                 return
-            self._is_running = bool(self._queue)
+            self._is_running = bool(self._queue)  # requests that have arrived meanwhile need a task
             if self._is_running:
                 self._host.spawn(partial(self._run, []))
             queued.finish(outcome)
 
-        self._is_running = True
+        self._is_running = True  # first, since `on_reply` resets it
         if leader == self._node:
-            is_started = self._sequencer.start(batch, ended)
+            is_started = self._sequencer.start(batch, on_reply)
         else:
-            is_started = bool(leader) and self._host.start_send(leader, tuple(batch), ended)
+            is_started = bool(leader) and self._host.start_send(leader, tuple(batch), on_reply)
         if not is_started:
             self._is_running = False
         return is_started
 
-    def _batch_of(self, queued_requests: Sequence[_QueuedRequest]) -> RequestBatch:
+    def _new_batch(self, queued_requests: Sequence[_QueuedRequest]) -> RequestBatch:
         requests = [queued.request for queued in queued_requests]
         return RequestBatch(self._node, self._serial, self._entropy.random_bytes(12), requests)
 
-    def _take(self) -> list[_QueuedRequest]:
+    def _dequeue_batch(self) -> list[_QueuedRequest]:
         """Takes as many requests from the queue as fit into one batch, at least one if there is any."""
         requests: list[_QueuedRequest] = []
         size = 0
         while self._queue and (not requests or size + self._queue[0].size <= BATCH_BYTES_MAX):
             request = self._queue.popleft()
             self._queue_bytes -= request.size
-            if not request.is_abandoned:
+            if not request.is_settled:
                 requests.append(request)
                 size += request.size
         return requests
@@ -145,44 +149,44 @@ class BatchingClient:
         If `batch` is given, `requests` was already sent in it, and that failed with the message `cause`.
         """
         try:
-            while requests := requests or self._take():
+            while requests := requests or self._dequeue_batch():
                 began_ns = self._clock.monotonic_ns()
                 try:
-                    batch = batch or self._batch_of(requests)
-                    self._serial, results = await self._deliver(batch, requests, cause)
-                    outcomes = [_outcome(*result) for result in results]
+                    batch = batch or self._new_batch(requests)
+                    self._serial, results = await self._send_with_retries(batch, requests, cause)
+                    outcomes = [_decode_result(*result) for result in results]
                 except Exception as error:  # each caller raises it, and logs it if it is a bug
                     outcomes = [error] * len(requests)
                 batch = None
                 cause = ""
-                self._is_quiet = len(requests) == 1 and not self._queue
+                self._has_single_caller = len(requests) == 1 and not self._queue
                 # A reply may answer only the first requests. The others go into the next batch.
                 for queued, outcome in zip(requests, outcomes, strict=False):
                     queued.finish(outcome)
                 del requests[: len(outcomes)]
                 has_many_callers = len(outcomes) + len(self._queue) > 2
                 if not requests and has_many_callers and self._queue_bytes < BATCH_BYTES_MAX:
-                    await self._gather(len(outcomes), self._clock.monotonic_ns() - began_ns)
+                    await self._linger(len(outcomes), self._clock.monotonic_ns() - began_ns)
         finally:
             self._is_running = False
 
-    async def _gather(self, answered: int, round_trip_ns: int) -> None:
+    async def _linger(self, answered: int, round_trip_ns: int) -> None:
         """Waits briefly for the next requests of the callers that were just answered.
 
         Otherwise they just miss the next batch, and each of their requests takes two round trips.
         """
-        self._expected = len(self._queue) + answered
-        self._gathered = self._host.event()
-        await self._host.wait(self._gathered, min(round_trip_ns // 2, GATHER_NS_MAX) / 1e9)
+        self._expected_length = len(self._queue) + answered
+        self._batch_filled = self._host.event()
+        await self._host.wait(self._batch_filled, min(round_trip_ns // 2, GATHER_NS_MAX) / 1e9)
 
-    async def _deliver(
+    async def _send_with_retries(
         self, batch: RequestBatch, requests: Sequence[_QueuedRequest], cause: str
     ) -> BatchReply:
         """Sends a batch to the leader again and again, until it replies or all requests have timed out."""
         host = self._host
         while True:
             if requests[0].deadline_ns <= self._clock.monotonic_ns():  # the oldest request
-                self._time_out(requests, cause or "there is no leader")
+                self._fail_overdue(requests, cause or "there is no leader")
             try:
                 if (leader := host.leader()) == self._node:
                     return await self._sequencer.submit(batch)
@@ -190,21 +194,21 @@ class BatchingClient:
                     return BatchReply(*await host.send(leader, tuple(batch)))
             except (errors.ClusterError, errors.Closed) as error:
                 cause = str(error)
-            await host.wait(host.event(), _RETRY_S)
+            await host.wait(host.event(), _RETRY_S)  # nobody sets this event, so it sleeps
 
-    def _time_out(self, requests: Sequence[_QueuedRequest], cause: str) -> None:
+    def _fail_overdue(self, requests: Sequence[_QueuedRequest], cause: str) -> None:
         """Fails the overdue requests, also queued ones. Raises NoQuorum if none of the batch is left."""
         text = f"no quorum confirmed the request in time ({cause}); it may still take effect"
         for queued in (*requests, *self._queue):
             if queued.deadline_ns <= self._clock.monotonic_ns() and not queued.is_patient:
                 queued.finish(errors.NoQuorum(text))
-        self._queue = deque(queued for queued in self._queue if not queued.is_abandoned)
+        self._queue = deque(queued for queued in self._queue if not queued.is_settled)
         self._queue_bytes = sum(queued.size for queued in self._queue)
-        if all(queued.is_abandoned for queued in requests):
+        if all(queued.is_settled for queued in requests):
             raise errors.NoQuorum(text)
 
 
-def _outcome(error_name: str, value: Any) -> Any:
+def _decode_result(error_name: str, value: Any) -> Any:
     """Decodes a request's result: `value`, or the error `error_name` with `value` as its message."""
     if not error_name:
         return value

@@ -52,7 +52,7 @@ class BatchReply(NamedTuple):
 
 
 class Promise:
-    """A future: one task sets the outcome with `keep`, and another awaits it with `outcome`."""
+    """A future: one task sets the outcome with `resolve`, and another awaits it with `outcome`."""
 
     __slots__ = ("_outcome", "_signal")
 
@@ -60,7 +60,7 @@ class Promise:
         self._signal = signal
         self._outcome: Any = None
 
-    def keep(self, outcome: Any) -> None:
+    def resolve(self, outcome: Any) -> None:
         self._outcome = outcome
         self._signal.set()
 
@@ -148,7 +148,7 @@ class Sequencer:
     async def submit(self, fields: Sequence[Any]) -> BatchReply:
         """Evaluates a batch, and returns the reply after the commit. Repeat it after a ClusterError."""
         promise = Promise(self._host.event())
-        self.post(fields, promise.keep)
+        self.post(fields, promise.resolve)
         reply: BatchReply = await promise.outcome()
         return reply
 

@@ -33,11 +33,11 @@ async def test_a_deleted_branch_is_no_new_one_without_its_reflog_entry(
         await team.push(TOPIC, last)
     assert await heads.try_set(CALLER, ON_TOPIC)
     await team.push("refs/heads/other", last)
-    assert await heads.seen_by(CALLER) == ON_TOPIC
+    assert await heads.read(CALLER) == ON_TOPIC
 
     await team.push(TOPIC, last)
     await team.push(TOPIC, "")
-    assert await heads.seen_by(CALLER) == last.encode()
+    assert await heads.read(CALLER) == last.encode()
 
     await team.store.txn([], [delete_range(rows.REFLOG, prefix_end(rows.REFLOG))])
-    assert await heads.seen_by(CALLER) == b"f" * 40
+    assert await heads.read(CALLER) == b"f" * 40

@@ -3,12 +3,18 @@
 Git keeps both in the one file HEAD. A checkout sets only the user's own, which all their git commands then
 see. Clones and other programs see the default branch, and setting that ends all own HEADs.
 
-Git compares HEAD with the index, so both are kept in one place: in rows for a work tree in the mount
-(`core/refs/checkouts.py`), and in the host's files for one on its own disk (`core/refs/host_heads.py`).
+Git compares HEAD with the index, so a user's HEAD is kept where their index is. `_load_head` takes the first
+of these that exists:
+
+1. For a work tree on the host's own disk, a file of that host (`core/refs/host_heads.py`).
+2. For a work tree in the mount, a replicated row (`core/refs/checkouts.py`).
+3. The host's file in the form of release 0.6.0, which has only a commit. It is still written while older
+   members keep the cluster from replicating checkouts.
 """
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from enum import Enum, auto
 from typing import Final
 
 from aspenfs import errors
@@ -26,7 +32,15 @@ from aspenfs.vfs.tree import Caller
 # Subcommands of git. `git daemon` and `git http-backend` run the serving ones under the name git.
 _SERVING: Final = (b"upload-pack", b"receive-pack", b"upload-archive--writer")
 _SETTING_DEFAULT: Final = (b"symbolic-ref", b"init", b"clone")
-_DEPLOYING: Final = (b"checkout", b"reset", b"read-tree")
+_UPDATING_WORK_TREE: Final = (b"checkout", b"reset", b"read-tree")
+
+
+class _WorkTree(Enum):
+    """Where a user's work tree is, according to the index that they have last written on this host."""
+
+    IN_MOUNT = auto()
+    ON_DISK = auto()
+    UNKNOWN = auto()  # they have written no index on this host, or none that shows it
 
 
 class OwnHeads:
@@ -41,10 +55,10 @@ class OwnHeads:
     def _repository(self) -> Repository:
         return self._forge.by_id(self._id)
 
-    async def seen_by(self, caller: Caller) -> bytes:
+    async def read(self, caller: Caller) -> bytes:
         """Returns what the caller reads in HEAD, or nothing if that is the default branch."""
         repository = self._repository
-        head = self._stored(caller.uid)
+        head = self._load_head(caller.uid)
         if self._is_default(head) or not self._is_git(caller):
             return b""
         command = self._host.callers.git_command(caller.pid)
@@ -52,10 +66,10 @@ class OwnHeads:
             return b""
         if head.value.startswith(SYMBOLIC):
             # `git branch -m` deletes the old name first, and then moves a HEAD that still has that name.
-            if command != b"branch" and await _is_deleted(repository, head):
-                return await _in_place_of_deleted(repository, head, command)
+            if command != b"branch" and await _is_branch_deleted(repository, head):
+                return await _fallback_for_deleted(repository, head, command)
             return head.value
-        is_pruned = not await _is_stored(repository, head.value)
+        is_pruned = not await _is_stored_object(repository, head.value)
         if is_pruned:
             # Git would fail even to push. HEAD stays detached, or the next reset would move a branch.
             return _default_commit(repository) or b""
@@ -68,14 +82,15 @@ class OwnHeads:
         a ref or a stored commit.
         """
         repository = self._repository
-        if not self._means_own(caller):
+        if not self._writes_own_head(caller):
             return False
         await _check_value(repository, value)
-        if value != repository.refs.get(b"HEAD"):
+        leaves_default_branch = value != repository.refs.get(b"HEAD")
+        if leaves_default_branch:
             await checkouts.try_to_replicate(repository)
         if checkouts.are_replicated(repository):
             head = await self._new_head(caller, value)
-            if self._works_on_disk(caller):
+            if self._has_work_tree_on_disk(caller):
                 await self._set_on_disk(caller.uid, head)
             else:
                 await checkouts.set_head(repository, caller.uid, *head)
@@ -91,14 +106,14 @@ class OwnHeads:
         branch = _branch_of(repository, value)
         if not value.startswith(SYMBOLIC) or repository.refs.get(branch):
             return OwnHead(value)
-        count = reflog.change_count(repository)
+        change_count = reflog.change_count(repository)
         # Somebody may have deleted the branch while git was checking it out.
         has_existed = bool(await reflog.read(repository, [branch], 1))
         if has_existed and not self._host.callers.has_option(caller.pid, b"--orphan"):
             return OwnHead(value)
-        return OwnHead(value, count)
+        return OwnHead(value, unborn_at=change_count)
 
-    def _means_own(self, caller: Caller) -> bool:
+    def _writes_own_head(self, caller: Caller) -> bool:
         """Whether a write of HEAD by the caller is meant for its user's own HEAD."""
         callers = self._host.callers
         if not self._is_git(caller):
@@ -106,12 +121,16 @@ class OwnHeads:
         command = callers.git_command(caller.pid)
         if command in _SETTING_DEFAULT:
             return False
-        if not self._is_default(self._stored(caller.uid)):
+        if not self._is_default(self._load_head(caller.uid)):
             return True  # git changes the HEAD that it has read, as in `reset --soft` without a work tree
-        renames_default_branch = command == b"branch"
-        return not renames_default_branch and callers.names_work_tree(caller.pid) is not False
+        if command == b"branch":
+            return False  # `git branch -m` renames the default branch
+        # Only a git without a work tree sets the default branch. If its arguments cannot be read, the answer
+        # is None, and the write stays with this one user.
+        is_known_to_be_bare = callers.names_work_tree(caller.pid) is False
+        return not is_known_to_be_bare
 
-    async def attach(self, uid: int, default: bytes) -> None:
+    async def reset_to_default(self, uid: int, default: bytes) -> None:
         """Returns one user to the default branch, for which they need no right to set that."""
         if self._disk_head(uid) is not None:
             await self._set_on_disk(uid, OwnHead())
@@ -121,36 +140,39 @@ class OwnHeads:
         await self._host.indexes.set_head(self._id, uid, b"")
 
     @asynccontextmanager
-    async def following_index(self, uid: int) -> AsyncIterator[None]:
+    async def moving_with_index(self, uid: int) -> AsyncIterator[None]:
         """Moves a user's HEAD between rows and the disk, if the block changes where their index is kept.
 
         That cannot wait for `try_set`, since git does not write a HEAD that has the wanted commit already.
         """
-        head = self._stored(uid)
+        head = self._load_head(uid)
         was_on_disk = self._disk_head(uid) is not None
         yield
         if not checkouts.are_replicated(self._repository):
             return
-        is_in_mount = self._host.indexes.is_in_mount(self._id, uid)
-        if is_in_mount is False and not was_on_disk:
+        work_tree = self._work_tree(uid)
+        if work_tree is _WorkTree.ON_DISK and not was_on_disk:
             await self._set_on_disk(uid, head)
-        elif is_in_mount and was_on_disk:
+        elif work_tree is _WorkTree.IN_MOUNT and was_on_disk:
             await checkouts.set_head(self._repository, uid, *head)
             await self._host.indexes.set_head(self._id, uid, b"")
 
-    def _stored(self, uid: int) -> OwnHead:
+    def _load_head(self, uid: int) -> OwnHead:
         """Returns a user's HEAD on this host.
 
         Release 0.7.0 wrote the row for a work tree on a disk too, and left the older file of 0.6.0 in place.
         """
         repository = self._repository
-        head = self._disk_head(uid) or checkouts.own_head(repository, uid)
-        return head or OwnHead(host_heads.commit_in(repository, self._host.indexes.head(self._id, uid)))
+        if head := self._disk_head(uid) or checkouts.own_head(repository, uid):
+            return head
+        older_file = self._host.indexes.head(self._id, uid)
+        return OwnHead(host_heads.commit_in(repository, older_file))
 
     def _is_default(self, head: OwnHead) -> bool:
         return head.value in (b"", self._repository.refs.get(b"HEAD"))
 
     def _disk_head(self, uid: int) -> OwnHead | None:
+        """Returns the HEAD of a user's work tree on this host's disk, or None if they have no such tree."""
         head = host_heads.disk_head_in(self._repository, self._host.indexes.head(self._id, uid))
         return None if head is None or self._has_replicated_index(uid) else head
 
@@ -159,18 +181,23 @@ class OwnHeads:
             file = await host_heads.begin_on_disk(self._repository, head)
             await self._host.indexes.set_head(self._id, uid, file)
 
-    def _has_replicated_index(self, uid: int) -> bool:
-        """Whether the user's index on this host is the replicated one, or will be when git looks for it."""
+    def _work_tree(self, uid: int) -> _WorkTree:
         is_in_mount = self._host.indexes.is_in_mount(self._id, uid)
         if is_in_mount is None:
-            return checkouts.checked_out(self._repository, uid) is not None
-        return is_in_mount
+            return _WorkTree.UNKNOWN
+        return _WorkTree.IN_MOUNT if is_in_mount else _WorkTree.ON_DISK
 
-    def _works_on_disk(self, caller: Caller) -> bool:
+    def _has_replicated_index(self, uid: int) -> bool:
+        """Whether the user's index on this host is the replicated one, or will be when git looks for it."""
+        work_tree = self._work_tree(uid)
+        if work_tree is _WorkTree.UNKNOWN:  # they may have checked out on another host
+            return checkouts.checked_out(self._repository, uid) is not None
+        return work_tree is _WorkTree.IN_MOUNT
+
+    def _has_work_tree_on_disk(self, caller: Caller) -> bool:
         if self._has_replicated_index(caller.uid):
             return False
-        has_index_on_disk = self._host.indexes.is_in_mount(self._id, caller.uid) is False
-        if has_index_on_disk or self._disk_head(caller.uid) is not None:
+        if self._work_tree(caller.uid) is _WorkTree.ON_DISK or self._disk_head(caller.uid) is not None:
             return True
         # The index is empty, or GIT_INDEX_FILE names another. Git runs in its work tree, if it has one.
         callers = self._host.callers
@@ -190,7 +217,7 @@ def _default_commit(repository: Repository) -> bytes | None:
     return repository.refs.get(_branch_of(repository, b"HEAD"))
 
 
-async def _is_deleted(repository: Repository, head: OwnHead) -> bool:
+async def _is_branch_deleted(repository: Repository, head: OwnHead) -> bool:
     """Whether the branch of a HEAD is missing, and is not known to be waiting for its first commit."""
     branch = _branch_of(repository, head.value)
     if repository.refs.get(branch):
@@ -198,26 +225,27 @@ async def _is_deleted(repository: Repository, head: OwnHead) -> bool:
     return head.unborn_at is None or not await reflog.is_unchanged_since(repository, branch, head.unborn_at)
 
 
-async def _in_place_of_deleted(repository: Repository, head: OwnHead, command: bytes | None) -> bytes:
+async def _fallback_for_deleted(repository: Repository, head: OwnHead, command: bytes | None) -> bytes:
     """Returns a detached HEAD. Git would take the deleted branch for a new one, and reset to no files."""
     for entry in await reflog.read(repository, [_branch_of(repository, head.value)], 1):
         _, old, new = entry.change
-        if old and new is None and await _is_stored(repository, old):
+        is_deletion = new is None
+        if old and is_deletion and await _is_stored_object(repository, old):
             return old
     # The last commit is unknown or pruned. Any other would change the files, so a deploy must name one.
     no_commit = b"f" * repository.object_format.digits  # an id that names no object
-    if command in _DEPLOYING:
+    if command in _UPDATING_WORK_TREE:
         return no_commit
     return _default_commit(repository) or no_commit
 
 
-async def _is_stored(repository: Repository, value: bytes) -> bool:
+async def _is_stored_object(repository: Repository, value: bytes) -> bool:
     return bool(OBJECT_ID.fullmatch(value) and await repository.find(bytes.fromhex(value.decode())))
 
 
 async def _check_value(repository: Repository, value: bytes) -> None:
     if value.startswith(SYMBOLIC + b"refs/"):
         return
-    if not await _is_stored(repository, value):
+    if not await _is_stored_object(repository, value):
         raise errors.InvalidArgument("HEAD must name a ref below refs/, or a stored commit")
     await check_commit(repository, value)

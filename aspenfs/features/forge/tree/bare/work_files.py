@@ -113,7 +113,7 @@ class WorkFiles:
         if new_name == _INDEX:
             content = file.spool.read(0, file.size)
             with logging_refusal(caller.uid, _INDEX):
-                async with self.heads.following_index(caller.uid):
+                async with self.heads.moving_with_index(caller.uid):
                     await self._replicated(caller).publish(file, self._index(caller))
             await self._host.indexes.save(self._id, caller.uid, content, file.time_ns)
             # The former index counts too: a commit or a checkout may have moved HEAD after writing it.
@@ -143,7 +143,7 @@ class WorkFiles:
 
     async def _head(self, caller: Caller) -> bytes:
         """Returns the name of the ref that the caller is on, or the commit's id if its HEAD is detached."""
-        own_head = await self.heads.seen_by(caller)
+        own_head = await self.heads.read(caller)
         return own_head.removeprefix(SYMBOLIC) or b"HEAD"
 
     def is_commit_message(self, file: LocalFile, caller: Caller) -> bool:
