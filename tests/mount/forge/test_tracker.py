@@ -36,9 +36,7 @@ def test_an_assignee_that_the_host_does_not_know_is_accepted_with_a_warning(moun
     ):
         printed = says(mount, f"issue {line} --json")
         assert ("rooot" in json.loads(printed.splitlines()[-1])["assignees"]) == is_warned
-        assert (
-            printed.count("aspen: warning") == printed.count("warning: there is no rooot here") == is_warned
-        )
+        assert printed.count("aspen: warning") == printed.count("warning: rooot is not known") == is_warned
 
 
 def test_an_issue_from_its_opening_to_its_end(mount: Mount) -> None:

@@ -287,7 +287,7 @@ class Source:
                 advice = "to trust a private CA, set git's http.sslCAInfo"
             raise Failure(f"{server}: {quoted(str(error), self._hidden)}", advice=advice) from None
         if answer.is_rate_limited or answer.status in _LIMITS.retried:
-            cause = "rate limit reached" if answer.is_rate_limited else f"status {answer.status}"
+            cause = "its rate limit is reached" if answer.is_rate_limited else f"status {answer.status}"
             raise Failure(f"{server}: {cause}", advice=advice)
         return answer
 

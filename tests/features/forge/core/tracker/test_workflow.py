@@ -166,6 +166,6 @@ async def test_a_rebase_with_a_further_commit_updates_the_patch(team: Team):
 async def test_a_reviewer_must_be_known_to_the_host_or_to_the_policy(team: Team):
     await team.propose()
     tracker = Tracker(team.repository, team.forge.clock, None, None, {"dee"}.__contains__)
-    with pytest.raises(errors.InvalidArgument, match="no bbo here"):
+    with pytest.raises(errors.InvalidArgument, match="bbo is not known on this host"):
         await tracker.request_review(1, ANN, ["bob", "bbo"])
     assert (await tracker.request_review(1, ANN, ["bob", "dee"])).requested_reviewers == ("bob", "dee")
