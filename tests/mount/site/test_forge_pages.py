@@ -707,7 +707,7 @@ def test_a_draft_is_retargeted_reviewed_and_merged_without_its_branch(site: Site
     step("draft", "no\n", "patch ready #", "ready")
     assert (patch / "status").read_text() == "ready\n"
     assert " top\n" in (patch / "diff").read_text() == ann.get(f"{here}/changes?raw=1").response.text
-    assert "no bbo here" in alert(ann.submit(ann.get(here), "reviewers", 400, reviewers="bbo"))
+    assert "bbo is not known" in alert(ann.submit(ann.get(here), "reviewers", 400, reviewers="bbo"))
     step("reviewers/bob", "", "review request # bob", "reviewers", reviewers="bob")
     assert f"{work.name} · patch #1" in site.bob.get("/waiting").text("#review")
     if way == "page":

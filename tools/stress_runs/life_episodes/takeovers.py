@@ -188,7 +188,7 @@ def _programs(world: World, rng: random.Random, node: Node) -> Iterator[list[Fau
     """Runs the programs on a node during the body, which gets the list of its faults. Then judges them."""
     world.explain(
         *ABSENT,
-        r"in the memory of the previous daemon",
+        r"in the memory of the previous daemon|lost when the daemon restarted",
         r"has not stored yet is lost|unsaved data of an open file was lost",
     )
     world.explain(r"may not be stored: (secrets|forge|cluster)/")
