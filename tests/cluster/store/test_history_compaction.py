@@ -281,6 +281,18 @@ def test_the_history_takes_an_eighth_of_the_least_free_space(long_history) -> No
     trio.run(main)
 
 
+def test_the_long_history_ends_on_a_full_disk(long_history, monkeypatch) -> None:
+    async def main() -> None:
+        await long_history.store.require_level(levels.LONG_HISTORY)
+        await long_history.write(300)
+        assert await long_history.size_after_turn() > 2.9
+        # The disk still reports free space, as under a quota, so the bound by free space does not apply.
+        monkeypatch.setattr(type(long_history.store.space), "is_full", True)
+        assert 0.9 < await long_history.size_after_turn() < 1.02
+
+    trio.run(main)
+
+
 def test_leases_expire_between_the_steps_of_a_long_compaction(long_history, monkeypatch) -> None:
     async def main() -> None:
         await store.txn([], [retention.setting(0)])
