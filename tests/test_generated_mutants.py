@@ -1,0 +1,149 @@
+"""`tools/mutants --generate`: the faults that it makes, and whole runs on a small project of its own."""
+
+import os
+import shutil
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from tools.mutation.campaign import GUARDS
+from tools.mutation.faults import add_switches
+
+ROOT = Path(__file__).resolve().parents[1]
+PRODUCT = """def is_expired(age, is_pinned):
+    return age > 7 and not is_pinned
+
+
+def count_down(number):
+    while number > 0:
+        number -= 1
+
+
+def untested(name):
+    return name == "root"
+"""
+TESTS = """import os, subprocess, sys, tempfile, threading
+from product import count_down, is_expired
+
+
+def test_slow():
+    threading.Event().wait(0.2)
+    assert is_expired(30, False)
+
+
+def test_quick():
+    assert is_expired(8, False)
+
+
+def test_in_another_process():
+    script = "import product; assert not product.is_expired(1, False)"
+    subprocess.run([sys.executable, "-c", script], check=True)
+
+
+def test_that_fails():
+    assert is_expired(7, True)
+
+
+def test_count_down():
+    daemon = subprocess.Popen(["setsid", "sleep", "1000"])
+    with open(os.environ["LEFTOVERS"], "a") as file:
+        print(daemon.pid, tempfile.mkdtemp(), file=file)
+    count_down(0)
+"""
+
+
+@pytest.fixture
+def project(tmp_path):
+    root = tmp_path / "project"
+    shutil.copytree(ROOT / "tools/mutation", root / "tools/mutation")
+    shutil.copy(ROOT / "tools/mutants", root / "tools")
+    (root / "tests").mkdir()
+    (root / GUARDS).write_text('"product.py" = ["tests"]\n')
+    (root / "product.py").write_text(PRODUCT)
+    (root / "tests/test_product.py").write_text(TESTS)
+    subprocess.run(["git", "init", "-q"], cwd=root, check=True)
+    return root
+
+
+def generate(project, *arguments):
+    """Returns the exit code and the lines of the output."""
+    settings = {"LEFTOVERS": str(project.parent / "leftovers"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    done = subprocess.run(
+        [sys.executable, project / "tools/mutants", "--generate", *arguments],
+        env=os.environ | settings,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        check=False,
+    )
+    assert (project / "product.py").read_text() == PRODUCT
+    return done.returncode, [line for line in done.stdout.splitlines() if line]
+
+
+def changes(statement):
+    _, faults = add_switches("a.py", f"async def function():\n    {statement}", 1)
+    return [fault.change.replace("`", "") for fault in faults]
+
+
+def test_each_condition_is_negated_and_dropped_and_each_boundary_moves():
+    assert changes("if a: pass") == ["a is negated", "a is always true", "a is always false"]
+    assert changes("while a: pass") == ["a is negated", "a is always false"]
+    assert changes("[x for x in y if a or not await b]") == [
+        *("a is negated", "a is always false"),
+        *("await b is negated", "await b is always true"),
+    ]
+    assert changes("return a < b >= c")[3:] == [
+        "a < b >= c becomes a <= b >= c",
+        "a < b >= c becomes a < b > c",
+    ]
+    assert changes("assert a < b") == changes("return size or 0") == changes("while True: pass") == []
+
+
+def test_a_run_finds_the_survivors_and_a_hanging_test_leaves_nothing_behind(project):
+    code, lines = generate(project)
+    test = "tests/test_product.py::test"
+    assert lines == [
+        f"unusable  {test}_that_fails fails without a fault, too",
+        f"caught  product.py:2  `age > 7` is negated  {test}_quick",
+        f"caught  product.py:2  `age > 7` is always true  {test}_in_another_process",
+        "missed  product.py:2  `age > 7` becomes `age >= 7`  (no test has such a case)",
+        f"caught  product.py:2  `is_pinned` is negated  {test}_quick",
+        "missed  product.py:2  `is_pinned` is always false  (no test has such a case)",
+        f"caught  product.py:6  `number > 0` is negated  {test}_count_down hangs",
+        "missed  product.py:6  `number > 0` is always false  (no test has such a case)",
+        "missed  product.py:6  `number > 0` becomes `number >= 0`  (tests that pass with it: 1)",
+        "unreached  product.py:11",
+        "product.py: 11 generated, 4 caught, 4 missed, 3 unreached, 0 untried",
+    ]
+    assert code == 1
+    leftovers = (project.parent / "leftovers").read_text().splitlines()
+    assert len(leftovers) == 4  # the first run, two faults, and the run that confirms the hang
+    for pid, directory in map(str.split, leftovers):
+        assert not Path("/proc", pid).exists()
+        assert not Path(directory).exists()
+
+
+def test_a_seed_repeats_its_sample_and_the_time_limit_is_no_failure(project):
+    sample = "product.py:2", "--sample", "3", "--seed", "1"
+    _, lines = generate(project, *sample)
+    assert lines[-1].startswith("product.py: 3 generated")
+    _, again = generate(project, *sample)
+    assert [line.split("  ")[:3] for line in again] == [line.split("  ")[:3] for line in lines]
+    code, lines = generate(project, *sample, "--minutes", "1e-9")
+    assert (code, lines[-1]) == (0, "product.py: 3 generated, 0 caught, 0 missed, 0 unreached, 3 untried")
+
+
+def test_a_path_outside_the_copy_is_refused(project):
+    code, (message,) = generate(project, str(project / "product.py"))
+    assert code == 1
+    assert "relative to the project's root" in message
+
+
+def test_the_listed_guards_and_their_tests_exist():
+    guards = tomllib.loads((ROOT / GUARDS).read_text())
+    names = [*guards, *(test for tests in guards.values() for test in tests)]
+    assert guards
+    assert not [name for name in names if not (ROOT / name).exists()]

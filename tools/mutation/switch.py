@@ -1,0 +1,76 @@
+"""Turns one fault on in the rewritten files, and records the faults that a test reaches.
+
+This module is copied to the root of the project's copy. Its state is in a mapped file beside it, so the
+daemons and commands that a test starts have the same fault, and their conditions count as reached too.
+"""
+
+import mmap
+import operator
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+NO_FAULT: Final = 0  # faults are numbered from 1
+REACHED: Final = 1  # the condition was evaluated
+DIFFERS: Final = 2  # and the fault would have changed its result at least once
+
+with Path(__file__).with_suffix(".state").open("r+b") as _file:
+    # Element 0 is the number of the fault that is on. Element n is the mark of fault n.
+    _state: Final = memoryview(mmap.mmap(_file.fileno(), 0)).cast("I")
+
+
+def turn_on(number: int) -> None:
+    _state[0] = number
+
+
+def take_marks() -> list[tuple[int, int]]:
+    """Returns the number and mark of each fault that was reached since the last call."""
+    marks = [(number, mark) for number, mark in enumerate(_state) if number and mark]
+    for number, _ in marks:
+        _state[number] = 0
+    return marks
+
+
+def _choose(number: int, right: Any, wrong: bool) -> Any:
+    if bool(right) != wrong:
+        _state[number] = DIFFERS
+    elif not _state[number]:
+        _state[number] = REACHED
+    return wrong if _state[0] == number else right
+
+
+def condition(value: Any, negated: int, always_true: int, always_false: int) -> Any:
+    """Returns the value of a condition. The other arguments are the numbers of its faults, or NO_FAULT."""
+    value = _choose(negated, value, not value)
+    if always_true:
+        value = _choose(always_true, value, True)
+    if always_false:
+        value = _choose(always_false, value, False)
+    return value
+
+
+class Operand:
+    """An operand of <, <=, > or >=. `number` is the fault that moves the boundary of the operator after it.
+
+    Wrapping the operands keeps the order of evaluation in a chain such as `0 <= low < high()`.
+    """
+
+    def __init__(self, value: Any, number: int) -> None:
+        self._value = value
+        self._number = number
+
+    def _compare(self, other: "Operand", right: Callable[..., Any], wrong: Callable[..., Any]) -> Any:
+        operands = self._value, other._value
+        return _choose(self._number, right(*operands), bool(wrong(*operands)))
+
+    def __lt__(self, other: "Operand") -> Any:
+        return self._compare(other, operator.lt, operator.le)
+
+    def __le__(self, other: "Operand") -> Any:
+        return self._compare(other, operator.le, operator.lt)
+
+    def __gt__(self, other: "Operand") -> Any:
+        return self._compare(other, operator.gt, operator.ge)
+
+    def __ge__(self, other: "Operand") -> Any:
+        return self._compare(other, operator.ge, operator.gt)
