@@ -181,3 +181,56 @@ async def test_the_journal_loses_a_value_that_the_history_has_dropped(store):
     assert rows_with(store, b"hunter2")
     await erase(store)
     assert rows_with(store, b"hunter2") == []
+
+
+async def write_each(store, key, *values):
+    for value in values:
+        await store.txn([], [put(key, value)])
+
+
+def readable_values(store, key):
+    return [value.record.value for value in store.past_values(key)]
+
+
+@in_trio
+async def test_a_dry_run_names_the_key_and_erases_nothing(store):
+    await write_each(store, KEY, b"hunter2", b"clean")
+    items = []
+
+    async def collect(item):
+        items.append(item)
+
+    await forget(store, SimpleNamespace(params={"name": KEY[2:], "dry_run": True}, item=collect))
+    assert items == [{"erased": KEY[2:]}]
+    assert readable_values(store, KEY) == [b"clean", b"hunter2"]
+
+
+@in_trio
+async def test_the_version_before_the_mistake_stays_if_it_has_the_present_bytes(store):
+    await write_each(store, KEY, b"clean")
+    before_mistake = store.revision
+    await write_each(store, KEY, b"hunter2", b"clean")
+    await erase(store)
+    assert rows_with(store, b"hunter2") == []
+    assert store.get(KEY, revision=before_mistake).value == b"clean"
+
+
+@in_trio
+async def test_the_backup_of_the_key_is_erased_and_that_of_a_longer_name_is_not(store):
+    await write_each(store, KEY + b"~", b"hunter2", b"last")
+    await write_each(store, KEY + b"2~", b"other", b"last")
+    await write_each(store, KEY, b"clean")
+    assert await erase(store) == [{"erased": b"app/conf~"}, {"present": b"app/conf~"}]
+    assert rows_with(store, b"hunter2") == []
+    assert readable_values(store, KEY + b"2~") == [b"last", b"other"]
+
+
+@in_trio
+async def test_the_target_of_a_rename_keeps_its_own_earlier_and_later_values(store):
+    await write_each(store, b"k/other", b"earlier")
+    await write_each(store, KEY, b"hunter2")
+    await store.txn([], [delete(KEY), delete(b"k/other"), put(b"k/other", b"hunter2")])
+    await write_each(store, b"k/other", b"later", b"last")
+    assert await erase(store) == [{"erased": b"app/conf"}, {"erased": b"other"}]
+    assert rows_with(store, b"hunter2") == []
+    assert readable_values(store, b"k/other") == [b"last", b"later", b"earlier"]

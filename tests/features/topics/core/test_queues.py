@@ -344,3 +344,15 @@ def test_the_check_finds_a_lost_row_of_a_job(kind, text):
         assert any(text in fault for _, fault in check.faults(node.store))
 
     play()
+
+
+@alone
+async def test_a_late_job_stays_for_a_day_although_others_finish_in_its_hour(node, topics):
+    await queue(topics, b"late", b"early")
+    await work(topics, fails=[b"late"])
+    await node.after(5 * HOUR_MS)
+    assert await work(topics) == [b"late"]
+    await publish(topics, b"next")
+    assert await work(topics) == [b"next"]
+    await node.after(DAY_MS - 1)
+    assert kept(topics) == [b"late", b"early", b"next"]
