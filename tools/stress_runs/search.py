@@ -84,6 +84,7 @@ def all_steps(seed: int) -> dict[str, str]:
         **long_tests(),
         "properties": "tools/test --fast -n0 -m hypothesis --hypothesis-profile explore",
         **{f"mutants/{name}": f"tools/mutants {name}" for name in mutants},
+        "mutants/generated": f"tools/mutants --generate --sample 100 --seed {seed} --minutes 20",
     }
 
 
