@@ -122,7 +122,7 @@ async def test_a_bug_in_one_repository_does_not_end_the_turn(
     monkeypatch.setattr(maintenance, "remove_leftovers", Mock(side_effect=KeyError("bug")))
     await maintenance.maintain_repositories(team.forge, GitHost(tmp_path / "host"))
     assert [one.message for one in caplog.records if one.exc_info] == [
-        "upkeep of r failed",
+        "maintenance of r failed",
         "maintenance of s failed",
     ]
     caplog.clear()
