@@ -85,8 +85,8 @@ def test_wrong_counts_are_refused(shares: int, threshold: int) -> None:
 @pytest.mark.parametrize(
     ("shares", "cause"),
     [
-        ([], "0 shares"),
-        ([b"ab\1"], "1 shares"),
+        ([], "needed, got 0"),
+        ([b"ab\1"], "needed, got 1"),
         ([b"ab\1", b"ab\1"], "twice"),
         ([b"ab\1", b"cd\2", b"ef\1"], "twice"),
         ([b"ab\1", b"abc\2"], "length"),

@@ -73,7 +73,7 @@ def test_what_an_alias_stands_for_is_encrypted_in_its_place() -> None:
         ("ini", '[s]\na = """hunter2""" b\n', "line 2: the value of 'a' has text after its closing quote"),
         ("yaml", "", "the file is empty"),
         ("yaml", "- a\n", "line 1: the top level must be a mapping, not a list"),
-        ("yaml", "hunter2\n", "line 1: a single value"),
+        ("yaml", "hunter2\n", "line 1: the top level must be a mapping, not a single value"),
         ("yaml", "a: 1\nb: hunter2: 3\n", "line 2: invalid YAML"),
         ("yaml", "a: 1\n1: x\n", "line 2: a key must be a string"),
         ("yaml", "[a]: x\n", "line 1: a key must be a string"),
@@ -83,11 +83,11 @@ def test_what_an_alias_stands_for_is_encrypted_in_its_place() -> None:
         ("yaml", "a: \0\n", "invalid YAML"),
         ("yaml", "zip: 01234\n", "zip: a number begins with 0"),
         ("yaml", "id: 12345678901234567890\n", "id: a number has more digits"),
-        ("yaml", "a: 1\nsops: {mac: x}\n", "already encrypted"),
+        ("yaml", "a: 1\nsops: {mac: x}\n", "the file is already encrypted"),
         ("json", "[1]", "line 1: the top level must be a JSON object"),
         ("json", '{"a": 1,\n"a": 2}', "line 2: the key 'a' appears twice"),
         ("json", '{"a": 1,\n}', "line 2: invalid JSON: expected a key"),
-        ("json", '{"a": "hunter2}', "line 1: no JSON"),
+        ("json", '{"a": "hunter2}', "line 1: invalid JSON"),
         ("json", '{"a": 1} hunter2', "line 1: there is data after"),
         ("json", '{"a": 12345678901234567890}', "a: a number has more digits"),
         ("json", '{"a": 1e999}', "line 1: a number is too large"),
@@ -96,7 +96,7 @@ def test_what_an_alias_stands_for_is_encrypted_in_its_place() -> None:
         ("ini", "[s]\nhunter2\n", "line 2: expected"),
         ("ini", "[s]\na=1\na=2\n", "line 3: the key 'a' appears twice"),
         ("ini", "[s]\n[t]\n[s]\n", "line 3: the section 's' appears twice"),
-        ("ini", "[s]\na=hunter;2\n", "s.a: holds # or ;"),
+        ("ini", "[s]\na=hunter;2\n", "s.a: contains # or ;"),
     ],
 )
 def test_what_can_not_be_encrypted_is_refused_by_place(format: str, plain: str, cause: str) -> None:
@@ -202,7 +202,7 @@ RULE = f"age: {RECIPIENTS[0]}"
         ("creation_rules: [5]", "rule 1 must be a mapping"),
         ("creation_rules: 5", "rule 1 must be a mapping"),
         ("creation_rules: [{path_regex: '('}]", "path_regex: invalid regular expression"),
-        ("creation_rules: [{age: age1xyz}]", "number 1: line 1: a damaged recipient"),
+        ("creation_rules: [{age: age1xyz}]", "rule 1: line 1: malformed recipient"),
         ("creation_rules: [{path_regex: x}]", "no creation rule matches a.yaml"),
         ("creation_rules: [{}]", "rule 1: no recipients were given"),
         (
@@ -277,7 +277,7 @@ def test_a_key_of_another_kind_is_refused_with_its_cause() -> None:
     metadata = replace(found.metadata, groups=[[MasterKey("pgp", {"fp": "AB", "enc": "wrapped"})]])
     with pytest.raises(errors.AccessDenied):
         data_keys.data_key(metadata, [])
-    with pytest.raises(errors.InvalidArgument, match="5 bytes"):
+    with pytest.raises(errors.InvalidArgument, match="bytes long, not 5"):
         data_keys.data_key(metadata, [], lambda _: b"short")
     with pytest.raises(errors.NotSupported, match="age recipients only"):
         found.rotated(metadata, ENTROPY, CLOCK)

@@ -33,9 +33,12 @@ def test_the_values_of_a_file() -> None:
     [
         ((r" +mac: .*\n", ""), r"^sops\.mac is missing"),
         ((r"app: read", "app: root"), r"^sops\.mac does not match"),
-        ((r"(?s)\nsops:.*", "\n"), "^not encrypted"),
+        ((r"(?s)\nsops:.*", "\n"), "^the file is not encrypted"),
         ((r"unseal: \[.*", "unseal: [one]"), r"^unseal\.0: is not encrypted"),
-        ((r"-----BEGIN AGE", "-----BEGIN PGP"), f"^sops: the data key for {RECIPIENTS[0]}: armor"),
+        (
+            (r"-----BEGIN AGE", "-----BEGIN PGP"),
+            f"^sops: the data key for {RECIPIENTS[0]}: invalid age armor",
+        ),
     ],
 )
 def test_a_file_that_was_changed_gives_nothing(change: tuple[str, str], cause: str) -> None:

@@ -96,7 +96,7 @@ def test_a_rekey_takes_effect_only_with_a_new_file_of_its_shares(alone, aspen, s
     rekey = "secrets rekey --shares 2 --threshold 2 --json --output"
     assert "inside a mount" in aspen(f"{rekey} {alone.mountpoint}/files/shares", REFUSED, former)
     aspen(f"{rekey} -", USAGE, former)
-    assert "2 shares are needed" in aspen(f"{rekey} {file}", REFUSED, shares[0])
+    assert "2 key shares are needed" in aspen(f"{rekey} {file}", REFUSED, shares[0])
     with monkeypatch.context() as patch:
         patch.setattr("aspenfs.host.user_files.sync", Mock(side_effect=[None, FULL]))  # after the trial
         assert "keep the former key shares" in aspen(f"{rekey} {file}", REFUSED, former)
@@ -169,7 +169,7 @@ def test_a_token_is_saved_in_a_new_file(alone, aspen):
 
 def test_after_rekey_only_the_new_shares_open_the_secrets(aspen: Aspen, shares: list[str]) -> None:
     former = "".join(shares)
-    assert "2 shares are needed" in aspen("secrets rekey", REFUSED, shares[0])
+    assert "2 key shares are needed" in aspen("secrets rekey", REFUSED, shares[0])
     assert aspen("secrets read sys/rekey/init --field started") == "false\n"
     shares[:] = aspen("secrets rekey --shares 3 --threshold 2", stdin=former).splitlines(keepends=True)
     aspen("secrets seal")
@@ -210,7 +210,7 @@ def test_fields_come_as_json_or_from_a_hidden_prompt(aspen: Aspen) -> None:
     assert aspen("secrets get secret/fields --field ports") == "[1, 2]\n"
     assert "hunter2" not in aspen("secrets put secret/fields password", stdin="hunter2\n")
     assert aspen("secrets get secret/fields") == "password  hunter2\n"
-    assert "there are password" in aspen("secrets get secret/fields --field ports", REFUSED)
+    assert "available fields: password" in aspen("secrets get secret/fields --field ports", REFUSED)
     aspen("secrets delete secret/metadata/fields")
     assert "no such secret" in aspen("secrets get secret/fields", REFUSED)
 
@@ -421,13 +421,18 @@ def test_the_daemon_reveals_that_both_ends_of_a_trail_are_missing(alone: Mount, 
         ("secrets destroy secret/typo -v 1", b"", REFUSED, "secret/typo: no such secret"),
         ("secrets destroy secret/x", b"", USAGE, "--versions NUMBER"),
         ("secrets read secret/data/typo", b"", REFUSED, "there is nothing at secret/data/typo"),
-        ("secrets get typo/x", b"", REFUSED, "begins with its mount, as in secret/typo/x"),
+        ("secrets get typo/x", b"", REFUSED, "must begin with its mount, as in secret/typo/x"),
         ("secrets allow 4714 kv/app/", b"", REFUSED, "write keys/ in place of kv/"),
         ("secrets get secrets/secret/absent", b"", REFUSED, "aspen: secret/absent: no such secret"),
-        ("secrets get /mnt/aspen/secrets/secret/x", b"", REFUSED, "begins with its mount, as in secret/x"),
+        (
+            "secrets get /mnt/aspen/secrets/secret/x",
+            b"",
+            REFUSED,
+            "must begin with its mount, as in secret/x",
+        ),
         ("secrets get transit/x", b"", REFUSED, "`aspen secrets read transit/x` reads any path"),
         ("secrets put secret/x =1", b"", USAGE, "must have the form NAME=VALUE"),
-        ("secrets put secret/x a=1 a=2", b"", USAGE, "a comes twice"),
+        ("secrets put secret/x a=1 a=2", b"", USAGE, "a is given twice"),
         ("secrets put secret/x a=-", b"\xff", REFUSED, "into the file below secrets/"),
         ("secrets put secret/x -", b"a=1", REFUSED, "a .env or YAML file with --from-file"),
         ("secrets put secret/x -", b"[]", REFUSED, "not a JSON object"),

@@ -101,7 +101,7 @@ def test_stdin_and_other_formats(run: Run, secret: Path) -> None:
     assert run("decrypt", "--output-type", "json", "app.yaml").stdout == (
         '{\n\t"db": {\n\t\t"user": "app",\n\t\t"password": "hunter2"\n\t},\n\t"port": 5432\n}\n'
     )
-    assert "db: has no place" in run("decrypt", "--output-type", "dotenv", "app.yaml", code=1).stderr
+    assert "db: cannot be written" in run("decrypt", "--output-type", "dotenv", "app.yaml", code=1).stderr
     types = ("--input-type", "yaml", "--output-type", "json")
     as_json = run("encrypt", *types, "--age", RECIPIENTS[0], given="a: [1]\n").stdout
     assert original(as_json.encode(), "decrypt", "json") == b'{\n\t"a": [\n\t\t1\n\t]\n}\n'
@@ -111,9 +111,7 @@ def test_extract(run: Run, secret: Path) -> None:
     assert run("decrypt", "--extract", '["db"]["password"]', "app.yaml").stdout == "hunter2"
     assert run("decrypt", "--extract", "['port']", "app.yaml").stdout == "5432"
     assert run("decrypt", "--extract", '["db"]', "app.yaml").stdout == "user: app\npassword: hunter2\n"
-    assert (
-        "there is no 'pass' in it" in run("decrypt", "--extract", '["db"]["pass"]', "app.yaml", code=1).stderr
-    )
+    assert "'pass' was not found" in run("decrypt", "--extract", '["db"]["pass"]', "app.yaml", code=1).stderr
     for wrong in ("db", '["db"', "[__import__('os')]", '["db"]["user"', '["\\x"]', " "):
         run("decrypt", "--extract", wrong, "app.yaml", code=2)
 
@@ -122,7 +120,7 @@ def test_a_changed_file_prints_nothing(run: Run, secret: Path) -> None:
     secret.write_text(secret.read_text().replace("port: ", "extra_unencrypted: 1\nport: "))
     done = run("decrypt", "app.yaml", code=1)
     assert done.stdout == ""
-    assert "app.yaml: sops.mac: does not fit" in done.stderr
+    assert "app.yaml: sops.mac does not match" in done.stderr
 
 
 def test_creation_rules(run: Run, tmp_path: Path) -> None:
@@ -189,8 +187,8 @@ def test_identities_come_from_the_places_of_the_original(run: Run, secret: Path,
 def test_what_is_wrong_with_the_keys_is_said_by_place(run: Run, secret: Path, tmp_path: Path) -> None:
     (tmp_path / "key.txt").write_text(f"\n{KEYS[0][:-1]}\n")
     for variables, cause in (
-        ({"SOPS_AGE_KEY": KEYS[0][:-1]}, "SOPS_AGE_KEY: line 1: a damaged identity"),
-        ({"SOPS_AGE_KEY_FILE": "key.txt"}, "key.txt: line 2: a damaged identity"),
+        ({"SOPS_AGE_KEY": KEYS[0][:-1]}, "SOPS_AGE_KEY: line 1: malformed identity"),
+        ({"SOPS_AGE_KEY_FILE": "key.txt"}, "key.txt: line 2: malformed identity"),
         ({"SOPS_AGE_KEY_FILE": "none.txt"}, "none.txt: No such file"),
         ({"SOPS_AGE_KEY_CMD": "false"}, "SOPS_AGE_KEY_CMD: exited with code 1"),
         ({"SOPS_AGE_KEY_CMD": "no-such-program"}, "SOPS_AGE_KEY_CMD: cannot be run"),

@@ -324,7 +324,7 @@ def _change_metadata(metadata: SecretMetadata, data: JSON, patches: bool) -> Non
             )
     if len(custom) > CUSTOM_MAX:
         raise errors.InvalidArgument(
-            f"custom_metadata has too many fields: {len(custom)}, the limit is {CUSTOM_MAX}"
+            f"custom_metadata: too many fields: {len(custom)}, the limit is {CUSTOM_MAX}"
         )
     metadata.custom = custom
 

@@ -39,7 +39,7 @@ def test_everything_comes_with_its_ids_mapped_and_a_second_run_changes_nothing()
         ({}, "sys/policies/acl/wide", {"policy": rule("*")}, "grant the policy wide"),
         ({}, "identity/group", {"name": "inner", "policies": "mine"}, "inner restricts logins"),
         ({}, "auth/unix/users/job", {"uid": 1000}, "job restricts logins"),
-        ({}, "sys/auth/ci", {"type": "userpass"}, "of type userpass here"),
+        ({}, "sys/auth/ci", {"type": "userpass"}, "the type userpass here"),
         ({"identity/group/id": False}, "", {}, "cannot be read"),
         ({"identity/mfa/login-enforcement": {"keys": ["all"]}}, "", {}, "second factor"),
         ({ROLE: {"bound_to_the_moon": True}}, "", {}, "bound_to_the_moon"),

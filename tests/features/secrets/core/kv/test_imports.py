@@ -71,9 +71,12 @@ def test_versions_that_were_written_there_since_are_added() -> None:
     ("there", "why"),
     [
         (but("3", created_time="2020-01-03T00:00:00.123456788Z"), "version 3 differs from the source's"),
-        (but("3", deletion_time="2020-03-01T00:00:00Z"), "version 3 is deleted there, readable here"),
-        (but("6", destroyed=True), "version 6 is destroyed there, readable here"),
-        (but("4", deletion_time=""), "version 4 is readable there, destroyed here"),
+        (
+            but("3", deletion_time="2020-03-01T00:00:00Z"),
+            "version 3 is deleted in the source, but readable here",
+        ),
+        (but("6", destroyed=True), "version 6 is destroyed in the source, but readable here"),
+        (but("4", deletion_time=""), "version 4 is readable in the source, but destroyed here"),
         ({**METADATA, "max_versions": 5}, "its settings differ from the source's"),
         ({**METADATA, "custom_metadata": None}, "its custom metadata differs from the source's"),
         (
@@ -102,7 +105,9 @@ def test_what_differs_is_left_alone_unless_it_may_be_overwritten(there: dict[str
         ]
         for number in readable:
             await kv.read("app/db", int(number))
-        kept = why == "version 3 is deleted there, readable here"  # so that it can be brought back
+        kept = (
+            why == "version 3 is deleted in the source, but readable here"
+        )  # so that it can be brought back
         assert kv.rows() == len(readable) + kept
 
     run(main)
@@ -147,8 +152,8 @@ def test_only_root_imports() -> None:
         ),
         ({"metadata": {"versions": {"1": {"created_time": "2020-13-01T00:00:00Z"}}}}, "created_time: "),
         ({"metadata": {**METADATA, "current_version": 9}}, "current_version: must be the newest version"),
-        ({"metadata": METADATA, "data": [1]}, "data: is not an object"),
-        ({"metadata": METADATA, "data": {"6": "text"}}, "6: is not an object"),
+        ({"metadata": METADATA, "data": [1]}, "data: must be an object"),
+        ({"metadata": METADATA, "data": {"6": "text"}}, "6: must be an object"),
     ],
 )
 def test_bad_input_is_named_and_changes_nothing(data: dict[str, Any], cause: str) -> None:

@@ -76,7 +76,7 @@ def test_roles_are_listed_in_pages_and_deleted() -> None:
         ({"key_type": "rsa", "key_bits": 1024}, "unsupported bit length for RSA key: 1024"),
         ({"key_type": "ec", "key_bits": 255}, "unsupported bit length for EC key: 255"),
         ({"signature_bits": 1}, "unsupported hash"),
-        ({"key_usage": "DigitalSigning"}, "key_usage: 'DigitalSigning' is not known"),
+        ({"key_usage": "DigitalSigning"}, "key_usage: unknown usage 'DigitalSigning'"),
         ({"ext_key_usage": ["x"]}, "ext_key_usage"),
         ({"ext_key_usage_oids": "one.two"}, "valid oid"),
         ({"cn_validations": "email,disabled"}, "cn_validations"),

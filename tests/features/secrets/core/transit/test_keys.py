@@ -77,7 +77,7 @@ def test_making_a_key_again_changes_nothing_and_says_so() -> None:
 @pytest.mark.parametrize(
     ("data", "message"),
     [
-        ({"type": "aes"}, "^unknown key type aes; there are aes128-gcm96, "),
+        ({"type": "aes"}, "^unknown key type aes; must be one of aes128-gcm96, "),
         ({"convergent_encryption": True}, "convergent encryption requires derivation to be enabled"),
         ({"type": "rsa-2048", "derived": True}, "key derivation not supported for keys of type rsa-2048"),
         ({"type": "ed25519", "derived": True, "convergent_encryption": True}, "convergent .* not supported"),

@@ -76,8 +76,8 @@ SECRETS = {"1": b64(bytes(32)), "2": b64(bytes(32))}
         ({"name": "../a"}, SECRETS, "invalid key name"),
         ({"latest_version": 99_999_998}, SECRETS, "must contain all versions"),
         ({}, {}, "must contain all versions"),
-        ({}, {"1": "x", "2": "canary"}, "version 1 is no aes256-gcm96 key"),
-        ({}, {**SECRETS, "2": 5}, "version 2 is no aes256-gcm96 key"),
+        ({}, {"1": "x", "2": "canary"}, "version 1 is not a valid aes256-gcm96 key"),
+        ({}, {**SECRETS, "2": 5}, "version 2 is not a valid aes256-gcm96 key"),
         ({"derived": True, "kdf": "hmac-sha256-counter"}, SECRETS, "counter mode"),
     ],
 )
