@@ -186,7 +186,8 @@ def _diagnose_other_node(missing: str) -> ClusterProblem | None:
     if os.geteuid() in (0, owner):
         whose = "" if owner == os.geteuid() else f" of {_user(owner)}"
         return ClusterProblem(
-            f"no node here: {missing}; one{whose} runs with its state in {path}", _status_command(path)
+            f"no node here: {missing}; a node{whose} is running with its state in {path}",
+            _status_command(path),
         )
     who = "root" if not owner else f"root and {_user(owner)}"
     advice = f"only {who} can query it: sudo {_status_command(path)}"

@@ -62,9 +62,9 @@ def mountpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 @pytest.mark.parametrize(
     ("uid", "owner", "printed"),
     [
-        (0, STRANGER, f"one of uid {STRANGER} runs"),
-        (0, 1, f"one of {pwd.getpwuid(1).pw_name} runs"),
-        (0, None, "another user's node is running"),
+        (0, STRANGER, f"a node of uid {STRANGER} is running"),
+        (0, 1, f"a node of {pwd.getpwuid(1).pw_name} is running"),
+        (0, None, "a node of another user is running"),
         (STRANGER, 0, "mnt/cluster/status"),
     ],
 )
