@@ -30,6 +30,7 @@ _FIRST_RUN_S: Final = 300  # the limit of a test whose duration is unknown, as i
 # With a fault, a test hangs if it takes so many times as long as without, and these seconds more.
 _HANG_FACTOR: Final = 10
 _HANG_MARGIN_S: Final = 3
+_SLOWER_S: Final = 1  # a test that takes so much longer alone gets a second try after a hang
 
 
 class Target(NamedTuple):
@@ -193,16 +194,23 @@ class Campaign:
             last = self._run(sorted(affected, key=self._seconds.__getitem__), fault.number)
             if last.outcome is Outcome.PASSED:
                 return MISSED, f"(tests that pass with it: {len(affected)})"
-            if self._passes_alone(last.test):
+            # Alone, the test may lack what an earlier one has left, or take longer to set up its fixtures.
+            usual_s = self._seconds[last.test]
+            if last.test not in self._confirmed:
+                self._measure_alone(last.test)
+            was_hurried = last.outcome is Outcome.HUNG and self._seconds[last.test] > usual_s + _SLOWER_S
+            if last.test in self._confirmed and not was_hurried:
                 return CAUGHT, last.test.nodeid + (" hangs" if last.outcome is Outcome.HUNG else "")
-            self._set_aside(last.test)
         return UNREACHED, ""
 
-    def _passes_alone(self, test: pytest.Item) -> bool:
-        """Whether a failure is the fault's doing. A test may also fail because it needs an earlier one."""
-        if test not in self._confirmed and self._run([test], self._switch.NO_FAULT).outcome is Outcome.PASSED:
+    def _measure_alone(self, test: pytest.Item) -> None:
+        """Runs a test alone and without a fault, and then confirms it or sets it aside."""
+        (result,) = self._forks.run({test: _FIRST_RUN_S}, self._switch.NO_FAULT)
+        if result.outcome is Outcome.PASSED:
             self._confirmed.add(test)
-        return test in self._confirmed
+            self._seconds[test] = max(self._seconds[test], result.seconds)
+        else:
+            self._set_aside(test)
 
     def _run(self, tests: Sequence[pytest.Item], fault_number: int) -> Result:
         """Returns the result of the first test that does not pass, or else of the last."""
