@@ -54,7 +54,7 @@ def test_no_body_is_an_object_without_fields() -> None:
     ("body", "cause"),
     [
         (b"a=1&b=2", "not JSON"),
-        (b'{"a":1,"a":2}', "'a' stands twice"),
+        (b'{"a":1,"a":2}', "duplicate key 'a'"),
         (b'{"a":NaN}', "NaN"),
         (b'{"a":-Infinity}', "Infinity"),
         (b'{"a":1e999}', "1e999"),

@@ -138,7 +138,7 @@ def test_a_node_that_is_refused_as_a_copy_is_told_so_and_nothing_else(code: str)
         [row(1, "here"), refused, row(3, "connected")], Configuration((1, 2, 3)), 3, 1, NOW_NS
     )
     assert problem.cause == "1 of 3 voters unreachable: n2; writes continue"
-    assert problem.advice.startswith(f"n2 is refused: n2 was seen before: {why}. Start it from its own")
+    assert problem.advice.startswith(f"n2 is refused: n2 was seen before: {why}. Start it from its original")
 
 
 def test_whose_release_is_too_old_is_told_to_install_another() -> None:

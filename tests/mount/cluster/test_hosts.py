@@ -137,7 +137,7 @@ def test_a_clone_of_a_host_is_refused_and_named_and_the_host_goes_on(
         for name in ("ctl.sock", "daemon.pid"):
             (clone.state / name).unlink()
         clone.start()
-        assert "this node is refused: n3 runs already" in clone.said
+        assert "this node is refused: n3 is already running" in clone.said
         cluster.wait_for(lambda: any("this node is refused" in cause for cause in problems(clone)))
         for node in cluster:
             cluster.wait_for(lambda node=node: "a second n3, on 10.77.0.4" in str(problems(node)))  # type: ignore[misc]
