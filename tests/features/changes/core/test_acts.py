@@ -38,6 +38,11 @@ def test_a_dry_run_on_an_older_member_is_no_act():
     assert summaries(record("auth/token/revoke-accessor"), record("cluster", "identity.preview")) == []
 
 
+def test_an_erasure_does_not_mention_that_it_was_no_dry_run():
+    erasure = record("kv", "kv.forget", name="app/conf", dry_run=False)
+    assert summaries(erasure) == ["erased the earlier values of the key app/conf"]
+
+
 def test_a_name_cannot_pass_for_further_words():
     assert summaries(record("identity/group/edit", name="a and b", add_ids=KIM)) == [
         'added kim to "@a and b"'
