@@ -182,6 +182,6 @@ def test_a_forced_push_has_a_remark_and_a_field(node, tmp_path):
 def test_the_end_of_the_exact_undo_is_announced_and_refusals_name_the_reach(node, command):
     moment = node.sh(f"echo 1 > kv/gone; echo @{NOW}; echo 2 > kv/gone; echo 3 > kv/gone").strip()
     (remark,) = stderr_of(node, f"aspen kv {command}")
-    assert "for all keys" in remark
+    assert "for any key" in remark
     for option in ("--before", "--to"):
         assert "an exact undo is possible from 20" in node.refused("kv", "rollback", "gone", option, moment)

@@ -92,7 +92,7 @@ def test_only_root_shortens_the_history_and_nobody_prolongs_it(alone):
         with pytest.raises(errors.AspenError, match="only root"):
             user.call("kv.set_retention", retention_s=0)
     shortened = alone.run("aspen", "kv", "retention", "1h")
-    assert b"ends the exact undo of changes older than 1h for all keys" in shortened.stderr
+    assert b"changes older than 1h can no longer be undone exactly, for any key" in shortened.stderr
     assert alone.run("aspen", "kv", "retention", "7d").stderr == b""
 
 

@@ -53,16 +53,16 @@ async def find_administration(
         result = await search({**times, "only_changes": True}, take)
         known_as = result["known_as"]
         for member, cause in result["missing"].items():
-            found.notes.append(f"Administration on {member} is missing: {cause}.")
-        found.notes += [f"Of administration: {note}." for note in result["notes"]]
+            found.notes.append(f"Administrative actions on {member} are missing: {cause}.")
+        found.notes += [f"Administrative actions: {note}." for note in result["notes"]]
     for count, act in enumerate(acts_in(records, name_of, is_unfolded=is_unfolded)):
         found.add([_change(act, known_as)])
         if count % _ACTS_A_STEP == 0:
             await trio.lowlevel.checkpoint()
     if waiting.cancelled_caught:
         found.notes.append(
-            f"Administration may be missing, because a trail was not read within {SEARCH_S} seconds. "
-            "`aspen audit search` waits longer."
+            f"Administrative actions may be missing, because an audit trail was not read within "
+            f"{SEARCH_S} seconds. `aspen audit search` waits longer."
         )
     if hidden_count:
         found.notes.append(

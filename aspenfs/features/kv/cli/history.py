@@ -45,7 +45,7 @@ Examples:
   aspen kv get app/port --revision 1207                          print one of its values
   cp /mnt/aspen/.kv-history/app/port/1207 /mnt/aspen/kv/app/port   bring that value back
   aspen kv history --prefix app/                                 with the deleted keys
-  aspen kv history --erase --prefix app/                         ends the exact undo of all keys
+  aspen kv history --erase --prefix app/                         prevents exact undo for all keys
 """
 )
 @click.argument("key", type=KeyParam())
@@ -106,7 +106,7 @@ def _not_found(start: bytes, *, prefix: bool) -> Failure:
     cause = "no key with this prefix has an" if prefix else "no such key, and no"
     return Failure(
         f"{escape_bytes(start)}: {cause} earlier value that you may read",
-        advice="a key's name has no leading kv/; `aspen kv history --prefix ''` lists all earlier values",
+        advice="leave out any leading kv/; `aspen kv history --prefix ''` lists all earlier values",
         name="NotFound",
     )
 

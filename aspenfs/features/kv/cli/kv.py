@@ -79,7 +79,7 @@ COMMANDS = {
     "get": (_HERE, "get", "Print the value of a key."),
     "put": (_HERE, "put", "Set the value of a key."),
     "delete": (_HERE, "delete", "Delete keys, or all keys with a prefix."),
-    "cas": (_HERE, "cas", "Set a value only if it is still what you think."),
+    "cas": (_HERE, "cas", "Set a value only if it has not changed."),
     "ls": (_HERE, "ls", "List keys."),
     "history": ("aspenfs.features.kv.cli.history", "history", "List or erase the earlier values of a key."),
     "rollback": ("aspenfs.features.kv.cli.rollback", "rollback", "Undo a write or a removal."),
@@ -91,12 +91,12 @@ COMMANDS = {
     "retention": (
         "aspenfs.features.kv.cli.retention",
         "retention",
-        "Show or set how far the history reaches.",
+        "Show or set the retention of the history.",
     ),
     "compact": (_HERE, "compact", "Erase the history of all keys now."),
-    "txn": ("aspenfs.features.kv.cli.txn", "txn", "Several compares and changes as one, from a small text."),
+    "txn": ("aspenfs.features.kv.cli.txn", "txn", "Run several compares and changes as one transaction."),
     "watch": ("aspenfs.features.kv.cli.watch", "watch", "Print changes as they happen."),
-    "lease": ("aspenfs.features.kv.cli.lease", "lease", "Keys that go away by themselves."),
+    "lease": ("aspenfs.features.kv.cli.lease", "lease", "Manage leases, whose keys expire with them."),
     "import": ("aspenfs.features.kv.cli.etcd_import.command", "import_", "Copy the keys of a running etcd."),
 }
 
@@ -196,7 +196,7 @@ def _advice_for_missing(client: "ControlClient | LoginKeys", key: bytes) -> str:
         # A pasted path has a leading slash or kv/ too many. A key from etcd may need that slash.
         for other in (bare, bare.removeprefix(b"kv/"), b"/" + bare):
             if other and other != key and client.get(other) is not None:
-                return f"there is the key {escape_bytes(other)}"
+                return f"did you mean the key {escape_bytes(other)}?"
         if list(client.range(directory, prefix_end(directory), limit=1, keys_only=True)):
             return f"`aspen kv ls {shell_word(directory)}` lists the keys below it"
     return _LS_ADVICE
@@ -210,13 +210,15 @@ def value_bytes(argument: str | None, file: str | None) -> bytes:
         raise click.UsageError("Give the value as VALUE, or - to read it from stdin, or --file FILE.")
     if argument is not None and argument != "-":
         if user_files.is_at_file(argument):
-            raise click.UsageError(f"{argument!r} can mean a file or this text: give -, and either on stdin")
+            raise click.UsageError(
+                f"{argument!r} is ambiguous: give - and pass the file or this text on stdin"
+            )
         return os.fsencode(argument)
     try:
         return user_files.read_bytes("-" if file is None else file, VALUE_BYTES_MAX)
     except errors.TooLarge:
         raise Failure(
-            f"the value is longer than {VALUE_BYTES_MAX} bytes, which is the most a key can hold",
+            f"the value is too large: the limit is {VALUE_BYTES_MAX} bytes",
             advice="keep it as a file below files/ of the mount",
             name="TooLarge",
         ) from None
@@ -266,7 +268,7 @@ Examples:
 """
 )
 @click.argument("key", type=KeyParam())
-@click.option("--revision", type=NATURAL, default=0, help="As it was at this revision.")
+@click.option("--revision", type=NATURAL, default=0, help="Read the state as of this revision.")
 @click.option("--output", "-o", metavar="FILE", default="-", help="Write the value to FILE; - is stdout.")
 @json_option
 @base64_option
@@ -386,7 +388,7 @@ def delete(
     """
     names = list(dict.fromkeys(key_bytes(key, key_base64) for key in keys))
     if prefix and b"" in names and not yes:
-        raise click.UsageError("An empty prefix is every key there is. Add --yes if that is what you want.")
+        raise click.UsageError("An empty prefix matches every key. Add --yes if that is what you want.")
     with failures(), keys_client(settings) as client:
         counts = _delete_each(client, names, are_prefixes=prefix)
         deleted = sum(counts)
@@ -397,7 +399,7 @@ def delete(
             what = "no key begins with it" if prefix else "no such key"
             raise Failure(
                 "; ".join(f"{escape_bytes(name)}: {what}" for name in missing),
-                advice=f"{deleted} deleted; --force makes this no error",
+                advice=f"{deleted} deleted; --force ignores missing keys",
                 name="NotFound",
             )
         if prefix and not as_json and sys.stderr.isatty():
@@ -479,7 +481,7 @@ def cas(
     and the exit code is 3.
     """
     if absent and revision:
-        raise click.UsageError("--absent and --revision exclude each other.")
+        raise click.UsageError("--absent and --revision are mutually exclusive.")
     value_count = 1 if absent or revision else 2
     if len(values) != value_count:
         raise click.UsageError("Give OLD and NEW, or --absent and NEW, or --revision N and NEW.")
@@ -528,7 +530,7 @@ Examples:
 )
 @click.argument("prefix", required=False, default="", type=KeyParam(Use.SEARCH))
 @click.option("--limit", type=NATURAL, default=0, help="Stop after this many keys.")
-@click.option("--revision", type=NATURAL, default=0, help="As it was at this revision.")
+@click.option("--revision", type=NATURAL, default=0, help="Read the state as of this revision.")
 @click.option("--keys-only", is_flag=True, help="With --json: without values, which is faster.")
 @click.option("--long", "-l", "long_", is_flag=True, help="With revision, version, lease, size and time.")
 @click.option("--null", "-0", is_flag=True, help="End each key with NUL, for xargs -0.")
@@ -551,7 +553,7 @@ def ls(
     On a member, the list shows one revision, even if keys change meanwhile. --revision needs a member.
     """
     if long_ and (as_json or null):
-        raise click.UsageError("--long is for people: it goes with neither --json nor --null.")
+        raise click.UsageError("--long cannot be combined with --json or --null.")
     start = key_bytes(prefix, key_base64)
     with failures(), keys_client(settings) as client:
         if isinstance(client, ControlClient) or revision:
@@ -575,7 +577,9 @@ def ls(
         if limit and result["more"]:
             click.echo(f"aspen: stopped after {limit} keys (--limit), there are more", err=True)
         if isinstance(client, ControlClient) and not result["snapshot"]:
-            click.echo("aspen: history was compacted meanwhile: later keys are newer than earlier", err=True)
+            click.echo(
+                "aspen: the history was compacted meanwhile, so the keys are from several revisions", err=True
+            )
 
 
 @declare(Property.DESTRUCTIVE)
@@ -608,7 +612,7 @@ def compact(settings: GlobalOptions, revision: int | None, as_json: bool) -> Non
 def note_end_of_undo(client: ControlClient) -> None:
     """Says that a command has ended the exact undo of all keys, and from when that is possible again."""
     flush()
-    note = "aspen: this has ended the exact undo of earlier changes, for all keys"
+    note = "aspen: earlier changes can no longer be undone exactly, for any key"
     with suppress(errors.AspenError):  # the command itself has succeeded
         if since := client.call("status").result.get("exact_undo_since"):
             note += f". `aspen kv rollback --before` now reaches back to {since}"

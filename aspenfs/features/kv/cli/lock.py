@@ -46,7 +46,7 @@ def _name(ctx: click.Context, param: click.Parameter, text: str) -> bytes:
 
 def _ttl(ctx: click.Context, param: click.Parameter, ttl_ms: int) -> int:
     if ttl_ms < TTL_MS_MIN:
-        raise click.BadParameter(f"the shortest is {TTL_MS_MIN // 1000}s")
+        raise click.BadParameter(f"must be at least {TTL_MS_MIN // 1000}s")
     return ttl_ms
 
 
@@ -65,7 +65,7 @@ _ttl_option = click.option(
     default="15s",
     show_default=True,
     callback=_ttl,
-    help="How long a holder that has died keeps the others waiting.",
+    help="How long the lock stays held after its holder has died.",
 )
 _timeout_option = click.option(
     "--timeout",

@@ -38,9 +38,8 @@ def retention(settings: GlobalOptions, time: int | None, as_json: bool) -> None:
             former_s = answer["retention_s"]
             answer = client.call("kv.set_retention", retention_s=time).result
             if time < former_s:
-                remark = (
-                    f"this ends the exact undo of changes older than {exact_time(time * 1000)} for all keys"
-                )
+                age = exact_time(time * 1000)
+                remark = f"changes older than {age} can no longer be undone exactly, for any key"
                 click.echo(f"note: {remark}, except in the last {HISTORY_REVISIONS:,} revisions", err=True)
     if as_json:
         print_json(_as_json(answer))

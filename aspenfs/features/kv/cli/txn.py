@@ -94,7 +94,9 @@ def _read(file: str | None) -> bytes:
     try:
         return user_files.read_bytes("-" if file is None else file, size)
     except errors.TooLarge:
-        raise Failure(f"a transaction of more than {size} bytes", name="TxnTooLarge") from None
+        raise Failure(
+            f"the transaction is too large: the limit is {size} bytes", name="TxnTooLarge"
+        ) from None
 
 
 def _show(result: TxnResult, operations: Sequence[Body], as_json: bool) -> None:

@@ -48,7 +48,7 @@ def parse(source: bytes) -> Transaction:
     text = _decode(source)
     if text.lstrip().startswith("{"):
         if any("\udc80" <= character <= "\udcff" for character in text):
-            raise ValueError("JSON that is not in UTF-8: save it as UTF-8, or write such values as base64")
+            raise ValueError("the JSON is not valid UTF-8: save it as UTF-8, or write such values as base64")
         return _parse_json(text)
     compares = list[Body]()
     then = list[Body]()
@@ -66,7 +66,7 @@ def parse(source: bytes) -> Transaction:
                 case "else":
                     else_.append(_operation(words[1:]))
                 case other:
-                    raise ValueError(f'a line begins with "if", "then" or "else", not {other!r}')
+                    raise ValueError(f'a line must begin with "if", "then" or "else", not {other!r}')
         except ValueError as error:
             raise ValueError(f"line {number}: {error}") from None
     return compares, then, else_
@@ -130,7 +130,7 @@ def _compare(words: Sequence[str]) -> Body:
         case ["mod" | "create" | "version" as target, key, operator, number]:
             return {"target": target, "key": _bytes(key), "operator": operator, "operand": _number(number)}
     raise ValueError(
-        'after "if": exists KEY, absent KEY, empty PREFIX, value KEY = VALUE, or mod, create or '
+        'expected after "if": exists KEY, absent KEY, empty PREFIX, value KEY = VALUE, or mod, create or '
         "version KEY = NUMBER"
     )
 
@@ -152,7 +152,7 @@ def _operation(words: Sequence[str]) -> Body:
         case ["ls", prefix, limit]:
             return {"op": "range", **_prefix(_bytes(prefix)), "limit": _number(limit)}
     raise ValueError(
-        "after 'then' or 'else': put KEY VALUE [LEASE], append KEY VALUE, delete KEY, "
+        "expected after 'then' or 'else': put KEY VALUE [LEASE], append KEY VALUE, delete KEY, "
         "delete-prefix PREFIX, get KEY, or ls PREFIX [LIMIT]"
     )
 
@@ -161,7 +161,7 @@ def _number(word: str) -> int:
     try:
         return int(word)
     except ValueError:
-        raise ValueError(f"{word!r:.60} is not a number (a value with spaces is quoted)") from None
+        raise ValueError(f"{word!r:.60} is not a number (a value with spaces must be quoted)") from None
 
 
 def _bytes(word: str) -> bytes:
@@ -210,13 +210,13 @@ def _json_clause(body: Mapping[str, Any], named: str, kinds: Mapping[str, Sequen
     """Checks and converts a compare or an operation. Its field `named` says which of `kinds` it is."""
     kind = body.get(named)
     if not isinstance(kind, str) or kind not in kinds:
-        raise ValueError(f'"{named}" is one of {" ".join(kinds)}')
+        raise ValueError(f'"{named}" must be one of {" ".join(kinds)}')
     fields = kinds[kind]
     texts = {"key", "prefix", "value"} | ({"operand"} if kind == "value" else set())
     allowed = {named, *fields, *(f"{field}_encoding" for field in fields if field in texts)}
     for name in body:
         if name not in allowed:
-            raise ValueError(f"{name!r} is no field of {kind!r}, which has {' '.join(fields)}")
+            raise ValueError(f"{name!r} is not a field of {kind!r}, which has {' '.join(fields)}")
     clause: Body = {named: kind}
     for field in fields:
         if field == "prefix":

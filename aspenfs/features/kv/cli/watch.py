@@ -36,13 +36,13 @@ start {"type": "watching", "after_revision"}: from there on nothing is missed.
 """
 )
 @click.argument("prefix", required=False, default="", type=KeyParam(Use.SEARCH))
-@click.option("--exact", is_flag=True, help="PREFIX is one key, not the beginning of keys.")
+@click.option("--exact", is_flag=True, help="Treat PREFIX as a single key.")
 @click.option(
     "--from-revision",
     type=NATURAL,
     metavar="REV",
     default=0,
-    help="Begin with what changed at this revision.",
+    help="Begin with the changes of this revision.",
 )
 @require_leader_option
 @json_option
@@ -83,7 +83,7 @@ def watch(
             if error.reason == Reason.ERASED_VALUE:
                 cause = "includes a value that was erased"
             raise Failure(
-                f"what changed after revision {max(seen, 0)} {cause}; a watch can begin at revision "
+                f"the history after revision {max(seen, 0)} {cause}; a watch can begin at revision "
                 f"{error.oldest}",
                 advice="list the keys (`aspen kv ls`) and watch again: changes may have been missed",
                 name="Compacted",

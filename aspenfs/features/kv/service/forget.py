@@ -26,7 +26,7 @@ _COMMAND_BYTES_MAX: Final = 8 * MIB  # of the values that one command reads: som
 async def forget(store: Store, call: Call) -> Any:
     name: bytes = rpc.param(call.params, "name", bytes)
     if not 0 < len(name) <= KEY_BYTES_MAX:
-        raise errors.InvalidArgument(f"name a key of at most {KEY_BYTES_MAX} bytes")
+        raise errors.InvalidArgument(f"the key must be 1 to {KEY_BYTES_MAX} bytes long")
     await store.barrier(REVISION)
     plan = ForgetPlan(store, KEYS + name)
     await plan.make()

@@ -106,7 +106,7 @@ def _key(params: Mapping[str, Any]) -> bytes:
     """
     key = param(params, "key", bytes)
     if len(key) > KEY_BYTES_MAX:
-        raise errors.InvalidArgument(f"a key of {len(key)} bytes; the most is {KEY_BYTES_MAX}")
+        raise errors.InvalidArgument(f"the key is too long: {len(key)} bytes, the limit is {KEY_BYTES_MAX}")
     return KEYS + key
 
 
@@ -115,7 +115,7 @@ def key_range(params: Mapping[str, Any]) -> tuple[bytes, bytes]:
     keys.
     """
     if "key" in params:  # `aspen kv txn` of release 0.1.0 sends it, and would delete every key there is
-        raise errors.InvalidArgument("a range has start and end, and no key")
+        raise errors.InvalidArgument("a range must be given by start and end, not by key")
     start, end = param(params, "start", bytes, b""), param(params, "end", bytes, b"")
     return KEYS + start, KEYS + end if end else KEYS_END
 
@@ -134,7 +134,9 @@ def _compare(body: Any) -> Compare:
     if operator is None:
         raise errors.InvalidArgument(f"operator must be one of {' '.join(_OPERATORS)}")
     if target not in _TARGETS:
-        raise errors.InvalidArgument(f"target {target!r}: it is exists absent empty value create mod version")
+        raise errors.InvalidArgument(
+            f"invalid target {target!r}: must be one of exists absent empty value create mod version"
+        )
     operand = param(body, "operand", bytes) if target == "value" else int_param(body, "operand")
     if "start" in body and "key" not in body:
         return types.compare_each(*key_range(body), _TARGETS[target], operator, operand)
@@ -163,7 +165,9 @@ def _operation(body: Any) -> Operation:
         case "range":
             return types.range_(*key_range(body), int_param(body, "limit", 0))
         case other:
-            raise errors.InvalidArgument(f"op {other!r}; known: put append delete delete_range get range")
+            raise errors.InvalidArgument(
+                f"invalid op {other!r}: must be one of put append delete delete_range get range"
+            )
 
 
 def _several(params: Mapping[str, Any], name: str, read: Callable[[Any], T]) -> list[T]:
@@ -174,7 +178,7 @@ def _several(params: Mapping[str, Any], name: str, read: Callable[[Any], T]) -> 
     if not isinstance(bodies, list):
         raise errors.InvalidArgument(f"{name} must be a list")
     if len(bodies) > TXN_OPS_MAX:
-        raise errors.TxnTooLarge(f"{len(bodies)} in {name!r}; a transaction may have {TXN_OPS_MAX}")
+        raise errors.TxnTooLarge(f"{name!r} has too many items: {len(bodies)}, the limit is {TXN_OPS_MAX}")
     return [read(body) for body in bodies]
 
 
@@ -237,7 +241,7 @@ class KeyMethods:
         revision = await self._store.barrier(REVISION)
         if requested_revision > revision:
             raise errors.FutureRevision(
-                f"revision {requested_revision} is not there yet; the newest is {revision}"
+                f"revision {requested_revision} does not exist yet; the newest is {revision}"
             )
         revision = requested_revision or revision
         is_one_revision = True
@@ -422,7 +426,7 @@ class KeyMethods:
         revision = int_param(call.params, "revision", 0)
         newest = await store.barrier(REVISION)
         if revision > newest:
-            raise errors.FutureRevision(f"revision {revision} is not there yet; the newest is {newest}")
+            raise errors.FutureRevision(f"revision {revision} does not exist yet; the newest is {newest}")
         try:
             if not revision:
                 with suppress(errors.Compacted):

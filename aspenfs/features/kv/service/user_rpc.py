@@ -138,7 +138,7 @@ class _UserKeys:
         """Checks the directory or key that a request names. Returns what makes the judge of its keys."""
         start, end = rpc.key_range(call.params)
         if max(len(start), len(end)) > STORE_KEY_BYTES_MAX:
-            raise errors.NameTooLong("a bound of a range")
+            raise errors.NameTooLong("the start or end of the range is too long")
         keys = start[len(KEYS) :], call.params.get("end", b"")
         access = partial(UserAccess, self._rights, call.user, keys)
         await self._store.barrier(REVISION)
@@ -215,7 +215,7 @@ class _UserKeys:
             ran = then if holds else else_
             responses = result.responses[1 : 1 + len(ran)]
             if len(responses) != len(ran) or not all(map(_answers, ran, responses)):
-                raise errors.InvalidArgument("another transaction has had this sequence number")
+                raise errors.InvalidArgument("this sequence number was already used by another transaction")
             return TxnResult(result.revision, holds, responses)
         raise AssertionError("Retry raises Conflict")
 
@@ -257,7 +257,7 @@ class _UserKeys:
         reports = rpc.param(call.params, "progress", bool, False)
         tracks_rights = rpc.param(call.params, "tracks_rights", bool, False)
         if reports and tracks_rights:
-            raise errors.InvalidArgument("a watch has progress or tracks_rights, not both")
+            raise errors.InvalidArgument("progress and tracks_rights are mutually exclusive")
         access = await self._open_range(call)
         begin = begin or await self._store.committed(self._store.revision) + 1
         await call.item({"revision": begin - 1, "events": [], "last": True})

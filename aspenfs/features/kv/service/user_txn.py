@@ -23,7 +23,7 @@ from aspenfs.vfs.values.paths import is_continuation, levels
 
 READ_BYTES_MAX: Final = 8 * MIB  # of the values that one transaction names, in all
 LEVELS_MAX: Final = 2_048  # of the paths of all its keys; each is a lookup
-_NO_RANGES: Final = "only root and the daemon's user can have a range in a transaction: name each key"
+_NO_RANGES: Final = "only root and the daemon's user can use a range in a transaction: name each key"
 
 
 class UserTransaction:
@@ -87,13 +87,17 @@ class UserTransaction:
             raise errors.InvalidArgument("empty key")
         self._levels += 1 + name.count(b"/")
         if self._levels > LEVELS_MAX:
-            raise errors.TxnTooLarge(f"the paths of a transaction may have {LEVELS_MAX} names in all")
+            raise errors.TxnTooLarge(
+                f"the paths of a transaction may have at most {LEVELS_MAX} components in total"
+            )
         if not self._access.finds(name):
             raise self._access.denied("reach", name)
         record = self._store.get(key)
         self._read_bytes += len(record.value) if record else 0
         if self._read_bytes > READ_BYTES_MAX:
-            raise errors.TxnTooLarge(f"the keys of a transaction may have {READ_BYTES_MAX} bytes in all")
+            raise errors.TxnTooLarge(
+                f"the keys of a transaction may hold at most {READ_BYTES_MAX} bytes in total"
+            )
         self.guards[types.compare_mod_revision(key, EQUAL, record.mod_revision if record else 0)] = None
         return record
 

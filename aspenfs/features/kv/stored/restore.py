@@ -199,7 +199,9 @@ class KeysRestore:
         elif target is not None and not job.overwrites:
             await self._report.note(SKIPPED, _path(key), reason=DIFFERS)
         elif len(key) > len(KEYS) + KEY_BYTES_MAX:
-            await self._report.note(SKIPPED, _path(key), reason=f"a key has at most {KEY_BYTES_MAX} bytes")
+            await self._report.note(
+                SKIPPED, _path(key), reason=f"a key may have at most {KEY_BYTES_MAX} bytes"
+            )
         else:
             self._report.bytes += len(source.value)
             attributes = self._restored_attributes(key, source, target)

@@ -210,12 +210,12 @@ class HistoryTree(Tree):
 
     async def open(self, ino: int, flags: int, caller: Caller) -> OpenFile:
         if flags & (os.O_ACCMODE | os.O_TRUNC):
-            raise errors.ReadOnly("a value of the history never changes")
+            raise errors.ReadOnly("the values in the history are read-only")
         node = self._node(ino)
         above = self._checked(_Node(_KEY, node.path, node.owners[:-1]))
         present, content = self._values(above).get(b"%d" % node.revision, (None, b""))
         if present != node:
-            raise errors.Stale("this value is no longer kept as it was")
+            raise errors.Stale("this value has changed in the history, or is no longer kept")
         return _ValueFile(content)
 
     def forgotten(self, ino: int) -> None:

@@ -139,7 +139,7 @@ async def _make(
     """
     user_key, prefix = space.child(directory, name)
     if user_key is None:
-        raise errors.InvalidArgument(f"{name!r} can only be a directory")
+        raise errors.InvalidArgument(f"{name!r} is valid only as the name of a directory")
     key = KEYS + user_key
     attributes = attributes | swap_mark(key)
     change = TxnPart([absent(key), *no_directory(prefix)], [put(key, value, 0, attributes)])

@@ -87,7 +87,7 @@ async def create(space: KeySpace, wanted: Plan, record: Record) -> int:
     if wanted.has_marker and space.marker(wanted.prefix) is None:  # and with it the mode that closed it
         raise errors.NotFound("the directory of this new key was removed meanwhile")
     if prefix is not None and space.is_directory(prefix, likely=False):
-        raise errors.IsADirectory("a directory has got the name of this new key meanwhile")
+        raise errors.IsADirectory("a directory with the name of this new key was created meanwhile")
     change = TxnPart(
         [absent(wanted.key), *no_directory(prefix)], [put(wanted.key, record.value, 0, record.attributes)]
     )

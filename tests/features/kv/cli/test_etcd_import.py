@@ -164,7 +164,7 @@ def test_the_copy_is_read_back_and_what_stays_behind_is_named(shell, etcd, monke
 def test_a_listing_that_is_shorter_than_its_count_is_refused(shell, etcd):
     etcd.history.append(MANY)
     etcd.answer = lambda *request: Etcd.answer(etcd, *request) | {"more": False}
-    assert "counts 300 keys and has sent 16" in shell("kv", "import", etcd.address, code=1).stderr
+    assert "reported 300 keys but sent 16" in shell("kv", "import", etcd.address, code=1).stderr
     assert not stored(shell)
 
 
@@ -182,7 +182,10 @@ def test_a_user_logs_in_again_when_the_token_expires(shell, etcd):
     login = ("--user", "ann", "--password-file", "-")
     assert "give --user" in shell("kv", "import", etcd.address, code=1).stderr
     assert "invalid user" in shell("kv", "import", etcd.address, *login, stdin=b"wrong", code=1).stderr
-    assert "a name only" in shell("kv", "import", etcd.address, "--user", "ann:se cret", code=2).stderr
+    assert (
+        "not contain a password"
+        in shell("kv", "import", etcd.address, "--user", "ann:se cret", code=2).stderr
+    )
     assert imported(shell, etcd, *login, stdin=b"se cret\n") == {"imported": 300}
 
 

@@ -82,9 +82,9 @@ def test_a_missing_key_is_exit_code_1_with_its_name(shell: Shell) -> None:
 def test_a_path_in_place_of_a_key_is_pointed_out(shell: Shell) -> None:
     shell("kv", "txn", stdin=b"then put app/a 1\nthen put /etcd/b 2\n")
     for typed, advice in [
-        ("/app/a", "there is the key app/a"),
-        ("kv/app/a", "there is the key app/a"),
-        ("etcd/b", "there is the key /etcd/b"),
+        ("/app/a", "did you mean the key app/a"),
+        ("kv/app/a", "did you mean the key app/a"),
+        ("etcd/b", "did you mean the key /etcd/b"),
         ("app", "`aspen kv ls app/`"),
         ("app/", "`aspen kv ls app/`"),
         ("ap", "`aspen kv ls PREFIX`"),
@@ -368,9 +368,9 @@ def test_each_compare_holds_when_it_is_true(
 @pytest.mark.parametrize(
     ("source", "says"),
     [
-        ("then put k", "line 1: after 'then'"),
-        ("\nif foo k\nthen get k", 'line 2: after "if"'),
-        ("maybe get k", "line 1: a line begins"),
+        ("then put k", "line 1: expected after 'then'"),
+        ("\nif foo k\nthen get k", 'line 2: expected after "if"'),
+        ("maybe get k", "line 1: a line must begin"),
         ("if mod k = x\nthen get k", "line 1"),
         ('then put k "open', "line 1"),
         ("", "nothing to do"),
@@ -444,8 +444,8 @@ def test_lines_that_end_in_a_carriage_return_alone_are_lines(shell: Shell) -> No
     [
         ('{"then": [{"op": "put", "key": "k", "value": "v", "leese": 7}]}', "then 1: 'leese'"),
         ('{"then": [{"op": "put", "key": "k", "value": "MQ==", "value-encoding": "base64"}]}', "value-enc"),
-        ('{"then": [{"op": "delete", "key": "k", "lease": 7}]}', "'lease' is no field of 'delete'"),
-        ('{"then": [{"op": "delete_range", "key": "a/"}]}', "'key' is no field of 'delete_range'"),
+        ('{"then": [{"op": "delete", "key": "k", "lease": 7}]}', "'lease' is not a field of 'delete'"),
+        ('{"then": [{"op": "delete_range", "key": "a/"}]}', "'key' is not a field of 'delete_range'"),
         ('{"then": [{"op": "delete_range"}]}', "'prefix' must be text"),
         ('{"then": [{"op": "put", "key": "k", "key": "l", "value": "v"}]}', "duplicate key 'key'"),
         ('{"then": [{"op": "put", "key": "k", "value": "v"}], "then": []}', "duplicate key 'then'"),
@@ -468,7 +468,7 @@ def test_a_range_with_a_key_is_refused_by_the_daemon(shell: Shell) -> None:
     shell("kv", "put", "a", "kept")
     with (
         ControlClient(str(shell.daemon.path)) as client,
-        pytest.raises(errors.InvalidArgument, match="no key"),
+        pytest.raises(errors.InvalidArgument, match="not by key"),
     ):
         client.txn([], [{"op": "delete_range", "key": b"b/"}])
     assert shell.out("kv", "get", "a") == b"kept"
@@ -730,7 +730,7 @@ def test_compact_forgets_history_and_keeps_values(shell: Shell) -> None:
     assert shell.json("kv", "compact", str(first), "--json") == [{"revision": second}]
     assert shell.out("kv", "get", "a", "--revision", str(second)) == b"2"
     assert "compacted" in shell("kv", "get", "a", "--revision", str(first), code=1).stderr
-    assert "not there yet" in shell("kv", "compact", "99999", code=1).stderr
+    assert "does not exist yet" in shell("kv", "compact", "99999", code=1).stderr
     assert "history begins at revision" in shell("kv", "compact").stdout
     assert "compacted" in shell("kv", "get", "a", "--revision", str(third), code=1).stderr
     assert shell.out("kv", "get", "a") == b"3"

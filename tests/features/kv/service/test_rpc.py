@@ -43,7 +43,7 @@ def test_a_greeting_with_a_wrong_field_is_refused_by_its_name(field: str) -> Non
         ({"compares": [{"target": "age", "operator": "<"}]}, "target 'age'"),
         ({"else": [1]}, "an operation must be a map"),
         ({"else": [{"op": "swap"}]}, "op 'swap'"),
-        ({"else": [PUT] * (TXN_OPS_MAX + 1)}, "in 'else'"),
+        ({"else": [PUT] * (TXN_OPS_MAX + 1)}, "'else' has too many"),
     ],
 )
 def test_a_malformed_transaction_changes_nothing(store: MemoryStore, params: Any, words: str) -> None:

@@ -471,7 +471,7 @@ def test_the_first_piece_of_a_long_name_is_a_directory_that_ends_with_its_key() 
         await kv.store.txn([], [delete(key)])
         with pytest.raises(errors.NotFound):
             await kv.mounted.tree.getattr(attr.ino)
-        with pytest.raises(errors.InvalidArgument, match="only be a directory"):
+        with pytest.raises(errors.InvalidArgument, match="only as the name of a directory"):
             await kv.mounted.symlink(b"target", name)
 
     run(test)

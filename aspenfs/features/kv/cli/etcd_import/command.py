@@ -116,9 +116,9 @@ class KeyImport:
             elif lease and self._leased == "skip":
                 self._note(key, "skipped", "it has a lease")
             elif len(key) > KEY_BYTES_MAX:
-                self._note(key, "failed", f"the key has {len(key)} bytes; the most is {KEY_BYTES_MAX}")
+                self._note(key, "failed", f"the key has {len(key)} bytes; the limit is {KEY_BYTES_MAX}")
             elif len(value) > VALUE_BYTES_MAX:
-                self._note(key, "failed", f"the value has {len(value)} bytes; the most is {VALUE_BYTES_MAX}")
+                self._note(key, "failed", f"the value has {len(value)} bytes; the limit is {VALUE_BYTES_MAX}")
             elif lease and not self._leased:
                 self._note(key, "failed", "it has a lease; choose --leased skip or --leased permanent")
             elif mod_revision and not self._overwrite:
@@ -187,7 +187,7 @@ def _read(source: SourceEtcd, prefix: bytes, spool: IO[bytes], reporter: Progres
                 reporter.say(f"reading revision {revision}", count, count + remaining, f"({count:,} keys)")
             if count < counted:
                 raise Failure(
-                    f"{source.address} counts {counted:,} keys and has sent {count:,}; nothing was written",
+                    f"{source.address} reported {counted:,} keys but sent {count:,}; nothing was written",
                     advice="give the address of a member, not that of a proxy",
                 )
             return revision, count
@@ -210,7 +210,7 @@ def _tls(ca: str | None, cert: str | None, key: str | None) -> ssl.SSLContext | 
         if cert:
             context.load_cert_chain(cert, key)
     except ssl.SSLError as error:
-        raise Failure(f"--ca, --cert or --key is not the PEM file that it should be: {error}") from None
+        raise Failure(f"--ca, --cert or --key is not a valid PEM file: {error}") from None
     return context
 
 
@@ -220,7 +220,9 @@ def _login(user: str | None, file: str | None) -> tuple[str, str] | None:
             raise click.UsageError("--password-file needs --user.")
         return None
     if ":" in user:
-        raise click.UsageError("--user takes a name only: every user of this host can read a command line.")
+        raise click.UsageError(
+            "--user must not contain a password: every user of this host can read a command line."
+        )
     return user, read_secret(file, "ETCDCTL_PASSWORD", "password")
 
 
@@ -247,12 +249,12 @@ Examples:
 @click.option(
     "--password-file",
     metavar="FILE",
-    help="Read the password; - is standard input. Default: $ETCDCTL_PASSWORD, or it is asked for.",
+    help="Read the password; - is standard input. Default: $ETCDCTL_PASSWORD, or a prompt.",
 )
 @click.option("--ca", type=_FILE, help="The CA certificates (PEM) for ADDRESS. Default: this host's.")
 @click.option("--cert", type=_FILE, help="A client certificate (PEM).")
 @click.option("--key", type=_FILE, help="Its private key, unless --cert has it too.")
-@click.option("--dry-run", is_flag=True, help="Write nothing; say what would be done.")
+@click.option("--dry-run", is_flag=True, help="Write nothing; show what would be done.")
 @json_option
 @click.pass_obj
 def import_(

@@ -26,8 +26,8 @@ _ADVICE: Final = {
     "user name is empty": "give --user",
     "permission denied": "give a --prefix that the user may read",
     "authentication is not enabled": "leave out --user",
-    "CommonName": "etcd's gateway takes a certificate without a common name only; give such a one and --user",
-    "Not Found": "it needs etcd 3.4 or later, with enable-grpc-gateway",
+    "CommonName": "etcd's gateway accepts only certificates without a common name; use one, with --user",
+    "Not Found": "the import needs etcd 3.4 or later, with enable-grpc-gateway",
 }
 
 
@@ -64,7 +64,7 @@ class SourceEtcd:
         self._login = login
         self._token = ""
         if login and self._client.is_exposed:
-            click.echo(f"aspen: {url.host} is asked by http: the network sees the password", err=True)
+            click.echo(f"aspen: the password is sent to {url.host} unencrypted, over http", err=True)
 
     def close(self) -> None:
         self._client.close()
