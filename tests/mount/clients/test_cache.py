@@ -259,7 +259,7 @@ def test_the_cache_gives_no_user_what_only_another_may_read(cluster: Cluster, me
 def test_a_cache_setting_takes_effect_or_is_refused(member: Node) -> None:
     create = "export", "create", "settings"
     assert "read-only" in member.refused(*create, "files/rw", "--cached-reads")
-    assert "5s to 365d" in member.refused(*create, "files/rw", "--outage-reads", "2s")
+    assert "between 5s and 365d" in member.refused(*create, "files/rw", "--outage-reads", "2s")
     member.aspen(*create, "files/ro:ro", "--cached-reads", "--outage-reads", "1m")
     assert b"--cached-reads --outage-reads=60s" in member.aspen(*create, "kv/app:ro", "--replace")
     assert b"--" not in member.aspen(*create, "kv/app", "--replace", "--no-cached-reads", "--outage-reads=0")

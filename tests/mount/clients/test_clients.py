@@ -89,12 +89,12 @@ def test_an_export_acts_as_root_only_on_request_or_for_paths_of_root(member: Nod
 def test_an_export_that_cannot_work_is_refused_with_the_next_step(member: Node) -> None:
     member.sh("mkdir files/there; ln -s there files/link")
     for arguments, advice in {
-        ("new", "files/absent"): "make it first",
-        ("new", "files/link"): "follows no symbolic link",
+        ("new", "files/absent"): "create it first",
+        ("new", "files/link"): "not contain a symbolic link",
         ("new", "forge/app.git"): "git over HTTPS",
         ("new", "secrets/transit"): "not in a KV engine",
         ("new", "files", "files/there"): "overlap",
-        ("New", "files"): "small letters",
+        ("New", "files"): "lowercase letters",
         ("all", "files"): "aspen client add all",
         ("new", "files", "--client", "all"): "aspen client revoke all",
         ("new", "files", "--replace"): "aspen export list",

@@ -36,8 +36,10 @@ def line_options(command: F) -> F:
         show_default=True,
         help="The token expires if it is not used for this long.",
     )
-    quiet = click.option("-q", "--quiet", is_flag=True, help="Print the credentials alone.")
-    owner = click.option("--owner", metavar="WHO", help="The person with whom it is disabled and revoked.")
+    quiet = click.option("-q", "--quiet", is_flag=True, help="Print only the credentials.")
+    owner = click.option(
+        "--owner", metavar="WHO", help="Its owner: disabling or revoking that person applies to it too."
+    )
     return ttl(address_option(owner(quiet(command))))
 
 
@@ -75,16 +77,17 @@ def print_line(
     _warn_sealed(made)
     if made["is_capped"]:
         longest = format_duration(made["ttl_s"])
-        click.echo(f"note: --ttl is cut to {longest}, the max_lease_ttl of auth/token", err=True)
+        click.echo(f"note: --ttl is capped at {longest}, the max_lease_ttl of auth/token", err=True)
     if made["began"]:
-        click.echo(f"note: this node listens from now on, and is found at {made['addresses'][0]}", err=True)
+        click.echo(f"note: this node now listens for connections, at {made['addresses'][0]}", err=True)
     if not made["has_locks"]:
         click.echo(
             "note: locks on clients fail with ENOLCK until this node is unmounted and mounted again", err=True
         )
     if not quiet and all(addresses.parse(address).is_loopback for address in made["addresses"]):
         click.echo(
-            "note: it works on this host alone, since the members have only loopback addresses", err=True
+            "note: the client works only on this host, since the members have only loopback addresses",
+            err=True,
         )
     if made.get("owner") != owner:  # this comes last, since a rotation has ended the former token
         advice = f"run `aspen restart`, and then `aspen client rotate {made['client']} --owner {owner}`"
@@ -193,7 +196,7 @@ def _warn_silent(found: Mapping[str, Any]) -> None:
 With --json: {{"clients": [{{"name", "export", "owner", "accessor", "expires"}}], "silent": [MEMBER],
 "sealed": [MEMBER], "sessions": [{{"id", "client", "export", "member", "connected", "address",
 "host", "release", "login", "since", "calls", "open_files"}}]}}. "host", "release" and "login"
-(the method by which it logs in, or null) are what the client says of itself.
+(the method by which it logs in, or null) are reported by the client itself.
 
 {EXIT_CODES_HELP}""",
 )

@@ -65,7 +65,7 @@ def decode(saved: bytes) -> ClientCredentials:
         packed = pasted_text.find(PREFIX, saved.replace(b"\0", b"").decode("ascii", errors="replace"))
         if packed is None:
             raise errors.InvalidArgument(
-                f"these are no credentials of a client, which begin with {PREFIX}: `aspen export create` and "
+                f"invalid client credentials, which must begin with {PREFIX}: `aspen export create` and "
                 "`aspen client add` on a member print them; a join ticket is for `aspen join`"
             )
         match msgpack.unpackb(packed, use_list=False):
@@ -74,4 +74,4 @@ def decode(saved: bytes) -> ClientCredentials:
                     return ClientCredentials(*fields[:_WORD_FIELDS])
     except (ValueError, msgpack.exceptions.UnpackException):
         pass
-    raise errors.InvalidArgument("the credentials are damaged or cut off: copy them again, all of them")
+    raise errors.InvalidArgument("the credentials are damaged or cut off: copy them again in full")

@@ -29,7 +29,7 @@ def sign(certificates: bytes, key: bytes, binding: bytes) -> tuple[tuple[bytes, 
         chain = x509.load_pem_x509_certificates(certificates)
         private: Any = serialization.load_pem_private_key(key, None)
         if private.public_key() != chain[0].public_key():
-            raise errors.InvalidArgument("the key is not that of the first certificate")
+            raise errors.InvalidArgument("the key does not match the first certificate")
         signature = private.sign(_CONTEXT + binding, *_scheme(private.public_key()))
     except (ValueError, TypeError, UnsupportedAlgorithm):
         raise errors.InvalidArgument(
@@ -56,4 +56,4 @@ def _scheme(public: Any) -> tuple[Any, ...]:
         return (ec.ECDSA(hashes.SHA256()),)
     if isinstance(public, ed25519.Ed25519PublicKey):
         return ()
-    raise ValueError("an unsupported kind of key")
+    raise ValueError("unsupported key type")

@@ -160,7 +160,7 @@ class ClientChannel(PeerChannel):
 
     def _check_unread(self) -> None:
         if self.queued_bytes > _QUEUED_BYTES_MAX:
-            self.end("it does not read what it is sent")
+            self.end("the client does not read the member's messages")
 
     def _check_memory(self) -> None:
         self._check_unread()
@@ -187,7 +187,7 @@ class ClientChannel(PeerChannel):
             return
         self._signals += 1
         if self._signals > _SIGNALS_MAX or kind not in (PeerFrameType.PING, PeerFrameType.CANCEL):
-            raise errors.ProtocolError("a frame that a client does not send, or not so often")
+            raise errors.ProtocolError("the client has sent an unexpected frame, or too many frames")
         if kind == PeerFrameType.PING and "confirmations" in self.attach.abilities:
             self._take_ping(*protocol.check_ping(frames.unpack_greeting(payload)))
             return
@@ -212,7 +212,7 @@ class ClientChannel(PeerChannel):
             count = len(self._weights) - self._lock_waits
             is_allowed = count < protocol.CALLS_MAX and self._weight < protocol.CALL_BYTES_MAX
         if not is_allowed or call.number in self._weights:
-            raise errors.ProtocolError("more calls under way than a client may have")
+            raise errors.ProtocolError("the client has too many calls in flight")
         self._weights[call.number] = weight
         self._weight += weight or 0
         if weight is None:
@@ -377,7 +377,7 @@ class ClientChannel(PeerChannel):
             error.__context__ = None
         except Exception:
             log.exception("clients: client=%s call=%s failed", self.session.grant.client, wire.name)
-            outcome = errors.Lost("the member has failed at this call; its log has the cause")
+            outcome = errors.Lost("the call failed on the member; see its log for the cause")
         CURRENT.reset(token)
         observing.end(
             self.session, request, wire, call, outcome if isinstance(outcome, Exception) else result

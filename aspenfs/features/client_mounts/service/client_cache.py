@@ -125,7 +125,7 @@ class ClientCache:
         # For an absorbed path of kv/ its client would have two inodes, which take the number from each other.
         is_root = names_path and path and (path == present or path.tree == FILES)
         if path is None or not (is_root or hmac.compare_digest(ticket, self._ticket(path, description))):
-            raise errors.Stale("this ticket is not one of this export")
+            raise errors.Stale("this ticket does not belong to this export")
         await self._session.member.coherence.barrier()  # another member may have given it a moment ago
         scope = self._session.scopes[path.tree]
         ino = await scope.root(path) if is_root else scope.resolve(description)

@@ -25,7 +25,7 @@ from aspenfs.host import user_files
 from aspenfs.limits import KIB, MIB, PEER_FRAME_BYTES_MAX, PEER_IDLE_MS
 
 T = TypeVar("T")
-FOREIGN: Final = "it is of another cluster, or the CA was rotated while this client was away"
+FOREIGN: Final = "it belongs to another cluster, or the CA was rotated while this client was away"
 _HANDSHAKE_S: Final = 2.5  # a member that is stopped still accepts connections
 _ADMISSION_S: Final = 8.0  # an admission waits for a barrier, and for the calls of an earlier connection
 _UNSENT_BYTES: Final = 256 * KIB
@@ -125,7 +125,7 @@ async def _greet(
     try:
         return await _answer(stream, wanted)
     except errors.ProtocolError as error:
-        raise errors.NotSupported(f"its release may serve no clients yet: {error}") from None
+        raise errors.NotSupported(f"its release may be too old to serve clients: {error}") from None
 
 
 async def check(given: ClientCredentials) -> None:

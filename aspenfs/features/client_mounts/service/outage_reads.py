@@ -195,7 +195,7 @@ class ClientOutageReads:
         advice = "bring a member with a quorum back"
         if self.serves_copy:
             end = utc(time.time_ns() + int(self._left_s() * 10**9))
-            cause = f"outage_reads: the mount reads what it has read before until {end}"
+            cause = f"outage_reads: the mount serves reads from its cache until {end}"
             return [
                 conditions.OUTAGE_READS(cause, f"{advice}; changes and revocations do not reach this host")
             ]

@@ -21,7 +21,9 @@ async def find_owner(core: AccessCore, name: object) -> str:
         raise errors.UpgradeNeeded(f"--owner needs feature level {CLIENT_OWNERS}: upgrade all members first")
     owner = await resolve(core, str(name))
     if owner is None or not (owner.is_exact and owner.holder.ids):
-        raise errors.NotFound(f"the owner {name!r:.100} is no identity: `aspen identity list` shows them")
+        raise errors.NotFound(
+            f"the owner {name!r:.100} is not a known identity: `aspen identity list` shows them"
+        )
     if IdentityIndex(core.store).is_disabled(owner.holder.ids[0]):
         raise errors.InvalidArgument(f"the owner {name} is disabled: run `aspen identity enable` first")
     return owner.holder.ids[0]
@@ -45,9 +47,11 @@ async def clients_held(
         if (stored := await core.opened().tokens.rows.by_accessor(client["accessor"])) is None:
             continue
         if stored.token.creator in holder.ids:
-            advice = f"`aspen audit search {name}` has its reads, and `aspen client rotate` a new token"
+            advice = (
+                f"`aspen audit search {name}` lists its reads, and `aspen client rotate` replaces its token"
+            )
             held.append(Held("client", label, partial(end, name), token=stored, advice=advice))
         elif not stored.token.creator and holder.names & {name.lower(), *re.split("[-_.]", name.lower())}:
-            label += f", which has this name but no owner: `aspen client revoke {name}` ends it"
+            label += f", which has this name but no owner: `aspen client revoke {name}` revokes it"
             held.append(Held("client", label, relation="outside"))
     return held

@@ -116,7 +116,7 @@ async def store(
     wanted = SetAttr(*fields)
     opened = call.writable(handle, 0)
     if max(kept or 0, wanted.size or 0, *(start + len(data) for start, data in spans)) > VALUE_BYTES_MAX:
-        raise errors.TooLarge(f"a value has at most {VALUE_BYTES_MAX} bytes")
+        raise errors.TooLarge(f"a value may have at most {VALUE_BYTES_MAX} bytes")
     if wanted._replace(size=None) != SetAttr():
         wanted = (await attributes.check_attributes(call, handle, wanted))._replace(size=wanted.size)
     try:
@@ -130,14 +130,14 @@ async def store(
 async def allocate(call: ClientCall, handle: int, mode: int, offset: int, length: int) -> None:
     opened = call.writable(handle, offset + length)
     if mode not in _ALLOCATE_MODES or not length:
-        raise errors.NotSupported("this mode of fallocate(2)")
+        raise errors.NotSupported("this mode of fallocate(2) is not supported")
     await _change_data(call, opened, opened.target.allocate(mode, offset, length, True))
     await effects.commit_file(call, opened)
 
 
 async def seek(call: ClientCall, handle: int, offset: int, whence: int) -> int | None:
     if whence not in (os.SEEK_DATA, os.SEEK_HOLE):
-        raise errors.InvalidArgument("the kernel answers all other seeks itself")
+        raise errors.InvalidArgument("whence must be SEEK_DATA or SEEK_HOLE")
     return await call.file(handle).target.seek(offset, whence)
 
 

@@ -85,7 +85,7 @@ async def _answer_again(call: ClientCall, result: Any) -> Any:
         except (errors.NotFound, errors.Stale):
             # After ESTALE the kernel would create the file once more.
             kind = errors.Lost if name == "create" and arguments.flags & os.O_EXCL else errors.Stale
-            raise kind("what this call has made is gone again") from None
+            raise kind("the file that this call created has been removed") from None
     known = call.give(known, attr)
     if name not in ("open", "create"):
         return None

@@ -39,7 +39,7 @@ def _lock(call: ClientCall, handle: int, fields: WireLock) -> tuple[Opened, Tree
         call.session.was_asked_to_upgrade = True
         raise errors.NoLocks("this client needs an upgrade to lock secrets")
     if start > end or (is_flock and (start, end) != (0, END_MAX)):
-        raise errors.InvalidArgument("not a range")
+        raise errors.InvalidArgument("invalid lock range")
     owner = call.session.owner_of(owner)
     local_handle = opened.target.handle
     lock = Lock(0, owner, is_flock, is_exclusive, start, end, local_handle, 0, 0)
@@ -141,7 +141,7 @@ async def reclaim(
     def checked(handle: int, fields: WireLock) -> Lock:
         opened, _, lock = _lock(call, handle, fields)
         if opened.number != file.number and handle not in sharers:
-            raise errors.BadHandle("a handle of another file")
+            raise errors.BadHandle("the handle belongs to another file")
         _check_kind(opened, lock)
         opened.pid = WireLock(*fields).pid
         return lock

@@ -17,7 +17,7 @@ async def watch(call: ClientCall, key: int, reference: Reference, age_ms: int, w
     known = await call.find(reference)
     await call.coherence.barrier()
     if (source := known.scope.tree.inotify) is None:
-        raise errors.NotFound("a snapshot never changes")
+        raise errors.NotFound("a snapshot cannot be watched, since it never changes")
     # A directory of keys lasts while it is watched, and may have lost its last one by now. An exported
     # one is always shown to the client, and must stay absent here between the two renames of a deploy.
     weight = int(known.path.tree == KV and await known.scope.root(known.path) != known.ino)
