@@ -59,7 +59,7 @@ def pack(session: int, table: Sequence[Lock]) -> bytes:
 def unpack(host: int, value: bytes) -> tuple[int, Table]:
     """Decodes a row into its session and its locks. Raises NotSupported if a newer release wrote it."""
     if value[0] != FORMAT:
-        raise errors.NotSupported(f"locks of format {value[0]}")
+        raise errors.NotSupported(f"unsupported lock format {value[0]}: upgrade this node")
     table = tuple(
         Lock(
             host, -owner if kind & _DELEGATION else owner, bool(kind & _FLOCK), bool(kind & _EXCLUSIVE),
@@ -114,7 +114,9 @@ class LockRows(NamedTuple):
         after = {host: [lock for lock in table if lock.host == host] for host in {own, PARKED, *self.records}}
         after[PARKED].sort()
         if after[own] and own not in self.parts and len(self.parts) >= LOCK_HOSTS_MAX:
-            raise errors.NoLocks(f"{len(self.parts)} hosts have locks on inode {self.ino} already")
+            raise errors.NoLocks(
+                f"too many hosts have locks on inode {self.ino}: the limit is {LOCK_HOSTS_MAX}"
+            )
         operations = []
         for host, locks in after.items():
             if host in self.parts and (host not in self.counted or tuple(locks) == self.parts[host]):

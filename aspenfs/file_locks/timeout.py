@@ -23,7 +23,7 @@ async def set_lock_timeout(volume: LockHost, timeout_ms: int) -> None:
     """Raises InvalidArgument, or UpgradeNeeded while a member would ignore the setting."""
     if not SESSION_TTL_MS <= timeout_ms <= LOCK_TIMEOUT_MS_MAX:
         raise errors.InvalidArgument(
-            f"the lock timeout is from {SESSION_TTL_MS // 1000}s to {LOCK_TIMEOUT_MS_MAX // 60_000}m"
+            f"the lock timeout must be between {SESSION_TTL_MS // 1000}s and {LOCK_TIMEOUT_MS_MAX // 60_000}m"
         )
     if timeout_ms == SESSION_TTL_MS:
         await volume.txn([], [delete(TIMEOUT_KEY)])

@@ -40,7 +40,7 @@ class LockWaits:
         until_ns = self.volume.monotonic_ns() + PROPOSAL_TIMEOUT_MS * 1_000_000
         while not session.created or self.volume.fences.lapsed or self._is_rising():
             if tasks is None or (not waits and self.volume.monotonic_ns() > until_ns and not is_patient()):
-                raise errors.NoLocks("this host is not in touch with the others")
+                raise errors.NoLocks("this host is not connected to the cluster")
             try:
                 if session.created and self._is_rising():
                     await self.store.require_level(SHARED_LOCKS)
@@ -53,7 +53,7 @@ class LockWaits:
         while not self.tables.alone and (elsewhere := list(lock_rows.nodes_with_private_locks(self.volume))):
             host, for_ever = max(elsewhere, key=itemgetter(1))  # a node that keeps them for ever comes first
             if for_ever:
-                raise errors.NoLocks(f"node {host} keeps its locks for itself until it is mounted again")
+                raise errors.NoLocks(f"node {host} does not share its locks until it is mounted again")
             if tasks is None or (not waits and self.volume.monotonic_ns() > until_ns):
                 raise errors.NoLocks(f"node {host} has not reported its locks yet")
             await tasks.pause()
@@ -84,7 +84,7 @@ class LockWaits:
                 victim = DeadlockCheck(request, cycle_compares)
                 await self.queues.do(ino, victim)
                 if victim.is_deadlocked:
-                    request.error = errors.WouldDeadlock("it would wait for itself")
+                    request.error = errors.WouldDeadlock("waiting for this lock would deadlock")
                     raise request.error
             self.tables.wake_granted(ino)
             await request.done.wait()
@@ -142,7 +142,7 @@ class LockWaits:
             try:
                 await self.store.barrier()
             except TRANSIENT as error:
-                raise errors.NoLocks(f"this host can not agree with the others: {error}") from None
+                raise errors.NoLocks(f"this host cannot reach a quorum: {error}") from None
 
     async def ask_holders(self) -> dict[tuple[int, int], Table]:
         """Returns the locks under other nodes' delegations, by file and node, for `all`. It recalls nothing,

@@ -183,9 +183,9 @@ def _check(command: Command, encoded_len: int) -> None:
     """
     kind, time_ns, dedup, body, by = command
     if type(kind) is not int or type(time_ns) is not int or not 0 <= time_ns <= _INT64_MAX:
-        raise errors.InvalidArgument("kind or time of a command")
+        raise errors.InvalidArgument("invalid kind or time")
     if type(body) is not tuple or type(by) is not bytes:
-        raise errors.InvalidArgument("body or stamp of a command")
+        raise errors.InvalidArgument("invalid body or stamp")
     if dedup is not None:
         check_dedup(dedup)
     if kind == TXN:
@@ -244,7 +244,7 @@ def _check_group(body: tuple[Any, ...], encoded_len: int) -> None:
     _check_writer(node, lease, after)
     check_natural(last)
     if last <= after or len(operations) > GROUP_OPS_MAX:
-        raise errors.InvalidArgument("the positions or the size of a group")
+        raise errors.InvalidArgument("a group has invalid positions or too many operations")
     check_size(fences, (), (), encoded_len)
     for operation in operations:
         _check_operation(operation)
@@ -255,31 +255,33 @@ def check_accepted(fences: Sequence[Compare], operations: Sequence[Operation]) -
     check_size(fences, operations, (), 0)
     size = len(_packer.pack((fences, operations))) + _GROUP_HEAD_BYTES
     if size > TXN_BYTES_MAX:
-        raise errors.TxnTooLarge(f"{size} bytes; a transaction has at most {TXN_BYTES_MAX}")
+        raise errors.TxnTooLarge(f"the transaction is too large: {size} bytes, the limit is {TXN_BYTES_MAX}")
     return size
 
 
 def check_dedup(dedup: tuple[bytes, int]) -> None:
     client, sequence = dedup
     if type(client) is not bytes or len(client) != CLIENT_BYTES:
-        raise errors.InvalidArgument(f"a client id has {CLIENT_BYTES} bytes")
+        raise errors.InvalidArgument(f"a client id must be {CLIENT_BYTES} bytes long")
     if type(sequence) is not int or not 1 <= sequence <= _INT64_MAX:
-        raise errors.InvalidArgument("a sequence number counts from 1")
+        raise errors.InvalidArgument("a sequence number must be a positive 64-bit integer")
 
 
 def check_level(level: int) -> None:
     check_natural(level)
     if level <= levels.FIRST:
-        raise errors.InvalidArgument(f"feature level {level} can not be raised to")
+        raise errors.InvalidArgument(f"cannot raise the feature level to {level}")
     if level > levels.KNOWN:
         raise _Newer(f"feature level {level}")
 
 
 def check_lease(lease: int, ttl_ms: int) -> None:
     if type(lease) is not int or not 1 <= lease <= _INT64_MAX:
-        raise errors.InvalidArgument(f"lease id {lease!r}")
+        raise errors.InvalidArgument(f"invalid lease id {lease!r}")
     if type(ttl_ms) is not int or not 1 <= ttl_ms <= LEASE_TTL_MS_MAX:
-        raise errors.InvalidArgument(f"a lease lives for 1 to {LEASE_TTL_MS_MAX} ms, not {ttl_ms!r}")
+        raise errors.InvalidArgument(
+            f"a lease's TTL must be between 1 and {LEASE_TTL_MS_MAX} ms, not {ttl_ms!r}"
+        )
 
 
 def check_size(
@@ -291,9 +293,13 @@ def check_size(
     InvalidArgument for an empty or reserved key, a wrong type, or a number beyond 64 bits.
     """
     if len(compares) > TXN_OPS_MAX or len(then) > TXN_OPS_MAX or len(else_) > TXN_OPS_MAX:
-        raise errors.TxnTooLarge(f"more than {TXN_OPS_MAX} compares or operations")
+        raise errors.TxnTooLarge(
+            f"a transaction may have at most {TXN_OPS_MAX} compares, and as many operations in each branch"
+        )
     if encoded_len > TXN_BYTES_MAX:
-        raise errors.TxnTooLarge(f"{encoded_len} bytes; a transaction has at most {TXN_BYTES_MAX}")
+        raise errors.TxnTooLarge(
+            f"the transaction is too large: {encoded_len} bytes, the limit is {TXN_BYTES_MAX}"
+        )
     for compare in compares:
         target, operator, key, operand = compare
         if target == types.EXISTS and operator == types.EQUAL and (operand is True or operand is False):
@@ -313,57 +319,59 @@ def _check_key(key: bytes) -> None:
             return
         raise errors.InvalidArgument("empty key")
     if type(key) is not bytes:
-        raise errors.InvalidArgument(f"a key is bytes, not {type(key).__name__}")
+        raise errors.InvalidArgument(f"a key must be bytes, not {type(key).__name__}")
     if key < b"\x01":
         raise errors.InvalidArgument("empty key" if not key else "keys that begin with 0x00 are reserved")
     if len(key) > STORE_KEY_BYTES_MAX or key[:2] in keys.HISTORY_KEYSPACES:
-        raise errors.NameTooLong(f"a key of {len(key)} bytes")
+        raise errors.NameTooLong(f"the key is too long: {len(key)} bytes")
 
 
 def _check_bounds(start: bytes, end: bytes) -> None:
     if type(start) is not bytes or type(end) is not bytes:
-        raise errors.InvalidArgument("the bounds of a range are bytes")
+        raise errors.InvalidArgument("the start and end of a range must be bytes")
     if len(start) > STORE_KEY_BYTES_MAX or len(end) > STORE_KEY_BYTES_MAX:
-        raise errors.NameTooLong("a bound of a range")
+        raise errors.NameTooLong("the start or end of the range is too long")
 
 
 def _check_value(value: bytes) -> None:
     if type(value) is not bytes:
-        raise errors.InvalidArgument(f"a value is bytes, not {type(value).__name__}")
+        raise errors.InvalidArgument(f"a value must be bytes, not {type(value).__name__}")
     if len(value) > VALUE_BYTES_MAX:
-        raise errors.TooLarge(f"a value of {len(value)} bytes; at most {VALUE_BYTES_MAX}")
+        raise errors.TooLarge(f"the value is too large: {len(value)} bytes, the limit is {VALUE_BYTES_MAX}")
 
 
 def check_natural(value: int) -> None:
     if type(value) is not int or not 0 <= value <= _INT64_MAX:
-        raise errors.InvalidArgument(f"not a natural number of 63 bits: {value!r}")
+        raise errors.InvalidArgument(f"expected a non-negative 63-bit integer, not {value!r}")
 
 
 def _int64(value: int) -> None:
     if type(value) is not int or not _INT64_MIN <= value <= _INT64_MAX:
-        raise errors.InvalidArgument(f"not a signed number of 64 bits: {value!r}")
+        raise errors.InvalidArgument(f"expected a signed 64-bit integer, not {value!r}")
 
 
 def _check_offset(offset: int, size: int) -> None:
     if type(offset) is not int or offset < 0:
-        raise errors.InvalidArgument(f"offset {offset!r}")
+        raise errors.InvalidArgument(f"invalid offset {offset!r}")
     if offset + size > VALUE_BYTES_MAX:
-        raise errors.TooLarge(f"a value of {offset + size} bytes; at most {VALUE_BYTES_MAX}")
+        raise errors.TooLarge(
+            f"the value is too large: {offset + size} bytes, the limit is {VALUE_BYTES_MAX}"
+        )
 
 
 def _check_compare(target: int, operator: int, key: bytes, operand: Any) -> None:
     if type(target) is not int or type(operator) is not int or not types.EQUAL <= operator <= types.GREATER:
-        raise errors.InvalidArgument("target or operator of a compare")
+        raise errors.InvalidArgument("invalid target or operator in a compare")
     if target == types.RANGE_EMPTY:
         _check_bounds(key, operand)
         if operator != types.EQUAL:
-            raise errors.InvalidArgument("a range is compared with EQUAL only")
+            raise errors.InvalidArgument("a range can be compared only with EQUAL")
         return
     if target == types.EACH:
         end, target, operand = operand  # the compare for each key of the range, which is checked below
         _check_bounds(key, end)
         if type(target) is not int or not types.CREATE_REVISION <= target <= types.VALUE:
-            raise errors.InvalidArgument(f"target {target!r} of a range")
+            raise errors.InvalidArgument(f"invalid compare target {target!r} for a range")
     else:
         _check_key(key)
     if target in (types.CREATE_REVISION, types.MOD_REVISION, types.VERSION):
@@ -377,7 +385,7 @@ def _check_compare(target: int, operator: int, key: bytes, operand: Any) -> None
     elif target > types.EACH:
         raise _Newer(f"compare target {target}")
     else:
-        raise errors.InvalidArgument(f"compare target {target!r}")
+        raise errors.InvalidArgument(f"invalid compare target {target!r}")
 
 
 def _check_operation(operation: Operation) -> None:
@@ -395,14 +403,14 @@ def _check_operation(operation: Operation) -> None:
         if lease != 0 or type(lease) is not int:  # False and 0.0 equal 0 too
             check_natural(lease)
             if len(key) > _LEASED_KEY_BYTES_MAX:
-                raise errors.NameTooLong(f"a key of {len(key)} bytes with a lease")
+                raise errors.NameTooLong(f"the key is too long for a lease: {len(key)} bytes")
         if attributes is not None or code == types.UPDATE:
             _check_attributes(attributes)
     elif code == types.MERGE:
         _, key, edits = operation
         _check_key(key)
         if type(edits) is not tuple or len(edits) > TXN_OPS_MAX:
-            raise errors.InvalidArgument("the edits of a merge")
+            raise errors.InvalidArgument(f"the edits of a merge must be a tuple of at most {TXN_OPS_MAX}")
         for edit in edits:
             _check_edit(edit)
     elif code == types.DELETE or code == types.GET:
@@ -418,7 +426,7 @@ def _check_operation(operation: Operation) -> None:
     elif type(code) is int and code > types.UPDATE:
         raise _Newer(f"operation {code}")
     else:
-        raise errors.InvalidArgument(f"operation {code!r}")
+        raise errors.InvalidArgument(f"invalid operation {code!r}")
 
 
 def _check_edit(edit: types.Edit) -> None:
@@ -445,20 +453,22 @@ def _check_edit(edit: types.Edit) -> None:
     elif type(code) is int and code > types.ATTRIBUTES:
         raise _Newer(f"edit {code}")
     else:
-        raise errors.InvalidArgument(f"edit {code!r}")
+        raise errors.InvalidArgument(f"invalid edit {code!r}")
 
 
 def _check_attributes(attributes: types.Attributes) -> None:
     if type(attributes) is not dict:
-        raise errors.InvalidArgument("attributes are a dict")
+        raise errors.InvalidArgument("attributes must be a dict")
     if len(attributes) > ATTRIBUTES_MAX:
-        raise errors.TooLarge(f"more than {ATTRIBUTES_MAX} attributes")
+        raise errors.TooLarge(f"a key may have at most {ATTRIBUTES_MAX} attributes")
     for name, value in attributes.items():
         if type(name) is not str or not 1 <= len(name) <= 255:
-            raise errors.InvalidArgument(f"name of an attribute: {name!r}")
+            raise errors.InvalidArgument(f"invalid attribute name: {name!r}")
         if type(value) is int:
             _int64(value)
         elif type(value) is not bytes and type(value) is not str:
-            raise errors.InvalidArgument(f"attribute {name}: {type(value).__name__}")
+            raise errors.InvalidArgument(
+                f"attribute {name} must be int, bytes or str, not {type(value).__name__}"
+            )
         elif len(value) > ATTRIBUTE_BYTES_MAX:
-            raise errors.TooLarge(f"attribute {name}: more than {ATTRIBUTE_BYTES_MAX} bytes")
+            raise errors.TooLarge(f"attribute {name} is too large: the limit is {ATTRIBUTE_BYTES_MAX} bytes")

@@ -52,7 +52,7 @@ def apply_edits(value: bytes, attributes: Attributes, edits: Sequence[Edit]) -> 
             if code == ADD:
                 number += operand
                 if not _INT64_MIN <= number <= _INT64_MAX:
-                    raise errors.OutOfRange(f"the number at offset {offset} leaves 64 bits")
+                    raise errors.OutOfRange(f"the number at offset {offset} overflows 64 bits")
                 _write(buffer, offset, number)
             elif operand > number:
                 _write(buffer, offset, operand)
@@ -77,7 +77,7 @@ def apply_edits(value: bytes, attributes: Attributes, edits: Sequence[Edit]) -> 
         elif code == ATTRIBUTES:
             attributes = changed_attributes(attributes, edit[1])
     if size > VALUE_BYTES_MAX:
-        raise errors.TooLarge(f"a value of {size} bytes; at most {VALUE_BYTES_MAX}")
+        raise errors.TooLarge(f"the value is too large: {size} bytes, the limit is {VALUE_BYTES_MAX}")
     return bytes(buffer), attributes
 
 
@@ -88,13 +88,13 @@ def changed_attributes(held: Attributes, changes: Attributes) -> Attributes:
     """
     together = {**held, **changes}
     if len(together) > ATTRIBUTES_MAX and len(together) - list(together.values()).count(b"") > ATTRIBUTES_MAX:
-        raise errors.TooLarge(f"more than {ATTRIBUTES_MAX} attributes")
+        raise errors.TooLarge(f"a key may have at most {ATTRIBUTES_MAX} attributes")
     return {name: together[name] for name in sorted(together) if together[name] != b""} or NO_ATTRIBUTES
 
 
 def _bounded(value: bytes) -> bytes:
     if len(value) > VALUE_BYTES_MAX:
-        raise errors.TooLarge(f"a value of {len(value)} bytes; at most {VALUE_BYTES_MAX}")
+        raise errors.TooLarge(f"the value is too large: {len(value)} bytes, the limit is {VALUE_BYTES_MAX}")
     return value
 
 

@@ -61,7 +61,7 @@ def unpack(data: bytes | memoryview, start: int = 0, end: int | None = None) -> 
     try:
         first, ordinal, create, mod, version = _unpack(data, start)
     except StructError as error:
-        raise _corrupt(f"a record of {len(data)} bytes") from error
+        raise _corrupt(f"the record is truncated: {len(data)} bytes") from error
     if first == _PLAIN:
         value = bytes(data[start + _head : end])
         return _new(Record, (value, create, mod, version, 0, ordinal, NO_ATTRIBUTES))
@@ -83,7 +83,7 @@ def _unpack_full(data: bytes | memoryview, first: int, counts: tuple[int, int, i
     """
     flags = first >> 8
     if first & 0xFF != FORMAT or flags & ~(_LEASED | _ATTRIBUTED):
-        raise _corrupt(f"record format {first & 0xFF}, flags {flags}")
+        raise _corrupt(f"unknown record format {first & 0xFF}, flags {flags}")
     lease = 0
     attributes = NO_ATTRIBUTES
     offset = _head
@@ -97,9 +97,9 @@ def _unpack_full(data: bytes | memoryview, first: int, counts: tuple[int, int, i
             attributes = msgpack.unpackb(data[offset : offset + size])
             offset += size
             if type(attributes) is not dict:
-                raise _corrupt("the attributes of a record are no map")
+                raise _corrupt("the attributes of a record are not a map")
     except (StructError, ValueError, TypeError, msgpack.UnpackException) as error:
-        raise _corrupt(f"attributes or lease of a record: {error}") from error
+        raise _corrupt(f"invalid attributes or lease in a record: {error}") from error
     return _new(Record, (bytes(data[offset:]), *counts, lease, ordinal, attributes))
 
 

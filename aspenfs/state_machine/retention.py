@@ -31,8 +31,8 @@ def setting(seconds: int) -> Operation:
     """Returns the operation that sets the retention. Raises InvalidArgument."""
     if seconds > RETENTION_S_MAX:
         raise errors.InvalidArgument(
-            f"the history lasts at most {RETENTION_S_MAX // 86_400}d. To go further back, keep snapshots: "
-            "`aspen snapshot schedule`"
+            f"the retention must be at most {RETENTION_S_MAX // 86_400}d. To go further back, keep "
+            "snapshots: `aspen snapshot schedule`"
         )
     return delete(_ROW) if seconds == RETENTION_S_MAX else put(_ROW, keys.pack_u64(seconds))
 

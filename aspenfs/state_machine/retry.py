@@ -22,7 +22,7 @@ class Retry:
 
     def __init__(
         self,
-        message: str = "others change it all the time: try again",
+        message: str = "too many concurrent changes: try again",
         limit: int = TXN_ATTEMPTS_MAX,
         error: type[errors.AspenError] = errors.Conflict,
     ) -> None:

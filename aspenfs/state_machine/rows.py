@@ -42,11 +42,11 @@ def unpack(block: bytes) -> Iterator[Row]:
             key = block[at + 4 : key_end]
             (length,) = _unpack(block, key_end)
         except StructError as error:
-            raise _corrupt(start, "half a row") from error
+            raise _corrupt(start, "truncated row") from error
         at = key_end + 4 + length
         record = block[key_end + 4 : at]
         if at > size or not 0 < len(key) <= STORE_KEY_BYTES_MAX:
-            raise _corrupt(start, "half a row" if at > size else f"a key of {len(key)} bytes")
+            raise _corrupt(start, "truncated row" if at > size else f"invalid key length {len(key)}")
         try:
             records.unpack(record)
         except Corrupt as error:

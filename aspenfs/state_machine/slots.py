@@ -45,7 +45,7 @@ class Head(NamedTuple):
     def fence(self) -> tuple[Compare, ...]:
         """Returns the compare that the connection is still the last one. Raises OutcomeUnknown if not."""
         if not self.is_current:
-            raise errors.OutcomeUnknown("the client of this call has gone on in another connection")
+            raise errors.OutcomeUnknown("the client of this call has moved to another connection")
         return (compare_mod_revision(self.key, EQUAL, self.revision),)
 
 

@@ -203,7 +203,9 @@ class WatchHub:
             revision = max(first_skipped, reader.next_revision) if reader.idle else reader.next_revision
             if revision <= committed and not reader.replaying:
                 self._idle.discard(reader)
-                reader.error = errors.Lagged(f"the state leapt ahead: watch again from {revision}", revision)
+                reader.error = errors.Lagged(
+                    f"this node has skipped revisions: watch again from {revision}", revision
+                )
                 reader.wake()
 
     def watch(self, start: bytes, end: bytes, from_revision: int | None) -> "Watcher":
@@ -264,7 +266,7 @@ class WatchHub:
             raise self._closed
         revision = reader.next_revision
         if not keys.keyspace_with_history(reader.start, reader.end):
-            raise errors.Lagged(f"too slow: watch again from {revision}", revision)
+            raise errors.Lagged(f"the watcher is too slow: watch again from {revision}", revision)
         # Nothing else runs between this check for compaction and the reads below.
         self._check_compacted(revision)
         reader.replaying = True

@@ -179,7 +179,9 @@ def test_a_transaction_of_the_largest_value_fits_and_one_byte_more_than_the_boun
 
 
 @pytest.mark.parametrize(
-    ("bound", "cause"), [("text", "bounds of a range"), (bytes(1 << 16), "bound of a")], ids=["text", "long"]
+    ("bound", "cause"),
+    [("text", "range must be bytes"), (bytes(1 << 16), "range is too long")],
+    ids=["text", "long"],
 )
 def test_a_bad_bound_of_a_range_is_refused(bound: Any, cause: str) -> None:
     with pytest.raises(errors.AspenError, match=cause):

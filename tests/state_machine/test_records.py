@@ -50,5 +50,5 @@ def test_anything_else_is_corrupt(data: bytes) -> None:
 
 def test_attributes_that_are_no_map_are_corrupt() -> None:
     packed = records.pack(PLAIN._replace(attributes={"a": 1}))
-    with pytest.raises(errors.Corrupt, match="no map"):
+    with pytest.raises(errors.Corrupt, match="not a map"):
         records.unpack(packed.replace(b"\x81\xa1a", b"\x92\xa1a"))  # an array of the same size

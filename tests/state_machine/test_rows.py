@@ -30,15 +30,15 @@ def test_half_a_row_is_corrupt(given_rows: list[tuple[bytes, bytes]], data: st.D
     packed = [rows.pack(key, record(value)) for key, value in given_rows]
     block = b"".join(packed)
     size = len(block) - data.draw(st.integers(1, len(packed[-1]) - 1))
-    with pytest.raises(Corrupt, match="half a row"):
+    with pytest.raises(Corrupt, match="truncated row"):
         list(rows.unpack(block[:size]))
 
 
 @pytest.mark.parametrize(
     ("key", "raw", "cause"),
     [
-        (b"", record(b"v"), "a key of 0 bytes"),
-        (b"x" * (STORE_KEY_BYTES_MAX + 1), record(b"v"), "bytes"),
+        (b"", record(b"v"), "invalid key length 0"),
+        (b"x" * (STORE_KEY_BYTES_MAX + 1), record(b"v"), "invalid key length"),
         (b"key", b"no record", "key 6b6579"),
         (b"key", b"", "key 6b6579"),
     ],
