@@ -224,5 +224,5 @@ def test_rows_that_do_not_decode_are_refused(tmp_path: Path, backup: bytes) -> N
         for frame in found:
             yield frame.kind, frame.payload[:-1] if frame.kind == BackupFrameKind.ROWS else frame.payload
 
-    with pytest.raises(Corrupt, match="half a row"):
+    with pytest.raises(Corrupt, match="truncated row"):
         verify(rewritten(backup, edit))

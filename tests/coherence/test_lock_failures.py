@@ -128,7 +128,7 @@ def test_a_waiting_request_queues_again_after_its_session_has_ended() -> None:
 def test_a_node_without_a_majority_refuses_its_first_lock() -> None:
     async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
         a.store.cut = True
-        with pytest.raises(errors.NoLocks, match="not in touch"):
+        with pytest.raises(errors.NoLocks, match="not connected to the cluster"):
             await a.tree.lock(INO, lock(), waits=False)
 
     with_hosts(test)
@@ -163,7 +163,7 @@ def test_one_host_too_many_is_refused_and_the_others_can_still_unlock():
     async def test(hosts, a, b, c):
         shared = lock(write=False)
         assert [await tries(host, INO, shared) for host in (a, b)] == [True, True]
-        with pytest.raises(errors.NoLocks, match="2 hosts have locks"):
+        with pytest.raises(errors.NoLocks, match=r"too many hosts have locks.*the limit is 2"):
             await tries(c, INO, shared)
         assert await tries(b, INO, lock(2, write=False))
         await a.tree.unlock(INO, shared)
@@ -237,7 +237,7 @@ def test_a_release_that_a_full_disk_refuses_on_a_node_alone_is_repeated() -> Non
 
 def test_a_request_that_loses_every_race_is_refused() -> None:
     async def test(hosts: Hosts, a: Host, b: Host, c: Host) -> None:
-        with losing_races(a.volume), pytest.raises(errors.NoLocks, match="others change it"):
+        with losing_races(a.volume), pytest.raises(errors.NoLocks, match="too many concurrent changes"):
             await a.tree.lock(INO, lock(), waits=False)
         assert await tries(b, INO, lock())
 

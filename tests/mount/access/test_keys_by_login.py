@@ -148,7 +148,7 @@ def test_too_large_a_rollback_changes_nothing(site):
 
 
 def test_what_needs_a_member_is_refused_with_the_remedy(site):
-    assert "on a member. By a login, --revision" in site.ann("kv rollback app/k --before 5", 4)
+    assert "on a member. With a login, --revision" in site.ann("kv rollback app/k --before 5", 4)
     for line in (
         "rm a b",
         "rm --prefix a",

@@ -267,7 +267,7 @@ def test_revoking_ends_the_clients_that_somebody_owns_and_lists_those_with_their
     assert [one.split()[2] for one in shown["left"] if one.startswith("the client")] == ["hal-pc"]
     assert b"ended: the client tablet" in team.mount.aspen("identity", "revoke", "hal", "--spare-machines")
     assert before - valid_clients(team).keys() == {"tablet"}
-    for owner, refusal in ((None, "has an owner"), ("hla", "no identity")):
+    for owner, refusal in ((None, "has an owner"), ("hla", "not a known identity")):
         with pytest.raises(errors.AspenError, match=refusal):
             team.call("client.add", name="e", client="tablet", owner=owner, ttl_s=600)
     team.call("client.rotate", client="hal-pc", owner="hal", overlap_s=60, ttl_s=600)

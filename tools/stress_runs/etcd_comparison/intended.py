@@ -9,7 +9,7 @@ HEADING = "## What differs from etcd"
 
 # A pattern for the kind of a difference, and words of its row.
 INTENDED = {
-    "at a limit: kv/put: etcd: done; aspenfs: * a key of 1025 bytes*": "A key has at most 1,024 bytes",
+    "at a limit: kv/put: etcd: done; aspenfs: * too long: 1025 bytes*": "A key has at most 1,024 bytes",
     "at a limit: kv/put: etcd: done; aspenfs: * request is too large": "a value 1 MiB",
     "at a limit: lease/grant: etcd: done; aspenfs: * too large lease TTL": "longest TTL is ten years",
     "at a limit: unimplemented: * a negative lease ID *": "Ids are positive",
