@@ -161,7 +161,7 @@ class ObjectUploader:
                     f"{len(lacking)} chunks are not uploaded after {OBJECT_WAIT_S} s"
                 )
                 raise (self.failure or timeout).with_traceback(None)
-            to_renew = []
+            to_renew: list[bytes] = []
             for digest in lacking:
                 if digest in self or not self._catalog.is_at_target(digest):
                     self._prioritize(digest)
