@@ -54,7 +54,7 @@ SHORTENING = {
     "features/client_mounts/service/registry.py: str(error).removeprefix('permission denied: ')",
     "features/forge/service/lfs_mirror.py: str(error).partition(': ')",
     "features/hooks/service/forward.py: str(error).removeprefix(f'{address}: ')",
-    "features/kv/cli/rollback.py: str(error).removesuffix(': ask again')",
+    "features/kv/cli/rollback.py: str(error).removesuffix(': try again')",
 }
 REASONS = {word for name, word in vars(Reason).items() if name.isupper()}
 

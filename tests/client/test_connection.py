@@ -41,6 +41,13 @@ def test_a_broken_exchange_is_named(path: Path, messages: list[Any], code: int, 
         assert text in Aspen(path.parent)("check --cluster", code)
 
 
+def test_a_rollback_without_an_answer_does_not_advise_a_blind_repetition(path: Path) -> None:
+    with scripted(path, [HELLO]):
+        said = Aspen(path.parent)("kv rollback app/port", UNREACHABLE)
+    assert "disconnected before it answered" in said
+    assert "try again" not in said
+
+
 def test_a_method_that_the_daemon_lacks_suggests_a_restart(path: Path) -> None:
     with Daemon(path):
         assert "restart the daemon" in Aspen(path.parent)("member list", REFUSED)
