@@ -241,10 +241,10 @@ def _show(state: dict[str, Any] | None, as_json: bool) -> None:
         click.echo(
             f"continuous backups are {'paused' if state['on'] else 'off'}, after a restore or recovery"
         )
-        click.echo(f"  {state['url']} holds the former cluster's backups, and is not modified")
+        click.echo(f"  {state['url']} has those of the former cluster, and is left alone")
         click.echo("  turn them on with: aspen backup continuous s3://BUCKET/NEW-PREFIX")
     elif not state["on"]:
-        click.echo(f"continuous backups are off; {state['url']} keeps its restore points")
+        click.echo(f"continuous backups are off; {state['url']} keeps its points")
         _show_point(state["point"])
         click.echo(f"  turn them on again with: aspen backup continuous {state['url']}")
     else:
@@ -277,7 +277,7 @@ def _show_active(state: Mapping[str, Any]) -> None:
 
 def _show_point(point: Mapping[str, Any] | None) -> None:
     if point is None:
-        click.echo("  there is no restore point yet")
+        click.echo("  there is no point yet")
         return
     age_s = max(0, int(time.time() - datetime.fromisoformat(point["time"]).timestamp()))
     stored = format_size(point["stored_bytes"])

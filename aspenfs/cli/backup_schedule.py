@@ -437,9 +437,7 @@ def _show_plan(state: Path, plan: BackupSchedule, files: list[str], timer: str |
         if os.stat(plan.directory).st_dev == state.stat().st_dev:
             click.echo("  they are on the same disk as the node: copy them to another place")
     if foreign := schedule_file.foreign_files(_prefix(state), plan):
-        click.echo(
-            f"  it also holds {len(foreign)} from other or former members, which this host never deletes"
-        )
+        click.echo(f"  it also has {len(foreign)} of other or former members, which this host never deletes")
     if plan.is_moved_away:
         click.echo("  another program moves them away, so the status does not look for them")
     if warning := schedule_file.container_warning(plan):

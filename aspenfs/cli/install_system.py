@@ -177,7 +177,7 @@ def remove_local_files(root: Path) -> None:
         elif is_own:
             _unlink(path)
         else:
-            click.echo(f"left {path}, which hides {packaged}: it was edited, or does not belong to aspenfs")
+            click.echo(f"left {path}, which hides {packaged}: it was edited, or is not of aspenfs")
     if not os.path.lexists(root / UNIT):  # the links that enable instances now have to lead to the package's
         for link in list(root.glob("etc/systemd/system/*/aspenfs@*.service")):
             if link.is_symlink() and link.readlink() == Path("/", UNIT):
@@ -256,7 +256,7 @@ def _link(path: Path, program: Path) -> Path | None:
     if os.path.lexists(path):
         if not _is_our_program(path):
             return path
-        click.echo(f"{path} belonged to another installation: {os.readlink(path)}")
+        click.echo(f"{path} was of another installation: {os.readlink(path)}")
     fresh = _temporary_path(path)
     fresh.symlink_to(program)
     fresh.replace(path)
@@ -331,14 +331,14 @@ def _remove(root: Path) -> None:
         if path.is_symlink() and path.readlink() == installed.program(name):
             _unlink(path)
         elif os.path.lexists(path):
-            click.echo(f"left {path}: it does not belong to this installation")
+            click.echo(f"left {path}: it is not of this installation")
     for copy in copies():
         path = root / copy.path
         if os.path.lexists(path):
             if _is_our_copy(path, copy):
                 _unlink(path)
             else:
-                click.echo(f"left {path}: it was edited, or was not created by this command")
+                click.echo(f"left {path}: it was edited, or is not of this command")
     updatedb.exclude_mounts(root, undo=True)
     with suppress(OSError):  # it stays unless it is empty
         (root / CONFIGURATION).rmdir()

@@ -80,7 +80,7 @@ def test_a_run_prunes_only_its_own_oldest_backups_and_leftovers(host):
         (host.folder / name).touch()
     newest = Path(json.loads(host("--run --json"))["backups"][-1]).name
     assert host.names() == {*foreign, OLD.format(2), newest}
-    assert "2 from other or former members" in host("")
+    assert "2 of other or former members" in host("")
 
 
 @pytest.mark.parametrize("address", ["s3://bucket/backups", "root@nas:/srv/backups", "nas:backups"])

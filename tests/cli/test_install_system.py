@@ -75,7 +75,7 @@ def test_files_of_an_earlier_release_are_renewed(tmp_path: Path, monkeypatch: py
     newer = copies()
     older = [copy._replace(text=f"{copy.text}older edition\n") for copy in newer]
     monkeypatch.setattr("aspenfs.cli.install_system.copies", lambda: older)
-    assert "belonged to another installation: /gone/.venv/bin/mount.aspen" in install(tmp_path).output
+    assert "was of another installation: /gone/.venv/bin/mount.aspen" in install(tmp_path).output
     assert "older edition" in page.read_text()
     monkeypatch.setattr("aspenfs.cli.install_system.copies", lambda: newer)
     install(tmp_path)

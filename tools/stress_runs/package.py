@@ -161,7 +161,7 @@ def upgrade(host: Host) -> None:
     assert "is installed" not in host.sh("aspen status")
 
     assert host.build_of("/srv/bare") == old
-    assert "the build that is installed differs" in host.sh("aspen --state-dir /srv/bare status")
+    assert "another build is installed" in host.sh("aspen --state-dir /srv/bare status")
     host.sh(
         "aspen --state-dir /srv/bare secrets init; curl -fs 127.0.0.1:8202/v1/sys/health; umount /mnt/bare"
     )

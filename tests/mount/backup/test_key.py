@@ -164,7 +164,7 @@ def test_what_a_recovery_advises_brings_clients_and_backups_back(hosts):
         a.start()
         client.attach(a.aspen("client", "rotate", "web", "--quiet").decode())
         assert client.sh("cat files/page") == "kept\n"
-    assert "1 from other or former members" in schedule(a)
+    assert "1 of other or former members" in schedule(a)
     assert "from before this cluster was recovered" in json.dumps(a.call("status")["warnings"])
     schedule(a, "--run")
     assert "backup_missing" not in json.dumps(a.call("status")["warnings"])

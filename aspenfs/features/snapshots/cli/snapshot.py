@@ -340,6 +340,5 @@ def schedule(settings: GlobalOptions, periods: tuple[str, ...], as_json: bool) -
         click.echo("pruning is paused, so none is deleted until you run `aspen pruning resume`")
     if unscheduled := len(result["no_longer_expiring"]):
         click.echo(
-            "no longer expiring: "
-            f"{_count(unscheduled, 'snapshot')} of periods that are no longer in the schedule"
+            f"no longer expiring: {_count(unscheduled, 'snapshot')} of periods that the schedule has lost"
         )
