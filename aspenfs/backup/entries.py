@@ -55,7 +55,7 @@ class BackupEntries:
                 if entry.target:
                     raise errors.NotFound(f"{above} is a link to {os.fsdecode(entry.target)}: name that path")
                 raise errors.NotFound(
-                    f"the backup does not contain {path}; --list --path {above} shows what is there"
+                    f"the backup does not contain {path}; --list --path {above} lists the available paths"
                 )
             entry = below
         return entry

@@ -184,7 +184,7 @@ class OnlineBackup:
         now_ns = agreed_clock(self._source.clock).time_ns()
         until_ns = keep_ms and now_ns + keep_ms * 1_000_000  # 0 unless it is thin
         if self.is_running:
-            raise errors.Busy("a backup is in progress; wait for it to finish")
+            raise errors.Busy("another backup is in progress; wait for it to finish")
         self._needed_above = b""  # all chunks must stay so far
         try:
             run = _Run(self._source, partial(self._send, call), self._release_up_to, skip_damaged, until_ns)

@@ -237,7 +237,7 @@ class PointReader:
         """Yields the content of blocks or lists. Raises Corrupt for a missing one."""
         for digest, content in self.chunks(entry.digest for entry in entries):
             if content is None:
-                cause = "this part of the rows is missing or damaged"
+                cause = "this part of the restore point is missing or damaged"
                 raise errors.Corrupt(self._fetcher.url_of(digest), 0, cause, f"{REPAIR}; {_OTHER_POINT}")
             yield content
 

@@ -164,7 +164,8 @@ def _check_continuous(wal: Wal, state: StateDb) -> None:
     applied = state.applied_index
     if not wal.first_index - 1 <= applied <= wal.last_index:
         cause = (
-            f"it has entries {wal.first_index} to {wal.last_index}, but the state ends with entry {applied}"
+            f"the log has entries {wal.first_index} to {wal.last_index}, "
+            f"but the state ends with entry {applied}"
         )
         raise errors.Corrupt(state_swap.WAL_DIRECTORY, 0, cause, _ADVICE)
 

@@ -114,7 +114,7 @@ def read(state: Path) -> BackupSchedule | None:
         plan = BackupSchedule(*(fields[name] for name in BackupSchedule._fields))
         has_wrong_type = [*map(type, plan)] != [*map(type, BackupSchedule())]
         if has_wrong_type or plan.every not in PERIODS_S or plan.keep < 1:
-            raise ValueError("a value is out of range")
+            raise ValueError("the schedule contains an invalid value")
     except FileNotFoundError:
         return None
     except (OSError, ValueError, KeyError, TypeError) as error:

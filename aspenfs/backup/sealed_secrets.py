@@ -109,7 +109,7 @@ class SealedSecrets:
         if secret is None:
             self._refuse_field(path)
             directory = path if self._names_in(versions, below) else os.path.dirname(path)
-            advice = f"--list --path secrets/{directory} shows what is there"
+            advice = f"--list --path secrets/{directory} lists the available secrets"
             raise errors.NotFound(f"the backup has no secret {path}; {advice}")
         if secret.value is None:
             raise errors.NotFound(
@@ -172,4 +172,4 @@ class SealedSecrets:
 
 
 def _no_engine(mount: EngineMount) -> SecretsEngine:
-    raise AssertionError("only the table is read")
+    raise AssertionError("no secrets engine can be created while reading a backup's mount table")

@@ -87,7 +87,7 @@ class BackupVerifier:
         if has_more:  # such as the padding of a tape
             at = self._reader.offset
             advice = f"the backup itself is intact, so remove the extra data with `head -c {at}`"
-            raise Corrupt(self._reader.name, at, "there is more data after the end", advice)
+            raise Corrupt(self._reader.name, at, "unexpected data after the end of the backup", advice)
 
     def finish(self) -> tuple[BackupHeader, BackupTrailer]:
         """Ends the input, and returns the header and the trailer. Raises Corrupt unless the backup was
@@ -180,9 +180,11 @@ class BackupVerifier:
             lost=len(self._lost),
         )
         if end != seen:
-            raise self._corrupt(frame.offset, f"expected {end}, but found {seen}")
+            raise self._corrupt(
+                frame.offset, f"the totals in the end frame do not match: expected {end}, but found {seen}"
+            )
         if self._named.digest() != self._found.digest():
-            raise self._corrupt(frame.offset, "its chunks do not match those that its rows refer to")
+            raise self._corrupt(frame.offset, "the backup's chunks do not match those that its rows refer to")
         self._end = end
 
     def _corrupt(self, offset: int, cause: str) -> Corrupt:

@@ -217,7 +217,7 @@ class ChunksControl:
                 names = ", ".join(name for name, _ in failing)
                 causes = "\n".join(f"  {name}: {cause}" for name, cause in failing)
                 raise errors.BucketRefused(
-                    f"nothing is moved yet: run `aspen chunks login {shlex.quote(place.address.url)}` on "
+                    f"cannot start the move: run `aspen chunks login {shlex.quote(place.address.url)}` on "
                     f"{names}, then repeat this command\n{causes}"
                 )
             target = place.id

@@ -159,7 +159,7 @@ def _print_version(ctx: click.Context, param: click.Parameter, asked: bool) -> N
 def _clamp_timeout(ctx: click.Context, param: click.Parameter, seconds: float) -> float:
     """Caps --timeout, including `inf`, at the longest timeout that a socket supports. Rejects NaN."""
     if math.isnan(seconds):
-        raise click.BadParameter("must be a number")
+        raise click.BadParameter("the timeout must be a number of seconds")
     return min(seconds, _TIMEOUT_SECONDS_MAX)
 
 

@@ -69,8 +69,12 @@ With --json: {{"cluster", "export", "client", "mountpoint", "file", "fstab"}}.
 @click.option(
     "-o", "option_lists", metavar="OPTIONS", multiple=True, help="Mount options, such as ro or uid=."
 )
-@click.option("--line", metavar="LINE", help="The public line that `aspen export line` prints.")
-@click.option("--method", type=click.Choice(METHODS), help="How to log in with a public line.")
+@click.option(
+    "--line",
+    metavar="LINE",
+    help="Attach with this line, which `aspen export line` prints and which contains no token.",
+)
+@click.option("--method", type=click.Choice(METHODS), help="The login method to use with --line.")
 @login_options
 @if_missing()
 @json_option

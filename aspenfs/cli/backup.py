@@ -74,27 +74,27 @@ at_option = click.option(
     "--at",
     "at_ns",
     type=Moment(Edge.THROUGH),
-    help="In a bucket: the last restore point up to this time, such as 2h or '2030-01-31 14:30'. "
+    help="In a bucket, use the last restore point up to this time, such as 2h or '2030-01-31 14:30'. "
     " [default: newest]",
 )
 stored_before_option = click.option(
     "--stored-before",
     "stored_before_ns",
     type=Moment(Edge.BEFORE),
-    help="In a bucket: ignore what the store has received since this time, for example after a theft.",
+    help="In a bucket, ignore objects that were stored after this time, for example after a theft.",
 )
 series_option = click.option(
     "--series",
     type=click.IntRange(min=1),
     metavar="N",
-    help="In a bucket whose prefix was used twice: the series, as `aspen backup points` numbers it.",
+    help="If the bucket's prefix was reused, use this series, as numbered by `aspen backup points`.",
 )
 recipient_option = click.option(
     "--encrypt-to",
     "recipients",
     metavar="RECIPIENT",
     multiple=True,
-    help="Encrypt it with age for this public key (age1…). May be repeated.",
+    help="Encrypt the backup with age for this public key (age1…). May be repeated.",
 )
 recipient_files_option = click.option(
     "--recipients-file",
@@ -102,7 +102,7 @@ recipient_files_option = click.option(
     metavar="FILE",
     type=click.Path(dir_okay=False),
     multiple=True,
-    help="Encrypt it for the public keys in this file, one per line. May be repeated.",
+    help="Encrypt the backup for the public keys in this file, one per line. May be repeated.",
 )
 
 
@@ -170,7 +170,7 @@ With --json: {{"file", "cluster", "cluster_id", "revision", "created", "rows", "
 @at_option
 @stored_before_option
 @series_option
-@click.option("--compress", is_flag=True, help="Compress it with zstd.")
+@click.option("--compress", is_flag=True, help="Compress the backup with zstd.")
 @recipient_option
 @recipient_files_option
 @click.option("--force", is_flag=True, help="Replace FILE if it exists.")
@@ -185,7 +185,7 @@ With --json: {{"file", "cluster", "cluster_id", "revision", "created", "rows", "
     "keep_ms",
     type=RETENTION,
     default="0",
-    help="Leave out the chunks that the object store has, and keep them there for this time, such as 30d.",
+    help="Omit chunks that are in the object store, and retain them there for this long, such as 30d.",
 )
 @click.option("-q", "--quiet", is_flag=True, help="Print only errors, as for cron.")
 @json_option
@@ -363,7 +363,7 @@ def _leaving_room(pieces: Iterable[bytes], state: Path) -> Iterator[bytes]:
         # The small backup of a node that is short of space already does no harm, and may be its rescue.
         is_large = written_bytes > _HARMLESS_BYTES
         if is_large and shutil.disk_usage(state).free - len(piece) < NODE_FREE_BYTES_MIN:
-            cause = "the backup would fill the disk of this node's state: write it to another disk"
+            cause = "the backup would fill the disk that holds the state directory: write it to another disk"
             raise OSError(errno.ENOSPC, cause)
         yield piece
 
@@ -572,7 +572,8 @@ def _check_device(output: IO[Any]) -> None:
     with contextlib.suppress(OSError):  # a stream without a descriptor
         if stat.S_ISBLK(os.fstat(output.fileno()).st_mode):
             raise click.UsageError(
-                "a restore cannot find the end of a backup on a block device: mount it, and name a FILE there"
+                "cannot write a backup to a block device, where a restore could not find its end: "
+                "mount it, and name a FILE there"
             )
 
 

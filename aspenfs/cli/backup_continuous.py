@@ -84,8 +84,9 @@ def continuous(
 ) -> None:
     """Back the cluster up into an S3 bucket every five minutes, at the cost of what has changed.
 
-    Each run stores a point, which is a whole backup, encrypted for the cluster's key. The points of the last
-    14 days that have one are kept. One member takes them, and another goes on when that one is lost.
+    Each run stores a restore point, which is a complete backup, encrypted for the cluster's key. The restore
+    points of the last 14 days that have one are kept. One member takes them, and another takes over if that
+    member fails.
 
     The store's address and credentials come from this shell's AWS settings, such as AWS_ENDPOINT_URL and
     AWS_ACCESS_KEY_ID. Credentials stay on each host, so run --login on the other members.
@@ -244,7 +245,7 @@ def _show(state: dict[str, Any] | None, as_json: bool) -> None:
         click.echo(f"  {state['url']} has those of the former cluster, and is left alone")
         click.echo("  turn them on with: aspen backup continuous s3://BUCKET/NEW-PREFIX")
     elif not state["on"]:
-        click.echo(f"continuous backups are off; {state['url']} keeps its points")
+        click.echo(f"continuous backups are off; {state['url']} keeps its restore points")
         _show_point(state["point"])
         click.echo(f"  turn them on again with: aspen backup continuous {state['url']}")
     else:
@@ -253,7 +254,9 @@ def _show(state: dict[str, Any] | None, as_json: bool) -> None:
 
 def _show_active(state: Mapping[str, Any]) -> None:
     every = exact_time(state["every_s"] * 1000)
-    click.echo(f"a point every {every} into {state['url']}, taken by {state['member'] or 'no member'}")
+    click.echo(
+        f"a restore point every {every} into {state['url']}, taken by {state['member'] or 'no member'}"
+    )
     _show_point(state["point"])
     if progress := state["running"]:
         chunks = f"{progress['chunks_done']:,} of {progress['chunks_total']:,} chunks"
@@ -277,7 +280,7 @@ def _show_active(state: Mapping[str, Any]) -> None:
 
 def _show_point(point: Mapping[str, Any] | None) -> None:
     if point is None:
-        click.echo("  there is no point yet")
+        click.echo("  there is no restore point yet")
         return
     age_s = max(0, int(time.time() - datetime.fromisoformat(point["time"]).timestamp()))
     stored = format_size(point["stored_bytes"])

@@ -32,7 +32,7 @@ With --json, for each one: {{"name", "taken", "stored", "complete", "deleted", "
 @stored_before_option
 @json_option
 def points(url: str, stored_before_ns: int | None, as_json: bool) -> None:
-    """List the points of the backups in a bucket, the oldest first.
+    """List the restore points in a bucket, the oldest first.
 
     It needs the bucket's credentials, but no key.
     """

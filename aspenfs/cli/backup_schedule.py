@@ -68,17 +68,30 @@ files, the oldest first. "elsewhere" has {{"member", "directory", "every", "at",
 {EXIT_CODES_HELP}"""
 )
 @click.argument("directory", metavar="[DIR]", required=False, type=click.Path(file_okay=False))
-@click.option("--every", type=click.Choice(list(PERIODS_S)), help="Default: day. Weekly means Sunday.")
-@click.option("--at", metavar="HH:MM", callback=_time_of_day, help="In local time. Default: 03:00.")
-@click.option("--keep", metavar="COUNT", type=click.IntRange(min=1), help="Backups to keep. Default: 14.")
+@click.option(
+    "--every",
+    type=click.Choice(list(PERIODS_S)),
+    help="How often to back up; weekly backups run on Sunday. Default: day.",
+)
+@click.option(
+    "--at", metavar="HH:MM", callback=_time_of_day, help="The local time at which to back up. Default: 03:00."
+)
+@click.option(
+    "--keep", metavar="COUNT", type=click.IntRange(min=1), help="The number of backups to keep. Default: 14."
+)
 @backup.recipient_option
 @backup.recipient_files_option
-@click.option("--timer/--no-timer", "has_timer", default=None, help="Without the timer, have cron use --run.")
+@click.option(
+    "--timer/--no-timer",
+    "has_timer",
+    default=None,
+    help="Do not install the systemd timer; use --run from cron instead.",
+)
 @click.option(
     "--moved-away/--no-moved-away",
     "is_moved_away",
     default=None,
-    help="Another program moves the backups out of DIR, so do not warn about missing files.",
+    help="Do not warn about missing backups, because another program moves them out of DIR.",
 )
 @click.option("--run", is_flag=True, help="Take a backup and prune now, as the timer does.")
 @click.option("--off", is_flag=True, help="Remove the schedule and its timer. The backups stay.")
@@ -145,7 +158,7 @@ def _elsewhere(settings: GlobalOptions, *, has_changed: bool) -> list[dict[str, 
 
 def _locked(state: Path) -> AbstractContextManager[None]:
     if (owner := state.stat().st_uid) != os.geteuid():
-        raise Failure(f"{state} belongs to uid {owner}", advice="run this as that user")
+        raise Failure(f"{state} belongs to uid {owner}", advice="run this command as that user")
     return locked_directory(state, "a scheduled backup is running; wait until it has finished")
 
 
@@ -333,7 +346,7 @@ def _take(settings: GlobalOptions, plan: BackupSchedule, reporter: ProgressRepor
     files = [] if plan.recipients else [str(state / RECIPIENTS_FILE)]
     if not all(map(os.path.exists, files)):
         advice = "pass the public key that `age-keygen -o KEY` prints to --encrypt-to, and keep KEY elsewhere"
-        raise Failure(f"there is no key to encrypt for: {files[0]} is missing", advice=advice)
+        raise Failure(f"no encryption key found: {files[0]} is missing", advice=advice)
     keys = backup.read_recipients(plan.recipients.split(), files)
     is_post_quantum = any(isinstance(key, HybridRecipient) for key in keys)  # X25519 would weaken the file
     identity_class = HybridIdentity if is_post_quantum else X25519Identity

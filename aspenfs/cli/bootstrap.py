@@ -69,7 +69,7 @@ _OPTIONS = (
     click.option("--name", "node_name", metavar="NAME",
                  help="The node's name.  [default: the host's name]"),
     click.option("--state-dir", "own_state_dir", metavar="DIR",
-                 help="Where the node keeps its state, as aspen --state-dir."),
+                 help="The node's state directory; the same as aspen --state-dir."),
     click.option("-o", "mount_options", metavar="OPTIONS", multiple=True,
                  help="Mount options, separated by commas: see mount.aspen(8)."),
 )  # fmt: skip
@@ -95,7 +95,7 @@ def mountpoint_argument(command: Callable[..., Any]) -> Callable[..., Any]:
     @click.option(
         "--no-mount",
         is_flag=True,
-        help="In place of DIR: run without a mount, and so without FUSE or root. The member votes, and "
+        help="Run without a mount, so that neither DIR, FUSE nor root is needed. The member votes, and "
         "serves commands, APIs, pages and clients.",
     )
     @functools.wraps(command)

@@ -32,7 +32,7 @@ need a new line, unless they connect within --overlap. Do not use --overlap afte
     "--overlap",
     "overlap_s",
     type=Duration(allows_zero=False, unit_ms=1000),
-    help="For this long, such as 30d, clients that know only the old CA learn the new one.",
+    help="How long clients that trust only the old CA can still fetch the new one, such as 30d.",
 )
 @json_option
 @click.pass_obj

@@ -52,9 +52,13 @@ They also list deleted secrets that seem to be copies left by a save ("leftovers
 The exit code is 1 if damage remains.
 """
 )
-@click.option("--offline", is_flag=True, help="Open the state directory itself; no daemon may run on it.")
+@click.option(
+    "--offline", is_flag=True, help="Check the state directory directly. The daemon must be stopped."
+)
 @click.option("--cluster", is_flag=True, help="Have all members compare their states.")
-@click.option("--repair", is_flag=True, help="Fix what can be fixed without guessing. With --offline only.")
+@click.option(
+    "--repair", is_flag=True, help="Repair the problems that have an unambiguous fix. Requires --offline."
+)
 @click.option("--quick", is_flag=True, help="Only check that objects exist and are not truncated.")
 @json_option
 @click.pass_obj
@@ -88,7 +92,8 @@ def _offline(settings: GlobalOptions, repair: bool) -> tuple[list[dict[str, obje
     directory = settings.directory
     if not directory.path.is_dir():
         raise Failure(
-            f"no node found: {directory.path} does not exist", advice="name another with --state-dir"
+            f"no node found: {directory.path} does not exist",
+            advice="name another directory with --state-dir",
         )
     totals: list[CheckTotals] = []
     with failures():

@@ -78,7 +78,7 @@ another TARGET redirects it.
 @click.argument("target")
 @click.option("--no-wait", is_flag=True, help="Return as soon as the move has begun.")
 @click.option(
-    "--force", is_flag=True, help="Move to local although the objects are larger than a disk's free space."
+    "--force", is_flag=True, help="Move to local storage even if the objects exceed a disk's free space."
 )
 @json_option
 @click.pass_obj

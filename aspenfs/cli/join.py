@@ -85,7 +85,9 @@ With --json: {{"cluster", "node", "name", "role", "mountpoint", "state_directory
 @click.argument("ticket")
 @mountpoint_argument
 @click.option("--learner", is_flag=True, help="Keep a full copy of the data, but do not vote.")
-@click.option("--no-unit", is_flag=True, help="With a --setup ticket: do not mount under systemd.")
+@click.option(
+    "--no-unit", is_flag=True, help="Do not mount under systemd when joining with a --setup ticket."
+)
 @node_options
 @if_missing()
 @json_option

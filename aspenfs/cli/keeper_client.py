@@ -40,7 +40,9 @@ def _ask(directory: StateDirectory, request: Message, timeout_s: float | None = 
                 Reason.NOT_OWNER
             ) from None
         except TimeoutError:
-            raise errors.Busy(f"the keeper does not answer; its pid is in {directory.keeper_pid}") from None
+            raise errors.Busy(
+                f"the keeper process is not responding; its pid is in {directory.keeper_pid}"
+            ) from None
 
 
 class KeptMount:

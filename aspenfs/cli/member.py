@@ -172,7 +172,7 @@ def promote(settings: GlobalOptions, which: str, as_json: bool) -> None:
 @declare(Property.DESTRUCTIVE)
 @member.command(epilog=EXIT_CODES_HELP)
 @_WHICH
-@click.option("--force", is_flag=True, help="Demote it even if the other voters lack files.")
+@click.option("--force", is_flag=True, help="Demote the member even if the other voters are missing files.")
 @json_option
 @click.pass_obj
 def demote(settings: GlobalOptions, which: str, force: bool, as_json: bool) -> None:
@@ -202,8 +202,8 @@ deletes its saved credentials for object stores as soon as it finds that it was 
 @click.option(
     "--force",
     is_flag=True,
-    help="Remove it at once, even if the other voters lack files. Whatever only this member has is lost, "
-    "including its unfinished writes.",
+    help="Remove the member at once, even if the other voters are missing files. "
+    "Data that only this member has is lost, including its unfinished writes.",
 )
 @json_option
 @click.pass_obj

@@ -140,22 +140,21 @@ def _parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     )
     count = "?" if "--no-mount" in arguments else None
     parser.add_argument("mountpoint", metavar="DIR", nargs=count, help="where")
-    parser.add_argument(
-        "--no-mount", action="store_true", help="in place of DIR: run a member without a mount"
-    )
+    parser.add_argument("--no-mount", action="store_true", help="run a member without a mount; omit DIR")
     parser.add_argument(
         "-o",
         dest="options",
         metavar="OPTIONS",
         action="append",
         default=[],
-        help="ro, noatime, sync, consistency=strict, …: a comma-separated list",
+        help="comma-separated mount options, such as ro, noatime, sync or consistency=strict",
     )
     parser.add_argument(
         "-f", "--foreground", action="store_true", help="stay in the foreground, with the log on stderr"
     )
     parser.add_argument(
-        "--unit", help="with -f: the systemd unit that runs this command; configuration errors exit with 78"
+        "--unit",
+        help="name the systemd unit that runs this command (with -f); configuration errors exit with 78",
     )
     parser.add_argument(
         "--restart",
@@ -784,7 +783,10 @@ def _start_daemon(
         raise Refused(ExitCode.MOUNT_FAILED, _death_message(child.wait(), directory.log))
     if not report.get("ready"):
         child.wait()
-        raise Refused(report.get("exit", ExitCode.MOUNT_FAILED), report.get("error", "no cause given"))
+        raise Refused(
+            report.get("exit", ExitCode.MOUNT_FAILED),
+            report.get("error", "the daemon failed to start and reported no cause"),
+        )
     if options.mountpoint:
         _check_mounted(options.mountpoint, directory.log)
     readiness.print_warnings(report.get("warning", ""))
@@ -795,7 +797,8 @@ def _check_mounted(path: str, log: Path) -> None:
     state = mounts.probe(path, timeout_s=FIRST_ANSWER_S)
     if state is not mounts.MountState.SERVED:
         raise Refused(
-            ExitCode.MOUNT_FAILED, f"{path}: the daemon was ready, but now: {state.value}; see {log}"
+            ExitCode.MOUNT_FAILED,
+            f"{path}: the daemon started, but the mount is not being served ({state.value}); see {log}",
         )
 
 

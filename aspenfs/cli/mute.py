@@ -10,7 +10,9 @@ from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, failures, print_json
 from aspenfs.console.table import print_table
 
-_member_option = click.option("--member", metavar="NAME", help="Only for this member; otherwise for all.")
+_member_option = click.option(
+    "--member", metavar="NAME", help="Apply to this member only. Default: all members."
+)
 
 
 @click.command(
@@ -31,7 +33,7 @@ With --json: {{"name", "member", "until", "reason"}}, or without WARNING a list 
     "--for",
     "for_ms",
     type=Duration(needs_unit=True, allows_zero=False),
-    help="For this time, such as 2h or 7d; otherwise indefinitely.",
+    help="Mute the warning for this long, such as 2h or 7d. Default: indefinitely.",
 )
 @click.option("--reason", default="", help="A note for the other operators.")
 @json_option

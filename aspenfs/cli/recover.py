@@ -60,9 +60,14 @@ Without --yes it changes nothing, and exits with 1.
 """
 )
 @click.option("--force-new-cluster", is_flag=True, help="Create a new cluster from this node's data.")
-@click.option("--yes", is_flag=True, help="Confirm it; without this, only show the effect.")
 @click.option(
-    "--state-dir", "own_state_dir", metavar="DIR", help="The node's state directory, as aspen --state-dir."
+    "--yes", is_flag=True, help="Perform the recovery. Without this option, only show what it would do."
+)
+@click.option(
+    "--state-dir",
+    "own_state_dir",
+    metavar="DIR",
+    help="The node's state directory; the same as aspen --state-dir.",
 )
 @json_option
 @click.pass_obj
@@ -78,7 +83,9 @@ def recover(
             directory = state_directory(os.environ, os.geteuid(), os.path.abspath(own_state_dir))
         path = directory.path
         if not path.is_dir():
-            raise Failure(f"no node found: {path} does not exist", advice="name another with --state-dir")
+            raise Failure(
+                f"no node found: {path} does not exist", advice="name another directory with --state-dir"
+            )
         try:
             lock = StateLock.acquire(directory, wait_s=ENDING_S)
         except errors.Busy as error:

@@ -34,7 +34,11 @@ With --json: {{"mountpoint", "release", "pid", "pause_s", "warnings"}}
 )
 @click.argument("mountpoint", required=False)
 @click.option(
-    "-o", "option_lists", metavar="OPTIONS", multiple=True, help="Mount options to change; the others stay."
+    "-o",
+    "option_lists",
+    metavar="OPTIONS",
+    multiple=True,
+    help="Change these mount options, and keep all others.",
 )
 @json_option
 @click.pass_obj

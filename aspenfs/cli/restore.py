@@ -97,7 +97,7 @@ With --json: {{"path", "bytes"}}, which needs --to; with --list, {{"name"}} for 
     "--state-dir",
     "own_state_dir",
     metavar="DIR",
-    help="Where the new node keeps its state, as aspen --state-dir. It must be empty or not exist.",
+    help="The state directory of the new node. It must be empty or not exist.",
 )
 @click.option("--name", metavar="NAME", help="The name of the new cluster.  [default: as in the backup]")
 @click.option(
@@ -110,7 +110,11 @@ With --json: {{"path", "bytes"}}, which needs --to; with --list, {{"name"}} for 
     metavar="NAME",
     help="Take the endpoint, region and credentials for --chunks from this profile in ~/.aws.",
 )
-@click.option("--pause-hooks", is_flag=True, help="For a spare copy: run no hook until `aspen hook resume`.")
+@click.option(
+    "--pause-hooks",
+    is_flag=True,
+    help="Pause all hooks until `aspen hook resume`, for example in a standby copy.",
+)
 @identity_option
 @at_option
 @stored_before_option
@@ -126,7 +130,7 @@ With --json: {{"path", "bytes"}}, which needs --to; with --list, {{"name"}} for 
     "--keys",
     metavar="FILE",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="For a secret: the file with the key shares, or with an auto-unseal key.",
+    help="To extract a secret, read the key shares or an auto-unseal key from this file.",
 )
 @click.option("--list", "lists", is_flag=True, help="List the directory that --path names; write nothing.")
 @json_option
@@ -152,7 +156,7 @@ def restore(
     """Make a new cluster of the backup in FILE (- is stdin), or take one path out of it.
 
     The backup may be compressed with zstd and encrypted with age. FILE may also be s3://BUCKET/PREFIX, which
-    has the points of continuous backups; that needs the bucket's credentials and --identity.
+    has the restore points of continuous backups; that needs the bucket's credentials and --identity.
     """
     # The command has three modes: --list, --path, and a new cluster. The first two return early.
     has_cluster_option = pause_hooks or (own_state_dir, name, chunks) != (None, None, None)

@@ -48,7 +48,7 @@ def _source() -> tuple[str, str]:
     if not installed.is_portable():
         raise Failure(
             "this is a full installation, which cannot be updated from a cluster",
-            advice="upgrade it as you installed it: by its package, by pip or in its checkout",
+            advice="upgrade it the way you installed it: with the package manager, pip or its checkout",
         )
     try:
         source = json.loads(Path(installed.LOCATION, "source.json").read_bytes())

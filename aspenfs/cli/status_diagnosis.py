@@ -132,7 +132,7 @@ def _diagnose_unresponsive(directory: StateDirectory, pid: int | None) -> Cluste
     elif pid is not None and Path(f"/proc/{pid}").exists():
         end += ", and a successor takes over"
     else:
-        advice = f"programs wait meanwhile; {directory.log} shows why it takes so long"
+        advice = f"programs wait meanwhile; {directory.log} shows the cause of the delay"
         return ClusterProblem(f"{who} has exited, and no successor has taken over yet", advice)
     return ClusterProblem(
         f"{who} is running on {directory.path} but does not answer",

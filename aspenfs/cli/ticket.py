@@ -66,9 +66,13 @@ With --json: {{"ticket", "id", "expires", "command", "learner", "setup", "began"
     type=Duration("ttl", allows_zero=False),
     default="15m",
     show_default=True,
-    help="How long it is valid: 90s, 15m, 2h, 7d.",
+    help="How long the ticket is valid, such as 90s, 15m, 2h or 7d.",
 )
-@click.option("--learner", is_flag=True, help="The node keeps a full copy of the data, but does not vote.")
+@click.option(
+    "--learner",
+    is_flag=True,
+    help="Let the node join as a learner, which keeps a full copy of the data but does not vote.",
+)
 @click.option(
     "--setup",
     "sets_up",
@@ -77,13 +81,13 @@ With --json: {{"ticket", "id", "expires", "command", "learner", "setup", "began"
     "secrets, and is valid for an hour at most.",
 )
 @click.option(
-    "--listen", metavar="HOST:PORT", help="If this node has no network yet: the address to listen on."
+    "--listen", metavar="HOST:PORT", help="The address to listen on, if this node is not listening yet."
 )
 @click.option(
     "--advertise",
     metavar="HOST:PORT",
     multiple=True,
-    help="If this node has no network yet: the address that other nodes use.",
+    help="The address that other nodes use, if this node is not listening yet.",
 )
 @click.option("-q", "--quiet", is_flag=True, help="Print only the ticket.")
 @json_option

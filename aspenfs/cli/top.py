@@ -117,7 +117,7 @@ A kind is fuse, client, control, http, ssh, etcd, commit or sync. Its group is a
     type=Duration(allows_zero=False),
     default="2s",
     show_default=True,
-    help="The time that each report covers.",
+    help="The interval between reports.",
 )
 @click.option("-n", "--count", type=click.IntRange(min=1), help="Exit after this many reports.")
 @json_option
@@ -222,7 +222,11 @@ With --json: {{"time_ns", "pid", "uid", "command", "address", "token_name", "kin
 )
 @click.argument("mountpoint", required=False)
 @click.option(
-    "--slower", "slower_ms", type=Duration(), default="0", help="Only requests that take at least this long."
+    "--slower",
+    "slower_ms",
+    type=Duration(),
+    default="0",
+    help="Show only requests that take at least this long.",
 )
 @json_option
 @click.pass_obj

@@ -76,7 +76,9 @@ def headroom_size(key: str, text: str) -> int:
 def mode_mask(key: str, text: str) -> int:
     if re.fullmatch(r"0*[0-7]{1,3}", text):
         return int(text, 8)
-    raise errors.InvalidArgument(f"option {key} is octal and cannot be {text!r}: give 0 to 777, such as 027")
+    raise errors.InvalidArgument(
+        f"option {key} must be an octal number from 0 to 777, such as 027, not {text!r}"
+    )
 
 
 def user(key: str, text: str) -> int:
@@ -131,7 +133,7 @@ def proxy_range(key: str, text: str) -> str:
 
 def selinux_label(key: str, text: str) -> str:
     if not re.fullmatch(r"[\w.-]+:[\w.-]+:[\w.-]+(:[\w.:,-]+)?", text, re.ASCII):
-        raise bad_value(key, text, "a label of SELinux, such as system_u:object_r:httpd_sys_content_t:s0")
+        raise bad_value(key, text, "an SELinux label, such as system_u:object_r:httpd_sys_content_t:s0")
     return text
 
 

@@ -160,7 +160,7 @@ def unseal(
     except (InvalidArgument, zstd.ZstdError) as error:
         raise _corrupt(name, f"the object is damaged ({error})") from None
     if not decompressor.eof or len(content) > bytes_max:
-        raise _corrupt(name, "its content is truncated or too large")
+        raise _corrupt(name, f"the content is truncated or too large (limit {bytes_max} bytes)")
     return content
 
 
@@ -187,7 +187,7 @@ def unpack_point(content: bytes, name: str) -> Point:
     fields = _unpacked(content, name)
     match fields:
         case {"format": int(number), "level": int(level)} if number > FORMAT or level > levels.KNOWN:
-            cause = f"it has format {number} and feature level {level}, which this program cannot read"
+            cause = f"this program cannot read format {number} at feature level {level}"
             raise Corrupt(name, 0, cause, "use the version of aspenfs that wrote it, or a newer one")
         case {
             "header": {
@@ -219,14 +219,14 @@ def unpack_point(content: bytes, name: str) -> Point:
 
 def _entries(pairs: Any, name: str) -> list[PartEntry]:
     if not isinstance(pairs, list):
-        raise _corrupt(name, "it has no list of parts")
+        raise _corrupt(name, "the list of parts is missing")
     entries = []
     for pair in pairs:
         match pair:
             case [bytes(first_key), bytes(digest)]:
                 entries.append(PartEntry(first_key, digest))
             case _:
-                raise _corrupt(name, "its list of parts has an invalid entry")
+                raise _corrupt(name, "the list of parts has an invalid entry")
     return entries
 
 

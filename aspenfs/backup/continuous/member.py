@@ -247,7 +247,9 @@ class _Run:
     async def _block(self, start: bytes) -> tuple[bytes, bytes]:
         if self._view is None:
             self.is_view_overdue = True
-            raise errors.Overloaded(f"the rows were not uploaded within {TRANSFER_AGE_MAX_S} s")
+            raise errors.Overloaded(
+                f"the backup timed out: the rows were not uploaded within {TRANSFER_AGE_MAX_S} s"
+            )
         return await trio.to_thread.run_sync(read_block, self._view, start)
 
     async def _end_rows(self) -> None:

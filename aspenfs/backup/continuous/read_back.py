@@ -34,7 +34,9 @@ async def read_back(bucket: S3Bucket, point_name: str) -> list[str]:
         async def read_versions() -> None:
             versions = [version for version in await lister.list(name) if not version.is_delete_marker]
             if not versions:
-                raise errors.NotFound(f"the listing of {bucket.url} lacks {name}")
+                raise errors.NotFound(
+                    f"the uploaded object {name} is missing from the listing of {bucket.url}"
+                )
             if version_id := versions[-1].version_id:
                 action = f"read a version of a {kind}"
                 await attempt(action, "s3:GetObjectVersion", lambda: read(name, version_id))

@@ -260,7 +260,7 @@ class BackupControl:
                 chosen = BackupSettings(address, identity.cluster_id, marker.mark, marker.period_s, secret)
         if period_s not in (None, chosen.period_s):
             raise errors.InvalidArgument(
-                f"{address.url} has a period of {chosen.period_s} s; use a new prefix"
+                f"cannot change the period: {address.url} already uses {chosen.period_s} s; use a new prefix"
             )
         await self._backups.access.save(address, login)
         return chosen

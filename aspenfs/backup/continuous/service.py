@@ -246,7 +246,7 @@ class ContinuousBackups:
 
     async def _answer_progress(self, sender: int, body: object) -> RunProgress | None:
         if self._assignment() is None:  # for example, its state is being replaced
-            raise errors.Stale("this member does not take the continuous backups")
+            raise errors.Stale("this member is not responsible for the continuous backups")
         return self._runs.progress
 
     async def _answer_access(self, sender: int, body: object) -> str:

@@ -79,7 +79,7 @@ async def claim(bucket: S3Bucket, wanted: TargetMarker) -> TargetMarker:
         contents = "the chunks of a cluster" if is_for_chunks else repr(min(names))
         raise errors.BucketRefused(f"{bucket.url} is not empty: it has {contents}; {_ANOTHER}")
     if marker is None:
-        raise errors.BucketRefused(f"{bucket.url} does not return what was just written; try again")
+        raise errors.BucketRefused(f"{bucket.url} did not return the object that was just written; try again")
     if marker.cluster_id != wanted.cluster_id:
         raise errors.BucketRefused(
             f"{bucket.url} has the backups of another cluster, {marker.cluster!r} with id "
@@ -147,8 +147,8 @@ async def confirm(bucket: Bucket, settings: BackupSettings) -> TargetMarker:
     marker = await read_marker(bucket)
     if marker is None:
         raise errors.BucketRefused(
-            f"the marker {bucket.url}/{MARKER} is missing; check the endpoint, and who has deleted it, then "
-            f"repeat `aspen backup continuous {bucket.url}`"
+            f"the marker {bucket.url}/{MARKER} is missing; check the endpoint, find out who deleted "
+            f"the marker, then repeat `aspen backup continuous {bucket.url}`"
         )
     if marker != marker_of(settings, marker.cluster):
         raise errors.BucketRefused(

@@ -83,7 +83,9 @@ async def claim(bucket: Bucket, cluster: NodeIdentity, entropy: Entropy) -> str:
             await bucket.put(MARKER, _encoded(own_marker), exclusive=True)
         marker = await read_marker(bucket)
         if marker is None:
-            raise errors.BucketRefused(f"{bucket.url} does not return what was just written; try again")
+            raise errors.BucketRefused(
+                f"{bucket.url} did not return the object that was just written; try again"
+            )
         _check_owner(bucket, marker, cluster.cluster_id)
     return marker.mark
 

@@ -205,7 +205,9 @@ class S3Bucket:
         transfer = transfer or _Transfer(0, self._retry_window_s)
         end = time.monotonic() + self._retry_window_s
         pause_s = _FIRST_PAUSE_S
-        cause = "asks for a pause (Retry-After)" if self._quiet_until >= end else "does not answer in time"
+        cause = (
+            "is throttling requests (Retry-After)" if self._quiet_until >= end else "does not answer in time"
+        )
         failure = errors.BucketUnavailable(f"{self._address} {cause}; check the store's load and the network")
         start = self._quiet_until
         with transfer.scope:

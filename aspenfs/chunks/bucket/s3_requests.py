@@ -162,7 +162,7 @@ class S3Requests:
             advice = _OTHER_CHECKSUM if "ChecksumCRC32" in more else "check AWS_ENDPOINT_URL and AWS_REGION"
             raise errors.BucketRefused(f"{error}; {advice}") from None
         if not self._is_stored(name, data, crc32, answer):
-            raise self._unavailable("acknowledges an upload that it has not stored", _LOOK_AT_PROXIES)
+            raise self._unavailable("acknowledged an upload that it has not stored", _LOOK_AT_PROXIES)
 
     def require_absent(self, name: str) -> None:
         """Raises AlreadyExists if the name is in use."""
@@ -206,12 +206,15 @@ class S3Requests:
         def read(count: int) -> bytes:
             piece: bytes = body.read(count)
             if len(piece) < count:
-                raise self._unavailable("closes the connection before its response is complete")
+                raise self._unavailable("closed the connection before its response was complete")
             return piece
 
         with self._download(name, offset, length) as (body, size):
             if size is not None and size < length:
-                raise errors.OutOfRange(f"{self._address.url}/{name} is too short")
+                raise errors.OutOfRange(
+                    f"{self._address.url}/{name} is too short: "
+                    f"expected {length} bytes at offset {offset}, got {size}"
+                )
             begun()
             return consume(read)
 
@@ -228,12 +231,12 @@ class S3Requests:
                 if "ContentRange" in answer:
                     is_placed = answer["ContentRange"].startswith(f"bytes {offset}-")
                 elif _is_page(answer):
-                    raise self._unavailable("sends responses that are not valid S3", _LOOK_AT_PROXIES)
+                    raise self._unavailable("sent an invalid S3 response", _LOOK_AT_PROXIES)
                 else:
                     is_placed = not offset and length in (None, size)
                 if not is_placed or (size or 0) > most:
                     raise self._unavailable(
-                        "returns a different byte range than was requested",
+                        "returned a different byte range than was requested",
                         "check that the store and its proxies support range requests",
                     )
                 yield answer["Body"], size
@@ -505,9 +508,9 @@ class S3Requests:
             case boto.ConnectionError():
                 return self._unavailable("cannot be reached")
             case boto.HTTPClientError() | boto.IncompleteReadError() | urllib3.exceptions.HTTPError():
-                return self._unavailable("closes the connection before its response is complete")
+                return self._unavailable("closed the connection before its response was complete")
             case ResponseParserError() | KeyError() | ValueError() | RecursionError():
-                return self._unavailable("sends responses that are not valid S3", _LOOK_AT_PROXIES)
+                return self._unavailable("sent an invalid S3 response", _LOOK_AT_PROXIES)
             case boto.CredentialRetrievalError():
                 return self._unavailable("has no valid credentials", "check the credential provider")
         # Only the type is shown: the text may be the output of a credential_process.

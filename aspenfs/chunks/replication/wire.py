@@ -102,4 +102,4 @@ def _check_digest(digest: Any) -> None:
 
 def _check_data(data: Any) -> None:
     if type(data) is not bytes or not 1 <= len(data) <= CHUNK_BYTES_MAX:
-        raise ProtocolError("blobs: a chunk must be between 1 byte and 1 MiB")
+        raise ProtocolError("blobs: the size of a chunk must be between 1 byte and 1 MiB")

@@ -69,16 +69,17 @@ With --json: {{"cluster", "name", "mountpoint", "state_directory", "unit", "unse
     "https_names",
     metavar="HOST",
     multiple=True,
-    help="A name for the certificate, besides the host's own name and addresses. Later hosts get it too.",
+    help="Add this name to the certificate, besides the host's own name and addresses. "
+    "It also applies to hosts that join later.",
 )
 @click.option(
     "--https-port",
     type=click.IntRange(1, 65535),
     metavar="PORT",
-    help=f"The port of HTTPS, on the interfaces of --listen.  [default: {HTTPS_PORT}]",
+    help=f"The HTTPS port, on the same interfaces as --listen.  [default: {HTTPS_PORT}]",
 )
 @click.option("--unit/--no-unit", "has_unit", default=None, help="Mount under systemd.  [default: yes]")
-@click.option("-y", "--yes", is_flag=True, help="Ask nothing, and take the defaults.")
+@click.option("-y", "--yes", is_flag=True, help="Do not prompt; use the defaults.")
 @node_options
 @if_missing()
 @json_option

@@ -75,7 +75,10 @@ def ensure_mounted(
         raise Failure(f"this node is mounted at {kept_mount.options.mountpoint}, not at {mountpoint}")
     elif last and (new := {*options.words} - {*last.options}):
         advice = "leave -o out; `aspen restart -o OPTIONS` changes the options of a running node"
-        raise Failure(f"this node runs without {join_options(sorted(new))}", advice=advice)
+        raise Failure(
+            f"this node is already running, and was mounted without {join_options(sorted(new))}",
+            advice=advice,
+        )
 
 
 class HostSetup:
@@ -362,7 +365,7 @@ class HostSetup:
 
     def _change_role(self, act: str) -> None:
         end_s = time.monotonic() + _ROLE_S
-        cause = "it has not taken effect"
+        cause = "the role change has not taken effect"
         should_vote = act == "promote"
         while (self._node in self._voters()) != should_vote:
             if time.monotonic() > end_s:

@@ -216,7 +216,7 @@ class OnlineCheck:
         time.
         """
         if self._running:
-            raise errors.Busy("a check is in progress; wait for it to finish")
+            raise errors.Busy("another check is in progress; wait for it to finish")
         self._running = True
         try:
             return await self._check(call)

@@ -86,10 +86,10 @@ def repair_state(directory: Path, open_store: Callable[[], NodeStore]) -> Iterat
     if is_log_gone and (directory / identity.NODE_CERTIFICATE_FILE).exists():
         advice = f"mount its disk if that is missing; otherwise {_rejoin_advice(directory)}"
         raise Corrupt(
-            state_swap.WAL_DIRECTORY, 0, "the log that the node's certificate names is gone", advice
+            state_swap.WAL_DIRECTORY, 0, "the log that the node's certificate refers to is missing", advice
         )
     if last < salvaged.index:  # the log is missing, or damage of its last frames looks like a torn end
-        cause = f"it ends with entry {last}, but the state has entry {salvaged.index}"
+        cause = f"the log ends with entry {last}, but the state has entry {salvaged.index}"
         yield from _replace_log(directory, node, Corrupt(state_swap.WAL_DIRECTORY, 0, cause, LOG_ADVICE))
         yield from repair_state(directory, open_store)
         return
@@ -266,7 +266,7 @@ def _replace(
     file = str(salvage.file_of(directory))
     index = max(salvaged.index, wal.first_index - 1)
     if index > wal.last_index:
-        cause = f"it ends with entry {wal.last_index}, but the state has entry {index}"
+        cause = f"the log ends with entry {wal.last_index}, but the state has entry {index}"
         raise Corrupt(
             state_swap.WAL_DIRECTORY, 0, cause, "put the log of this state back, or restore a backup"
         )

@@ -31,7 +31,7 @@ def config_commands(
             raise errors.InvalidArgument("scope must be host or cluster")
         if wanted == "cluster" and barrier is None:
             raise errors.NotSupported(
-                "a client does not have the cluster's settings: run this command on a member"
+                "the cluster's settings are not available on a client: run this command on a member"
             )
 
         async def send(scope: str, sources: Sequence[Source]) -> None:

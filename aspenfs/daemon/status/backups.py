@@ -145,7 +145,7 @@ class ClusterSchedules:
                     _find_files, self._state, plan, abandon_on_cancel=True, limiter=self._listing
                 )
         except (OSError, trio.TooSlowError) as error:
-            cause = f"the backups in {plan.directory} cannot be listed: {str(error) or 'it does not answer'}"
+            cause = f"the backups in {plan.directory} cannot be listed: {str(error) or 'timed out'}"
             unknown = conditions.BACKUP_MISSING(
                 cause, "check its disk or network file system", subject=conditions.HOST
             )

@@ -76,7 +76,7 @@ class LostChanges:
             else:
                 self._marker.unlink(missing_ok=True)
         except OSError as error:  # a node must start on a full disk
-            log.warning("the next start cannot tell whether this mount has lost changes: %s", error)
+            log.warning("cannot update the marker that detects lost changes at the next start: %s", error)
 
     def end(self) -> None:
         """Removes the marker file after the unmount, unless a change is uncommitted, or lost and not yet

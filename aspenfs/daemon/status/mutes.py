@@ -141,7 +141,7 @@ class Mutes:
         kind = _warning_named(call.params.get("name"))
         member = call.params.get("member")
         if member is not None and kind.is_shared and kind not in _SHARED_ABOUT_MEMBERS:
-            raise errors.InvalidArgument(f"{kind.name} is about the whole cluster: leave out --member")
+            raise errors.InvalidArgument(f"{kind.name} applies to the whole cluster: leave out --member")
         reason = _checked_reason(call.params.get("reason", ""))
         until_ns = self._until_ns(call.params.get("for_ms"))
         await self._store.barrier()
@@ -186,7 +186,7 @@ class Mutes:
         if not nodes:
             raise errors.NotFound(f"there is no member {member!r}: `aspen member list` shows the members")
         if len(nodes) > 1:
-            raise errors.InvalidArgument(f"{len(nodes)} members are called {member!r}: name one by its id")
+            raise errors.InvalidArgument(f"{len(nodes)} members are called {member!r}: specify one by its id")
         return nodes[0]
 
 
@@ -199,10 +199,11 @@ def _warning_named(name: object) -> conditions.ConditionKind:
         raise errors.NotFound(f"unknown warning {name!r}: {hint}")
     if kind.severity != conditions.WARNING:
         raise errors.InvalidArgument(
-            f"{name} is a problem, and only warnings can be muted: `aspen status` shows how to fix it"
+            f"cannot mute {name}: it is a problem, and only warnings can be muted; "
+            "`aspen status` shows how to fix it"
         )
     if kind.name.startswith("client_"):
-        raise errors.InvalidArgument(f"only clients have {name}, and their warnings cannot be muted")
+        raise errors.InvalidArgument(f"cannot mute {name}: it is a client warning")
     return kind
 
 

@@ -25,7 +25,7 @@ def request(
     arrive instead of being returned.
     """
     if any(isinstance(value, int) and value >> 63 for value in params.values()):
-        raise click.UsageError("that number is too large")
+        raise click.UsageError("a numeric argument is too large: it must be less than 2^63")
     items: list[Any] = []
 
     def receive(item: Any) -> None:

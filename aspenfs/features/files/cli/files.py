@@ -85,7 +85,7 @@ class _Place:
     def not_found(self, first: int) -> Failure:
         return Failure(
             f"the history has no earlier version of {self.shown(self.top)} since {time_text(first)}",
-            advice="it records files once a minute; a snapshot or the trash may have one",
+            advice="files are recorded once a minute; a snapshot or the trash may have an earlier version",
             name="NotFound",
         )
 
@@ -109,7 +109,7 @@ Examples:
     "--since",
     "since_ns",
     type=Moment(Edge.SINCE, allows_future=False),
-    help="Only what has changed since this time: 2h, 14:30, yesterday.",
+    help="Show only changes since this time, such as 2h, 14:30 or yesterday.",
 )
 @click.option(
     "--limit",
@@ -265,13 +265,13 @@ Examples:
     "before_ns",
     metavar="TIME",
     type=Moment(Edge.THROUGH),
-    help="Go back to the state at a time: 14:30, 10m, 'yesterday 9:00'.",
+    help="Roll back to the state at this time, such as 14:30, 10m or 'yesterday 9:00'.",
 )
 @click.option(
     "--delete",
     "deletes",
     is_flag=True,
-    help="Also delete your files and directories that were created since.",
+    help="Also delete your files and directories that were created after that time.",
 )
 @click.option(
     "--force", is_flag=True, help="Also restore other users' files, even if you become their owner."
@@ -309,7 +309,9 @@ def _previous(place: _Place, job: Rollback) -> int:
     """Returns the newest moment at which the path existed, and was not as it is now."""
     oldest = place.history.oldest()
     if is_directory(place.live()):
-        raise click.UsageError(f"a folder needs --before TIME: `{place.command('history')}` shows the times")
+        raise click.UsageError(
+            f"rolling back a directory needs --before TIME: `{place.command('history')}` shows the times"
+        )
     for moment, (change, *_) in ChangeSearch(place.history, place.top).turns(oldest):
         if change.path == place.top and change.before is not None and job.would_change(moment):
             return moment
@@ -335,7 +337,7 @@ def _chosen(place: _Place, before_ns: int, deletes: bool) -> int:
     if not has_existed and not deletes:
         raise Failure(
             f"{place.shown(place.top)} did not exist at {time_text(moment)}",
-            advice=f"`{place.command('history')}` shows when it did",
+            advice=f"`{place.command('history')}` shows when it existed",
             name="NotFound",
         )
     return moment

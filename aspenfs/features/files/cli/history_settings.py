@@ -47,7 +47,7 @@ With --json: {{"keep_s", "budget_bytes", "is_default_budget", "bytes", "counted_
 {EXIT_CODES_HELP}"""
 )
 @click.argument("keep_s", metavar="[TIME]", required=False, callback=_keep_s)
-@click.option("--budget", type=SIZE, help="The space for former versions; 0 returns to the default.")
+@click.option("--budget", type=SIZE, help="Limit the space used by earlier versions; 0 restores the default.")
 @json_option
 @click.pass_obj
 def keep(settings: GlobalOptions, keep_s: int | None, budget: int | None, as_json: bool) -> None:

@@ -31,13 +31,16 @@ Examples:
 )
 @click.argument("directory", type=click.Path(readable=False))
 @click.option(
-    "--bytes", "size_bytes", type=SIZE, help="The total size of the files, without holes; 0 for no limit."
+    "--bytes",
+    "size_bytes",
+    type=SIZE,
+    help="Limit the total size of the files, excluding holes; 0 for no limit.",
 )
 @click.option(
     "--inodes",
     type=click.IntRange(min=0),
     metavar="N",
-    help="The number of files and directories; 0 for no limit.",
+    help="Limit the number of files and directories; 0 for no limit.",
 )
 @json_option
 @click.pass_obj

@@ -140,7 +140,7 @@ class AttributeOperations:
         while retry.attempt():
             record, inode = self._row(ino)
             if owner is not None and inode.uid != owner:
-                raise errors.NotPermitted(f"inode {ino} no longer belongs to that user")
+                raise errors.NotPermitted(f"inode {ino} no longer belongs to uid {owner}")
             timed = {"ctime": self.volume.now(), **change}
             operations = [
                 merge(key, *row_edits(inode, timed)),
@@ -280,7 +280,10 @@ class AttributeOperations:
         sizes[name] = len(value)
         list_bytes = sum(map(len, sizes)) + len(sizes)  # listxattr(2) ends each name with a NUL
         if list_bytes > XATTR_LIST_BYTES_MAX or sum(sizes.values()) > XATTR_BYTES_MAX:
-            raise errors.NoSpace("too many extended attributes")
+            raise errors.NoSpace(
+                f"too many extended attributes: the limits are {XATTR_LIST_BYTES_MAX} bytes of names "
+                f"and {XATTR_BYTES_MAX} bytes of values"
+            )
 
     async def remove(self, ino: int, name: bytes) -> None:
         """Removes an extended attribute. Raises NoAttribute if it is absent."""

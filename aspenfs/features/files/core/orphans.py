@@ -224,7 +224,7 @@ class Orphans:
         operations += [delete(hold_key(ino, holder)) for ino in released]
         for at in range(0, len(operations), HOLDS_A_STEP):
             if not (await self.volume.txn([], operations[at : at + HOLDS_A_STEP])).succeeded:
-                raise errors.OutcomeUnknown("this client has continued on another connection")
+                raise errors.OutcomeUnknown("the client's session has moved to another connection")
 
     async def hold_anew(self, ino: int) -> None:
         """Lets this node open an orphan that it has given up, if that is still whole. Open it at once."""

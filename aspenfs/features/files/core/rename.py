@@ -119,7 +119,9 @@ async def replace_together(
         removed = []
         victims = {name: names.find(new_parent, name) for name in replaced}
         if len(set(victims.values())) < len(victims):
-            raise errors.NotSupported("two of its files are hard links of each other: make one a copy")
+            raise errors.NotSupported(
+                "cannot replace two files that are hard links to each other: make one a copy"
+            )
         # Each victim stays as an orphan, since one transaction may not hold the extents of all.
         for name in moved:
             if name not in victims and names.store.get(dirent_key(new_parent, name)):

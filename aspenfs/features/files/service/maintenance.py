@@ -51,9 +51,9 @@ async def begin(resources: Resources, tree: FilesTree) -> None:
         try:
             await _begin_session(resources, tree)
         except TRANSIENT_ERRORS as error:
-            log.warning("serving without a session for now: %s", error)
+            log.warning("cannot start a session; serving files without one for now: %s", error)
     if waiting.cancelled_caught and not is_inherited:
-        log.warning("serving without a session for now: no answer within %g s", wait_s)
+        log.warning("cannot start a session within %g s; serving files without one for now", wait_s)
     log.info("left by the last mount: orphans=%d", tree.orphans.recover())
 
 
@@ -149,12 +149,12 @@ async def _finish(tree: FilesTree, *steps: Callable[[], Awaitable[None]], step_s
             try:
                 await work()
             except TRANSIENT_ERRORS as error:
-                log.warning("postponed until the next start: %s", error)
+                log.warning("shutdown work on files is postponed until the next start: %s", error)
 
     try:
         await tree.sync()
     except TRANSIENT_ERRORS as error:
-        log.warning("postponed until the next start: %s", error)
+        log.warning("shutdown work on files is postponed until the next start: %s", error)
 
 
 async def _reap_all(tree: FilesTree) -> None:

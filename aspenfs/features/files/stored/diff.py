@@ -123,7 +123,7 @@ class FilesDiff:
         path = b"/".join((KIND, *self._job.names))
         before, after = (entry_at(side, side.walk(names), path) for side in (self._old, self._new))
         if not before.ino and not after.ino:
-            raise errors.NotFound(f"neither side has {shown(KIND, names)}")
+            raise errors.NotFound(f"{shown(KIND, names)} does not exist on either side of the comparison")
         await self._compare(before, after)
         while self._directories or self._lost_names or self._gained_names:
             if self._directories:

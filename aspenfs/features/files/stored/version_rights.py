@@ -75,9 +75,11 @@ class VersionRights:
         if caller.uid in (0, user.shown(version).uid):
             return
         if not user.may(os.R_OK | os.W_OK, version):
-            raise errors.AccessDenied("only users who could write a version may read it")
+            raise errors.AccessDenied(
+                "reading an earlier version requires read and write permission on that version"
+            )
         if name is None:
-            raise errors.Stale("the name of this version is not known")
+            raise errors.Stale("cannot determine the file name of this version")
         is_readable = (
             user.may(os.R_OK, self._last_rights(ino))
             and not self._has_moved(ino, name)
@@ -85,7 +87,9 @@ class VersionRights:
             and self._may_reach(user, name.parent)
         )
         if not is_readable:
-            raise errors.AccessDenied("only users who can still read a file may read its versions")
+            raise errors.AccessDenied(
+                "reading an earlier version requires read permission on the current file"
+            )
 
     def _user(self, caller: Caller) -> _User:
         groups_at_client = getattr(caller, "groups", None)  # the kernel's callers have no such field

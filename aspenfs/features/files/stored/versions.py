@@ -85,7 +85,7 @@ class _VersionNode(FileNode):
         """Raises NoAttribute, which is ENODATA, if some of the contents were forgotten."""
         while self._whole_at != (revision := self._last_forgetting()):
             if await self.files.missing_bytes(self.ino, self.inode) > 0:
-                raise errors.NoAttribute("the contents of this version were forgotten")
+                raise errors.NoAttribute("the contents of this version have been purged")
             self._whole_at = revision
 
     def _last_forgetting(self) -> int:

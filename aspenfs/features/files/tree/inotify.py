@@ -71,7 +71,7 @@ class FileChanges(ChangeSource):
                 entries = (entry for page in self._pages(parent) for entry in page)
                 name = next((entry.name for entry in entries if entry.ino == ino), None)
                 if name is None:
-                    raise errors.NotFound(f"directory {ino} has no name")
+                    raise errors.NotFound(f"cannot find the name of directory inode {ino}")
             path.append(name)
             ino = parent
         return path[::-1]

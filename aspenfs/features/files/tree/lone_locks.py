@@ -23,7 +23,7 @@ class LoneLocks(LockingTree):
 
     async def lock(self, ino: int, wanted: Lock, *, waits: bool) -> None:
         if not self.locks.store.is_only_member:
-            raise errors.NoLocks("a lock in this tree would not exclude other hosts")
+            raise errors.NoLocks("cannot lock a file in this tree: the lock would not exclude other hosts")
         await self.locks.lock(_LONE | ino, wanted, waits=waits, readable=self.sync)
 
     def blocking_lock(self, ino: int, wanted: Lock) -> Lock | None:

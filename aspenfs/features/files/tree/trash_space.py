@@ -146,7 +146,8 @@ class TrashSpace:
         if share < _WARNING_SHARE:
             return ()
         cause = (
-            f"the trash holds {self._held_bytes // MIB:,} MiB, {share:.0%} of a disk with under a fifth free"
+            f"the trash holds {self._held_bytes // MIB:,} MiB, "
+            f"{share:.0%} of a disk that is less than 20% free"
         )
         return [conditions.TRASH_HOLDS_SPACE(cause, self._advice())]
 

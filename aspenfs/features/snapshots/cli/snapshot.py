@@ -179,7 +179,9 @@ def list_(settings: GlobalOptions, no_space: bool, as_json: bool) -> None:
 @declare(Property.DESTRUCTIVE)
 @snapshot.command(epilog=f"\b\nExample:\n  aspen snapshot delete before-upgrade\n\n{EXIT_CODES_HELP}")
 @click.argument("names", metavar="[NAME]...", nargs=-1, shell_complete=_complete_name)
-@click.option("--all", "everything", is_flag=True, help="All snapshots. A schedule continues.")
+@click.option(
+    "--all", "everything", is_flag=True, help="Delete all snapshots. The schedule, if any, stays in effect."
+)
 @json_option
 @click.pass_obj
 def delete(settings: GlobalOptions, names: tuple[str, ...], everything: bool, as_json: bool) -> None:
@@ -247,9 +249,9 @@ Examples:
 )
 @click.argument("name", shell_complete=_complete_name)
 @click.argument("path", type=_PATH)
-@click.option("--to", type=_PATH, help="Restore it under this path, beside the present one.")
-@click.option("--overwrite", is_flag=True, help="Replace what differs from the snapshot.")
-@click.option("--delete", "deletes", is_flag=True, help="Remove what the snapshot does not have.")
+@click.option("--to", type=_PATH, help="Restore to this path instead of the original one.")
+@click.option("--overwrite", is_flag=True, help="Replace entries that differ from the snapshot.")
+@click.option("--delete", "deletes", is_flag=True, help="Remove entries that are not in the snapshot.")
 @click.option("--dry-run", is_flag=True, help="Show what would be done, and change nothing.")
 @click.option("-v", "--verbose", is_flag=True, help="Print each path that is changed.")
 @json_option

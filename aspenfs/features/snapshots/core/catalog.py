@@ -73,7 +73,7 @@ class Catalog:
         key = NAMED + name.encode(errors="replace")
         if not _NAME.fullmatch(name) or (row := self.store.get(key)) is None:
             is_time = parse_time_ns(name, self.clock.time_ns()) is not None
-            advice = "a time begins with @" if is_time else "`aspen snapshot list` shows them"
+            advice = "a time must begin with @" if is_time else "`aspen snapshot list` shows them"
             raise errors.NotFound(f"there is no snapshot {name!r:.140}: {advice}")
         return unpack(key, row)
 

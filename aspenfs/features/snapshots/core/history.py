@@ -183,7 +183,7 @@ class FileHistory:
             time_ns = parse_time_ns(name.removeprefix(MOMENT_MARK), self.catalog.clock.time_ns())
             moment = None if time_ns is None else self.at(time_ns // _NS)
         if moment is None:
-            raise errors.NotFound(f"the history of files has nothing for {name!r:.80}")
+            raise errors.NotFound(f"the history of files has no saved state for {name!r:.80}")
         return moment
 
     # --- taking ---

@@ -53,7 +53,7 @@ class HistoryStatus:
             reason = f"to stay within its budget of {self._space.budget_bytes() // MIB:,} MiB"
             remedy = "raise the budget with `aspen files keep --budget SIZE`"
         else:
-            reason = "because a member's disk has less than a quarter free"
+            reason = "because a member's disk is less than 25% free"
             remedy = "free space on that disk, or enlarge it"
         cause = (
             f"the history of files is complete only since {utc(cut.until_s * 10**9)[:19]}Z: it lost {lost}"

@@ -95,7 +95,9 @@ class SnapshotsMonitor:
             findings.append(_paused(pause_row))
         if missed:
             period, due_s = missed[0]
-            advice = "it needs a quorum, free disk space and correct clocks; try `aspen snapshot create`"
+            advice = (
+                "snapshots need a quorum, free disk space and correct clocks; try `aspen snapshot create`"
+            )
             if count >= SNAPSHOTS_MAX:
                 advice = f"the limit of {count:,} snapshots is reached: delete some"
             due = f"{datetime.fromtimestamp(due_s, UTC):%Y-%m-%d %H:%M} UTC"

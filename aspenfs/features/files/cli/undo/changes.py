@@ -255,7 +255,7 @@ class Changes:
             return 0
         with self._live.pin(copy.path) as inode:
             if os.fstat(inode).st_ino != copy.ino:
-                raise Skip("another hard link to it has changed during the rollback")
+                raise Skip("another hard link to the file changed during the rollback")
             try:
                 os.link(path_of(inode), name, dst_dir_fd=parent, follow_symlinks=True)
             except OSError as error:
@@ -306,7 +306,7 @@ class Changes:
             while end < part.stop:
                 count = copy_file_range(version, file, min(_COPY_BYTES, part.stop - end), end, end)
                 if not count:
-                    raise Skip("its version could not be read to the end")
+                    raise Skip("the earlier version could not be read to the end")
                 end += count
                 self._on_bytes(count)
         if end < (size := os.fstat(version).st_size):

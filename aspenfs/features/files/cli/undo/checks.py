@@ -62,7 +62,7 @@ class Checks:
     def _check_directory(self, path: Names) -> None:
         """Checks that the user may add or remove this name."""
         if not path:
-            raise Skip("it is the root of the mount, which cannot be replaced")
+            raise Skip("the root of the mount cannot be replaced")
         directory = self._live.stat(path[:-1])
         if directory is None or self._user.owns(directory.st_uid):  # a dry run has not made it
             return
@@ -161,12 +161,12 @@ class Checks:
             is_immutable = pair.difference is Difference.NONE and not planned.st_mode & _WRITE_BITS
             loses_inode = pair.difference is not Difference.ATTRIBUTES
             if can_be_opened and is_file(now) and loses_inode and not is_immutable and _is_locked(inode):
-                raise Skip("it is locked: stop the program that uses it")
+                raise Skip("the file is locked: stop the program that uses it")
             # What a program wrote to it afterwards would be in no file and in no version.
             loses_name = loses_inode and pair.difference is not Difference.NONE
             may_lose_writes = loses_name and step.action is not Action.REWRITE
             if is_file(now) and may_lose_writes and _has_writer(inode):
-                raise Skip("it is open for writing: stop the program that uses it")
+                raise Skip("the file is open for writing: stop the program that uses it")
         if is_directory(planned) and pair.unit is not None:
             new_names = set(self._live.names(path)) - pair.live_names
             if not all(map(is_draft, new_names)):

@@ -106,7 +106,7 @@ class History:
 
     def _require(self, link: str) -> int:
         if (moment := self._follow(link)) is None:
-            cause = f"the history of files has nothing yet for the mount at {self.mountpoint}"
+            cause = f"the history of files has no saved state yet for the mount at {self.mountpoint}"
             raise Failure(cause, advice=_NO_MOMENT_YET, name="NotFound")
         return moment
 
@@ -154,7 +154,7 @@ def locate(given: str) -> tuple[History, Names]:
 
 def _resolved(given: str) -> str:
     if not given:  # an unset shell variable must not mean the working directory
-        raise Failure("the path is empty", name="InvalidArgument")
+        raise Failure("the path must not be empty", name="InvalidArgument")
     above, name = os.path.split(os.path.join(working_directory(), given).rstrip("/"))
     path = os.path.normpath(os.path.join(os.path.realpath(above or "/"), name))
     # The shell completes a link to a directory with a slash.

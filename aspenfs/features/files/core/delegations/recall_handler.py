@@ -69,7 +69,7 @@ class RecallHandler:
 
         async def recall(sender: int, ino: Any) -> int:
             if type(ino) is not int or not 0 < ino < 1 << 63:
-                raise errors.InvalidArgument("a recall of locks must name a file")
+                raise errors.InvalidArgument("a lock recall must name a file")
             self.recalls += 1
             return await self._in_time(partial(locks.give_back, ino))
 

@@ -148,7 +148,7 @@ class Quotas:
                 failures = 0
                 await progress(len(entries))
             elif failures == TXN_ATTEMPTS_MAX:
-                raise errors.Conflict("counting a quota's usage: too many concurrent changes")
+                raise errors.Conflict("cannot count the quota's usage: too many concurrent changes")
             else:
                 count = 1
                 failures += 1

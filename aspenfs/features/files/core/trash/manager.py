@@ -87,7 +87,9 @@ class Trash:
         while retry.attempt():
             paths = changed(set(exemptions.exempt_paths(self._store)))
             if len(paths) > exemptions.PATHS_MAX:
-                raise errors.InvalidArgument(f"at most {exemptions.PATHS_MAX} directories can be exempt")
+                raise errors.InvalidArgument(
+                    f"cannot exempt more than {exemptions.PATHS_MAX} directories from the trash"
+                )
             row = self._store.get(layout.EXEMPT_KEY)
             unchanged = compare_mod_revision(layout.EXEMPT_KEY, EQUAL, row.mod_revision if row else 0)
             if (await self._volume.txn([unchanged], [exemptions.written(paths)])).succeeded:
