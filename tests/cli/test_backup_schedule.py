@@ -173,7 +173,7 @@ def test_what_cannot_work_is_refused_and_the_schedule_stays(host):
     assert "would be lost with the cluster" in host(f"{host.state}/b", 1)
     assert "time of day" in host("--at 24:00", 2)
     (host.state / "backup-recipients").unlink()
-    assert "no key to encrypt for" in host(f"{host.folder}2", 1)
+    assert "no encryption key found" in host(f"{host.folder}2", 1)
     assert schedule.read(host.state) == before
     schedule.write(host.state, before._replace(disk=str(host.folder)))
     assert "no longer on the disk" in host("--run", 1)

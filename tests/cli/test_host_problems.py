@@ -203,7 +203,7 @@ def test_a_user_learns_what_root_must_change_before_a_mount(
 
 
 def test_a_ready_daemon_without_a_mount_is_a_failure(tmp_path: Path) -> None:
-    with pytest.raises(Exception, match="the daemon was ready, but"):
+    with pytest.raises(Exception, match="the daemon started, but"):
         mount._check_mounted(str(tmp_path), tmp_path / "log")
 
 

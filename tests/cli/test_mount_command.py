@@ -32,7 +32,7 @@ def place(tmp_path: Path) -> Place:
         (["de mo", "MNT"], "a cluster's name must have"),
         (["demo:files", "MNT"], "the subtree must start with a slash"),
         (["demo", "MNT", "-o", "ro,nosiud"], "unknown option 'nosiud' (did you mean nosuid"),
-        (["-o", "umask=8", "demo", "MNT"], "option umask is octal"),
+        (["-o", "umask=8", "demo", "MNT"], "option umask must be an octal"),
         (["demo", "MNT", "-o", "ro", "-o", "state_dir=here"], "option state_dir is an absolute path"),
     ],
 )

@@ -360,7 +360,7 @@ def test_a_label_of_selinux_reaches_libfuse_whole_and_outlasts_a_restart(name):
     options = parse(f'noatime,{name}="system_u:object_r:container_file_t:s0:c1,c2",seclabel')
     assert rf'{name}="system_u:object_r:container_file_t:s0:c1\054c2"' in options.fuse_options()
     assert parse(join_options(changed_words(options.words, []))) == options
-    with pytest.raises(errors.InvalidArgument, match="a label of SELinux"):
+    with pytest.raises(errors.InvalidArgument, match="an SELinux label"):
         parse(f"{name}=httpd_sys_content_t")
 
 

@@ -40,7 +40,7 @@ def test_a_store_that_drops_the_marker_is_not_claimed() -> None:
         async def put(self, name: str, data: bytes | bytearray, *, exclusive: bool = False) -> None:
             pass
 
-    with pytest.raises(errors.BucketRefused, match="does not return what was just written"):
+    with pytest.raises(errors.BucketRefused, match="did not return the object that was just written"):
         trio.run(claim, Forgetful(), ONE, SystemEntropy())
 
 

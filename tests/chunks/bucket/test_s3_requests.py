@@ -245,7 +245,7 @@ def test_retry_after_is_waited_for(proxy: Proxy) -> None:
 def test_a_pause_beyond_the_patience_fails_all_requests_at_once(proxy: Proxy) -> None:
     proxy.once.append(error(503, "SlowDown", formatdate(time.time() + 3600, usegmt=True)))
     with opened(proxy, retry_window_s=30) as bucket:
-        for cause in ("503 SlowDown", "asks for a pause"):
+        for cause in ("503 SlowDown", "is throttling requests"):
             with pytest.raises(errors.BucketUnavailable, match=cause):
                 trio.run(bucket.get, "x")
     assert len(proxy.requests) == 1
@@ -323,7 +323,7 @@ def test_a_listing_without_names_is_not_taken_for_an_answer(proxy: Proxy) -> Non
     body = b"<ListBucketResult><Contents><Size>1</Size></Contents></ListBucketResult>"
     proxy.once.append(page(200, body))
     single = S3Requests(BucketAddress(BUCKET, "p", proxy.endpoint), LOGIN, 50)
-    with closing(single), pytest.raises(errors.BucketUnavailable, match="not valid S3"):
+    with closing(single), pytest.raises(errors.BucketUnavailable, match="invalid S3 response"):
         single.list("", "", lambda: None)
 
 

@@ -65,7 +65,7 @@ async def test_a_mute_that_is_wrong_or_could_have_no_effect_is_refused():
     for params, cause in [
         ({"name": "no_quorum"}, "only warnings"),
         ({"name": "secret_sealed"}, "did you mean secrets_sealed"),
-        ({"name": "client_outdated"}, "only clients"),
+        ({"name": "client_outdated"}, "a client warning"),
         ({"name": "two_voters", "member": "a"}, "whole cluster"),
         ({"member": ""}, "no member"),
         ({"for_ms": 1 << 62}, "for good"),

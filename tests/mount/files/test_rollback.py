@@ -281,7 +281,7 @@ def test_a_file_that_another_host_has_locked_is_skipped(member: Node, client: No
     folder.sh(ANN, "echo new | tee locked free")
     with open(folder.truth / "locked") as file:
         lock(file, fcntl.LOCK_SH)
-        assert "locked: it is locked" in folder.rollback(ANN, ".", "--before", good, code=1).err
+        assert "locked: the file is locked" in folder.rollback(ANN, ".", "--before", good, code=1).err
     assert folder.sh(ANN, "cat locked free") == "new\nold\n"
 
 
@@ -298,7 +298,10 @@ def test_a_file_that_another_host_has_open_for_writing_is_skipped(
         written, rolled_back = rolled_back, written
     with open(written / "log", "a") as log:
         command = files_command(ANN, "rollback", rolled_back, "--before", good)
-        assert "log: it is open for writing" in subprocess.run(command, capture_output=True, text=True).stderr
+        assert (
+            "log: the file is open for writing"
+            in subprocess.run(command, capture_output=True, text=True).stderr
+        )
         log.write("later\n")
     assert on_client.sh(ANN, "cat log free") == "new\nlater\nold\n"
 
@@ -308,7 +311,9 @@ def test_a_file_that_is_open_for_writing_is_skipped_and_keeps_later_writes(anywh
     good = anywhere.now()
     anywhere.sh(ANN, "echo new | tee log read")
     with open(anywhere.path / "log", "a") as log, open(anywhere.path / "read"):
-        assert "log: it is open for writing" in anywhere.rollback(ANN, ".", "--before", good, code=1).err
+        assert (
+            "log: the file is open for writing" in anywhere.rollback(ANN, ".", "--before", good, code=1).err
+        )
         log.write("later\n")
     assert anywhere.sh(ANN, "cat log read") == "new\nlater\nold\n"
 

@@ -117,7 +117,7 @@ def test_a_mount_gets_its_session_although_a_state_transfer_has_cut_the_first_at
         ):
             await maintenance.begin(resources(setup, has_network=True), setup.tree)
         assert begin.await_count == 1
-        assert "serving without" not in caplog.text
+        assert "serving files without" not in caplog.text
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
@@ -128,7 +128,7 @@ def test_a_mount_begins_and_ends_without_a_majority(caplog: pytest.LogCaptureFix
         await setup.volume.format()
         with patch.object(setup.tree.orphans, "round", trio.sleep_forever):
             await maintenance.begin(resources(setup, has_network=True), setup.tree)
-        assert "serving without a session for now: no answer within 10 s" in caplog.messages
+        assert "cannot start a session within 10 s; serving files without one for now" in caplog.messages
         with patch.object(setup.tree.stats, "flush_atimes", side_effect=errors.NoQuorum("cut off")):
             await maintenance.end(resources(setup), setup.tree)
         assert "postponed until the next start: cut off" in caplog.messages

@@ -160,7 +160,7 @@ async def test_items_stay_when_the_trash_is_turned_off(a: Admin) -> None:
     await a.remove_tree(b"p")
     (path,) = await a.trashed()
     assert path == b"#%d/c" % directory
-    with pytest.raises(errors.NotFound, match="its directory is gone"):
+    with pytest.raises(errors.NotFound, match="parent directory no longer exists"):
         await a.call("trash.restore", path=path)
     await a.call("trash.restore", path=path, to=b"files/c")
     assert await a.names() == [b"c"]
