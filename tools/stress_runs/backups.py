@@ -42,6 +42,9 @@ QUICK = "--rounds 1 --chunks disks"
 EVERY_S = 2
 PERIOD_S = 20
 PATIENCE_S = 180  # for the next point after a fault
+# A run that outlasts the period uploads everything again. If the data grew with the time and not with the
+# points, each slow run would make the next one slower still.
+WRITES_A_POINT = 15
 STATIC_KEYS = 200  # of 4 KiB each, so that most blocks stay unchanged from run to run
 OMITTED_KEY = f"static/{STATIC_KEYS // 2}"
 _SECRET = bytes(range(1, 33))
@@ -149,6 +152,8 @@ class Trial:
             with suppress(Ended, errors.AspenError):  # its member is dead or sealed, so nothing is promised
                 # The data of `churn` is garbage at once, also while a run still needs it.
                 node.sh(f"head -c 100000 /dev/urandom | {PUT}files/churn{node.number}")
+                if len(self.writes) > WRITES_A_POINT * (len(self.checked) + 1):
+                    continue
                 node.sh(f"set -o pipefail; T={word} SIZE={size}\n{SCRIPTS[tree][0]}")
                 revision = node.call("sync") if tree == "secrets" else 0
                 self.writes.append(Write(tree, word, time.monotonic(), revision))
