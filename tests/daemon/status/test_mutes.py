@@ -68,7 +68,7 @@ async def test_a_mute_that_is_wrong_or_could_have_no_effect_is_refused():
         ({"name": "client_outdated"}, "a client warning"),
         ({"name": "two_voters", "member": "a"}, "whole cluster"),
         ({"member": ""}, "no member"),
-        ({"for_ms": 1 << 62}, "for good"),
+        ({"for_ms": 1 << 62}, "indefinitely"),
         ({"reason": "\x1b[2J"}, "printable"),
     ]:
         with pytest.raises(errors.AspenError, match=cause):

@@ -131,6 +131,6 @@ def test_a_mount_begins_and_ends_without_a_majority(caplog: pytest.LogCaptureFix
         assert "cannot start a session within 10 s; serving files without one for now" in caplog.messages
         with patch.object(setup.tree.stats, "flush_atimes", side_effect=errors.NoQuorum("cut off")):
             await maintenance.end(resources(setup), setup.tree)
-        assert "postponed until the next start: cut off" in caplog.messages
+        assert "shutdown work on files is postponed until the next start: cut off" in caplog.messages
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
