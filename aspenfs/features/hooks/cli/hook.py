@@ -87,42 +87,50 @@ Examples:
 )
 @click.argument("name")
 @click.argument("command", nargs=-1)
-@click.option("--file", "-f", type=click.File("rb"), help="The whole declaration in TOML; - for stdin.")
-@click.option("--on", multiple=True, metavar="PATTERN", help="Types of events, such as 'kv.*'. Repeatable.")
-@click.option("--prefix", metavar="PATH", help="Only subjects with this prefix, such as kv/app/.")
-@click.option("--where", multiple=True, metavar="FIELD=PATTERN", help="Only events with such a field.")
+@click.option(
+    "--file", "-f", type=click.File("rb"), help="Read the declaration from a TOML file; - is stdin."
+)
+@click.option(
+    "--on", multiple=True, metavar="PATTERN", help="Match these event types, such as 'kv.*'. Repeatable."
+)
+@click.option("--prefix", metavar="PATH", help="Match only subjects with this prefix, such as kv/app/.")
+@click.option(
+    "--where", multiple=True, metavar="FIELD=PATTERN", help="Match only events whose FIELD matches PATTERN."
+)
 @click.option(
     "--editor-files/--no-editor-files",
     default=None,
-    help="Also events of editors' swap files and NAME~.  [default for a new hook: no]",
+    help="Include events for editors' swap and backup files.  [default for a new hook: no]",
 )
 @click.option("--shell", metavar="SCRIPT", help="Run /bin/sh -c SCRIPT.")
-@click.option("--webhook", metavar="URL", help="POST each event there, signed with --secret.")
-@click.option("--url-secret", metavar="SECRET", help="In place of --webhook: the secret with the URL.")
+@click.option("--webhook", metavar="URL", help="POST each event to URL, signed with --secret.")
+@click.option(
+    "--url-secret", metavar="SECRET", help="Read the webhook's URL from this secret, in place of --webhook."
+)
 @click.option(
     "--secret",
     multiple=True,
     metavar="SECRET",
     help="The path of the secret with the webhook's key. Repeat it during a rotation.",
 )
-@click.option("--text", metavar="LINE", help="Post this to Slack or Mattermost, with fields like {subject}.")
+@click.option("--text", metavar="LINE", help="Post LINE to Slack or Mattermost, with fields like {subject}.")
 @click.option(
-    "--header", multiple=True, metavar="NAME=VALUE", help="A header for the webhook, stored unencrypted."
+    "--header", multiple=True, metavar="NAME=VALUE", help="Send this header, which is stored unencrypted."
 )
 @click.option(
     "--secret-header",
     multiple=True,
     metavar="NAME=SECRET",
-    help="A header, such as Authorization, whose value is in that secret.",
+    help="Send a header, such as Authorization, with its value read from SECRET.",
 )
-@click.option("--certificate-secret", metavar="SECRET", help="The secret with a client certificate and key.")
-@click.option("--proxy", metavar="URL", help="Reach the webhook through this http://HOST:PORT.")
-@click.option("--proxy-secret", metavar="SECRET", help="The secret with a proxy's URL, user and password.")
+@click.option("--certificate-secret", metavar="SECRET", help="Read a client certificate and key from SECRET.")
+@click.option("--proxy", metavar="URL", help="Connect through the proxy at http://HOST:PORT.")
+@click.option("--proxy-secret", metavar="SECRET", help="Read a proxy's URL, user and password from SECRET.")
 @click.option(
     "--dead-on",
     metavar="STATUS,...",
     callback=_statuses,
-    help="Give up an event at once on these HTTP statuses; '' for none.  [default: 400,410,413,415,422]",
+    help="Do not retry an event after these HTTP statuses; '' for none.  [default: 400,410,413,415,422]",
 )
 @click.option(
     "--pause-on",
@@ -131,22 +139,29 @@ Examples:
     help="Pause the hook on these HTTP statuses; usually 410.",
 )
 @click.option("--topic", metavar="TOPIC", help="Publish each event to this topic.")
-@click.option("--forward", metavar="SECRET", help="The path of the secret with another cluster's ticket.")
+@click.option("--forward", metavar="SECRET", help="Forward events to the cluster whose ticket is in SECRET.")
 @click.option(
     "--timeout",
     metavar="TIME",
     callback=plain_duration,
     help="The time limit of one attempt.  [default: 30s]",
 )
-@click.option("--attempts", type=int, help="Failures after which an event is a dead letter.  [default: 10]")
+@click.option(
+    "--attempts",
+    type=int,
+    help="The number of failed attempts before an event becomes a dead letter.  [default: 10]",
+)
 @click.option(
     "--delay",
     metavar="TIME",
     callback=plain_duration,
-    help="The delay before the first retry; it doubles.  [default: 1s]",
+    help="The delay before the first retry; it doubles with each retry.  [default: 1s]",
 )
 @click.option(
-    "--max-delay", metavar="TIME", callback=plain_duration, help="The longest delay.  [default: 5m]"
+    "--max-delay",
+    metavar="TIME",
+    callback=plain_duration,
+    help="The maximum delay between retries.  [default: 5m]",
 )
 @click.option("--jitter", is_flag=True, default=None, help="Shorten each delay randomly, by up to half.")
 @click.option(
@@ -214,7 +229,7 @@ def _declaration(options: Mapping[str, Any]) -> str:
 def _headers(option: str, given: Sequence[str], example: str) -> dict[str, str]:
     headers = dict(_pairs(option, given, example))
     if len(headers) < len(given):
-        raise click.BadParameter("give each header once", param_hint=option)
+        raise click.BadParameter("a header cannot be given more than once", param_hint=option)
     return headers
 
 
@@ -304,8 +319,14 @@ def replay(settings: GlobalOptions, name: str, revision: int) -> None:
 
 @hook.command("dry-run")
 @click.argument("name", required=False)
-@click.option("--file", "-f", type=click.File("rb"), help="A declaration in place of the hook NAME.")
-@click.option("--from-revision", "revision", type=_POSITIVE, metavar="REV", help="Default: the oldest kept.")
+@click.option("--file", "-f", type=click.File("rb"), help="Use the declaration in this file instead of NAME.")
+@click.option(
+    "--from-revision",
+    "revision",
+    type=_POSITIVE,
+    metavar="REV",
+    help="Start at revision REV.  [default: the oldest retained]",
+)
 @click.option(
     "--limit", type=_POSITIVE, default=100, show_default=True, help="The maximum number of events to show."
 )
@@ -445,13 +466,13 @@ def ticket() -> None:
 
 @ticket.command("create")
 @click.argument("name")
-@click.option("--topic", required=True, help="The topic that gets the events.")
+@click.option("--topic", required=True, help="The topic that receives the forwarded events.")
 @click.option(
     "--address",
     "addresses",
     multiple=True,
     metavar="HOST:PORT",
-    help="Where senders reach this cluster. Default: from this host's forward.listen.",
+    help="The address at which senders reach this cluster. Default: from this host's forward.listen.",
 )
 @click.option(
     "--ttl",
@@ -459,7 +480,7 @@ def ticket() -> None:
     show_default=True,
     metavar="TIME",
     callback=plain_duration,
-    help="How long it is valid.",
+    help="The ticket's lifetime.",
 )
 @if_missing(Reason.TICKET_EXISTS)
 @json_option

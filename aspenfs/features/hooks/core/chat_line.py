@@ -37,13 +37,13 @@ class ChatLine:
         if not self.text.strip() or len(self.text) > TEXT_CHARS_MAX or re.search("[\r\n]", self.text):
             raise ValueError(f"must be one line of 1 to {TEXT_CHARS_MAX} characters")
         if len(names) > FIELDS_MAX:
-            raise ValueError(f"may have at most {FIELDS_MAX} fields")
+            raise ValueError(f"cannot have more than {FIELDS_MAX} fields")
         for name in names:
             if not _NAME.fullmatch(name):
                 known = "id, source, type, subject, time, revision and data.NAME"
                 raise ValueError(f"{name!r:.80} is not a valid field; the fields are {known}")
         if re.search("[{}]", _FIELD.sub("", self.text)):
-            raise ValueError("may have braces only around a field, as in {data.user}")
+            raise ValueError("can contain braces only around a field, as in {data.user}")
         if re.search(r"`|[\\}]\{", self.text):
             raise ValueError(
                 "cannot contain a backtick, or a field directly after a backslash or another field, "

@@ -183,7 +183,7 @@ def _complete_handler(table: TomlTable) -> None:
 
 def _check_size(text: str) -> None:
     if len(text.encode()) > FILE_BYTES_MAX:
-        raise errors.TooLarge(f"the file of a hook may have at most {FILE_BYTES_MAX} bytes")
+        raise errors.TooLarge(f"a hook's file must be at most {FILE_BYTES_MAX} bytes")
 
 
 def _declaration(table: TomlTable, *, editor_files: bool) -> HookDeclaration:
@@ -400,15 +400,17 @@ def _headers(table: TomlTable) -> tuple[dict[str, str], dict[str, str]]:
     for headers in (clear, hidden):
         for name in headers.values:
             if not _HEADER_NAME.fullmatch(name) or _OWN_HEADERS.fullmatch(name.lower()):
-                raise headers.refusal(name, "is not the name of a header that a hook can set")
+                raise headers.refusal(name, "is not a header that a hook can set")
             if name.lower() in seen or len(seen) == HEADERS_MAX:
-                raise headers.refusal(name, f"a hook may set at most {HEADERS_MAX} headers, each once")
+                raise headers.refusal(
+                    name, f"a hook cannot set more than {HEADERS_MAX} headers, or repeat one"
+                )
             seen.add(name.lower())
     for name in clear.values:
         if _CREDENTIALS.search(name.lower()):
             raise clear.refusal(name, "would be stored unencrypted: name a secret in secret_headers")
         if not is_header_value(clear.text(name)):
-            raise clear.refusal(name, "must be one line of ASCII, without spaces at its ends")
+            raise clear.refusal(name, "must be one line of ASCII, without leading or trailing spaces")
     return (
         {name.lower(): clear.text(name) for name in clear.values},
         {name.lower(): _secret(hidden, name) for name in hidden.values},

@@ -51,7 +51,7 @@ class HookRegistry:
     def row(self, kind: bytes, name: str) -> Record:
         record = self.store.get(rows.key(kind, name))
         if record is None:
-            raise errors.NotFound(f"no hook is called {name!r}: see `aspen hook list`")
+            raise errors.NotFound(f"unknown hook {name!r}: see `aspen hook list`")
         return record
 
     def text(self, name: str) -> str:
@@ -136,7 +136,7 @@ class HookRegistry:
 
     def _check_room(self) -> None:
         if len(self.names()) >= rows.HOOKS_MAX:
-            raise errors.NoSpace(f"a cluster may have at most {rows.HOOKS_MAX} hooks: remove one")
+            raise errors.NoSpace(f"a cluster cannot have more than {rows.HOOKS_MAX} hooks: remove one")
 
     async def restore(self, name: str) -> bool:
         """Rebuilds a hook's progress row or cursor if `aspen check --repair` has dropped it.

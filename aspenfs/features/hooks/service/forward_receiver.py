@@ -87,7 +87,9 @@ class ForwardReceiver:
         await self._store.barrier()
         self._handlers.check_topic(topic)
         if len(self.tickets()) >= TICKETS_MAX:
-            raise errors.NoSpace(f"a cluster may have at most {TICKETS_MAX} tickets for forwards: revoke one")
+            raise errors.NoSpace(
+                f"a cluster cannot have more than {TICKETS_MAX} forwarding tickets: revoke one"
+            )
         bundle = await trio.to_thread.run_sync(credentials.load_bundle, self._resources.directory)
         if not bundle:
             raise errors.NotSupported("this cluster has no certificates yet: run `aspen ticket create` first")
@@ -113,7 +115,7 @@ class ForwardReceiver:
     async def revoke(self, name: str) -> None:
         key = rows.key(TICKET, name)
         if not (await self._store.txn([exists(key)], [delete(key)])).succeeded:
-            raise errors.NotFound(f"no ticket is called {name!r}: see `aspen hook ticket list`")
+            raise errors.NotFound(f"unknown ticket {name!r}: see `aspen hook ticket list`")
         await self._store.committed(self._store.revision)
 
     async def _own_places(self) -> list[str]:

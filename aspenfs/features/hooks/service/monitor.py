@@ -21,7 +21,7 @@ def _dead_letters(hooks: _Hooks) -> conditions.Finding | None:
     cause = f"hooks have dead letters: {format_counts(dead)}"
     advice = (
         f"`aspen hook dead {names[0]}` shows why; `aspen hook redrive {names[0]}` tries again, and "
-        f"`aspen hook discard {names[0]}` gives them up; with --wait-for-receiver, an outage causes no dead "
+        f"`aspen hook discard {names[0]}` discards them; with --wait-for-receiver, an outage causes no dead "
         "letters for a webhook or forward"
     )
     return conditions.HOOK_DEAD_LETTERS(cause, advice, subject=conditions.HOST)
@@ -54,16 +54,14 @@ def _expiring(hooks: _Hooks) -> conditions.Finding | None:
         return None
     listed = first_few([f"{name} ({percents[name]}%, {hooks[name]['state']})" for name in names])
     cause = f"pending events of hooks are close to the journal's age or size limit: {listed}"
-    advice = (
-        "at 100% the oldest are lost; `aspen hook list` shows why they wait: fix that, or resume the hook"
-    )
+    advice = "at 100% the oldest are lost; `aspen hook list` shows the cause: fix it, or resume the hook"
     return conditions.HOOK_EVENTS_EXPIRING(cause, advice, subject=conditions.HOST)
 
 
 def _gaps(recent_gaps: Mapping[str, int]) -> conditions.Finding | None:
     if not recent_gaps:
         return None
-    cause = f"hooks have had gaps in their events: {format_counts(recent_gaps)}"
+    cause = f"hooks have missed events: {format_counts(recent_gaps)}"
     advice = (
         "those events are no longer kept: bring the receivers up to date by other means; "
         "this warning clears a day after the last gap"

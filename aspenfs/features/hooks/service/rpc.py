@@ -57,7 +57,7 @@ _TICKET_YEARS_MAX: Final = 10
 def _param(call: Call, name: str, kind: type[T], default: T | None = None) -> T:
     value = call.params.get(name, default)
     if not isinstance(value, kind) or (isinstance(value, int) and not 0 <= value < 2**63):
-        raise errors.InvalidArgument(f"{name}: a valid {kind.__name__} is needed")
+        raise errors.InvalidArgument(f"{name}: must be a valid {kind.__name__}")
     return value
 
 

@@ -97,7 +97,7 @@ class HookScheduler:
         ownership = self._ownership
         try:
             if await self.registry.restore(name):
-                log.warning("hook=%s had lost its cursor or counters, and may repeat events", name)
+                log.warning("hook=%s lost its cursor or counters, and may repeat events", name)
             elif self.registry.progress(name).paused:
                 await ownership.release(name)
             elif token := ownership.token(name):

@@ -99,7 +99,9 @@ class HookFiles:
         if ino in self._names:
             return self._find(self._names[ino])
         if ino <= self._last_inherited:
-            raise errors.Stale(f"inode {ino} was a draft or unlinked under the previous daemon")
+            raise errors.Stale(
+                f"inode {ino} was a temporary or unlinked file, and was lost when the daemon restarted"
+            )
         return None
 
     def _assign_ino(self, name: bytes) -> int:
@@ -205,7 +207,7 @@ class HookFiles:
             check_name(hook)
         elif name.isdigit():
             # vim's probe. If it fails, vim writes in place and does not move the hook to a backup.
-            raise errors.AccessDenied("the file of a hook must be named NAME.toml")
+            raise errors.AccessDenied("a hook's file must be named NAME.toml")
         elif name not in self._drafts:
             self._draft(name, b"")
         ino = self._assign_ino(name)
@@ -218,7 +220,7 @@ class HookFiles:
         """
         self._check(caller)
         if wanted.size is not None:
-            raise errors.NotSupported("cannot resize the file of a hook: write the whole text")
+            raise errors.NotSupported("cannot resize a hook's file: rewrite the whole file")
         return self.getattr(ino)
 
     async def unlink(self, name: bytes, caller: Caller | None) -> None:

@@ -44,7 +44,7 @@ CALL = HOOK + '"https://example.org/"\nwebhook.'
         (CALL + 'secret_headers.Authorization = "Bearer a"', "never its value"),
         (CALL + 'headers.Content-Length = "1"', "can set"),
         (CALL + 'headers.A = "1\\r\\nB: 2"', "one line"),
-        (CALL + 'headers = {A = "1", a = "2"}', "each once"),
+        (CALL + 'headers = {A = "1", a = "2"}', "or repeat one"),
         (CALL + 'proxy = "http://ann:word@proxy:3128"', "proxy_secret"),
         (CALL + 'proxy = "https://proxy"', "http://HOST:PORT"),
         (CALL + "pause_on = [200]", "300 to 599"),
