@@ -105,7 +105,7 @@ class HttpClient:
                 cause = f"status {answer.status}"
                 attempts_max = limits.attempts_max
                 if answer.is_rate_limited:
-                    cause = "its rate limit is reached"
+                    cause = "the server's rate limit was reached"
                     attempts_max = limits.limited_attempts_max
                 elif answer.status not in limits.retried:
                     break
@@ -174,7 +174,9 @@ def _blocks(response: http.client.HTTPResponse) -> Iterator[bytes]:
     except OSError as error:
         raise http.client.HTTPException(error.strerror or str(error)) from error
     if response.length:
-        raise http.client.HTTPException(f"the connection was closed {response.length} bytes before the end")
+        raise http.client.HTTPException(
+            f"the connection was closed {response.length} bytes before the end of the response"
+        )
 
 
 def _close_all(connections: list[http.client.HTTPConnection]) -> None:

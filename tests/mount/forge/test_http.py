@@ -114,7 +114,7 @@ def test_each_ref_gets_its_reason_and_an_atomic_push_changes_all_or_none(
 def test_many_refs(server: Server, ann: str, work: Path) -> None:
     url = server.url(server.create(), ann)
     many = [f"main:refs/heads/a/b{number}" for number in range(350)]
-    assert "at most 100 refs" in server.git(work, "push", "--atomic", url, *many, fails=True)
+    assert "more than 100 refs" in server.git(work, "push", "--atomic", url, *many, fails=True)
     server.git(work, "push", "--atomic", url, *many[:100])
     server.git(work, "push", url, *many)
     assert len(refs(server, url)) == 350

@@ -198,7 +198,7 @@ def test_the_token_goes_to_no_other_host_and_follows_no_redirect(gitea, save, tm
 
 def test_what_is_not_the_file_is_named_as_missing_and_the_others_are_saved(gitea, save):
     causes = {
-        "lost": "status 500 from Gitea",
+        "lost": "Gitea returned HTTP status 500",
         "short": "received only 2 of the 4 bytes",
         "endless": "the download is larger than the 4 bytes",
         "page": "received a web page instead of the file",
@@ -232,7 +232,9 @@ def test_a_file_that_is_only_linked_is_saved_and_a_dead_link_fails_nothing(gitea
     dead = f"/attachments/{UUID(int=99)}"
     body = f"![]({link(pasted)}) <img src='{link(raw)[1:]}'> [old](https://git.example.org/ann/app{dead})"
     gitea.answers["/issues"].append(issue(1, "Bug", body=body))
-    assert f"linked files that Gitea does not supply (1): {dead} in #1 (status 404" in save()
+    assert (
+        f"linked files that Gitea does not supply (1): {dead} in #1 (Gitea returned HTTP status 404" in save()
+    )
     assert save.files("attachments") == {
         f"{pasted['uuid']}/_._Größe.png": b"image",
         f"{raw['uuid']}/ü.png": b"raw",

@@ -150,7 +150,7 @@ def test_what_the_source_has_deleted_is_named_and_is_pruned_unless_it_was_change
         said = aspen(line)
         assert "comments of #1 stay here, but Gitea no longer lists them: 1, 2; --prune" in said
         assert (state(), "no longer lists them: #2; --prune" in said) == (before, True)
-    assert "1, 2; it may be hiding them" in aspen(f"{line} --prune")  # it still counts three
+    assert "1, 2; Gitea may be hiding them" in aspen(f"{line} --prune")  # it still counts three
     gitea.answers["/issues"][0]["comments"] = 1
-    assert "2; they were changed here" in aspen(f"{line} --prune")
+    assert "2; they were changed locally" in aspen(f"{line} --prune")
     assert state() == (["", "edited", "text 3"], False, ["main", "ours"])

@@ -73,7 +73,7 @@ as_user = click.option(
     metavar="USER",
     envvar="ASPEN_FORGE_USER",
     show_envvar=True,
-    help="Act as this user of the host, with that user's rights. For root and the daemon's user.",
+    help="Act as this local user, with that user's rights (only for root and the daemon's user).",
 )
 
 
@@ -129,7 +129,7 @@ def _patch_of_current_branch(asking: TrackerClient) -> int:
     if len(numbers) > 1:
         listed = ", ".join(map(str, sorted(numbers)))
         raise Failure(
-            f"the branch {safe(branch)} has the patches {listed}",
+            f"the branch {safe(branch)} has several open patches: {listed}",
             advice="give the number of the patch that you mean",
         )
     if not asking.as_json:

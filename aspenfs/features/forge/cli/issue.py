@@ -26,7 +26,9 @@ from aspenfs.features.forge.cli.client import (
 @click.argument("title")
 @with_text("The description, in Markdown.")
 @click.option("--label", "labels", multiple=True, metavar="NAME", help="Add a label; repeatable.")
-@click.option("--assignee", "assignees", multiple=True, metavar="USER", help="Assign it; repeatable.")
+@click.option(
+    "--assignee", "assignees", multiple=True, metavar="USER", help="Assign the issue to USER; repeatable."
+)
 def create(asking: TrackerClient, /, text: str | None, **given: Any) -> None:
     """Open an issue, and print its number."""
     item = asking.ask("open", body=text, **given).result
@@ -38,13 +40,13 @@ def create(asking: TrackerClient, /, text: str | None, **given: Any) -> None:
 @click.option(
     "--state", type=click.Choice(["open", "closed", "merged", "all"]), default="open", show_default=True
 )
-@click.option("--label", metavar="NAME", help="Only those with this label.")
-@click.option("--assignee", metavar="USER", help="Only those assigned to USER; @me is you.")
-@click.option("--author", metavar="USER", help="Only those opened by USER; @me is you.")
-@click.option("--search", metavar="WORDS", help="Only those with all these words in the title.")
-@click.option("--before", type=NUMBER, metavar="N", help="Only those with a lower number: the next page.")
+@click.option("--label", metavar="NAME", help="List only items with this label.")
+@click.option("--assignee", metavar="USER", help="List only items assigned to USER; @me is you.")
+@click.option("--author", metavar="USER", help="List only items opened by USER; @me is you.")
+@click.option("--search", metavar="WORDS", help="List only items whose title has all these words.")
+@click.option("--before", type=NUMBER, metavar="N", help="List only items numbered below N, for paging.")
 @click.option(
-    "--limit", type=NUMBER, metavar="N", default=50, show_default=True, help="The maximum number to list."
+    "--limit", type=NUMBER, metavar="N", default=50, show_default=True, help="List at most N items."
 )
 def list_(asking: TrackerClient, /, state: str, before: int | None, limit: int, **given: Any) -> None:
     """List by state, label or person, newest first."""

@@ -33,7 +33,7 @@ def copy_objects(
 
     def git(directory: str, *arguments: str, stdin: bytes = b"") -> bytes:
         if (output := run_git(directory, *arguments, stdin=stdin, environment=environment)) is None:
-            raise Failure("git could not list the files of Git LFS", advice="run `aspen forge fsck`")
+            raise Failure("git could not list the Git LFS files", advice="run `aspen forge fsck`")
         return output
 
     def lacking(wanted: Sequence[Pointer]) -> list[Pointer]:
@@ -65,10 +65,10 @@ def copy_objects(
     except errors.NotSupported as error:
         cause = str(error)
     except OSError as error:
-        cause = f"{error.strerror} (the log that `aspen status` names may say more)"
+        cause = f"{error.strerror} (see the daemon's log; `aspen status` shows its path)"
     if not (missing := lacking(wanted)):
         return []
-    advice = "keep the source; `git lfs push --all` from a clone that has them adds them"
+    advice = "keep the source, and run `git lfs push --all` in a clone that has these objects"
     return [f"{copying.describe_missing(missing, cause)}; {advice}"]
 
 

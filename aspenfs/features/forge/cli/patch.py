@@ -31,16 +31,18 @@ _into = click.option("--into", metavar="BRANCH", help="Do nothing unless this is
 def _require_new_daemon(patch: Mapping[str, Any], consequence: str = "nothing was changed") -> None:
     """Raises Failure if the answer comes from release 0.3.0, whose control socket ignores unknown fields."""
     if "draft" not in patch:
-        raise Failure(f"the daemon's release is too old for this: {consequence}", advice="upgrade the daemon")
+        raise Failure(
+            f"the daemon's release is too old for this request: {consequence}", advice="upgrade the daemon"
+        )
 
 
 @click.command()
 @on_repository
 @click.argument("branch")
-@click.option("--into", metavar="BRANCH", help="The target.  [default: the default branch]")
-@click.option("--title", metavar="TEXT", help="The title.  [default: from the first commit]")
+@click.option("--into", metavar="BRANCH", help="The target branch.  [default: the default branch]")
+@click.option("--title", metavar="TEXT", help="The patch's title.  [default: from the first commit]")
 @with_text("The description.  [default: from the first commit]")
-@click.option("--draft", is_flag=True, help="Open it as a draft, which cannot be merged.")
+@click.option("--draft", is_flag=True, help="Open the patch as a draft, which cannot be merged.")
 def create(
     asking: TrackerClient, branch: str, into: str | None, title: str | None, text: str | None, draft: bool
 ) -> None:
@@ -192,7 +194,7 @@ def _verdict(verdict: str, summary: str) -> click.Command:
 @click.command()
 @on_item
 @click.argument("users", nargs=-1, required=True)
-@click.option("--remove", is_flag=True, help="Withdraw the requests.")
+@click.option("--remove", is_flag=True, help="Withdraw the review requests.")
 def request(asking: TrackerClient, number: int, users: Sequence[str], remove: bool) -> None:
     """Ask users or @groups to review a patch."""
     added, removed = ((), users) if remove else (users, ())

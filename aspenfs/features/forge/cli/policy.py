@@ -89,7 +89,7 @@ To get back what a forced push has removed:
     metavar="N",
     default=50,
     show_default=True,
-    help="The maximum number to list.",
+    help="The maximum number of entries to list.",
 )
 def reflog(asking: TrackerClient, ref: str, limit: int) -> None:
     """List who changed the refs of REPO, or only REF; newest first.

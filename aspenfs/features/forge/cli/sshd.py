@@ -52,7 +52,9 @@ Example, on each host:
 @click.option(
     "--authority", metavar="PATH", default="", help="Also accept certificates from this SSH engine."
 )
-@click.option("--host", metavar="HOST[:PORT]", default="", help="Show SSH URLs with this host on the pages.")
+@click.option(
+    "--host", metavar="HOST[:PORT]", default="", help="The host name for SSH URLs on the web pages."
+)
 @click.option("--url", metavar="URL", default="", help="The URL of the web pages, for links to patches.")
 @click.option("--off", is_flag=True, help="Stop serving SSH on this host.")
 @click.pass_obj

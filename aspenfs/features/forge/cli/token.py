@@ -25,16 +25,24 @@ Examples:
 {EXIT_CODES_HELP}"""
 )
 @click.argument("name")
-@click.option("--read", "reads", multiple=True, metavar="REPO", help="Clone and browse. Also FOLDER/* or *.")
-@click.option("--write", "writes", multiple=True, metavar="REPO", help="Also push, comment, review, merge.")
-@click.option("--checks", multiple=True, metavar="REPO", help="Clone, and report results of checks.")
+@click.option(
+    "--read", "reads", multiple=True, metavar="REPO", help="Allow cloning and browsing REPO, FOLDER/* or *."
+)
+@click.option(
+    "--write",
+    "writes",
+    multiple=True,
+    metavar="REPO",
+    help="Allow reading, pushing, commenting, reviewing and merging.",
+)
+@click.option("--checks", multiple=True, metavar="REPO", help="Allow cloning and reporting check results.")
 @click.option(
     "--ttl",
     default="768h",
     show_default=True,
     metavar="TIME",
     callback=plain_duration,
-    help="How long it is valid.",
+    help="The token's lifetime.",
 )
 @json_option
 @click.pass_obj

@@ -45,7 +45,9 @@ Pause = Callable[[], Awaitable[None]]
 
 def check_size(size: int) -> None:
     if size > FILE_BYTES_MAX:
-        raise errors.TooLarge(f"a change may have at most {FILE_BYTES_MAX // MIB} MiB: record it in parts")
+        raise errors.TooLarge(
+            f"a change cannot be larger than {FILE_BYTES_MAX // MIB} MiB: record it in parts"
+        )
 
 
 async def verify(name: bytes, read: Read, size: int, pause: Pause) -> Change:
@@ -54,16 +56,16 @@ async def verify(name: bytes, read: Read, size: int, pause: Pause) -> Change:
     Raises InvalidArgument unless it is the whole change `name`, and TooLarge.
     """
     if size < _TABLE.size:
-        raise _damaged("it is truncated")
+        raise _damaged("the file is truncated")
     table = _TABLE.unpack(await read(0, _TABLE.size))
     version, first_size, second, second_size, third, third_size, total = table
     if version not in (_FORMAT, _OLD_FORMAT):
-        raise _damaged(f"it has format {version}, and only {_OLD_FORMAT} and {_FORMAT} are known")
+        raise _damaged(f"format {version} is not supported, only {_OLD_FORMAT} and {_FORMAT}")
     if not _TABLE.size <= second <= third <= total == size:
-        raise _damaged("its sections do not match its length")
+        raise _damaged("the sections do not match the file's length")
     if first_size + second_size + third_size > DECOMPRESSED_BYTES_MAX:
         limit = f"{DECOMPRESSED_BYTES_MAX // MIB} MiB after decompression"
-        raise errors.TooLarge(f"a change may have at most {limit}: record it in parts")
+        raise errors.TooLarge(f"a change cannot be larger than {limit}: record it in parts")
     hashed = await _section(read, _TABLE.size, second, first_size, pause)
     if hashed.digest != name:
         raise _damaged(f"its hash is not {spell(name)}")
@@ -190,7 +192,7 @@ class _Header:
 
     def change(self, version: int, size: int) -> Change:
         if self._number() != version:
-            raise _damaged("its two format versions differ")
+            raise _damaged("the file's two format versions differ")
         message = self._text()
         _ = self._optional_text()
         time = self._text()
@@ -206,9 +208,9 @@ class _Header:
         if self._at <= len(self._data):
             return self._data[self._at - size : self._at]
         if len(self._data) < HEADER_BYTES_MAX:
-            raise _damaged("its header is truncated")
+            raise _damaged("the header is truncated")
         raise errors.TooLarge(
-            f"a change's texts and dependencies may have at most {HEADER_BYTES_MAX // KIB} KiB"
+            f"a change's texts and dependencies cannot be larger than {HEADER_BYTES_MAX // KIB} KiB"
         )
 
     def _number(self) -> int:
@@ -235,7 +237,7 @@ class _Header:
             if (kind := self._take(len(_BLAKE3))) == _BLAKE3:
                 names.append(self._take(blake3.digest_size))
             elif kind != _NO_HASH:
-                raise _damaged("it refers to a change by a hash other than BLAKE3")
+                raise _damaged("the file refers to a change by a hash other than BLAKE3")
         return tuple(names)
 
 

@@ -175,7 +175,7 @@ class PijulRepository:
         replaced = channel.replaced.union(change.replaces)
         if len(channel.log) - len(leaving) + len(replaced) >= CHANGES_MAX:
             raise errors.TooLarge(
-                f"a channel may have at most {CHANGES_MAX} changes, including replaced ones"
+                f"a channel cannot have more than {CHANGES_MAX} changes, including replaced ones"
             )
         if not change.replaces:
             txn.operations.append(merge(key, *channel.appending(name)))
@@ -233,7 +233,7 @@ class PijulRepository:
             matches = [name async for name, _ in self.walk(channel.log) if spell(name).startswith(start)]
             if len(matches) != 1:
                 error = errors.InvalidArgument if matches else errors.NotFound
-                raise error(f"{len(matches)} changes on {title} begin with {start!r}: see its log")
+                raise error(f"{len(matches)} changes on {title} begin with {start!r}: see the channel's log")
             leaving = await self._with_dependents(channel, matches)
             log = dict(channel.log)
             for name in leaving:
@@ -262,11 +262,11 @@ class PijulRepository:
         if is_new and title in titles:
             raise errors.AlreadyExists(f"there is a channel {title} already").because(Reason.CHANNEL_EXISTS)
         if is_new and len(titles) >= CHANNELS_MAX:
-            raise errors.TooLarge(f"a repository may have at most {CHANNELS_MAX} channels: delete some")
+            raise errors.TooLarge(f"a repository cannot have more than {CHANNELS_MAX} channels: delete some")
         return compares
 
     async def adopt(self, name: bytes, change: Change, keeps_chunks: Compare) -> None:
         """Stores a change of a snapshot, whose chunks last while `keeps_chunks` holds. Raises Stale."""
         txn = TxnBuilder([self.repository.still_exists(), keeps_chunks])
         if not await self._commit_with(txn, name, change):
-            raise errors.Stale("the snapshot or the repository has changed meanwhile: restore it again")
+            raise errors.Stale("the snapshot or the repository changed during the restore: try again")

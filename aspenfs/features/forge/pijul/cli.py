@@ -37,7 +37,7 @@ def list_(settings: GlobalOptions, repo: str, as_json: bool) -> None:
 @channel.command()
 @_repository
 @click.argument("name")
-@click.option("--from", "source", metavar="CHANNEL", help="Fork this channel: begin with its changes.")
+@click.option("--from", "source", metavar="CHANNEL", help="Start with the changes of this channel.")
 @if_missing(Reason.CHANNEL_EXISTS)
 @json_option
 @click.pass_obj

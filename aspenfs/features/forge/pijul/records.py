@@ -106,7 +106,7 @@ class Channel(NamedTuple):
 def read_channel(value: bytes) -> Channel:
     _check_format(value)
     if len(value) % _ENTRY.size != _HEAD.size:
-        raise errors.InvalidArgument("the row of a channel is truncated")
+        raise errors.InvalidArgument("a stored channel record is truncated")
     _, identity, next_position = _HEAD.unpack_from(value)
     entries = list(_ENTRY.iter_unpack(value[_HEAD.size :]))
     log = {name: position for position, name in entries if position != _REPLACED}

@@ -107,7 +107,7 @@ async def stream_git(
         raise group.exceptions[0] from None  # that of `sink`
     finally:
         await children.end(process)
-    raise errors.Busy(f"git was killed after {timeout_s} s: do this in a clone")
+    raise errors.Busy(f"git was killed after {timeout_s} s: run the operation in a clone")
 
 
 async def capture_git(

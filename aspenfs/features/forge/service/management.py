@@ -41,9 +41,7 @@ def _check_stays_admin(requester: Requester, repository: Repository, wanted: JSO
     """
     repository.settings.check_admin(requester.who, "change it")
     if not change_settings(repository.settings, wanted).may_administer(requester.who):
-        raise errors.InvalidArgument(
-            "admins: you would lose this role; only another admin can take it from you"
-        )
+        raise errors.InvalidArgument("admins: you cannot remove yourself; ask another admin")
 
 
 async def _described(requester: Requester, repository: Repository) -> Mapping[str, Any]:

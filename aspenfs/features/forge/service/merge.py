@@ -183,7 +183,7 @@ async def _merged_range(git: GitCommand, patch: TrackerItem) -> tuple[str, str]:
     onto = patch.mark(ONTO_MARK)
     if not onto:  # as after an import
         raise errors.InvalidArgument(
-            f"it is not recorded which commits patch {patch.number} has added: "
+            f"the commits that patch {patch.number} added were not recorded: "
             f"use `git revert` in a clone, and push to refs/for/{patch.branch}"
         )
     is_squashed_or_rebased = (await git("merge-base", "--is-ancestor", patch.head, patch.merged_as)).code != 0

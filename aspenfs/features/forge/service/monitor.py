@@ -42,10 +42,12 @@ class MirrorMonitor:
 def _finding(name: str, mirror: mirrors.Mirror, host: str) -> conditions.Finding:
     command = f"aspen forge mirror {name}"
     why = mirror.error
-    advice = f"fix that, and run `{command}` on {host}"
+    advice = f"fix the cause, and run `{command}` on {host}"
     if not host:
         why = "its host is no longer a member"
-        advice = f"set it up on another one with `{command} ADDRESS{' --push' if mirror.push else ''}`"
+        advice = (
+            f"set up the mirror on another member with `{command} ADDRESS{' --push' if mirror.push else ''}`"
+        )
     return conditions.MIRROR_FAILING(
         f"the mirror of {name} is failing ({last_success(mirror.succeeded_ns)}): {why}",
         f"{advice}; `{command} --stop` stops mirroring",

@@ -53,7 +53,7 @@ def _check_layout(file: BinaryIO, count: int, object_format: ObjectFormat) -> No
 
 def _check_size(size: int) -> None:
     if size > OBJECT_BYTES_MAX:
-        raise ValueError(f"an object inflates to {size} bytes, more than {OBJECT_BYTES_MAX}")
+        raise ValueError(f"an object inflates to {size} bytes, more than the limit of {OBJECT_BYTES_MAX}")
 
 
 def main(job: str, pack: str, target: str, format_name: str = SHA1.name) -> None:

@@ -111,7 +111,7 @@ def leave(succession: Succession | None, spools: Sequence[FileSpool]) -> list[by
                     socket.send_fds(sender, [b"."], descriptors[start : start + _DESCRIPTORS_MAX])
                 succession.leave(_LEFT, queue.fileno())
     except OSError as error:
-        log.warning("the unfinished files of forge/ are lost: %s", error)
+        log.warning("cannot hand the unfinished files of forge/ over to the next daemon: %s", error)
         return None
     return [None if isinstance(content, int) else content for content in held]
 

@@ -54,7 +54,9 @@ async def verify(service: ForgeService, path: str, kind: str, wire: bytes) -> Ce
     if not certificate.valid_after <= service.forge.clock.time_ns() // 10**9 < certificate.valid_before:
         raise errors.NotPermitted("this certificate has expired, or is not valid yet")
     if certificate.critical_options.keys() - _CHECKED_BY_SSHD:
-        raise errors.NotPermitted("this certificate has a critical option, such as force-command")
+        raise errors.NotPermitted(
+            "this certificate has an unsupported critical option, such as force-command"
+        )
     index = IdentityIndex(service.forge.store)
     principals = (principal.decode(errors="replace") for principal in certificate.valid_principals)
     named = {entity_id: index.name_of(entity_id) for entity_id in principals if _ID.fullmatch(entity_id)}

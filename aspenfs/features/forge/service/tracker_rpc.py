@@ -148,7 +148,7 @@ def _who(service: ForgeService, call: Call) -> Principal:
     """Returns whom a call on the control socket acts as: its parameter `user`, or else the caller."""
     user = call.params.get("user")
     if user is not None and not isinstance(user, str):
-        raise errors.InvalidArgument(f"user must be str, not {type(user).__name__}")
+        raise errors.InvalidArgument(f"user must be a string, not {type(user).__name__}")
     return service.people.who(_uid(user) if user else call.uid)
 
 
@@ -451,13 +451,13 @@ class TrackerMethod(NamedTuple):
         with trio.move_on_after(ANSWER_S):
             async with person_limit.take(), host.tracker_answers.take():
                 return await self.run(request)
-        raise errors.Overloaded(f"the response was not produced and read within {ANSWER_S} s")
+        raise errors.Overloaded(f"timed out sending the response after {ANSWER_S} s")
 
 
 def _check_size(name: str, value: object) -> None:
     """Refuses a field of an unprivileged request that is too long, or a list of anything but texts."""
     if isinstance(value, str) and len(value) > FIELD_CHARS_MAX and name not in _LONG_FIELDS:
-        raise errors.TooLarge(f"{name}: must have at most {FIELD_CHARS_MAX} characters")
+        raise errors.TooLarge(f"{name}: cannot be longer than {FIELD_CHARS_MAX} characters")
     if isinstance(value, list):
         has_other_types = any(type(element) is not str for element in value)
         if len(value) > NAMES_MAX or has_other_types:

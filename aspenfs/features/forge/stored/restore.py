@@ -142,7 +142,7 @@ class RepositoriesRestore:
                 else:
                     await self._restore_missing(old, name)
             elif (live := forge.by_id(live_ids[name])).settings.created_ns != old.settings.created_ns:
-                reason = "another repository has this name now: rename or delete that, or use --to"
+                reason = "another repository has this name now: rename or delete that repository, or use --to"
                 await self._report.note(SKIPPED, path, reason=reason)
             else:
                 await self._restore_existing(old, live)

@@ -206,7 +206,7 @@ class WritableFolder(RepositoryFolder):
                     "and name the readers of each repository"
                 )
             if not self._keep(path, caller.uid):
-                raise errors.NoSpace(f"you have {EMPTY_FOLDERS_MAX} empty folders: remove some")
+                raise errors.NoSpace(f"too many empty folders (limit {EMPTY_FOLDERS_MAX}): remove some")
         return self._find(os.fsdecode(name))
 
     async def rmdir(self, name: bytes, caller: Caller) -> None:
@@ -221,7 +221,9 @@ class WritableFolder(RepositoryFolder):
             with self._audited(caller, "forge.delete", name=path):
                 await self._forge.delete(path, self._people.who(caller.uid, caller.gid), if_unused=True)
         else:
-            raise errors.NotPermitted(f"only `aspen forge delete {path}` deletes the repository")
+            raise errors.NotPermitted(
+                f"cannot remove a repository through the mount: use `aspen forge delete {path}`"
+            )
         self._keep(self.path, caller.uid)  # it may be the working directory of the next attempt
 
     async def rename(

@@ -127,7 +127,7 @@ class MountedRepository:
         who = self.people.who(uid, gid)
         if not settings.may_read(who):
             record_read(settings.name, who, errors.AccessDenied)
-            raise errors.AccessDenied(f"{settings.name}: you are not a reader")
+            raise errors.AccessDenied(f"{settings.name}: you are not a reader of this repository")
         self._note_recent(key)
 
     def record_open(self, caller: Caller) -> None:

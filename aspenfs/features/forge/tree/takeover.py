@@ -90,7 +90,7 @@ class InheritedNode(ForgeNode):
         self._kind = record.kind
 
     def attr(self, ino: int) -> Attr:
-        raise errors.Stale(f"inode {ino} is not restored")
+        raise errors.Stale(f"inode {ino} was not restored after the daemon restarted")
 
     async def restore(
         self,
@@ -117,7 +117,7 @@ class InheritedNode(ForgeNode):
                     node = await BareDirectory(area, b"").find(path, None)
             if node and node.key == self.key:
                 return node
-        raise errors.Stale("the file has changed or is gone since the previous daemon showed it")
+        raise errors.Stale("the file was changed or removed during the daemon's restart: open it again")
 
 
 def _from_description(area: MountedRepository, kind: str, details: tuple[Any, ...]) -> ForgeNode | None:
@@ -194,7 +194,7 @@ class ReopenedFile(OpenFile):
         if self._file is None:
             await self._open()
         if self._file is None:
-            raise errors.Lost("the opened content was lost when the daemon restarted: open it again")
+            raise errors.Lost("the open file's content was lost when the daemon restarted: open it again")
         return await self._file.read(offset, size)
 
     async def release(self) -> None:

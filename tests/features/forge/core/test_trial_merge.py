@@ -102,7 +102,7 @@ async def test_attributes_are_bounded_and_stay_in_the_copy(tmp_path, monkeypatch
     await team.push(MAIN, await team.commit(team.first, files=files))
     with monkeypatch.context() as patched:
         patched.setattr(trial_merge, "ATTRIBUTES_BYTES_MAX", 5)
-        assert "too large .gitattributes" in (await team.tracker.status(team.tracker.item(1)))[0]
+        assert ".gitattributes files exceed" in (await team.tracker.status(team.tracker.item(1)))[0]
     await team.tracker.status(team.tracker.item(1))
     assert not list(tmp_path.rglob(".gitattributes"))
 

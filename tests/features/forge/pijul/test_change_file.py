@@ -82,7 +82,7 @@ def test_a_damaged_file_is_refused_unless_all_that_is_hashed_is_intact(seed):
     [
         (ADD._replace(hash=EDIT.hash), "its hash is not"),
         (packed(first_section(contents=b"one"), contents=b"two"), "contents do not match"),
-        (ADD._replace(data=ADD.data[:-1]), "do not match its length"),
+        (ADD._replace(data=ADD.data[:-1]), "do not match the file's length"),
         (ADD._replace(data=ADD.data[:-1] + b"x"), "has no seek table"),
         (ADD._replace(data=ADD.data[:-13] + b"sum?" + ADD.data[-9:]), "does not match its frames"),
         (with_table(ADD, 0, 7), "format 7"),

@@ -70,7 +70,7 @@ async def test_a_refused_push_changes_nothing(team, monkeypatch):
         ("invalid channel name", OTHER, "a/b"),
         ("may not write", OTHER, "main", READER),
         ("may not write", OTHER, "main", CONTRIBUTOR),
-        ("may have at most 4 changes", OTHER),
+        ("cannot have more than 4 changes", OTHER),
         ("record it in parts", made_up(contents=Random(1).randbytes(10_000))),
     ):
         with pytest.raises(errors.AspenError, match=cause):

@@ -110,9 +110,13 @@ async def test_repositories_are_made_in_ones_folders_and_managed_by_admins_with_
     assert [one["name"] for one in await at.ask(at.bob, "forge.list")] == ["team/a"]
     await at.refuses("that you may read", at.bob, "forge.policy", name="ann/a")
     await at.refuses("only an admin may", at.bob, "forge.set", name="team/a", admins=["bob"])
-    await at.refuses("lose this role", at.ann, "forge.set", name="team/a", admins=["an"])
+    await at.refuses("cannot remove yourself", at.ann, "forge.set", name="team/a", admins=["an"])
     await at.refuses(
-        "lose this role", at.ann, "forge.policy", name="team/a", text="readers=[]\nwriters=[]\nadmins=[]"
+        "cannot remove yourself",
+        at.ann,
+        "forge.policy",
+        name="team/a",
+        text="readers=[]\nwriters=[]\nadmins=[]",
     )
     await at.refuses("no field is called 'who'", at.ann, "forge.set", name="team/a", who="root")
     await at.refuses("delete and sudo", at.ann, "forge.delete", name="team/a")

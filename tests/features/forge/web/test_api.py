@@ -154,5 +154,5 @@ async def test_few_answers_stay_unread_and_not_for_long(team, tmp_path, monkeypa
             assert unread.call_count == total
         nursery.cancel_scope.cancel()
     monkeypatch.setattr(tracker_rpc, "ANSWER_S", 0.01)
-    with pytest.raises(errors.Overloaded, match="read within"):
+    with pytest.raises(errors.Overloaded, match="timed out sending"):
         await local(at, "show", never_read, number=1)

@@ -38,7 +38,7 @@ def section(*lines: bytes) -> bytes:
         ([body(b"half", more=True)], b"identity", "in time"),
         ([body(b"half", more=True), {"type": "http.disconnect"}], b"identity", "before its body"),
         ([body(b"x")], b"br", "only gzip"),
-        ([body(gzip.compress(b"x") + b"more")], b"gzip", "continues after"),
+        ([body(gzip.compress(b"x") + b"more")], b"gzip", "trailing data after"),
     ],
 )
 def test_a_broken_body_is_refused(messages: list[Any], encoding: bytes, cause: str) -> None:

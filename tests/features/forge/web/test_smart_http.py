@@ -43,7 +43,7 @@ def raising(failure: Any) -> Any:
         ("/forge/empty/-/log", None, {}, 200, "empty"),
         ("/forge/r/-/patches/1/changes?raw=1", None, {}, 200, "+proposed"),
         ("/forge/r/-/patches/1/changes?revision=9", None, {}, 404, "no revision 9"),
-        ("/forge/r/-/patches/1", b"action=other", {}, 400, "no such form"),
+        ("/forge/r/-/patches/1", b"action=other", {}, 400, "unknown form"),
         ("/cluster/more", None, {}, 404, "error.html"),
         ("/forge/r.git/info/refs", None, {}, 403, "smart protocol"),
         ("/forge", None, {"features.forge.web.pages.section.ROWS": 1}, 200, "'has_more': True"),
@@ -302,7 +302,7 @@ async def test_a_push_of_a_huge_object_is_refused(
     team: Team, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     body = push_of(team, pack_of(entry(BLOB, b"", size=2 << 30)))
-    assert "keep it in files/" in await Served(team, tmp_path, monkeypatch)(
+    assert "keep large files in files/" in await Served(team, tmp_path, monkeypatch)(
         "/forge/r.git/git-receive-pack", body
     )
     assert not team.ref("refs/heads/new")

@@ -378,7 +378,7 @@ async def test_pijul_pushes_and_fetches_in_one_session_until_a_refusal(team, tmp
         file = (len(ADD.data).to_bytes(8) + ADD.data).decode(errors="replace")
         answers = f"1 {ADD.state} ", f"1.{ADD.hash}.{ADD.state}\n\n", file, "clone the whole channel"
         assert all(answer in said for answer in answers), said
-        assert "a line may have" in await host.ask(PIJUL, stdin=b"x" * 20_000)
+        assert "a line cannot be longer" in await host.ask(PIJUL, stdin=b"x" * 20_000)
         assert "record it in parts" in await host.ask(
             PIJUL, stdin=f"apply main {ADD.hash} {10**9}\n".encode()
         )

@@ -74,7 +74,7 @@ class Folder:
                     fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 except BlockingIOError:
                     raise Failure(
-                        f"another import is saving to {_shown(path)}", advice="wait until it has finished"
+                        f"another import is saving to {_shown(path)}", advice="wait for that import to finish"
                     ) from None
                 _remove_partial(descriptor)  # of an import that was killed
             yield Folder(descriptor, path)

@@ -220,7 +220,7 @@ class Source:
         if answer.status in _REDIRECTS:
             raise NotSupplied(f"too many redirects: the limit is {REDIRECTS_MAX}")
         if answer.status != 200:
-            raise NotSupplied(f"status {answer.status} from {server}")
+            raise NotSupplied(f"{server} returned HTTP status {answer.status}")
 
     def _store(self, origin: str) -> HttpClient:
         """Returns the client for a server to which downloads are redirected."""
@@ -287,7 +287,9 @@ class Source:
                 advice = "to trust a private CA, set git's http.sslCAInfo"
             raise Failure(f"{server}: {quoted(str(error), self._hidden)}", advice=advice) from None
         if answer.is_rate_limited or answer.status in _LIMITS.retried:
-            cause = "its rate limit is reached" if answer.is_rate_limited else f"status {answer.status}"
+            cause = (
+                "the server's rate limit was reached" if answer.is_rate_limited else f"status {answer.status}"
+            )
             raise Failure(f"{server}: {cause}", advice=advice)
         return answer
 

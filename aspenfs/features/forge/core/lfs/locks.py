@@ -63,7 +63,7 @@ async def lock(repository: Repository, path: object, who: Principal, now_ns: int
             return held, False
         start = _key(repository, "")
         if len(store.range(start, prefix_end(start), limit=LOCKS_MAX, keys_only=True)) == LOCKS_MAX:
-            raise errors.TooLarge(f"a repository may have at most {LOCKS_MAX} locks: unlock some files")
+            raise errors.TooLarge(f"a repository cannot have more than {LOCKS_MAX} locks: unlock some files")
         compares = [repository.still_exists(), absent(key)]
         if (await store.txn(compares, [put(key, msgpack.packb(new))])).succeeded:
             return new, True

@@ -114,7 +114,7 @@ class LfsObjects:
         """Returns the chunks of one part. Raises Stale if the object was removed."""
         record = self.store.get(part_key(self.id, stored.upload, part))
         if record is None:
-            raise errors.Stale("the LFS object is gone")
+            raise errors.Stale("the LFS object no longer exists")
         return rows.split_digests(record.value)
 
     # --- keeping and removing ---

@@ -50,11 +50,11 @@ def read_pointer(blob: bytes) -> Pointer | None:
 def check_pointer(oid: object, size: object) -> Pointer:
     """Returns a pointer from a client's values. Raises InvalidArgument or TooLarge."""
     if not isinstance(oid, str) or not OID.fullmatch(oid):
-        raise errors.InvalidArgument("oid: must be a SHA-256 in 64 hex digits, in lower case")
+        raise errors.InvalidArgument("oid: must be a SHA-256 hash of 64 lowercase hex digits")
     if type(size) is not int or size < 0:
         raise errors.InvalidArgument("size: must be a number of bytes")
     if size > OBJECT_BYTES_MAX:
-        raise errors.TooLarge(f"an LFS object may have at most {OBJECT_BYTES_MAX // GIB} GiB")
+        raise errors.TooLarge(f"an LFS object cannot be larger than {OBJECT_BYTES_MAX // GIB} GiB")
     return Pointer(oid, size)
 
 

@@ -72,7 +72,9 @@ class GcCoordinator:
         """
         state, same = self.read()
         if not await self.write(replace(state, turn=state.turn + 1, began_ns=now_ns, leaving=()), [same]):
-            raise errors.Conflict("another gc of this repository has just begun, or it was deleted")
+            raise errors.Conflict(
+                "another gc of this repository has just begun, or the repository was deleted"
+            )
         return GcRun(self, state.turn + 1)
 
 

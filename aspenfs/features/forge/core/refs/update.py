@@ -353,11 +353,13 @@ class _Attempt:
         Without that exception, a secret or a broken history that anybody pushed would stay for ever.
         """
         if change.new is not None or change.name not in self._repository.refs.known:
-            raise self._refusal(change, "it belongs to a patch: push to refs/for/<branch>")
+            raise self._refusal(change, "the ref belongs to a patch: push to refs/for/<branch>")
         number = int(change.name.split(b"/")[2])  # the name begins with refs/patches/NUMBER/
         patch = self._issues.item(number)
         if patch.state == OPEN or not self._settings.may_administer(self._who):
-            raise self._refusal(change, "it belongs to a patch: an admin can delete it once that is closed")
+            raise self._refusal(
+                change, "the ref belongs to a patch: an admin can delete it once the patch is closed"
+            )
         self._plan.compares.append(self._issues.same(patch))
 
     async def _check_value(self, change: RefChange) -> None:
@@ -368,7 +370,7 @@ class _Attempt:
         name, _, new = change
         if new is None:
             if name == b"HEAD":
-                raise self._refusal(change, "it cannot be deleted")
+                raise self._refusal(change, "this ref cannot be deleted")
         elif new.startswith(SYMBOLIC):
             if check_ref(new.removeprefix(SYMBOLIC)) == name == b"HEAD":
                 raise errors.InvalidArgument("HEAD must point below refs/")
@@ -420,7 +422,7 @@ class _Attempt:
             patch = issues.item(merging.number)
             expected = OPEN, merging.head, merging.branch, merging.is_draft, merging.reviews
             if (patch.state, patch.head, patch.branch, patch.is_draft, patch.reviews) != expected:
-                raise errors.Stale(f"patch {merging.number} has changed meanwhile")
+                raise errors.Stale(f"patch {merging.number} was changed concurrently")
             patches = [patch.with_outgrown(merging.outgrown)]
         # No patch can be opened for a branch that does not exist, so an admin may create it without one.
         is_exempt = change.old == change.new or (
@@ -447,7 +449,7 @@ class _Attempt:
         the front of `patches`.
         """
         if change.old is None and any(rule.approvals for rule in rules):
-            raise self._refusal(change, "it requires approvals, so only an admin may create it")
+            raise self._refusal(change, "the ref requires approvals, so only an admin may create it")
         checks = read_checks(self._repository, commit)
         self._plan.compares.append(unchanged(self._issues.store, checks_key(self._repository, commit)))
 
@@ -495,7 +497,9 @@ class _Attempt:
         fits = len(compares) + len(self._refs_same) <= TXN_OPS_MAX
         compares += self._refs_same if fits else [self._all_refs_same]
         if max(len(compares), len(operations)) > TXN_OPS_MAX:
-            raise errors.TxnTooLarge("too many refs with patches or checks to change atomically: push fewer")
+            raise errors.TxnTooLarge(
+                "too many refs with patches or checks to change atomically: push fewer refs"
+            )
         return TxnBuilder(compares, operations)
 
     def _refusal(self, change: RefChange, reason: str) -> errors.NotPermitted:

@@ -97,7 +97,7 @@ class ReviewTally:
             advice = f"{_either(candidates)} can approve"
         else:
             role = "reviewer" if any(self._reviewer_lists) else "writer"
-            advice = f"it needs another {role}, whom an admin can add"
+            advice = f"the patch needs another {role}, whom an admin can add"
         return f"{self.approvals} of {required} required approvals ({'; '.join([*reasons, advice])})"
 
     def _candidates(self, required: int) -> list[str]:

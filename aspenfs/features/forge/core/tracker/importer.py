@@ -331,7 +331,7 @@ class Importer(IssueStore):
         await check_commit(self.repository, commit.encode())
         await check_complete(self.repository, [commit.encode()])
         if (held := await self.repository.hold(bytes.fromhex(commit))) is None:
-            raise errors.Stale(f"the commit {commit} was just collected: repeat the import")
+            raise errors.Stale(f"the commit {commit} was just garbage-collected: repeat the import")
         return held
 
     def _create(self, plan: TxnBuilder, key: bytes, source: SourceItem, number: int) -> None:
@@ -470,7 +470,7 @@ class Importer(IssueStore):
             removed = (recorded_reviewers - source_reviewers) & local
             item = former.with_requested_reviewers((local | added) - removed)
             if len(item.requested_reviewers) > LABELS_MAX:
-                raise errors.TooLarge(f"it would have over {LABELS_MAX} reviewers")
+                raise errors.TooLarge(f"a patch cannot have more than {LABELS_MAX} reviewers")
             events = []
             for action, names in (("review-requested", added), ("review-unrequested", removed)):
                 if names:

@@ -315,7 +315,9 @@ class IssueStore:
                     f"patch {other.number} already proposes {patch.source} for {patch.branch}"
                 )
         if len(others) >= FOLLOWERS_MAX:
-            raise errors.TooLarge(f"{FOLLOWERS_MAX} open patches follow {patch.source}: close one of them")
+            raise errors.TooLarge(
+                f"too many open patches follow {patch.source} (limit {FOLLOWERS_MAX}): close one of them"
+            )
         plan.compares.append(unchanged(self.store, rows.COUNTS + self.repository.id))
 
     def retargeted(self, plan: TxnBuilder, patch: TrackerItem, branch: str) -> TrackerItem:

@@ -70,7 +70,7 @@ class OwnCommits:
             return True
         self._walks += 1
         if self._walks > _WALKS_MAX:
-            raise errors.TooLarge("the patch's history joins that of its target in too many places")
+            raise errors.TooLarge("the patch's history has too many merges with its target branch")
         return await is_ancestor(self._repository, old, new, _WALKED_COMMITS_MAX)
 
 

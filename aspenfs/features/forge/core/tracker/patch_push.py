@@ -315,7 +315,7 @@ class PatchPush:
         issues = self._issues
         ref = HEADS + self._source.encode()
         if self._repository.refs.get(ref) != self._commit:
-            raise errors.Stale(f"the branch {self._source} has moved meanwhile: try again")
+            raise errors.Stale(f"the branch {self._source} was updated concurrently: try again")
         plan.compares.append(unchanged(issues.store, rows.REF + self._repository.id + ref))
         candidates = [
             patch for patch in map(issues.item, issues.following(self._source)) if patch.ref == self._ref

@@ -145,10 +145,16 @@ class RefTransaction:
                 now_ns = self._area.forge.clock.time_ns()
                 try:
                     if name in self._with_patches:
-                        raise errors.NotPermitted("a patch was updated together with the ref")
+                        raise errors.NotPermitted(
+                            "cannot roll back the ref: a patch was updated together with it"
+                        )
                     await change_refs(self._area.repository, [RefChange(name, new, old)], self._who, now_ns)
                 except (errors.Stale, errors.NotPermitted, errors.AlreadyExists) as error:
-                    log.warning("changed though git reports a failure ref=%s: %s", printable_ref(name), error)
+                    log.warning(
+                        "cannot roll back a ref after a failed git transaction ref=%s: %s",
+                        printable_ref(name),
+                        error,
+                    )
             raise
 
     async def _check(self, changes: Sequence[RefChange]) -> None:

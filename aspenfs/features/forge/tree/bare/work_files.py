@@ -157,7 +157,7 @@ class WorkFiles:
         """
         head = await self._head(caller)
         if OBJECT_ID.fullmatch(head):
-            raise errors.NotPermitted("no ref would keep a commit on a detached HEAD: check out a branch")
+            raise errors.NotPermitted("cannot commit on a detached HEAD: check out a branch")
         index = self._index(caller)
         lock = self.table.file(_path(_INDEX + b".lock", caller))
         if not (index or lock) or self._host.callers.runs(caller.pid, b"git") is False:

@@ -284,7 +284,9 @@ class VerdictField(PatchCommandField):
 
     def _check_own(self, who: Principal) -> None:
         if who.name != self._reviewer:
-            raise errors.NotPermitted(f"this is the verdict of {self._reviewer}: write reviews/me/verdict")
+            raise errors.NotPermitted(
+                f"cannot change the verdict of {self._reviewer}: write reviews/me/verdict"
+            )
 
     async def store(self, who: Principal, text: str, base: str) -> str:
         verdict, head, target = self.parse(text, base, (*items.VERDICTS, "dismiss"))

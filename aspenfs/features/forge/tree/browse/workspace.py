@@ -94,7 +94,7 @@ class EditWorkspace:
 
     def opened(self, uid: int) -> None:
         if self._open[uid] >= OPEN_FILES_MAX:
-            raise errors.Overloaded(f"you have {OPEN_FILES_MAX} editable files open: close some")
+            raise errors.Overloaded(f"too many editable files are open (limit {OPEN_FILES_MAX}): close some")
         self._open[uid] += 1
 
     def closed(self, uid: int) -> None:
@@ -105,7 +105,9 @@ class EditWorkspace:
         limit.
         """
         if self._held_bytes[uid] + size > HELD_BYTES_MAX:
-            raise errors.Overloaded(f"you have {HELD_BYTES_MAX // MIB} MiB of diffs open: close some")
+            raise errors.Overloaded(
+                f"too many diffs are open (limit {HELD_BYTES_MAX // MIB} MiB): close some"
+            )
         self._held_bytes[uid] += size
 
     def draft(self, uid: int, place: Hashable) -> EditorDraft | None:

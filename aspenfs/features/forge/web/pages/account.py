@@ -58,7 +58,7 @@ async def answer(visit: Visit, visitor: Visitor) -> WebPage | Response:
     form = visit.form
     action = visit.form.get("action", "")
     if action not in _FORMS:
-        raise errors.InvalidArgument("this page has no such form: reload it")
+        raise errors.InvalidArgument("unknown form: reload the page")
     place, names = _FORMS[action]
     params: dict[str, Any] = {name: form.get(name, "") for name in names}
     if "PRIVATE" in form.get("key", "").upper():

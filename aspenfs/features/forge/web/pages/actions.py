@@ -118,7 +118,7 @@ async def _perform(place: RepositoryVisit, item: TrackerItem, who: Principal, fo
             await tracker.review(item.number, who, action, head, body, target=target, tip=tip)
             return "#merge"
         case _:
-            raise errors.InvalidArgument("this page has no such form: reload it")
+            raise errors.InvalidArgument("unknown form: reload the page")
     return ""
 
 

@@ -171,7 +171,7 @@ async def _blob(place: RepositoryVisit) -> tuple[CommitPath, GitTreeEntry]:
     at = await place.position()
     entry = await place.history.entry(at.commit, at.path)
     if entry.is_directory or entry.is_submodule:
-        raise errors.NotFound(f"this is a {_kind(entry)}, not a file")
+        raise errors.NotFound(f"this path is a {_kind(entry)}, not a file")
     return at, entry
 
 

@@ -145,7 +145,7 @@ async def _answer(service: ForgeService, visit: Visit) -> WebPage | Response:
     if repository.settings.kind == PIJUL and page != b"settings":
         if page not in (b"", b"log"):
             raise errors.NotFound(
-                f"{name} is a Pijul repository, which has only a log here: clone it for its files"
+                f"{name} is a Pijul repository, so only its log can be shown: clone it to see its files"
             )
         handler = pijul_page.log
     return await handler(RepositoryVisit(visit, visitor, repository, rest))

@@ -99,7 +99,7 @@ async def _perform(place: RepositoryVisit, requester: Requester, form: Mapping[s
             await METHODS["forge.set"](requester, params)
         case "access" | "rule" | "remove-rule":
             if form.get("edition") != _edition(settings):
-                raise errors.Stale("somebody has changed the policy meanwhile: check it, and try again")
+                raise errors.Stale("somebody else has changed the policy: review it, and try again")
             wanted = change_settings(settings, _policy_change(settings, form))
             params |= {"text": policy_file.render(wanted), "expected": policy_file.render(settings)}
             await METHODS["forge.policy"](requester, params)
@@ -119,7 +119,7 @@ async def _perform(place: RepositoryVisit, requester: Requester, form: Mapping[s
             await METHODS["forge.delete"](requester, params)
             return "/forge"
         case _:
-            raise errors.InvalidArgument("this page has no such form: reload it")
+            raise errors.InvalidArgument("unknown form: reload the page")
     return f"{place.base}/settings"
 
 

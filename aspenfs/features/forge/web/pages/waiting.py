@@ -11,7 +11,7 @@ SHOWN_MAX: Final = 200  # of each group
 
 async def page(visitor: Visitor) -> WebPage:
     if visitor.is_anonymous:
-        raise errors.AccessDenied("sign in to see what waits for you")
+        raise errors.AccessDenied("sign in to see the items that are waiting for you")
     by_group = await visitor.service.forge.waiting.of(visitor.who, visitor.may_read)
     groups = {group: (entries[:SHOWN_MAX], len(entries)) for group, entries in by_group.items()}
     return WebPage("waiting.html", {"groups": groups})

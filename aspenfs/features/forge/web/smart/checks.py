@@ -34,7 +34,7 @@ async def answer(exchange: HttpExchange, visitor: Visitor, repository: Repositor
 def _fields(given: Mapping[str, Any]) -> dict[str, str]:
     for name, value in given.items():
         if name not in _FIELDS:
-            raise errors.InvalidArgument(f"{name[:40]!r} is unknown; the fields are {', '.join(_FIELDS)}")
+            raise errors.InvalidArgument(f"unknown field {name[:40]!r}; the fields are {', '.join(_FIELDS)}")
         if not isinstance(value, str | None):
             raise errors.InvalidArgument(f"{name}: must be a string")
     return {name: given.get(name) or "" for name in _FIELDS}

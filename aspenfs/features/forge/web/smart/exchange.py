@@ -88,7 +88,7 @@ class HttpExchange:
             if not packed and not self._inflater.eof:
                 raise errors.InvalidArgument("the body's gzip stream is truncated")
         if self._inflater.unused_data or await self._raw():
-            raise errors.InvalidArgument("the body continues after its gzip stream")
+            raise errors.InvalidArgument("the body has trailing data after its gzip stream")
         return b""
 
     # --- the answer ---

@@ -95,7 +95,7 @@ async def _batch(exchange: HttpExchange, visitor: Visitor, repository: Repositor
         raise errors.InvalidArgument("objects: must be a list, each with oid and size")
     if len(objects) > BATCH_OBJECTS_MAX:
         raise errors.TooLarge(
-            f"a batch may have at most {BATCH_OBJECTS_MAX} objects: lower lfs.transfer.batchSize"
+            f"a batch cannot have more than {BATCH_OBJECTS_MAX} objects: lower lfs.transfer.batchSize"
         )
     if transfers and not (isinstance(transfers, list) and "basic" in transfers):
         raise errors.InvalidArgument("transfers: only basic is supported")

@@ -41,7 +41,7 @@ class SshSession:
         """Reads the relay's first message. Raises InvalidArgument, TooLarge or Closed."""
         with trio.move_on_after(HELLO_S):
             if (size := int.from_bytes(await self.read(4))) > HELLO_BYTES_MAX:
-                raise errors.TooLarge("the command or the key is too long")
+                raise errors.TooLarge("the SSH command and key exceed the size limit")
             fields = (await self.read(size)).decode(errors="replace").split("\0")
             if len(fields) != 6 or fields[0] != _VERSION:
                 raise errors.InvalidArgument(
@@ -104,7 +104,7 @@ class SshSession:
         """Returns the next line with its newline, or what is left at the end. Raises TooLarge."""
         while not (size := self._buffer.find(b"\n", 0, bytes_max) + 1):
             if (known := len(self._buffer)) >= bytes_max:
-                raise errors.TooLarge(f"a line may have at most {bytes_max} bytes")
+                raise errors.TooLarge(f"a line cannot be longer than {bytes_max} bytes")
             if len(await self.peek(known + 1)) == known:
                 return await self.read(known)
         return await self.read(size)

@@ -51,7 +51,7 @@ def test_an_import_waits_as_long_as_retry_after_says(gitea, monkeypatch):
     gitea.faults[""] = [(429, {"Retry-After": 77}), (503, {"Retry-After": past}), (502, {}), (429, {})]
     assert source.get()["id"] == 7
     assert slept == [77, 0, 4, 8]
-    assert said[0] == "waiting 77 s for the source: its rate limit is reached"
+    assert said[0] == "waiting 77 s for the source: the server's rate limit was reached"
     for faults in ([(429, {"Retry-After": 86_400})], [(502, {})] * 4):
         gitea.faults[""] = faults
         with pytest.raises(Failure, match=r"rate limit|502"):
