@@ -226,14 +226,14 @@ def test_a_gap_in_the_events_of_a_hook_is_a_warning() -> None:
     }
     clock = FakeClock()
     recent = HooksMonitor(lambda: [hook], clock, last_gap_ns=lambda _: clock.time_ns())
-    assert causes(recent) == ["hooks have had gaps in their events: h (2)"]
+    assert causes(recent) == ["hooks have missed events: h (2)"]
     old = HooksMonitor(lambda: [hook], clock, last_gap_ns=lambda _: clock.time_ns() - RECENT_NS)
     assert causes(old) == []
 
     of_older_release = HooksMonitor(lambda: [hook], clock)
     assert causes(of_older_release) == []
     hook["gaps"] = 3
-    assert causes(of_older_release) == ["hooks have had gaps in their events: h (3)"]
+    assert causes(of_older_release) == ["hooks have missed events: h (3)"]
 
 
 def test_a_rate_limit_of_the_receiver_is_no_failure() -> None:

@@ -76,7 +76,7 @@ def test_a_person_without_a_host_follows_the_manual_until_she_is_disabled(server
         listed = [r"SHA256:\S+ +20.* laptop", r"ci +read team/\*; checks team/app", server.url("ann/ideas")]
         for expected in cases(r"SHA256:\S+ laptop", server.url("ann/notes"), long=listed):
             assert re.search(expected, printed), printed
-        assert "not sent" in host.refused("account", "key", "add", "-", stdin=PRIVATE.encode())
+        assert "nothing was sent" in host.refused("account", "key", "add", "-", stdin=PRIVATE.encode())
         assert "create and sudo on forge/bob/a" in host.refused("forge", "create", "bob/a")
 
         host.aspen("forge", "create", "team/app")
@@ -169,9 +169,9 @@ def test_the_pages_do_the_same(server):
     bob.submit(bob.get("/account"), "revoke-token")
     server.git(server.mount.base, "ls-remote", server.url("bob/a", token), fails=True)
     first = bob.get(page.link("Settings"))
-    assert "lose this role" in bob.submit(first, "access", 400, admins="bbo").text()
+    assert "cannot remove yourself" in bob.submit(first, "access", 400, admins="bbo").text()
     page = bob.submit(first, "access", writers="bob, @developers ann")
-    assert "meanwhile" in bob.submit(first, "access", 409).text()
+    assert "somebody else has changed" in bob.submit(first, "access", 409).text()
     page = bob.submit(page, "rule", refs="main", approvals="2", checks="unit tests\n\nlint")
     page = bob.submit(page, "general", description="Mine", branch="trunk")
     shown = server.call("forge.show", name="bob/a")

@@ -330,9 +330,9 @@ def test_commands_manage_a_hook_and_name_mistakes(host: Host, tmp_path: Path) ->
         host,
         ("hook put h --on kv.* --topic absent", True, "cannot run it: there is no topic"),
         ("hook remove h", True, ""),
-        ("hook show h", False, "no hook is called"),
+        ("hook show h", False, "unknown hook"),
     )
-    with pytest.raises(errors.InvalidArgument, match="paused: a valid bool"):
+    with pytest.raises(errors.InvalidArgument, match="paused: must be a valid bool"):
         host.ask("hook.pause", name="h", paused="yes")
 
 
@@ -348,7 +348,7 @@ def test_commands_manage_tickets(host: Host) -> None:
         ("hook ticket list", True, "letters"),
         ("hook ticket list --json", True, '"expires_ns"'),
         ("hook ticket revoke branch", True, ""),
-        ("hook ticket revoke branch", False, "no ticket is called"),
+        ("hook ticket revoke branch", False, "unknown ticket"),
     )
 
 
