@@ -126,7 +126,7 @@ def test_a_key_that_still_has_the_value_is_named_and_a_typo_fails(cluster):
     node.sh("mkdir kv/moved; cd kv/moved; echo hunter2 > conf; sed -i.bak s/hunter2/clean/ conf")
     assert b"delete and forget them: moved/conf.bak\n" in node.aspen("kv", "forget", "moved/conf")
     assert b"has no earlier value" in node.aspen("kv", "forget", "moved/conf")
-    assert "no key has or had that name" in node.refused("kv", "forget", "moved/cnof")
+    assert "no such key, now or in the history" in node.refused("kv", "forget", "moved/cnof")
 
 
 def test_a_replay_of_events_fails_at_an_erased_value_and_can_go_on_after_it(cluster):

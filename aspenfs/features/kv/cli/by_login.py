@@ -78,7 +78,7 @@ class LoginKeys(AbstractContextManager["LoginKeys"]):
         for outcome in answer.items:
             yield outcome | {"name": b64decode(outcome["name"])}
         if error := answer.result.get("error"):
-            advice = "the rollback is incomplete: repeat the command, with --deleted if it had no option"
+            advice = "the rollback is incomplete: repeat the command; if you gave no option, add --deleted"
             cause = answer.result["message"] or error
             raise Failure(cause, advice=advice, name=error, reason=answer.result["reason"])
         _note_hidden("deleted or renamed keys", answer.result["hidden"])

@@ -49,7 +49,7 @@ Examples:
 """
 )
 @click.argument("key", type=KeyParam())
-@click.option("--prefix", is_flag=True, help="All keys that begin with KEY and have earlier values.")
+@click.option("--prefix", is_flag=True, help="Select all keys that begin with KEY and have earlier values.")
 @click.option("--erase", is_flag=True, help="Erase the earlier values on every node. Needs root on a member.")
 @json_option
 @base64_option

@@ -154,7 +154,9 @@ def member_only(
 
 
 def base64_option(command: F) -> F:
-    return click.option("--key-base64", is_flag=True, help="Keys on the command line are base64.")(command)
+    return click.option("--key-base64", is_flag=True, help="Decode the keys on the command line as base64.")(
+        command
+    )
 
 
 def key_bytes(argument: str, as_base64: bool) -> bytes:
@@ -166,7 +168,9 @@ def key_bytes(argument: str, as_base64: bool) -> bytes:
     try:
         return binascii.a2b_base64(data.removeprefix(BOM_UTF8).strip(), strict_mode=True)
     except binascii.Error as error:
-        raise click.BadParameter(f"{escape_bytes(data)!r} is not base64: {error}", param_hint="KEY") from None
+        raise click.BadParameter(
+            f"{escape_bytes(data)!r} is not valid base64: {error}", param_hint="KEY"
+        ) from None
 
 
 def _warn_of_leftovers(key: bytes) -> None:
@@ -219,7 +223,7 @@ def value_bytes(argument: str | None, file: str | None) -> bytes:
     except errors.TooLarge:
         raise Failure(
             f"the value is too large: the limit is {VALUE_BYTES_MAX} bytes",
-            advice="keep it as a file below files/ of the mount",
+            advice="store it as a file under files/ in the mount",
             name="TooLarge",
         ) from None
 
@@ -284,7 +288,9 @@ def get(
     is_stdout = descriptor == 1
     is_meant_as_format = output in ("json", "yaml")  # as in `kubectl get -o json`
     if is_meant_as_format or (as_json and not is_stdout):
-        raise click.UsageError("--output names a file for the bare value, such as ./json; --json prints JSON")
+        raise click.UsageError(
+            "--output must name a file for the raw value, such as ./json; for JSON output, use --json alone"
+        )
     name = key_bytes(key, key_base64)
     with failures(), keys_client(settings) as client:
         record = _record_at(client, name, revision)
@@ -454,12 +460,12 @@ Examples:
 )
 @click.argument("key", type=KeyParam(Use.CREATE))
 @click.argument("values", nargs=-1, required=True, metavar="[OLD] NEW")
-@click.option("--absent", is_flag=True, help="Instead of OLD: only if KEY does not exist.")
+@click.option("--absent", is_flag=True, help="Write only if KEY does not exist. Omit OLD.")
 @click.option(
     "--revision",
     type=NATURAL,
     default=0,
-    help="Instead of OLD: only if KEY was last changed at this revision (mod_revision).",
+    help="Write only if KEY was last changed at this revision (mod_revision). Omit OLD.",
 )
 @click.option("--lease", type=NATURAL, default=0, help="Delete the key when this lease expires.")
 @json_option
@@ -531,8 +537,10 @@ Examples:
 @click.argument("prefix", required=False, default="", type=KeyParam(Use.SEARCH))
 @click.option("--limit", type=NATURAL, default=0, help="Stop after this many keys.")
 @click.option("--revision", type=NATURAL, default=0, help="Read the state as of this revision.")
-@click.option("--keys-only", is_flag=True, help="With --json: without values, which is faster.")
-@click.option("--long", "-l", "long_", is_flag=True, help="With revision, version, lease, size and time.")
+@click.option("--keys-only", is_flag=True, help="With --json, omit the values, which is faster.")
+@click.option(
+    "--long", "-l", "long_", is_flag=True, help="Also show the revision, version, lease, size and time."
+)
 @click.option("--null", "-0", is_flag=True, help="End each key with NUL, for xargs -0.")
 @json_option
 @base64_option

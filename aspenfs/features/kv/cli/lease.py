@@ -40,7 +40,7 @@ Examples:
 """
 )
 @click.argument("ttl", type=TTL)
-@click.option("--id", "lease_id", type=POSITIVE, help="Choose the id.  [default: a random one]")
+@click.option("--id", "lease_id", type=POSITIVE, help="Use this lease id.  [default: random]")
 @json_option
 @click.pass_obj
 def grant(settings: GlobalOptions, ttl: int, lease_id: int | None, as_json: bool) -> None:
@@ -90,7 +90,7 @@ def keepalive(settings: GlobalOptions, lease_id: int, once: bool, as_json: bool)
     """
 
     def report(error: Exception) -> None:
-        cause = "the daemon does not answer" if isinstance(error, Unreachable) else error
+        cause = "the daemon is not responding" if isinstance(error, Unreachable) else error
         click.echo(f"aspen: lease {lease_id} is not renewed: {cause}; trying again", err=True)
 
     with failures(), settings.client() as client:

@@ -77,7 +77,7 @@ class LockRunner:
             if isinstance(claim.failure, errors.LockLost | errors.LeaseNotFound):
                 raise Failure(
                     f"lost the place in the queue for {self._title}: {claim.failure}",
-                    advice="run it again",
+                    advice="run the command again",
                     exit_code=EXIT_LOST,
                     name="LockLost",
                 )
@@ -85,7 +85,7 @@ class LockRunner:
                 raise claim.failure
             holder = claim.holder
             wait_s = FIRST_ANSWER_S  # even a timeout of 0 waits this long to learn who holds the lock
-            cause = "the cluster does not answer"
+            cause = "the cluster is not responding"
             if holder is not None and holder.key != claim.key:
                 cause = f"it is held by {escape_bytes(holder.value or b'', limit=200)}"
                 wait_s = 0

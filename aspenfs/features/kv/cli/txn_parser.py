@@ -179,7 +179,7 @@ def _parse_json(text: str) -> Transaction:
     document = strict_json.loads(text)
     unknown = sorted(set(document) - {"compare", "then", "else"})
     if unknown:
-        raise ValueError(f'{unknown[0]!r} is not one of "compare", "then", "else"')
+        raise ValueError(f'{unknown[0]!r} is not a valid field: use "compare", "then" or "else"')
 
     def clauses(name: str, read: Callable[[Mapping[str, Any]], Body]) -> list[Body]:
         bodies = document.get(name, [])

@@ -42,7 +42,7 @@ start {"type": "watching", "after_revision"}: from there on nothing is missed.
     type=NATURAL,
     metavar="REV",
     default=0,
-    help="Begin with the changes of this revision.",
+    help="Start at this revision, including its changes.",
 )
 @require_leader_option
 @json_option

@@ -31,7 +31,7 @@ async def forget(store: Store, call: Call) -> Any:
     plan = ForgetPlan(store, KEYS + name)
     await plan.make()
     if not plan.is_known:
-        raise errors.NotFound("no key has or had that name")
+        raise errors.NotFound("no such key, now or in the history")
     if plan.erasures and not rpc.param(call.params, "dry_run", bool, False):
         for versions in _commands(plan.erasures.values()):
             await store.forget(versions)

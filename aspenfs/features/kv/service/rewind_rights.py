@@ -69,7 +69,7 @@ class RewindRights:
         for folder in folders:
             if not await self._has_always_allowed(os.X_OK, folder):
                 raise errors.AccessDenied(
-                    "a folder on that path was closed to you at some time since, so this needs root"
+                    "this rollback needs root: a folder on the path was closed to you during that period"
                 )
 
     async def with_readable_past(self, steps: Iterable[Step]) -> list[Step]:

@@ -185,7 +185,9 @@ class Rewriter:
         for limit in limits:
             mode &= _narrowed(owner, limit, 0o044)
         if mode != owner.mode and self._user is not None and self._user.uid != owner.uid:
-            raise errors.AccessDenied("that value had fewer readers, and only the owner can set the mode")
+            raise errors.AccessDenied(
+                "cannot restore the value: it had fewer readers, and only the key's owner can set the mode"
+            )
         return owner._replace(mode=mode)
 
     def _replaced_rights(self, key: bytes, value: PastValue, record: Record) -> Ownership | None:

@@ -57,9 +57,11 @@ class UserLeases:
         await store.barrier()
         await call.wait_room()
         if self._count(_rows_of(uid)) + self._granting[uid] >= USER_LEASES_MAX:
-            raise errors.QuotaExceeded(f"uid {uid} may have at most {USER_LEASES_MAX} leases: revoke some")
+            raise errors.QuotaExceeded(
+                f"uid {uid} cannot have more than {USER_LEASES_MAX} leases: revoke some"
+            )
         if self._count(LEASE_OWNERS) + self._granting.total() >= LEASES_MAX:
-            raise errors.QuotaExceeded(f"all users together may have at most {LEASES_MAX} leases")
+            raise errors.QuotaExceeded(f"too many leases: the limit for all users together is {LEASES_MAX}")
         self._granting[uid] += 1
         try:
             # A client that leaves between the two steps must not leave a lease that counts for nobody.

@@ -210,7 +210,7 @@ class _UserKeys:
             except errors.LeaseNotFound:
                 continue  # if it was the user's lease, the next check reports that
             if not result.succeeded:
-                raise errors.Conflict(f"a lease has the reserved id {NO_LEASE}")
+                raise errors.Conflict(f"cannot run the transaction: a lease has the reserved id {NO_LEASE}")
             holds = result.responses[0] is None  # a repeated request gets the first attempt's branch
             ran = then if holds else else_
             responses = result.responses[1 : 1 + len(ran)]

@@ -88,7 +88,7 @@ class UserTransaction:
         self._levels += 1 + name.count(b"/")
         if self._levels > LEVELS_MAX:
             raise errors.TxnTooLarge(
-                f"the paths of a transaction may have at most {LEVELS_MAX} components in total"
+                f"the paths of a transaction cannot have more than {LEVELS_MAX} components in total"
             )
         if not self._access.finds(name):
             raise self._access.denied("reach", name)
@@ -96,7 +96,7 @@ class UserTransaction:
         self._read_bytes += len(record.value) if record else 0
         if self._read_bytes > READ_BYTES_MAX:
             raise errors.TxnTooLarge(
-                f"the keys of a transaction may hold at most {READ_BYTES_MAX} bytes in total"
+                f"the keys of a transaction cannot hold more than {READ_BYTES_MAX} bytes in total"
             )
         self.guards[types.compare_mod_revision(key, EQUAL, record.mod_revision if record else 0)] = None
         return record
@@ -119,7 +119,9 @@ class UserTransaction:
         caller = NumberedCaller(self._user.uid, self._user.gid, 0, 0, 0)
         for prefix in missing:
             if len(prefix) > 1 and not is_continuation(prefix) and self._pin(KEYS + prefix[:-1]):
-                raise errors.NotADirectory(f"{prefix[:-1].decode(errors='replace')!r:.200} is a key")
+                raise errors.NotADirectory(
+                    f"{prefix[:-1].decode(errors='replace')!r:.200} is a key, not a directory"
+                )
             owner = space.owner(parent, DIRECTORY_MODE, caller, directory=True)
             markers[prefix] = types.put(MARKERS + prefix, b"", 0, owner)
         self.guards |= dict.fromkeys(no_directory(missing[-1] if missing else None))

@@ -133,12 +133,12 @@ class KeysRestore:
         surplus: list[tuple[bytes, Record]] = []  # these markers guard their keys until those are deleted
         if prefix is not None:
             if new_prefix is None:
-                raise errors.InvalidArgument(f"{shown(KIND, job.to)} cannot be a directory")
+                raise errors.InvalidArgument(f"{shown(KIND, job.to)} is not a valid path for a directory")
             surplus = await self._restore_directory(prefix, new_prefix)
         if key is not None and new_key is not None:
             await self._restore(KEYS + new_key, job.old.get(KEYS + key), store.get(KEYS + new_key))
         elif key is not None and job.old.get(KEYS + key) is not None:
-            raise errors.InvalidArgument(f"{shown(KIND, job.to)} cannot be a key")
+            raise errors.InvalidArgument(f"{shown(KIND, job.to)} is not a valid path for a key")
         await self._commit()
         for directory, row in surplus:
             change = _Change(DELETED, row.mod_revision, delete(MARKERS + directory))

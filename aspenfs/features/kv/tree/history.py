@@ -161,7 +161,7 @@ class HistoryTree(Tree):
             newest = self._newest(node.path)
             present = self._key(node.path, newest) if newest else None
         if present != node:
-            raise errors.Stale("a mode on this path has changed")
+            raise errors.Stale("the permissions on this path have changed since it was looked up")
         return node
 
     def _attr(self, node: _Node, ino: int = 0) -> Attr:
@@ -215,7 +215,7 @@ class HistoryTree(Tree):
         above = self._checked(_Node(_KEY, node.path, node.owners[:-1]))
         present, content = self._values(above).get(b"%d" % node.revision, (None, b""))
         if present != node:
-            raise errors.Stale("this value has changed in the history, or is no longer kept")
+            raise errors.Stale("this history entry is no longer available")
         return _ValueFile(content)
 
     def forgotten(self, ino: int) -> None:

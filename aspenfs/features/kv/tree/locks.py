@@ -78,7 +78,7 @@ class KeyLocks:
             present = record() if self.locks.store.level >= RENAMED_LOCKS else None
             if before and present and lock_number(present) != lock_number(before):
                 before, number = present, lock_number(present)
-                raise errors.Conflict("this key has another lock now")
+                raise errors.Conflict("the key's lock was replaced during the request")
 
         while True:
             self.identify(inode, number)

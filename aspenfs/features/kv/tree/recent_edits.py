@@ -60,4 +60,4 @@ class RecentEdits:
                 return 0
         except errors.Compacted:
             pass
-        raise errors.Lost("this change of a key may have happened under the previous daemon")
+        raise errors.Lost("outcome unknown: the change may have happened before the daemon restarted")

@@ -97,7 +97,7 @@ class KeyImport:
                     self._lost_leases += 1
         self.compared.update(keys=len(keys), equal=len(keys) - len(unequal))
         for key in sorted(unequal.keys() - self._noted):
-            self._note(key, "differs", "it was changed here during the import")
+            self._note(key, "differs", "the key was changed in this cluster during the import")
 
     def _copy(self, keys: list[SourceKey], start: bytes, end: bytes) -> None:
         """Copies `keys`, which are all that etcd has in [start, end)."""
@@ -157,7 +157,7 @@ class KeyImport:
                 self.counts.update("replaced" if write.mod_revision else "imported" for write in batch)
                 return
             outcome = "differs"
-            reason = "it was changed here during the import"
+            reason = "the key was changed in this cluster during the import"
         except errors.AccessDenied as error:
             outcome, reason = "failed", str(error)
         if len(batch) == 1:
@@ -238,22 +238,24 @@ Examples:
 """,
 )
 @click.argument("address")
-@click.option("--prefix", default="", metavar="PREFIX", help="Only the keys that begin with PREFIX.")
-@click.option("--overwrite", is_flag=True, help="Replace keys that differ here.")
+@click.option("--prefix", default="", metavar="PREFIX", help="Import only the keys that begin with PREFIX.")
+@click.option("--overwrite", is_flag=True, help="Replace existing keys whose values differ.")
 @click.option(
     "--leased",
     type=click.Choice(["skip", "permanent"]),
-    help="Keys with a lease: leave them out, or copy them without it. Default: they count as failed.",
+    help="Skip keys that have a lease, or copy them without it. By default they count as failed.",
 )
 @click.option("--user", metavar="NAME", help="Log in to etcd as this user.")
 @click.option(
     "--password-file",
     metavar="FILE",
-    help="Read the password; - is standard input. Default: $ETCDCTL_PASSWORD, or a prompt.",
+    help="Read the password from FILE; - is standard input. Default: $ETCDCTL_PASSWORD, or a prompt.",
 )
-@click.option("--ca", type=_FILE, help="The CA certificates (PEM) for ADDRESS. Default: this host's.")
-@click.option("--cert", type=_FILE, help="A client certificate (PEM).")
-@click.option("--key", type=_FILE, help="Its private key, unless --cert has it too.")
+@click.option(
+    "--ca", type=_FILE, help="Verify ADDRESS with these CA certificates (PEM). Default: the system's."
+)
+@click.option("--cert", type=_FILE, help="Present this client certificate (PEM) to etcd.")
+@click.option("--key", type=_FILE, help="Read the private key from this file, if --cert does not include it.")
 @click.option("--dry-run", is_flag=True, help="Write nothing; show what would be done.")
 @json_option
 @click.pass_obj

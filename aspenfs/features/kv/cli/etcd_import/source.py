@@ -96,7 +96,7 @@ class SourceEtcd:
                 limit = max(1, limit // 8)
                 continue
             except (KeyError, TypeError, ValueError):
-                raise Failure(f"{self.address} does not answer like etcd") from None
+                raise Failure(f"{self.address} did not send a valid etcd response") from None
             yield Page(revision, keys, remaining)
             if not answer.get("more"):
                 return
@@ -112,7 +112,7 @@ class SourceEtcd:
             answer = self._range(key=_text(start), range_end=_text(end), limit=1, revision=0, keys_only=True)
             return int(answer["header"]["revision"]), int(answer.get("count", 0))
         except (KeyError, TypeError, ValueError):
-            raise Failure(f"{self.address} does not answer like etcd") from None
+            raise Failure(f"{self.address} did not send a valid etcd response") from None
 
     def _range(self, **request: Any) -> Any:
         """Sends a range request. It logs in first if the token is missing or has expired."""
@@ -128,13 +128,13 @@ class SourceEtcd:
 
     def _unreachable(self, error: errors.Unavailable) -> Failure:
         if isinstance(error.__cause__, ssl.SSLCertVerificationError):
-            advice = "give etcd's CA with --ca, and an address that its certificate names"
+            advice = "give etcd's CA with --ca, and an address that matches the server certificate"
         elif not isinstance(error.__cause__, ssl.SSLError | ConnectionResetError | HTTPException):
             advice = "give one of etcd's --listen-client-urls"
         elif self.address.startswith("https:"):
-            advice = "an etcd without TLS needs http://, and one that checks its clients needs --cert"
+            advice = "use http:// if etcd has no TLS, or give --cert if it requires client certificates"
         else:
-            advice = "an etcd with TLS needs https://"
+            advice = "use https:// if etcd has TLS enabled"
         return Failure(f"{self.address}: {error}", advice=advice, name="Unreachable")
 
     def _post(self, path: str, request: Any) -> Any:
