@@ -72,7 +72,7 @@ def test_what_a_login_cannot_do_is_refused_with_the_next_step(site, tmp_path):
         ("aspen topic consume refusals -g g", "is partitioned"),
         ("aspen topic publish missing job", "no topic"),
         ("aspen topic publish a/../b job", "is not a valid topic name"),
-        ("head -c 1048577 /dev/zero | aspen topic publish refusals --file -", "at most 1 MiB"),
+        ("head -c 1048577 /dev/zero | aspen topic publish refusals --file -", "cannot exceed 1 MiB"),
         ("aspen topic create other", "run it on a member"),
     ]:
         assert words in host.refuses(line), line

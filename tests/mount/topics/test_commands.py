@@ -238,7 +238,7 @@ def test_commands_report_their_results_and_the_mistakes_in_their_arguments(desk:
             "first 1000 messages are published",
         ),
         ("topic consume t -g g --exec ' '", False, "would acknowledge every message"),
-        ("topic consume t --partition 2", False, "partitions 0 to 1"),
+        ("topic consume t --partition 2", False, "partitions are 0 to 1"),
         ("topic consume t --json --raw", False, "are mutually exclusive"),
         ("topic group create t other", True, ""),
         ("topic group set t other", False, "at least one setting"),

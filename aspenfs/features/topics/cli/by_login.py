@@ -128,7 +128,7 @@ def batches(messages: Iterable[model.TopicMessage]) -> Iterator[list[model.Topic
         for message in whole:
             if len(message.payload) > PAYLOAD_BYTES_MAX:
                 raise errors.TooLarge(
-                    f"with a login, a payload may have at most {PAYLOAD_BYTES_MAX // MIB} MiB: "
+                    f"with a login, a payload cannot exceed {PAYLOAD_BYTES_MAX // MIB} MiB: "
                     "publish it on a member, or store it elsewhere and publish its address"
                 )
             parts = [message.payload, message.key]

@@ -64,7 +64,7 @@ class MessageFormat(NamedTuple):
         raise record.failure(
             f"missing the key separator {os.fsdecode(self.separator)!r}: "
             f"{escape_bytes(record.content, limit=60)}",
-            "a tab is written $'\\t' in bash" if self.separator == b"\\t" else "",
+            "in bash, write a tab as $'\\t'" if self.separator == b"\\t" else "",
         )
 
 

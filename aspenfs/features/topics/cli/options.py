@@ -124,9 +124,11 @@ topic_settings: Final = _all(
         "--max-age",
         "max_age_ms",
         type=RETENTION,
-        help="Remove messages older than this, such as 7d. 0: never.",
+        help="Remove messages older than this, such as 7d; 0 means no age limit.",
     ),
-    click.option("--max-messages", type=NUMBER, metavar="N", help="Keep N messages in each partition."),
+    click.option(
+        "--max-messages", type=NUMBER, metavar="N", help="Keep at most N messages in each partition."
+    ),
     click.option("--max-bytes", type=SIZE, help="Keep this much payload in each partition, such as 500M."),
     click.option(
         "--publisher",
@@ -134,7 +136,7 @@ topic_settings: Final = _all(
         multiple=True,
         metavar="WHO",
         callback=_users,
-        help="Who may publish through the mount: a user, @group or '*'; repeatable. '': nobody.",
+        help="Let a user, @group or '*' publish through the mount; '' allows nobody. Can be repeated.",
     ),
     click.option(
         "--consumer",
@@ -142,7 +144,7 @@ topic_settings: Final = _all(
         multiple=True,
         metavar="WHO",
         callback=_users,
-        help="Who may read and consume through the mount, as in --publisher.",
+        help="Let a user, @group or '*' read and consume through the mount. Works like --publisher.",
     ),
 )
 group_settings: Final = _all(
@@ -150,13 +152,13 @@ group_settings: Final = _all(
         "--timeout",
         "timeout_ms",
         type=TIME,
-        help="How long a silent consumer keeps its messages or partitions.  [new groups: 30s]",
+        help="How long an unresponsive consumer keeps its messages or partitions.  [new groups: 30s]",
     ),
     click.option(
         "--max-deliveries",
         type=NUMBER,
         metavar="N",
-        help="Failed deliveries after which a message is a dead letter. 0: no limit.  [new groups: 5; "
+        help="Make a message a dead letter after N failed deliveries; 0 means no limit.  [new groups: 5; "
         "in a queue: 0]",
     ),
 )

@@ -88,7 +88,7 @@ def _table(records: Sequence[dict[str, Any]], columns: str, as_json: bool, empty
     type=click.IntRange(1, model.PARTITIONS_MAX),
     default=1,
     metavar="N",
-    help="This many members of a partitioned group can work at once. Default: 1.",
+    help="Create N partitions, so that N members of a partitioned group can work at once. Default: 1.",
 )
 @click.option(
     "--queue",
@@ -138,13 +138,14 @@ def _users(settings: "GlobalOptions", name: str) -> dict[str, list[str]]:
 
 @declare(Property.DESTRUCTIVE)
 @topic.command()
-@click.option("--yes", is_flag=True, help="Delete it even if it has messages.")
+@click.option("--yes", is_flag=True, help="Delete the topic even if it has messages.")
 @options.of_topic
 def delete(settings: "GlobalOptions", name: str, as_json: bool, yes: bool) -> None:
     """Delete a topic with its messages and groups. Dead-letter topics stay."""
     if not yes and (count := _call(settings, "show", topic=name).result["messages"]):
         raise Failure(
-            f"topic {name} is not empty (messages: {count})", advice="--yes deletes them permanently"
+            f"topic {name} is not empty (messages: {count})",
+            advice="add --yes to delete the messages permanently",
         )
     _change(settings, as_json, "delete", topic=name)
 
@@ -190,24 +191,31 @@ def show(settings: "GlobalOptions", name: str, as_json: bool) -> None:
 @topic.command()
 @click.argument("name", metavar="TOPIC", type=TopicName())
 @click.argument("texts", metavar="[MESSAGE]...", nargs=-1)
-@click.option("--file", type=click.File("rb"), help="One message, of up to 64 MiB; - is standard input.")
-@click.option("-0", "--null", is_flag=True, help="Records on standard input end in NUL, not in a newline.")
+@click.option(
+    "--file",
+    type=click.File("rb"),
+    help="Publish this file as one message of up to 64 MiB; - is standard input.",
+)
+@click.option("-0", "--null", is_flag=True, help="Split standard input at NUL bytes instead of newlines.")
 @click.option(
     "--text",
     "is_text",
     is_flag=True,
     help="Drop carriage returns, byte order marks and blank lines of the input.",
 )
-@click.option("--key", default="", help="Messages with the same key keep their order.")
+@click.option("--key", default="", help="Set the message key. Messages with the same key keep their order.")
 @click.option(
-    "--key-separator", "separator", default="", help="Each record is a key, this separator, and the payload."
+    "--key-separator",
+    "separator",
+    default="",
+    help="Split each record at this separator into a key and a payload.",
 )
 @click.option(
     "--header",
     "pairs",
     multiple=True,
     metavar="NAME=VALUE",
-    help="A header for each message; may be repeated.",
+    help="Add this header to each message. Can be repeated.",
 )
 @click.option("--producer", metavar="NAME", help="Skip the messages that this producer has published before.")
 @click.option(
@@ -248,7 +256,9 @@ def publish(
     _exclusive({"--key": key, "--key-separator": separator})
     _needs("--producer", producer, {"--sequence": sequence is not None})
     if text := next(filter(user_files.is_at_file, texts), None):
-        raise click.UsageError(f"{text!r} can mean a file or this text: use --file, or pipe the text in")
+        raise click.UsageError(
+            f"{text!r} is ambiguous, since it could name a file: use --file, or pipe the text in"
+        )
     if not all("=" in pair for pair in pairs):
         raise click.UsageError("--header must have the form NAME=VALUE")
     headers = {pair.partition("=")[0]: os.fsencode(pair.partition("=")[2]) for pair in pairs}
@@ -345,17 +355,17 @@ def _needs(needed: str, present: object, chosen: dict[str, object]) -> None:
 @click.option(
     "--retry-delay",
     type=TIME,
-    help="The delay after a failed command; doubles with each failure, six times at most.  [default: 1s; "
-    "in a queue it doubles up to 1h]",
+    help="Wait this long after a failed command. The delay doubles with each failure, up to six times.  "
+    "[default: 1s; in a queue it doubles up to 1h]",
 )
 @click.option(
     "--name", "member", metavar="NAME", help="In a partitioned group: replace the member of this name."
 )
 @click.option("-f", "--follow", is_flag=True, help="Wait for new messages, until interrupted.")
 @click.option("-n", "--count", type=click.IntRange(1), metavar="N", help="Exit after this many messages.")
-@click.option("--partition", type=options.NUMBER, metavar="N", help="Without a group: only this partition.")
-@click.option("--offset", type=options.NUMBER, metavar="N", help="Without a group: begin here.")
-@click.option("--from-end", is_flag=True, help="Without a group: begin with the next new message.")
+@click.option("--partition", type=options.NUMBER, metavar="N", help="Without a group, read only partition N.")
+@click.option("--offset", type=options.NUMBER, metavar="N", help="Without a group, start at offset N.")
+@click.option("--from-end", is_flag=True, help="Without a group, start at the next new message.")
 @options.forms
 @options.of_topic
 def consume(
@@ -391,7 +401,7 @@ def consume(
     again when its token expires, if `aspen login` was given a machine's certificate or --proof-file.
     """
     if command is not None and not command.strip():
-        raise click.UsageError("--exec is empty, and would acknowledge every message")
+        raise click.UsageError("--exec must not be empty: that would acknowledge every message")
     _needs("--group", group, {"--exec": command, "--name": member})
     _needs("--exec", command, {"--workers": workers > 1})
     _needs("--follow", follow, {"--from-end": from_end})
@@ -423,7 +433,10 @@ def consume(
         edge = "end" if from_end else "first"
         starts = [bounds[edge] if offset is None else offset for bounds in topic["partitions"]]
         if partition is not None and partition >= len(starts):
-            raise Failure(f"topic {name} has only the partitions 0 to {len(starts) - 1}", name="NotFound")
+            raise Failure(
+                f"topic {name} has no partition {partition}: its partitions are 0 to {len(starts) - 1}",
+                name="NotFound",
+            )
         offsets = [start if partition in (None, index) else None for index, start in enumerate(starts)]
         for message in link.read(topic, offsets, follow=follow, count=count or 0, after_batch=output.flush):
             print_message(link, message)
@@ -493,9 +506,12 @@ def redrive(settings: "GlobalOptions", name: str, group: str, as_json: bool) -> 
 
 
 @topic.command()
-@click.option("--failing", is_flag=True, help="Only the jobs that have failed.")
+@click.option("--failing", is_flag=True, help="Show only the jobs that have failed.")
 @click.option(
-    "--limit", type=options.NUMBER, metavar="N", help="Show N jobs. 0: all.  [100; with --json: all]"
+    "--limit",
+    type=options.NUMBER,
+    metavar="N",
+    help="Show at most N jobs; 0 shows all.  [default: 100; with --json: all]",
 )
 @options.of_group
 def jobs(
@@ -580,9 +596,10 @@ def group_() -> None:
 @click.option(
     "--mode",
     type=click.Choice([model.COMPETING, model.PARTITIONED]),
-    help="Any consumer gets any message (default), or each partition has one owner.",
+    help="Deliver each message to any consumer (competing, the default), or give each partition one owner "
+    "(partitioned).",
 )
-@click.option("--from-end", is_flag=True, help="Leave out the messages that the topic has now.")
+@click.option("--from-end", is_flag=True, help="Skip the messages that are already in the topic.")
 @options.group_settings
 @if_missing(Reason.GROUP_EXISTS)
 @options.of_group
@@ -603,10 +620,10 @@ def set_group(settings: "GlobalOptions", name: str, group: str, as_json: bool, *
 
 @declare(Property.DESTRUCTIVE)
 @group_.command("seek")
-@click.option("--to-start", is_flag=True, help="To the oldest message that the topic has.")
-@click.option("--to-end", is_flag=True, help="Past the newest message.")
+@click.option("--to-start", is_flag=True, help="Seek to the oldest message in the topic.")
+@click.option("--to-end", is_flag=True, help="Seek past the newest message.")
 @click.option("--offset", type=options.NUMBER, metavar="N", help="The offset of the next message to deliver.")
-@click.option("--partition", type=options.NUMBER, metavar="N", help="Only this partition. Default: all.")
+@click.option("--partition", type=options.NUMBER, metavar="N", help="Seek only in partition N. Default: all.")
 @click.option(
     "--replay", is_flag=True, help="In a queue: run the jobs from --offset on again, and skip none."
 )
@@ -650,7 +667,7 @@ def seek_group(
 
 @declare(Property.DESTRUCTIVE)
 @group_.command("delete")
-@click.option("--force", is_flag=True, help="In a queue: delete it even if it has unfinished jobs.")
+@click.option("--force", is_flag=True, help="In a queue, delete the group even if it has unfinished jobs.")
 @options.of_group
 def delete_group(settings: "GlobalOptions", name: str, group: str, as_json: bool, force: bool) -> None:
     """Delete a group and its offsets. Its dead-letter topic stays."""

@@ -313,11 +313,11 @@ class Topics(TopicCatalog):
         check_number("offset", offset)
         if type(data) is not bytes or not 0 < len(data) <= CHUNK_BYTES_MAX or offset % CHUNK_BYTES_MAX:
             raise errors.InvalidArgument(
-                f"each part of an upload but the last must have {CHUNK_BYTES_MAX} bytes"
+                f"each part of an upload except the last must be {CHUNK_BYTES_MAX} bytes long"
             )
         if type(upload) is not bytes or len(upload) != (16 if offset else 0):
             raise errors.InvalidArgument(
-                "each part of an upload but the first must include the id of the upload"
+                "each part of an upload except the first must include the id of the upload"
             )
         if offset + len(data) > model.PAYLOAD_BYTES_MAX:
             raise model.too_large()
@@ -338,7 +338,9 @@ class Topics(TopicCatalog):
                     await self.store.committed(self.store.revision)
                     return upload
                 if rows.UPLOAD_HEAD.unpack_from(value) != (0, offset):
-                    raise errors.NotFound("no upload ends at that offset: publish the message again")
+                    raise errors.NotFound(
+                        "cannot continue the upload at offset {offset}: publish the message again"
+                    )
                 same = compare_mod_revision(key, EQUAL, row.mod_revision if row else 0)
                 extended = put(key, head + value[len(head) :] + digest)
                 expiry = put(rows.UNUSED + upload, rows.pack(self.sequencer.time.now_ms() + _UPLOAD_MS))
@@ -573,7 +575,9 @@ class Topics(TopicCatalog):
         self, topic: str, group: str, verdict: str, ids: Sequence[str], delay_ms: int, reason: str = ""
     ) -> list[str]:
         if not isinstance(ids, list | tuple) or len(ids) > model.BATCH_MESSAGES_MAX:
-            raise errors.InvalidArgument(f"ids must be a list of at most {model.BATCH_MESSAGES_MAX}")
+            raise errors.InvalidArgument(
+                f"ids must be a list of at most {model.BATCH_MESSAGES_MAX} delivery ids"
+            )
         receipts = list(map(_receipt, ids))
         size = _RECEIPT_BYTES * len(ids)
         arguments = verdict, receipts, delay_ms, *self._if_understood(reason)
@@ -616,13 +620,15 @@ def _check_batch(messages: Sequence[TopicMessage], producer: bytes, sequence: in
     """Checks a batch to be published, and returns its weight. Raises InvalidArgument or TooLarge."""
     check_number("sequence", sequence, 0, 1 << 63)
     if type(producer) is not bytes or len(producer) > _PRODUCER_BYTES_MAX:
-        raise errors.InvalidArgument(f"the name of a producer must have at most {_PRODUCER_BYTES_MAX} bytes")
+        raise errors.InvalidArgument(
+            f"the name of a producer must be at most {_PRODUCER_BYTES_MAX} bytes long"
+        )
     for message in messages:
         model.check_message(message)
     size = sum(map(model.weight, messages))
     if len(messages) > model.BATCH_MESSAGES_MAX or size > model.BATCH_BYTES_MAX:
         raise errors.TooLarge(
-            f"a batch may have at most {model.BATCH_MESSAGES_MAX} messages and {model.BATCH_BYTES_MAX} "
+            f"a batch cannot exceed {model.BATCH_MESSAGES_MAX} messages or {model.BATCH_BYTES_MAX} "
             "bytes: split it"
         )
     return size
@@ -635,5 +641,5 @@ def _delivery(receipt: Receipt, attempt: int, message: StoredMessage) -> Message
 def _receipt(text: object) -> Receipt:
     matched = _ID.fullmatch(text) if isinstance(text, str) else None
     if matched is None:
-        raise errors.InvalidArgument(f"{text!r:.60} is not a valid delivery id, such as 0-17-42")
+        raise errors.InvalidArgument(f"{text!r:.60} is not a valid delivery id: it must look like 0-17-42")
     return Receipt(*map(int, matched.groups()))

@@ -81,7 +81,7 @@ class BatchingClient:
     def post(self, request: Sequence[Any], size: int, done: Done) -> _QueuedRequest:
         """Queues a request like `ask`, but passes the outcome to `done`. May raise Overloaded."""
         if self._queue_bytes > _QUEUE_BYTES_MAX:
-            raise errors.Overloaded("too many requests for topics wait on this node")
+            raise errors.Overloaded("too many topic requests are queued on this node")
         deadline_ns = self._clock.monotonic_ns() + PROPOSAL_TIMEOUT_MS * 1_000_000
         queued = _QueuedRequest(request, size + _REQUEST_OVERHEAD_BYTES, deadline_ns, done)
         if self._has_single_caller and not self._is_running and self._try_send_single(queued):

@@ -97,7 +97,9 @@ class TopicCatalog:
         """Returns up to `limit` messages of a partition from `offset` on, or from the oldest that remains."""
         spans = rows.spans(self.topic(topic))
         if not 0 <= partition < len(spans):
-            raise errors.NotFound(f"topic {topic} has only the partitions 0 to {len(spans) - 1}")
+            raise errors.NotFound(
+                f"topic {topic} has no partition {partition}: its partitions are 0 to {len(spans) - 1}"
+            )
         return page(rows.messages(self.store, spans[partition], offset), limit)
 
     def oldest_failure_ms(self, topic: str, group: str) -> int | None:

@@ -306,10 +306,10 @@ class ConsumerGroup:
     def join(self, name: str, now_ms: int) -> int:
         """Adds a member and returns its number. It replaces a member of the same name, and gets its lanes."""
         if not self.is_partitioned:
-            raise errors.InvalidArgument("a competing group has no members: receive without joining")
+            raise errors.InvalidArgument("cannot join a competing group: receive without joining")
         former = next((number for number, member in self.members.items() if member.name == name), None)
         if former is None and len(self.members) >= MEMBERS_MAX:
-            raise errors.Overloaded(f"a group has at most {MEMBERS_MAX} members")
+            raise errors.Overloaded(f"a group cannot have more than {MEMBERS_MAX} members")
         number = self._new_token()
         if former is not None:
             self._fail_held(former)
@@ -324,7 +324,7 @@ class ConsumerGroup:
     def member(self, number: int) -> GroupMember:
         if number not in self.members:
             raise errors.Stale(
-                "this member is fenced: its session expired, or another took its name; join again"
+                "this member is fenced: its session expired, or another member took its name; join again"
             )
         return self.members[number]
 

@@ -185,7 +185,9 @@ def job_name(partition: int | None, offset: int) -> str:
 def parse_job_name(name: object) -> tuple[int | None, int]:
     matched = re.fullmatch("(dead|[0-9]{1,3})/([0-9]{1,18})", name) if isinstance(name, str) else None
     if matched is None:
-        raise errors.InvalidArgument(f"{name!r:.60} is not a valid job name, such as 0/17")
+        raise errors.InvalidArgument(
+            f"{name!r:.60} is not a valid job name: expected PARTITION/OFFSET, such as 0/17"
+        )
     return None if matched[1] == "dead" else int(matched[1]), int(matched[2])
 
 
@@ -204,7 +206,7 @@ def backoff_ms(failures: int) -> int:
 def bounded_reason(reason: object) -> str:
     """Returns the beginning of a reason. A long one is not refused, because the verdict would be lost."""
     if not isinstance(reason, str):
-        raise errors.InvalidArgument("the reason of a failure must be text")
+        raise errors.InvalidArgument("the failure reason must be a string")
     return reason.encode(errors="replace")[:REASON_BYTES_MAX].decode(errors="ignore")
 
 
@@ -245,7 +247,7 @@ def check_group_name(topic: str, group: str) -> None:
     check_name("group", group)
     if len(dead_topic(topic, group)) > NAME_BYTES_MAX:
         raise errors.NameTooLong(
-            "the group's dead-letter topic would have too long a name: use a shorter one"
+            "the name of the group's dead-letter topic would be too long: use a shorter group name"
         )
 
 
@@ -276,7 +278,8 @@ def check_message(message: TopicMessage) -> None:
         size += len(name) + len(value)
     if len(headers) > HEADERS_MAX or size > HEADER_BYTES_MAX:
         raise errors.TooLarge(
-            f"a message may have at most {HEADERS_MAX} headers, of {HEADER_BYTES_MAX} bytes in all"
+            f"a message cannot have more than {HEADERS_MAX} headers, "
+            f"or more than {HEADER_BYTES_MAX} bytes of them"
         )
 
 

@@ -56,7 +56,7 @@ def create(
         )
     topic_keys = [key for key in draft.keys(rows.TOPIC) if not key.endswith(model.DEAD_SUFFIX.encode())]
     if len(topic_keys) >= model.TOPICS_MAX:  # those of dead letters do not count
-        raise errors.TooLarge(f"a cluster has at most {model.TOPICS_MAX} topics: delete one")
+        raise errors.TooLarge(f"a cluster cannot have more than {model.TOPICS_MAX} topics: delete one")
     topic = TopicState(draft.new_token(), TopicSettings(**settings), [Partition() for _ in range(partitions)])
     topic.is_queue = is_queue
     draft.set(rows.topic_key(name), topic)
@@ -65,8 +65,8 @@ def create(
 def _refuse_retention(settings: Mapping[str, Any]) -> None:
     if any(settings.get(limit) for limit in ("max_age_ms", "max_messages", "max_bytes")):
         raise errors.InvalidArgument(
-            "a queue takes no retention limit: it removes a job a day after all groups have finished it, "
-            "and never before"
+            "a queue cannot have a retention limit: it removes a job a day after all groups have finished "
+            "it, and never before"
         )
 
 
@@ -141,7 +141,7 @@ def create_group(
             f"topic {topic} has a group {name}: `aspen topic group set` changes it"
         ).because(Reason.GROUP_EXISTS)
     if len(draft.keys(rows.group_key(state.id))) >= model.GROUPS_MAX:
-        raise errors.TooLarge(f"a topic has at most {model.GROUPS_MAX} groups: delete one")
+        raise errors.TooLarge(f"a topic cannot have more than {model.GROUPS_MAX} groups: delete one")
     if state.is_queue:
         if settings.get("mode") == model.PARTITIONED:
             raise errors.InvalidArgument(
@@ -183,7 +183,9 @@ def _group(draft: PendingTxn, topic: str, name: str) -> tuple[ConsumerGroup, Seq
 def configure_group(draft: PendingTxn, topic: str, name: str, settings: Mapping[str, Any]) -> None:
     group, _ = _group(draft, topic, name)
     if settings.get("mode", group.settings.mode) != group.settings.mode:
-        raise errors.InvalidArgument(f"group {name} is always {group.settings.mode}: create another group")
+        raise errors.InvalidArgument(
+            f"cannot change the mode of group {name}, which is {group.settings.mode}: create another group"
+        )
     group.settings = group.settings._replace(**settings)
 
 
@@ -194,7 +196,7 @@ def delete_group(draft: PendingTxn, topic: str, name: str, force: bool = False) 
         if unfinished := unread + len(group.pending) + group.parked:
             raise errors.NotPermitted(
                 f"group {name} of the queue {topic} has unfinished jobs ({unfinished}): "
-                f"`aspen topic jobs {topic} {name}` lists them, and --force gives them up"
+                f"`aspen topic jobs {topic} {name}` lists them, and --force discards them"
             )
     topic_id = lanes[0].topic_id
     draft.set(rows.group_key(topic_id, name), None)
@@ -434,8 +436,8 @@ def _make_pending(draft: PendingTxn, topic: str, name: str, parking: Parking, pl
         raise _no_job(topic, name, partition, offset)
     if not parking.may_park():
         raise errors.Busy(
-            f"no worker has read job {model.job_name(partition, offset)} yet, and this cannot be done for it "
-            "on a full disk or before all members are upgraded"
+            f"no worker has read job {model.job_name(partition, offset)} yet, and an unread job cannot be "
+            "changed on a full disk or before all members are upgraded"
         )
     parking.settle()
     group.read_ahead(place, _keys(draft, group, lanes, parking), parking)
@@ -460,7 +462,9 @@ def seek(
     spans = lanes[:-1]  # without the lane of redriven dead letters
     if partition is not None:
         if partition >= len(spans):
-            raise errors.NotFound(f"topic {topic} has the partitions 0 to {len(spans) - 1}")
+            raise errors.NotFound(
+                f"topic {topic} has no partition {partition}: its partitions are 0 to {len(spans) - 1}"
+            )
         spans = [spans[partition]]
     parking = Parking(draft, group, lanes)
     if any(lane.void_end for lane in group.lanes):  # the jobs that an earlier seek has ended must go first

@@ -320,7 +320,7 @@ def _evaluate_batch(draft: PendingTxn, envelope: RequestBatch, limit: int) -> Ba
 def _evaluate(draft: PendingTxn, name: str, *arguments: Any) -> tuple[str, Any]:
     try:
         if name not in requests.BY_NAME:
-            raise errors.NotSupported(f"the leader does not know the request {name}: upgrade it")
+            raise errors.NotSupported(f"the leader does not support the request {name}: upgrade it")
         return "", requests.BY_NAME[name](draft, *arguments)
     except errors.AspenError as error:
         return type(error).__name__, str(error)

@@ -37,7 +37,7 @@ class TopicsMonitor:
             topic, group = names[0].split("/")
             advice = (
                 f"read them with `aspen topic dead {topic} {group}`; `aspen topic redrive {topic} {group}` "
-                f"tries again, and `aspen topic delete {dead_topic(topic, group)} --yes` gives them up"
+                f"tries again, and `aspen topic delete {dead_topic(topic, group)} --yes` discards them"
             )
             findings.append(
                 conditions.TOPIC_DEAD_LETTERS(
@@ -124,7 +124,7 @@ class TopicsMonitor:
                 f"upgrade all members: from feature level {levels.QUEUES} on, a message holds up only its key"
             )
         else:
-            advice = "free some space on the leader's disk, which needs it to set waiting messages aside"
+            advice = "free some space on the leader's disk, so that waiting messages can be set aside"
         return [conditions.TOPIC_GROUP_BLOCKED(text, advice, subject=conditions.HOST)]
 
     def _recently_skipped(self, groups: dict[str, dict[str, Any]]) -> dict[str, int]:

@@ -223,7 +223,7 @@ class _Methods:
 
     async def download(self, call: Call, upload: bytes) -> None:
         if type(upload) is not bytes or len(upload) != 16:
-            raise errors.InvalidArgument("the id of an upload must have 16 bytes")
+            raise errors.InvalidArgument("the id of an upload must be 16 bytes long")
         await self._store.barrier()
         async for part in self._topics.parts(upload):
             await call.item(part)

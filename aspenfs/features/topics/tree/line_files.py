@@ -150,7 +150,7 @@ class LineFile(LineWriter):
         first_length = len(self._unfinished) + len(parts[0])
         if first_length > LINE_BYTES_MAX or max(map(len, parts)) > LINE_BYTES_MAX:
             raise errors.TooLarge(
-                f"a line may have at most {LINE_BYTES_MAX} bytes: publish through tmp/ and new/"
+                f"a line cannot exceed {LINE_BYTES_MAX} bytes: publish through tmp/ and new/"
             )
         if lines:
             self.line_number += 1

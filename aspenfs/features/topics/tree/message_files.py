@@ -70,7 +70,9 @@ class NextFile(OpenFile):
         check: Callable[[], None],
     ) -> None:
         if topics.group(place.topic, place.group)[0].is_partitioned:
-            raise errors.NotSupported("a partitioned group needs members: use `aspen topic consume`")
+            raise errors.NotSupported(
+                "cannot read a partitioned group through the mount: use `aspen topic consume`"
+            )
         self._topics = topics
         self._chunks = chunks
         self._place = place

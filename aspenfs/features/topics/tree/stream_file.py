@@ -86,7 +86,7 @@ class TopicStreamFile(OpenFile):
 
     async def read(self, offset: int, size: int) -> bytes:
         if offset < self._start:
-            raise errors.Stale("that part of the stream is no longer kept")
+            raise errors.Stale("offset {offset} of the stream is no longer buffered")
         self._furthest = max(self._furthest, min(offset + size, self._start + len(self._text)))
         self.grow()
         at = offset - self._start

@@ -139,7 +139,7 @@ class TopicsTree(Tree):
     def _message(self, place: TopicPath) -> StoredMessage:
         messages = self.topics.read(place.topic, place.partition, place.number)
         if not messages or messages[0].offset != place.number:
-            raise errors.NotFound(f"no message {place.partition}/{place.number}")
+            raise errors.NotFound(f"message {place.partition}/{place.number} does not exist")
         return messages[0]
 
     def _text(self, place: TopicPath) -> bytes:
@@ -355,7 +355,7 @@ class TopicsTree(Tree):
         if flags & ~RENAME_NOREPLACE:
             raise errors.InvalidArgument("only a plain rename can publish a file")
         if target.kind is not TopicPathKind.NEW or caller is None:
-            raise errors.NotPermitted("a file in tmp/ can only move to new/")
+            raise errors.NotPermitted("a file in tmp/ can only be moved to new/")
         self._admit(target, caller)
         draft = self._drafts.named(source.topic_id, name)
         draft.check()

@@ -82,10 +82,10 @@ async def _publish(topics: Topics, topic: str, fields: JSON, identity: CallerIde
     if not isinstance(messages, list) or not messages:
         raise errors.InvalidArgument('messages must be a list, such as [{"payload": "hello"}]')
     if len(messages) > model.BATCH_MESSAGES_MAX:  # before the work of decoding them
-        raise errors.TooLarge(f"a batch may have at most {model.BATCH_MESSAGES_MAX} messages: split it")
+        raise errors.TooLarge(f"a batch cannot have more than {model.BATCH_MESSAGES_MAX} messages: split it")
     producer = _bytes({"producer": "", **fields}, "producer")
     if bool(producer) != ("sequence" in fields):
-        raise errors.InvalidArgument("producer and sequence go together: give both or neither")
+        raise errors.InvalidArgument("producer and sequence must be given together")
     # A token inherits the entity of its maker, so two services may differ in their policies only.
     caller = short_hash(identity.entity or identity.token or identity.shown, sorted(identity.policies))
     batch = list(map(_message, messages))
@@ -130,7 +130,7 @@ async def _receive(topics: Topics, topic: str, group: str, exchange: ApiExchange
     check_number("limit", limit, 0, model.BATCH_MESSAGES_MAX)
     if topics.group(topic, group)[0].is_partitioned:
         raise errors.InvalidArgument(
-            f"group {group} is partitioned, and so needs `aspen topic consume` on a member of the cluster"
+            f"group {group} is partitioned: use `aspen topic consume` on a member of the cluster"
         )
     if not limit:
         await exchange.write(b'{"messages":[' + _end_of_receipt(topics, topic, group))

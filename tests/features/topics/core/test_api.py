@@ -286,5 +286,5 @@ async def test_every_producer_learns_that_the_store_refuses(node: Node, topics: 
     del node.chunks.txn
     await topics.publish("t", [TopicMessage(b"next")])
     assert [one.inline for one in topics.read("t", 0, 0, 9)] == [b"next"]
-    with pytest.raises(errors.NotFound, match="partitions 0 to 0"):
+    with pytest.raises(errors.NotFound, match="partitions are 0 to 0"):
         topics.read("t", 1, 0)

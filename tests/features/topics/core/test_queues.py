@@ -311,13 +311,13 @@ async def test_settings_that_a_queue_would_ignore_are_refused(node, topics):
     await topics.create("plain")
     await topics.create_group("plain", "g", mode=model.PARTITIONED)
     for refused, text in (
-        (lambda: topics.create("u", queue=True, max_age_ms=1), "no retention limit"),
-        (lambda: topics.configure("t", max_messages=1), "no retention limit"),
+        (lambda: topics.create("u", queue=True, max_age_ms=1), "cannot have a retention limit"),
+        (lambda: topics.configure("t", max_messages=1), "cannot have a retention limit"),
         (lambda: topics.create_group("t", "p", mode=model.PARTITIONED), "cannot be partitioned"),
         (lambda: topics.publish_batch("plain", [TopicMessage(b"")], b"", 0, delay_ms=1), "not a queue"),
         (lambda: topics.drop("plain", "g", "0/0"), "tracks no single jobs"),
         (lambda: topics.retry("t", "g", "17"), "such as 0/17"),
-        (lambda: topics.nack("t", "g", [], reason=b"x"), "must be text"),
+        (lambda: topics.nack("t", "g", [], reason=b"x"), "must be a string"),
     ):
         with pytest.raises(errors.InvalidArgument, match=text):
             await refused()

@@ -45,16 +45,16 @@ def after_a_valid_message(**fields: Any) -> dict[str, Any]:
         ("publish", after_a_valid_message(upload=UNKNOWN), "has expired"),
         ("publish", after_a_valid_message(key=bytes(1025)), "key is too long: 1025"),
         ("publish", after_a_valid_message(headers={"a": "text"}), "must be bytes"),
-        ("publish", after_a_valid_message(headers={"a": bytes(16_384)}), "at most 32 headers"),
+        ("publish", after_a_valid_message(headers={"a": bytes(16_384)}), "more than 32 headers"),
         ("publish", {"messages": [{"payload": b""}] * 1001}, "split it"),
-        ("upload", {"data": b"a", "upload": UNKNOWN, "offset": MIB}, "no upload ends"),
+        ("upload", {"data": b"a", "upload": UNKNOWN, "offset": MIB}, "cannot continue the upload"),
         ("upload", {"data": b"a", "upload": UNKNOWN, "offset": 64 * MIB}, "at most 64 MiB"),
         ("download", {"upload": b"a"}, "16 bytes"),
         ("download", {"upload": UNKNOWN}, "was removed"),
         ("read", {"offsets": [0], "id": 999}, "created again"),
-        ("configure_group", {"group": "g", "mode": "partitioned"}, "always competing"),
+        ("configure_group", {"group": "g", "mode": "partitioned"}, "mode of group g, which is competing"),
         ("delete_group", {"group": "other"}, "no group"),
-        ("join", {"group": "g", "name": "a"}, "has no members"),
+        ("join", {"group": "g", "name": "a"}, "cannot join a competing group"),
         ("receive", {"group": "p"}, "join it"),
     ],
 )
@@ -77,7 +77,7 @@ async def test_topics_groups_members_and_payloads_are_bounded(node: Node, topics
         async with trio.open_nursery() as nursery:
             for number in range(count):
                 nursery.start_soon(add, f"n{number}")
-        with pytest.raises(errors.AspenError, match=r"(has|may have) at most"):
+        with pytest.raises(errors.AspenError, match=r"cannot have more than|may have at most"):
             await add("more")
 
     await topics.create("t")
