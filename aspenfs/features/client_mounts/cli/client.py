@@ -34,11 +34,13 @@ def line_options(command: F) -> F:
         type=Duration("ttl", allows_zero=False),
         default="32d",
         show_default=True,
-        help="The token expires if it is not used for this long.",
+        help="Expire the token if it is not used for this long.",
     )
     quiet = click.option("-q", "--quiet", is_flag=True, help="Print only the credentials.")
     owner = click.option(
-        "--owner", metavar="WHO", help="Its owner: disabling or revoking that person applies to it too."
+        "--owner",
+        metavar="WHO",
+        help="Set the client's owner. Disabling or revoking that person also applies to the client.",
     )
     return ttl(address_option(owner(quiet(command))))
 
@@ -138,7 +140,7 @@ def add(
     "--overlap",
     "overlap_s",
     type=Duration(allows_zero=False, unit_ms=1000),
-    help="The old token works for this long, such as 7d. Default: it is revoked at once, as after a theft.",
+    help="Keep the old token valid for this long, such as 7d. Default: revoke it at once, as after a theft.",
 )
 @line_options
 @json_option
@@ -253,7 +255,9 @@ def evict(settings: GlobalOptions, which: str, as_json: bool) -> None:
         evicted = control.call("client.evict", name=which).result
     _warn_silent(evicted)
     if not (evicted["sessions"] or evicted.get("files")):
-        raise Failure(f"{which} has no session", advice="`aspen client list` shows them", name="NotFound")
+        raise Failure(
+            f"{which} has no session", advice="`aspen client list` shows the sessions", name="NotFound"
+        )
     if as_json:
         print_json({**evicted, "sessions": [_session_json(session) for session in evicted["sessions"]]})
         return

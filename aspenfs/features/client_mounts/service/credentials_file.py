@@ -40,7 +40,9 @@ def read(path: Path) -> ClientCredentials:
 
 def _login(text: bytes, file: os.stat_result) -> ClientLogin:
     if file.st_uid not in (0, os.geteuid()) or file.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-        raise errors.InvalidArgument("other users can write it, and so choose what a login reads or runs")
+        raise errors.InvalidArgument(
+            "the file is writable by other users, who could choose what a login reads or runs"
+        )
     with suppress(ValueError):
         match json.loads(text):
             case {
@@ -51,7 +53,7 @@ def _login(text: bytes, file: os.stat_result) -> ClientLogin:
                 "certificate": [] | [str(), str()] as certificate,
             } if method in METHODS:
                 return ClientLogin(method, path, role, tuple(source), tuple(certificate))
-    raise errors.InvalidArgument("it has neither a token nor a login: `aspen attach --method` adds one")
+    raise errors.InvalidArgument("the file has neither a token nor a login: `aspen attach --method` adds one")
 
 
 def write(path: Path, saved: ClientCredentials) -> None:

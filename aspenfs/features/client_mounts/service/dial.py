@@ -120,12 +120,12 @@ async def _greet(
 ) -> tuple[memoryview, list[bytes]]:
     """Sends a greeting, which has a secret, if the member's certificate is valid. Returns like `_answer`."""
     if stream.peer_expires_s() <= time.time():
-        raise errors.PeerRefused("its certificate has expired by the clock of this host")
+        raise errors.PeerRefused("the member's certificate has expired according to this host's clock")
     await stream.send([frames.encode(kind, (protocol.MAGIC, (protocol.VERSION,), *fields))])
     try:
         return await _answer(stream, wanted)
     except errors.ProtocolError as error:
-        raise errors.NotSupported(f"its release may be too old to serve clients: {error}") from None
+        raise errors.NotSupported(f"the member's release may be too old to serve clients: {error}") from None
 
 
 async def check(given: ClientCredentials) -> None:
@@ -159,7 +159,7 @@ async def _exchange(
             await stream.handshake()
             waiting.deadline += _ADMISSION_S
             return stream, await ask(stream)
-        raise errors.PeerUnreachable("no answer in time")
+        raise errors.PeerUnreachable("the member did not respond in time")
     except BaseException as error:
         stream.close()
         if isinstance(error, Broken):
@@ -174,5 +174,5 @@ async def _answer(stream: TlsStream, wanted: PeerFrameType) -> tuple[memoryview,
     if kind == PeerFrameType.REFUSED:
         raise frames.decode_refusal(payload)
     if kind != wanted:
-        raise errors.ProtocolError(f"a frame of type {kind} was not expected")
+        raise errors.ProtocolError(f"unexpected frame of type {kind}")
     return payload, [bytes(frame) for frame in more]

@@ -38,5 +38,7 @@ class SessionDirectories:
             if path not in self._tables.get(name, ()):
                 count += 1
             if count > _RESTORED_MAX:
-                raise errors.NoSpace("this client has too many empty directories of secrets")
+                raise errors.NoSpace(
+                    f"this client has too many empty directories in secrets/ (limit {_RESTORED_MAX})"
+                )
             dict.__setitem__(self.table(name), path, value)  # this bypasses the notice

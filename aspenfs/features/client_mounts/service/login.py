@@ -136,4 +136,4 @@ async def log_out(token: str, addresses: Sequence[str], fingerprints: Sequence[b
 async def _read(source: ProofSource) -> str:
     with trio.move_on_after(COMMAND_S + 1):
         return (await trio.to_thread.run_sync(source.read, abandon_on_cancel=True)).strip()
-    raise errors.InvalidArgument(f"{source} was not read in time")
+    raise errors.InvalidArgument(f"timed out reading {source}")

@@ -192,7 +192,7 @@ class ClientOutageReads:
 
     def warnings(self) -> list[conditions.Finding]:
         """Returns a cause and advice during an outage."""
-        advice = "bring a member with a quorum back"
+        advice = "restore the connection to a member that has a quorum"
         if self.serves_copy:
             end = utc(time.time_ns() + int(self._left_s() * 10**9))
             cause = f"outage_reads: the mount serves reads from its cache until {end}"

@@ -96,7 +96,7 @@ class WatchedInodes:
         async with self._lock:
             self._forget(key)
             if len(self._watches) >= WATCHES_MAX:
-                raise errors.Overloaded(f"a client may have at most {WATCHES_MAX} watches")
+                raise errors.Overloaded(f"a client cannot have more than {WATCHES_MAX} watches")
             feed = self._feed
             is_secret = known.path.tree == SECRETS
             path = source.path_of(known.ino) if has_names or is_secret else ()
@@ -107,7 +107,7 @@ class WatchedInodes:
             watch = _Watch(key, known, source, has_names, path, since or now, {}, is_behind, weight)
             shown = await watch.read(WATCHED_NAMES_MAX - self._name_count)
             if not shown or not known.is_inside():
-                raise errors.NotFound("this inode is gone")
+                raise errors.NotFound("the inode no longer exists")
             self._watches[key] = watch
             self._position = min(self._position or now, watch.since)
             source.count_watch(known.ino, weight)
@@ -142,7 +142,7 @@ class WatchedInodes:
         now_s = time.monotonic()
         for key, name, age_ms in places:
             if (watch := self._watches.get(key)) is None or name not in watch.shown:
-                raise errors.Conflict("the client has not yet received a change of this watch")
+                raise errors.Conflict("the client has not yet received a change for this watch")
             tree = watch.known.path.tree
             shared_name = watch.source.shared_name(watch.known.ino, name)
             names.append((tree, shared_name))

@@ -22,5 +22,5 @@ def test_a_login_is_refused_from_a_file_that_others_can_write(tmp_path):
     credentials_file.write(path := tmp_path / "client", MADE)
     assert credentials_file.read(path) == MADE
     path.chmod(0o620)
-    with pytest.raises(errors.InvalidArgument, match="other users can write"):
+    with pytest.raises(errors.InvalidArgument, match="writable by other users"):
         credentials_file.read(path)

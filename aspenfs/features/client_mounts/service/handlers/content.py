@@ -67,7 +67,7 @@ async def resize_draft(call: ClientCall, handle: int, size: int) -> None:
     """Implements ftruncate(2) of a secret. By now its path may name another secret, or none."""
     opened = call.writable(handle, size)
     if not isinstance(opened.target, SecretWriter):
-        raise errors.BadHandle("not an open secret")
+        raise errors.BadHandle("the handle does not refer to an open secret")
     await opened.target.check_write()
     await _change_data(call, opened, opened.target.truncate(size))
 
@@ -81,7 +81,7 @@ async def write_behind(call: ClientCall, handle: int, offset: int, data: bytes, 
         raise opened.failure.with_traceback(None)
     try:
         if await write(call, handle, offset, data, appends) < len(data):
-            raise errors.TooLarge("the file cannot grow any more")
+            raise errors.TooLarge("the file has reached its maximum size")
     except errors.AspenError as error:
         opened.failure = error
         raise
@@ -116,7 +116,7 @@ async def store(
     wanted = SetAttr(*fields)
     opened = call.writable(handle, 0)
     if max(kept or 0, wanted.size or 0, *(start + len(data) for start, data in spans)) > VALUE_BYTES_MAX:
-        raise errors.TooLarge(f"a value may have at most {VALUE_BYTES_MAX} bytes")
+        raise errors.TooLarge(f"the value is too large: the limit is {VALUE_BYTES_MAX} bytes")
     if wanted._replace(size=None) != SetAttr():
         wanted = (await attributes.check_attributes(call, handle, wanted))._replace(size=wanted.size)
     try:
@@ -148,7 +148,7 @@ async def copy(
     target = call.writable(handle, target_offset)
     length = min(length, _COPY_BYTES_MAX, FILE_BYTES_MAX - max(offset, target_offset))
     if source.number == target.number and abs(offset - target_offset) < length:
-        raise errors.InvalidArgument("the ranges overlap")
+        raise errors.InvalidArgument("the source and target ranges overlap")
     if length <= 0:
         return 0
     copy = source.target.copy(offset, target.target, target_offset, length, True)
@@ -187,5 +187,5 @@ async def fsync(call: ClientCall, handle: int, data_only: bool) -> DraftCopy | N
 
 def _key(opened: Opened) -> KeyFile:
     if not isinstance(opened.target, KeyFile):
-        raise errors.BadHandle("not an open key")
+        raise errors.BadHandle("the handle does not refer to an open key")
     return opened.target

@@ -132,7 +132,7 @@ async def reclaim(
     session = call.session
     file, tree, _ = _lock(call, handle, WireLock(0, False, False, 0, 0, 0))
     if not session.tag:
-        raise errors.NoLocks("this session has not begun with a recovery")
+        raise errors.NoLocks("the session was not opened with recovery support")
     sharers = list[int]()
     if isinstance(tree, SecretsTree):
         named = [handle, *{sharer for choice in choices for sharer, _ in choice}]

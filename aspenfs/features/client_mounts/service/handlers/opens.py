@@ -153,7 +153,7 @@ async def reopen(call: ClientCall, reference: Reference, handle: int, flags: int
 async def _reopen_secret(call: ClientCall, known: Known, handle: int, flags: int) -> None:
     """Gives an open secret a handle without a value, through which the client reclaims its locks."""
     if not (call.session.locks_secrets and isinstance(known.scope, SecretsScope) and known.is_inside()):
-        raise errors.Lost("this open secret was in the memory of another daemon")
+        raise errors.Lost("cannot reopen the secret: its open handle was lost with the previous daemon")
     with call.session.opening():
         target = await known.scope.tree.files.open_for_locks(known.ino, flags)
     await _add(call, known, handle, flags, target, is_changed=False)
@@ -163,7 +163,7 @@ async def restore_draft(call: ClientCall, reference: Reference, handle: int, fla
     """Reopens a secret for writing, with the client's `copy` of its draft. It stores nothing."""
     known = await call.find(reference, changes=True)
     if not (isinstance(known.scope, SecretsScope) and known.is_inside()):
-        raise errors.Stale("not a secret of this export")
+        raise errors.Stale("the file is not a secret in this export")
     is_removed = flags & os.O_TMPFILE == os.O_TMPFILE  # so the client marks a secret that has lost its name
     with call.session.opening():
         target = await known.scope.tree.files.restore_draft(

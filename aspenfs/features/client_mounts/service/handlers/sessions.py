@@ -35,7 +35,7 @@ async def recover_slots(
 async def settle(call: ClientCall, handle: int) -> tuple[int, int]:
     opened = call.writable(handle, 0)
     if opened.path.tree != FILES:
-        raise errors.BadHandle("not a file in files/")
+        raise errors.BadHandle("the handle does not refer to a file in files/")
     return await settle_file(opened.target)
 
 
