@@ -239,7 +239,9 @@ class _Front:
         try:
             self._tls = _tls_context(certificate, key)
         except (InvalidArgument, OSError) as error:
-            logging.getLogger(__name__).warning("still using the previous certificate: %s", error)
+            logging.getLogger(__name__).warning(
+                "cannot load the new certificate, still using the previous certificate: %s", error
+            )
 
     def drain(self) -> None:
         self._is_draining = True
