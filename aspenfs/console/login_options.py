@@ -17,9 +17,11 @@ _FILE = click.Path(exists=True, dir_okay=False)
 _PROOFS = {"userpass": "password", "jwt": "JWT", "approle": "secret ID", "token": "token"}
 _OPTIONS = (
     click.option(
-        "--path", metavar="NAME", help="Where the method is enabled below auth/. Default: its name."
+        "--path",
+        metavar="NAME",
+        help="The mount path of the auth method below auth/. Default: the method's name.",
     ),
-    click.option("--role", metavar="NAME", help="The role; for approle, its role ID."),
+    click.option("--role", metavar="NAME", help="The role to log in with; for approle, its role ID."),
     click.option("--proof-file", metavar="FILE", help="Read the JWT or other proof from FILE."),
     click.option("--proof-env", metavar="NAME", help="Read the proof from this environment variable."),
     click.option(
@@ -53,7 +55,7 @@ class LoginOptions(NamedTuple):
         count = sum(source is not None for source in (self.proof_file, self.proof_env, self.proof_command))
         count_max = int(method in _PROOFS)
         if count > count_max:
-            takes = "one" if method in _PROOFS else "none"
+            takes = "only one" if method in _PROOFS else "none"
             raise click.UsageError(f"{method} takes {takes} of --proof-file, --proof-env and --proof-command")
         if (method == "cert") != bool(self.client_cert) or (self.client_key and not self.client_cert):
             raise click.UsageError("--method cert and --client-cert must be used together")

@@ -65,7 +65,7 @@ def path_in_cluster(
             meanings += [itself or target, target]
     first, *others = dict.fromkeys(meanings)
     if others:
-        advice = "It is or was reached by a symbolic link: give the one that you mean."
+        advice = "The path is or was reached by a symbolic link: specify the path that you mean."
         raise _two_meanings(given, first, others[0], advice)
     return first
 

@@ -21,11 +21,15 @@ to_option = click.option(
     "to_ns",
     metavar="TIME",
     type=PAST_TIME,
-    help="Go back to a time: 14:30, 10m, 'yesterday 9:00'.",
+    help="Roll back to TIME, such as 14:30, 10m or 'yesterday 9:00'.",
 )
-dry_run_option = click.option("--dry-run", "-n", is_flag=True, help="Show the effect, and change nothing.")
+dry_run_option = click.option(
+    "--dry-run", "-n", is_flag=True, help="Show what would be rolled back, and change nothing."
+)
 deleted_option = click.option(
-    "--deleted", is_flag=True, help="Restore all that was deleted in a folder, and leave the rest as it is."
+    "--deleted",
+    is_flag=True,
+    help="Restore everything that was deleted in a folder, and leave the rest unchanged.",
 )
 
 
@@ -142,7 +146,7 @@ class RollbackReport:
         left = [] if self._as_json else self._left_to_do()
         advice = "\n".join([advice, *left])
         if missing := counts["not kept"] + counts["failed"]:
-            raise Failure(f"{missing} of {counts.total()} cannot be rolled back", advice=advice)
+            raise Failure(f"{missing} of {counts.total()} entries cannot be rolled back", advice=advice)
         if not (counts["restored"] or counts["unchanged"] or counts["deleted"]):
             raise Failure("there is nothing to roll back", advice=advice, name="NotFound")
         for line in left:

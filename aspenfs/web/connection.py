@@ -186,7 +186,7 @@ class HttpConnection:
                 await self._stream.send_all(rest[:HTTP_SEND_BYTES])
             if time_limit.cancelled_caught:
                 self.abort()
-                raise trio.BrokenResourceError("the client is not reading")
+                raise trio.BrokenResourceError("timed out sending the response: the client is not reading")
             rest = rest[HTTP_SEND_BYTES:]
             if not rest:
                 return

@@ -153,7 +153,7 @@ class ConnectionLimiter:
         ):
             if count >= max(1, most * self.limit // HTTP_CONNECTIONS_MAX):
                 raise Overloaded(
-                    f"this {whose} has {count} receives and streams in progress, which is its limit"
+                    f"this {whose} has reached its limit of {count} concurrent receives and streams"
                 )
         self._lasting[holder] += 1
         try:

@@ -255,7 +255,7 @@ async def _next_client(
     except OSError as error:
         if error.errno not in _EXHAUSTED:
             raise
-        log.warning("http: new clients wait: %s", error.strerror)
+        log.warning("http: cannot accept new connections: %s", error.strerror)
         await trio.sleep(_EXHAUSTED_S)
         return None
     with ExitStack() as unless_admitted, suppress(trio.ClosedResourceError, OSError):

@@ -77,7 +77,7 @@ def _locked_logins(settings: GlobalOptions, accessors: Mapping[str, str]) -> lis
 @declare(Property.NODE_FIRST, Property.DESTRUCTIVE)
 @click.command(epilog=f"\b\nExample:\n  aspen account remove wrnog\n\n{EXIT_CODES_HELP}")
 @click.argument("name")
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.pass_obj
 def remove(settings: GlobalOptions, name: str, yes: bool) -> None:
     """Remove a person who has never signed in, such as after a mistyped invitation. For administrators.

@@ -31,7 +31,7 @@ With --json: {{"name", "admin"}}, or without NAME a list of names.
 {EXIT_CODES_HELP}"""
 )
 @click.argument("name", required=False)
-@click.option("--remove", is_flag=True, help="Take the role away.")
+@click.option("--remove", is_flag=True, help="Remove the administrator role from NAME.")
 @json_option
 @click.pass_obj
 def admin(settings: GlobalOptions, name: str | None, remove: bool, as_json: bool) -> None:
@@ -64,7 +64,7 @@ def _checked_group(settings: GlobalOptions) -> Mapping[str, Any]:
     group = _lookup(settings, "group", name=ADMINISTRATORS)
     if group and ADMINISTRATORS not in group["policies"]:
         raise Failure(
-            f"the group {ADMINISTRATORS} lacks the policy of that name, so its members are not "
+            f"the group {ADMINISTRATORS} does not have the policy {ADMINISTRATORS}, so its members are not "
             "administrators",
             advice=f"check its members, and run `aspen identity group {ADMINISTRATORS} "
             f"--policies {ADMINISTRATORS}` and then `aspen account admin NAME`",

@@ -58,7 +58,8 @@ def log_in(send: Send, mount: str, role: str | None, port: int) -> Mapping[str, 
         listener = _Listener(("127.0.0.1", port), _Callback)
     except OSError as error:
         raise Failure(
-            f"port {port}: {error.strerror}", advice="choose another port with --callback-port"
+            f"cannot listen on port {port}: {error.strerror}",
+            advice="choose another port with --callback-port",
         ) from None
     with listener:
         wanted = {"redirect_uri": redirect, "client_nonce": nonce, **({"role": role} if role else {})}
@@ -68,7 +69,7 @@ def log_in(send: Send, mount: str, role: str | None, port: int) -> Mapping[str, 
         if not (url.startswith(("https://", "http://")) and url.isprintable() and listener.state):
             raise Failure(
                 f"auth/{mount} does not offer a browser login for this role",
-                advice=f"check --role, and that its allowed_redirect_uris has {redirect}",
+                advice=f"check --role, and that its allowed_redirect_uris includes {redirect}",
             )
         click.echo(f"log in with your browser; if none opens, go to:\n  {url}", err=True)
         threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()  # some wait for its end
@@ -78,7 +79,7 @@ def log_in(send: Send, mount: str, role: str | None, port: int) -> Mapping[str, 
                 raise Failure(f"the browser did not return to {redirect} within {_WAIT_S} s")
             listener.handle_request()
     if "code" not in query:
-        cause = query.get("error_description") or query.get("error", "it sent no authorization code")
+        cause = query.get("error_description") or query.get("error", "no authorization code was sent")
         advice = (
             "remove that scope from the role's oidc_scopes" if query.get("error") == "invalid_scope" else ""
         )

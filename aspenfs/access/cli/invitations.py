@@ -42,42 +42,56 @@ For a new person, "install" is the line that installs `aspen`, or null without H
 )
 @click.argument("name")
 @click.option(
-    "--group", "groups", multiple=True, metavar="NAME", help="An additional group, created if missing."
+    "--group",
+    "groups",
+    multiple=True,
+    metavar="NAME",
+    help="Also add the user to this group, creating it if needed.",
 )
-@click.option("--admin", is_flag=True, help="Make them an administrator, as `aspen account admin` does.")
+@click.option("--admin", is_flag=True, help="Make the user an administrator, as `aspen account admin` does.")
 @click.option(
-    "--guest", "is_guest", is_flag=True, help="Keep them out of `people`: they see only what is shared."
+    "--guest",
+    "is_guest",
+    is_flag=True,
+    help="Invite a guest, who does not join `people` and sees only what is shared.",
 )
-@click.option("--read", multiple=True, metavar="REPO", help="With --guest: they may clone and browse it.")
-@click.option("--write", multiple=True, metavar="REPO", help="With --guest: they may also push and review.")
+@click.option("--read", multiple=True, metavar="REPO", help="With --guest: allow cloning and browsing REPO.")
+@click.option(
+    "--write",
+    multiple=True,
+    metavar="REPO",
+    help="With --guest: also allow pushing to and reviewing in REPO.",
+)
 @click.option(
     "--until",
     metavar="WHEN",
     callback=typed_end_date,
-    help="End their access after a last day such as 2030-01-31, or a duration such as 2w.",
+    help="End the user's access after a date such as 2030-01-31, or a duration such as 2w.",
 )
 @click.option(
-    "--same-person", is_flag=True, help="Let them take over the repository roles that NAME already has."
+    "--same-person", is_flag=True, help="Let the user take over the repository roles that NAME already has."
 )
 @click.option(
     "--link-account",
     "links_account",
     is_flag=True,
-    help="The Unix account NAME is theirs: link it, so that it has all their rights. Implies --same-person.",
+    help="Link the Unix account NAME, giving it all the user's rights. Implies --same-person.",
 )
-@click.option("--reset", is_flag=True, help="Create a link for an existing user, who may be METHOD:NAME.")
+@click.option(
+    "--reset", is_flag=True, help="Create a password reset link for an existing user (NAME or METHOD:NAME)."
+)
 @click.option(
     "--sign-out",
     "signs_out",
     is_flag=True,
     help="With --reset: revoke their password and logins now, with child tokens and leased certificates.",
 )
-@click.option("--withdraw", is_flag=True, help="Invalidate the person's link.")
+@click.option("--withdraw", is_flag=True, help="Invalidate the user's invitation link.")
 @click.option(
     "--ttl",
     "ttl_s",
     type=Duration(needs_unit=True, allows_zero=False, unit_ms=1000),
-    help="How long the link works.  [default: 3d]",
+    help="How long the link stays valid.  [default: 3d]",
 )
 @click.option(
     "--url", metavar="URL", help="The address at which the person reaches the web pages, such as a proxy's."
@@ -116,15 +130,17 @@ def invite(
         until=until,
     )
     if (read or write) and not is_guest:
-        raise click.UsageError("--read and --write need --guest: give others a role with `aspen forge set`")
+        raise click.UsageError(
+            "--read and --write require --guest: give other users a role with `aspen forge set`"
+        )
     if is_guest and (reset or withdraw):
-        raise click.UsageError("--guest is only for a new person")
+        raise click.UsageError("--guest cannot be combined with --reset or --withdraw")
     if is_guest and (admin or links_account):
         raise click.UsageError("--admin and --link-account would let a guest read other repositories")
     changes_groups = groups or admin
     if withdraw:
         if changes_groups or reset or ttl_s or url:
-            raise click.UsageError("--withdraw takes no other option but --json")
+            raise click.UsageError("--withdraw cannot be combined with any option except --json")
         _withdraw(settings, name, as_json)
         return
     if reset and changes_groups:
@@ -155,13 +171,17 @@ def _check_options_of_mode(
 ) -> None:
     """Raises UsageError for an option that needs a new person or --reset, and lacks it."""
     if same_person and not is_new:
-        raise click.UsageError("--same-person is only for a new person")
+        raise click.UsageError("--same-person can only be used when inviting a new user")
     if links_account and not is_new:
-        raise click.UsageError("--link-account is only for a new person: use `aspen identity link`")
+        raise click.UsageError(
+            "--link-account can only be used when inviting a new user: use `aspen identity link`"
+        )
     if signs_out and not reset:
         raise click.UsageError("--sign-out needs --reset")
     if until and not is_new:
-        raise click.UsageError("--until is only for a new person: use `aspen identity until`")
+        raise click.UsageError(
+            "--until can only be used when inviting a new user: use `aspen identity until`"
+        )
 
 
 def _confirm_link(settings: GlobalOptions, name: str, groups: Sequence[str]) -> None:
@@ -261,6 +281,6 @@ def _address(settings: GlobalOptions, given: str | None) -> LoginAddress:
     if not address.url:
         raise Failure(
             "the address of the web pages is unknown, so nobody could open the link",
-            advice="name it with --url, or serve the pages by `aspen setup` or the mount option http=",
+            advice="specify it with --url, or enable the pages with `aspen setup` or the mount option http=",
         )
     return address

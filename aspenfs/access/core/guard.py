@@ -34,7 +34,7 @@ def guarded_prefix(keys: KeyDirectories, given: bytes) -> bytes:
     if not keys.ownership(prefix):
         if keys.is_key(prefix[:-1]):
             raise errors.NotADirectory(
-                f"{shown_path(prefix)[:-1]} is a key: name its directory, or use chmod"
+                f"{shown_path(prefix)[:-1]} is a key, not a directory: specify its directory, or use chmod"
             )
         plain = b"".join(name + b"/" for name in prefix.split(b"/") if name)
         if b"" in names and keys.ownership(plain):

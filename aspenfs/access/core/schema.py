@@ -170,7 +170,7 @@ class ApiRoute:
         if operation is SecretsOperation.CREATE and operation not in self.verbs:
             operation = SecretsOperation.UPDATE
         if operation not in self.verbs:
-            raise errors.NotSupported(f"unsupported operation: this path has {', '.join(self.verbs)}")
+            raise errors.NotSupported(f"unsupported operation: this path supports {', '.join(self.verbs)}")
         return self.verbs[operation]
 
 

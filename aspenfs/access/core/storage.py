@@ -235,7 +235,7 @@ class SealedStorage:
                 _NONCE, record.value[HEADER_BYTES:], self._associated(path, record.value)
             )
         except InvalidTag:
-            raise _damaged(self._key(path), "it cannot be decrypted") from None
+            raise _damaged(self._key(path), "the value cannot be decrypted") from None
 
     def _associated(self, path: str, header: bytes) -> bytes:
         return self._bound + header[:HEADER_BYTES] + path.encode()
@@ -307,7 +307,7 @@ class SealedStorage:
                 return result.revision
             if not await self._has_new_keyring(guards):
                 slots.fence()  # raises OutcomeUnknown if the cause is that the client has reconnected
-                raise errors.Conflict("another request changed it at the same time")
+                raise errors.Conflict("another request changed the entry at the same time")
 
     async def _has_new_keyring(self, guards: Sequence[Compare]) -> bool:
         """Refreshes the keyring, and returns whether it has changed since `guards` were read.
@@ -344,7 +344,7 @@ def term_of(value: bytes) -> int:
 
 def derivation_of(value: bytes) -> Derivation:
     if len(value) < OVERHEAD_BYTES or value[0] != _FORMAT:
-        raise _damaged(b"s/", "unknown format for this release")
+        raise _damaged(b"s/", "the value has an unknown format, which this release cannot read")
     return int.from_bytes(value[1:5], "big"), value[5:HEADER_BYTES]
 
 

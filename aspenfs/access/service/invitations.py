@@ -66,7 +66,7 @@ class PasswordLogin(NamedTuple):
         """Parses USER or METHOD:USER. Raises InvalidArgument."""
         method, _, user = given.rpartition(":")
         if len(method) > _METHOD_CHARS_MAX or not method.isprintable():
-            raise errors.InvalidArgument("name: give USER or METHOD:USER")
+            raise errors.InvalidArgument("name: must have the form USER or METHOD:USER")
         return cls(method or "userpass", names.checked(user.lower(), "name"))
 
     @property
@@ -152,19 +152,19 @@ async def _guest_shares(core: AccessCore, by: CallerCredentials, params: JSON) -
     wanted += [RepositoryShare(name, may_write=True) for name in fields.texts(params, "write")]
     if wanted and not fields.boolean(params, "guest", False):
         raise errors.InvalidArgument(
-            "nobody was added, since only a guest is invited to single repositories: "
+            "cannot add the user: only guests can be invited to individual repositories; "
             "invite them as a guest, or name no repository"
         )
     if len(wanted) > _GUEST_REPOSITORIES_MAX:
         raise errors.InvalidArgument(
-            f"a guest can be invited to {_GUEST_REPOSITORIES_MAX} repositories at most"
+            f"a guest cannot be invited to more than {_GUEST_REPOSITORIES_MAX} repositories"
         )
     by_name = {}  # writing comes last, so it wins for a repository that is named twice
     for share in wanted:
         try:
             name = await core.repository_roles(by).check(share.repository)
         except errors.NotFound as error:
-            raise errors.InvalidArgument(f"nobody was added, since {error}") from None
+            raise errors.InvalidArgument(f"cannot add the user: {error}") from None
         by_name[name] = share._replace(repository=name)
     return list(by_name.values())
 
@@ -173,22 +173,20 @@ async def _check_stays_guest(core: AccessCore, name: str, groups: list[str], *, 
     """Raises InvalidArgument if a guest would read all open repositories in some other way."""
     if links_account:
         raise errors.InvalidArgument(
-            "nobody was added, since a Unix account reads every open repository: do not link one to a guest"
+            "cannot link a Unix account to a guest: a Unix account reads every open repository"
         )
     opened = core.opened()
     sources = {f"the existing identity {name}": await opened.people.named(name)}
     for group in groups:
         if group.lower() == EVERYBODY:  # it may not exist yet
-            raise errors.InvalidArgument(f"nobody was added, since a guest stays out of @{EVERYBODY}")
+            raise errors.InvalidArgument(f"a guest cannot be a member of @{EVERYBODY}")
         if group_id := opened.identities.index.named(GROUP, group):
             sources[f"@{group}"] = await opened.people.in_groups([group_id])
     for source, person in sources.items():
         login = CallerIdentity(name=name, entity=person.name, person=person, policies=())
         subject = Subject(login, await opened.policies.acl(login))
         if decide(subject, SecretsOperation.READ, _ANY_REPOSITORY).is_allowed:
-            raise errors.InvalidArgument(
-                f"nobody was added, since {source} may read every open repository, which a guest must not"
-            )
+            raise errors.InvalidArgument(f"cannot add the guest: {source} may read every open repository")
 
 
 async def common_rights(core: AccessCore) -> str:
@@ -263,17 +261,15 @@ async def _check_linkable(core: AccessCore, name: str) -> None:
     """Raises unless a member has the Unix account `name`, and no other identity is linked to it."""
     uids = (await find_accounts(core, name)).uids.values()
     if not uids:
-        raise errors.InvalidArgument(
-            f"nobody was added, since no member that answers has a Unix account {name}"
-        )
+        raise errors.InvalidArgument(f"cannot add the user: no reachable member has a Unix account {name}")
     index = core.opened().identities.index
     for uid in uids:
         if uid == 0:
-            raise errors.InvalidArgument(f"nobody was added, since the Unix account {name} is root")
+            raise errors.InvalidArgument(f"cannot add the user: the Unix account {name} is root")
         owner_id = index.of_account(uid, name)
         if owner_id and owner_id != index.named(ENTITY, name):
             raise errors.AlreadyExists(
-                f"nobody was added, since the Unix account {name} belongs to {index.name_of(owner_id)}"
+                f"cannot add the user: the Unix account {name} belongs to {index.name_of(owner_id)}"
             )
 
 
@@ -292,7 +288,7 @@ async def _check_no_namesake(core: AccessCore, name: str) -> list[str]:
         where = ", ".join(accounts.uids)
         cause = f"there is a Unix account {name} on {where}, whose repository roles this person would get"
     elif await core.has_repository_role(name):
-        cause = f"a repository gives a role to the name {name} already, and this person would get it"
+        cause = f"a repository gives a role to the name {name} already, and this person would inherit it"
     else:
         return notes
     raise errors.AlreadyExists(
@@ -407,12 +403,12 @@ async def _existing(core: AccessCore, login: PasswordLogin) -> tuple[EngineMount
 def _ttl_s(params: JSON) -> int:
     ttl_s = fields.duration_s(params, "ttl") or TTL_S
     if not 0 < ttl_s <= TTL_S_MAX:
-        raise errors.InvalidArgument(f"a link can be valid for at most {TTL_S_MAX // 86400} days")
+        raise errors.InvalidArgument(f"a link cannot be valid for more than {TTL_S_MAX // 86400} days")
     return ttl_s
 
 
 def _check_fields(params: JSON, *known: str) -> None:
     if unknown := params.keys() - known:
         raise errors.InvalidArgument(
-            f"no field is called {min(unknown)!r:.40}; there are {', '.join(known)}"
+            f"no field is called {min(unknown)!r:.40}; the valid fields are {', '.join(known)}"
         ).because(Reason.UNKNOWN_FIELD)

@@ -40,16 +40,16 @@ async def remove(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
         by, SecretsOperation.UPDATE, _LOOKUP, lambda who: who.may(SecretsOperation.UPDATE, _LOOKUP)
     )
     if unknown := params.keys() - {"name"}:
-        raise errors.InvalidArgument(f"no field is called {min(unknown)!r:.40}; there is only name").because(
-            Reason.UNKNOWN_FIELD
-        )
+        raise errors.InvalidArgument(
+            f"no field is called {min(unknown)!r:.40}; the only valid field is name"
+        ).because(Reason.UNKNOWN_FIELD)
     name = fields.text(params, "name")
     resolved = await resolve(core, name)
     if resolved is None:
         raise unknown_name(core, name)
     holder = resolved.holder
     if not (resolved.is_exact and holder.ids):
-        raise errors.NotFound(f"no person is called {name[:100]!r} now: `aspen account list` shows them")
+        raise errors.NotFound(f"no user is currently named {name[:100]!r}: see `aspen account list`")
     users = [login for login in holder.logins if login.mount.type == "userpass"]
     paths = [
         *(f"{user.mount.path}/users/{user.name}" for user in users),
@@ -60,7 +60,7 @@ async def remove(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON:
         for path in paths:
             who.require(_DELETE, path)
         if use := await _use_of_name(core, holder) or await _use_in_trail(core, caller, who, holder):
-            raise errors.NotPermitted(f"{holder.name} is not removed, since {use}: offboard them instead")
+            raise errors.NotPermitted(f"cannot remove {holder.name}, since {use}: offboard them instead")
         for path in paths:
             await core.request(by, _DELETE, path, {})
     return {"name": holder.name}
@@ -83,7 +83,7 @@ async def _use_of_name(core: AccessCore, holder: Holder) -> str:
         return "a Unix account has their name"
     if accounts.silent_hosts:
         raise errors.Unavailable(
-            f"nobody was removed, since {accounts.silent_hosts[0]} has not answered: try again"
+            f"cannot remove the user: {accounts.silent_hosts[0]} did not respond: try again"
         )
     if index.has_row(TOKENS, f"role/forge-{name}"):
         return "a forge token has their name"
@@ -118,7 +118,7 @@ async def _use_in_trail(core: AccessCore, caller: Subject, who: Authorizer, hold
             return "they have signed in"
     if summary["missing"]:
         raise errors.Unavailable(
-            f"nobody was removed, since {min(summary['missing'])} has not answered: try again"
+            f"cannot remove the user: {min(summary['missing'])} did not respond: try again"
         )
     if summary["gaps"] or len(records) >= _RECORDS_MAX:
         return "the audit trail cannot show that they have never signed in"

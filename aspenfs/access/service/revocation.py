@@ -129,7 +129,7 @@ async def _resolved(core: AccessCore, params: JSON) -> Resolved:
     if resolved is None:
         raise unknown_name(core, name)
     if resolved.holder.many:
-        raise errors.NotFound(f"{name} stands for {resolved.holder.many}: name one of them")
+        raise errors.NotFound(f"{name} refers to {resolved.holder.many}: name one of them")
     return resolved
 
 
@@ -202,7 +202,7 @@ async def _sign_out(
     who = await _permit(core, by)
     if unknown := params.keys() - {"name", "accessor"}:
         raise errors.InvalidArgument(
-            f"no field is called {min(unknown)!r:.40}; there are name and accessor"
+            f"no field is called {min(unknown)!r:.40}; the valid fields are name and accessor"
         ).because(Reason.UNKNOWN_FIELD)
     only = fields.text(params, "accessor") if "accessor" in params else None
     holder, notes, _ = await _resolved(core, params)
@@ -233,12 +233,12 @@ async def _revoke(
     """
     who = await _permit(core, by)
     if unknown := params.keys() - {"name"}:  # ignoring it could end more than a newer client has asked for
-        raise errors.InvalidArgument(f"no field is called {min(unknown)!r:.40}; there is only name").because(
-            Reason.UNKNOWN_FIELD
-        )
+        raise errors.InvalidArgument(
+            f"no field is called {min(unknown)!r:.40}; the only valid field is name"
+        ).because(Reason.UNKNOWN_FIELD)
     holder, notes, _ = await _resolved(core, params)
     if holder.uid in (0, core.owner) or holder.names & _UNNAMED:
-        raise errors.InvalidArgument("root's tokens and those without a name are revoked by their accessors")
+        raise errors.InvalidArgument("root's tokens and unnamed tokens must be revoked by their accessors")
     act = Act(ADMIN, "identity.preview" if is_preview else "identity.revoke", {"name": holder.name})
     if spares:
         act = act._replace(params={**act.params, "spare_machines": True})

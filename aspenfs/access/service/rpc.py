@@ -94,7 +94,9 @@ def _admit(call: Call, view: MountView, operation: SecretsOperation, params: Map
     if not isinstance(params.get("path"), str) or not isinstance(params.get("data") or {}, dict):
         raise errors.InvalidArgument("the request's path must be a string, and its data a map")
     if params.get("token") or params.get("wrap_ttl_s"):
-        raise errors.AccessDenied("tokens are for Vault's API: this socket identifies users by their uid")
+        raise errors.AccessDenied(
+            "tokens can only be used with Vault's API: this socket identifies users by their uid"
+        )
     path = clean(params["path"])
     reads = operation in (SecretsOperation.READ, SecretsOperation.LIST)
     is_open_to_users = reads and f"{path}/".startswith(_READ_BY_USERS)

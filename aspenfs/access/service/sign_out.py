@@ -55,7 +55,7 @@ def _chosen_logins(held: Sequence[Held], only: str | None, own: str) -> list[Hel
     if chosen := [login for login in logins if login.accessor == only]:
         return chosen
     raise errors.NotFound(
-        "they have no login with this accessor: it may already have expired or been revoked"
+        "the user has no login with this accessor: it may already have expired or been revoked"
     )
 
 

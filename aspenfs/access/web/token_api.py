@@ -108,7 +108,9 @@ class ApiExchange:
         is_post = method == "POST"
         misplaced = query if is_post else body
         if misplaced:
-            raise errors.InvalidArgument(f"fields belong in the {'body, as JSON' if is_post else 'query'}")
+            raise errors.InvalidArgument(
+                f"fields must be sent in the {'body, as JSON' if is_post else 'query'}"
+            )
         self.fields = parse(body) if is_post else vault.parse_query(query)
 
     async def permit(

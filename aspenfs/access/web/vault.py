@@ -189,7 +189,7 @@ def check_headers(headers: Mapping[str, str]) -> None:
     # A browser sends Origin with each write of a page. By DNS rebinding, a foreign page can reach this host
     # as its own origin and set any other header, so none of those proves that the client is no page.
     if "origin" in headers:
-        raise HTTPException(403, "web pages may not send requests: leave the header Origin out")
+        raise HTTPException(403, "requests from web pages are not allowed: omit the Origin header")
 
 
 def _path(raw: bytes) -> tuple[str, bool]:
@@ -200,9 +200,9 @@ def _path(raw: bytes) -> tuple[str, bool]:
     try:
         path = unquote_to_bytes(raw).decode()
     except UnicodeDecodeError:
-        raise InvalidArgument("the path is not UTF-8") from None
+        raise InvalidArgument("the path is not valid UTF-8") from None
     if _CONTROL.search(path):
-        raise InvalidArgument("the path has control characters")
+        raise InvalidArgument("the path must not contain control characters")
     path = _whole_ocsp(path.removeprefix(PREFIX))
     segments = [segment for segment in path.split("/") if segment]
     if "." in segments or ".." in segments:
@@ -235,7 +235,7 @@ def parse_query(text: bytes) -> JSON:
         )
     except ValueError:
         raise InvalidArgument(
-            f"the query is not UTF-8, or has more than {HTTP_QUERY_FIELDS_MAX} fields"
+            f"the query must be valid UTF-8 with at most {HTTP_QUERY_FIELDS_MAX} fields"
         ) from None
     query: dict[str, Any] = {}
     for name, value in pairs:

@@ -74,7 +74,7 @@ def test_a_warning_precedes_the_recorded_end_and_only_a_new_date_lifts_it():
         await at.login("bob")
         own = CallerCredentials((await at.login("ann"))["client_token"])
         child = (await at("update", "auth/token/create", {}, caller=own)).auth
-        with pytest.raises(errors.InvalidArgument, match="lift the end date"):
+        with pytest.raises(errors.InvalidArgument, match="remove the end date"):
             await at.write("identity/entity/merge", from_entity_ids=[ann], to_entity_id=bob)
         assert await warnings_after(1) == []
         [warning] = await warnings_after(3)

@@ -72,7 +72,7 @@ def test_a_stolen_token_that_is_setting_the_password_does_not_keep_it():
 def test_an_unknown_number_and_the_name_of_the_root_tokens_are_refused():
     async def main():
         secrets = await Secrets().init()
-        with pytest.raises(errors.NotFound, match="nobody is called"):
+        with pytest.raises(errors.NotFound, match="unknown name"):
             await revoke(secrets, "987654")
         with pytest.raises(errors.InvalidArgument, match="accessors"):
             await revoke(secrets, "token:root")

@@ -251,7 +251,7 @@ def test_the_commands_name_holders_credentials_and_rules(site):
     assert "export e has kv/open" in aspen("access check e write kv/open/key")
     for command, said in (
         ("check dee write forge/app", "not among the admins or writers"),
-        ("show nobody-at-all", "nobody is called"),
+        ("show nobody-at-all", "unknown name"),
         ("who forge/none", "no repository"),
         ("who none/app", "no secrets engine"),
         ("who files/a", "decided by file modes"),
@@ -286,8 +286,8 @@ def test_a_search_knows_every_spelling_and_fails_for_what_nothing_knows(site):
     assert "no records" in aspen(f"audit search {auth['accessor']} --until 2001-01-01")
     assert "was deleted" in aspen("access show carl", REFUSED)
     for name, said in {
-        "my-password": "nobody is",
-        "987654": "nobody is",
+        "my-password": "unknown name",
+        "987654": "unknown name",
         "secret/typo": "no record has",
     }.items():
         assert said in aspen(f"audit search {name}", REFUSED)
@@ -338,7 +338,7 @@ def test_each_name_that_a_command_prints_is_taken_by_the_reports(site):
     for name in ("@namers", "@daemon", "named:all"):
         assert "name one of them" in aspen(f"identity revoke {name}", REFUSED)
     for name in ("@typo", "@987654", "named:typo"):
-        assert "nobody is called" in aspen(f"audit search {name}", REFUSED)
+        assert "unknown name" in aspen(f"audit search {name}", REFUSED)
     admin.call("forge.delete", name="named")
 
 
@@ -407,7 +407,7 @@ def test_people_without_an_identity_can_be_disabled_and_no_guess_gives_a_right(s
         site.admin.call("secrets.request", operation="read", path="auth/token/lookup-self", token=token)
     assert "valid again" in aspen("identity enable erik")
     assert "do you mean" in aspen("identity group admins --add dora", REFUSED)
-    assert "nobody is called" in aspen("identity disable typo", REFUSED)
+    assert "unknown name" in aspen("identity disable typo", REFUSED)
     assert json.loads(aspen("identity show typo --json", REFUSED))["error"] == "Refused"
 
 
@@ -779,7 +779,7 @@ def test_a_sealed_member_still_records_and_a_lost_one_is_named(site):
     assert "records may be missing" in aspen("audit search eve")
     assert "cannot check the deny rules" in aspen("forge rename app other", REFUSED)
     assert {one["name"] for one in who(site, "kv/open/key")["rights"] if "policy" in one["rule"]} <= {"root"}
-    assert "may be missing (it is sealed)" in Aspen(site.cluster[3].state)("access who secret/app")
+    assert "may be missing (the member is sealed)" in Aspen(site.cluster[3].state)("access who secret/app")
     site.cluster[3].kill()
     said = aspen("audit search eve", REFUSED)
     assert "git.push" in said

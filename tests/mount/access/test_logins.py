@@ -231,7 +231,7 @@ def test_a_person_logs_in_for_secrets_and_for_git(server, host):
     server.write("sys/policy/person", policy="\n".join([own, *auditing]))
     assert b"may read" in host.aspen("access", "check", "approle:person", "read", "secret/a/b")
     assert b"approle:person" in host.aspen("audit", "search", "secret/a/b")
-    assert "nobody is called" in host.refused("audit", "search", "typo")
+    assert "unknown name" in host.refused("audit", "search", "typo")
     assert "audit search" in host.refused("audit", "tail")
 
     clone = "env", "-u", "GIT_SSL_CAINFO", "git", "ls-remote", server.url(server.create(readers=["*"]))

@@ -127,7 +127,7 @@ def test_a_group_has_a_page_on_which_members_are_added_and_removed(team, aspen):
     gus = team.person({"identity/group/id/*": "read list"}, "gus")
     page = team.admin.get(team.admin.get("/groups").link(f"@{group}"))
     assert page.texts("#shares/ul/li") == ["secret/ops/ for reading"]
-    assert "nobody has that name" in team.admin.submit(page, "add", 400, member=MARKUP).text()
+    assert "unknown user: enter a name" in team.admin.submit(page, "add", 400, member=MARKUP).text()
     assert gus.post(page.response.url, {"action": "add", "member": "gus"}).status == 403
     page = team.admin.submit(page, "add", member="gus")
     assert (page.texts("#members//a"), page.all("#leak")) == (["gus"], [])

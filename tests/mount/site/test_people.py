@@ -213,7 +213,7 @@ def test_the_pages_of_the_trail_have_each_record_once_and_bad_input_keeps_the_fo
     day = first.texts("time")[0][:10]
     assert team.admin.get(f"/audit?q=secret/many/59&since={day}&until={day}").all("time")
     assert "No records" in team.admin.get("/audit?until=2001-01-01").text()
-    assert "give a date" in team.admin.get("/audit?since=soon", 400).text()
+    assert "must be a date" in team.admin.get("/audit?since=soon", 400).text()
     assert team.admin.get("/audit?q=nemo", 404).all("input[@value='nemo']")
 
 

@@ -48,7 +48,7 @@ def exposed(settings: GlobalOptions, who: str, copies: bool, as_json: bool) -> N
     It prints no value. It reads the secrets that WHO has touched with your rights, by audited requests.
     """
     if not who:  # a search would take it for everybody
-        raise click.BadParameter("it must not be empty", param_hint="WHO")
+        raise click.BadParameter("must not be empty", param_hint="WHO")
     findings = Findings(who)
     evidence = Evidence(settings, findings)
     holder = _holder(settings, findings)
@@ -68,7 +68,9 @@ def exposed(settings: GlobalOptions, who: str, copies: bool, as_json: bool) -> N
     flush()
     if findings.failed:
         causes = _printable("; ".join(findings.failed[:_FAILURES_SHOWN]))
-        raise Failure(f"the lists may be incomplete ({causes})", advice="fix that, and run it again")
+        raise Failure(
+            f"the lists may be incomplete ({causes})", advice="fix the cause, and run the command again"
+        )
 
 
 def _holder(settings: GlobalOptions, findings: Findings) -> JSON:

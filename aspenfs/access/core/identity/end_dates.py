@@ -56,9 +56,11 @@ def requested_s(data: JSON, now_ns: int, present_s: int = 0) -> int:
 
 def _checked_s(until_s: int, now_ns: int) -> int:
     if until_s * 10**9 <= now_ns:
-        raise errors.InvalidArgument("that end date has passed: give a later one, or disable the person now")
+        raise errors.InvalidArgument(
+            "the end date is in the past: give a later one, or disable the person now"
+        )
     if until_s > _UNTIL_S_MAX:
-        raise errors.InvalidArgument("that end date is centuries away: give an earlier one, or none")
+        raise errors.InvalidArgument("the end date is too far in the future: give an earlier one, or none")
     return until_s
 
 

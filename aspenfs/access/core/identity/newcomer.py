@@ -86,16 +86,16 @@ class Newcomer:
         """Raises InvalidArgument for a group at which `add` would stop halfway."""
         for name in groups:
             if not name:
-                raise errors.InvalidArgument("nobody was added, since the name of a group is empty")
+                raise errors.InvalidArgument("cannot add the user: a group name must not be empty")
             known = self.ask("update", "identity/lookup/group", {"name": name})
             if not known:
                 try:
                     checked_name("group", name)
                 except errors.InvalidArgument as error:
-                    raise errors.InvalidArgument(f"nobody was added: group {error}") from None
+                    raise errors.InvalidArgument(f"cannot add the user: group {error}") from None
             elif known["type"] == "external":
                 raise errors.InvalidArgument(
-                    f"nobody was added, since @{name} gets its members from a provider or a Unix group: "
+                    f"cannot add the user: @{name} gets its members from a provider or a Unix group: "
                     "choose another group"
                 )
 

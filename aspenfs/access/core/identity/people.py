@@ -229,7 +229,7 @@ class People:
         A new entity's name never comes from the caller. Raises LoginRefusal if the alias is unusable.
         """
         if not 0 < len(login.alias) <= ALIAS_CHARS_MAX:
-            raise LoginRefusal("the name of the alias is empty or too long")
+            raise LoginRefusal(f"the alias name must be 1 to {ALIAS_CHARS_MAX} characters long")
         attempts = 0
         # Unchanged groups are stored again after a hundredth of their lifetime, or after `CONFIRM_NS`.
         confirm_ns = min(login.groups_ttl_s * 10**9 // 100 or CONFIRM_NS, CONFIRM_NS)

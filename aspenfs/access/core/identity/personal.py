@@ -57,7 +57,9 @@ class PersonalData:
                     Reason.SSH_KEY_EXISTS
                 )
             if len(subject.ssh_keys) >= KEYS_MAX:
-                raise errors.InvalidArgument(f"an account can have at most {KEYS_MAX} keys: remove one first")
+                raise errors.InvalidArgument(
+                    f"an account cannot have more than {KEYS_MAX} SSH keys: remove one first"
+                )
             return replace(subject, ssh_keys=(*subject.ssh_keys, key))
 
         await self._change(entity, add, {_maker_row(key.fingerprint): "\n".join(makers).encode() or None})

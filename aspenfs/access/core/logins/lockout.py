@@ -42,7 +42,7 @@ def changed_settings(kind: str, former: JSON, given: JSON) -> JSON:
     Raises InvalidArgument for an invalid value, or if that type has no lockout.
     """
     if kind not in BY_DEFAULT:
-        raise errors.InvalidArgument(f"{SETTING}: only {' and '.join(BY_DEFAULT)} have a lockout")
+        raise errors.InvalidArgument(f"{SETTING}: only {' and '.join(BY_DEFAULT)} support user lockout")
     readers: Any = (fields.integer, fields.duration_s, fields.duration_s, fields.boolean)
     settings = LockoutSettings(**former)._asdict()
     for (name, default), read in zip(LockoutSettings()._asdict().items(), readers, strict=True):

@@ -142,7 +142,9 @@ class Logins:
         factors = users.factors
         auth = await self._admit(entry, mount, login, request.caller.remote)
         if request.path == "second-factor/remove" and factors.is_required:
-            raise errors.InvalidArgument("a second factor is required, so you can only replace yours")
+            raise errors.InvalidArgument(
+                "cannot remove your second factor: one is required, so you can only replace it"
+            )
         if factors.has(login.alias):
             if not code:
                 entry.add(result="CodeNeeded", reason="the password is right, and needs a code")

@@ -263,7 +263,9 @@ def _packed(secret: SecretId) -> bytes:
 def _needed(data: JSON, name: str) -> str:
     text = fields.text(data, name, "").strip()
     if not text or len(text) > TEXT_MAX:
-        raise errors.InvalidArgument(f"missing {name}" if not text else f"{name}: the value is too long")
+        raise errors.InvalidArgument(
+            f"missing {name}" if not text else f"{name}: the value is too long (limit {TEXT_MAX} characters)"
+        )
     return text
 
 

@@ -301,7 +301,7 @@ class GrantDraft:
         for rule in self.former.values():
             if rule.holder == name and rule.ids != wanted.ids:
                 raise errors.InvalidArgument(
-                    f"the rule {rule.name} is for another uid or gid: give the number"
+                    f"the rule {rule.name} is for another uid or gid: specify the uid or gid explicitly"
                 )
 
     def after(self) -> list[UnixUser]:

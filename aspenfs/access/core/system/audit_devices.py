@@ -45,7 +45,9 @@ async def handle_device(
         return DONE
     path = paths.get("file_path") or paths.get("path") or ""
     if len(set(paths.values())) != 1 or not _COPY.fullmatch(path):
-        raise errors.InvalidArgument("options.file_path: give one file *.log, below /var/log or in /tmp")
+        raise errors.InvalidArgument(
+            "options.file_path: must be a single *.log file below /var/log or in /tmp"
+        )
     await store.require_level(AUDIT_DEVICES)
     await opened.audit_devices.change(name, {"description": description, "file_path": path})
     return DONE

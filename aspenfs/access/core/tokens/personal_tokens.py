@@ -101,7 +101,7 @@ class PersonalTokens:
                 )
             if len(held) >= TOKENS_MAX:
                 raise errors.InvalidArgument(
-                    f"an account can have at most {TOKENS_MAX} tokens: revoke one first"
+                    f"an account cannot have more than {TOKENS_MAX} tokens: revoke one first"
                 )
             with suppress(errors.Conflict):
                 return await self._tokens.create(wanted, guards=guard)

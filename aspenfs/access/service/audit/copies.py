@@ -82,5 +82,7 @@ def _append(path: str, batch: bytes) -> None:
         status = os.fstat(file.fileno())
         is_own = stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid() and status.st_nlink == 1
         if not is_own or os.pread(file.fileno(), len(_START), 0) not in (b"", _START):
-            raise OSError(errno.EEXIST, "it has another owner or other content")
+            raise OSError(
+                errno.EEXIST, "the file is not a copy of the audit trail owned by the daemon's user"
+            )
         file.write(batch)

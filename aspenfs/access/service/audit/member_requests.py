@@ -34,7 +34,7 @@ class MemberRequests:
         if node == self._node:
             return await self._handlers[kind](node, body)
         if self._peers is None:
-            raise errors.Unavailable("this node has no network")
+            raise errors.Unavailable(f"cannot reach member {node}: this node has no peer network")
         return await self._peers.request(node, kind, body, timeout_s=timeout_s)
 
     async def ask_each(self, nodes: Iterable[int], kind: str, body: Any, timeout_s: float) -> dict[int, Any]:

@@ -101,12 +101,12 @@ class TrailReplication:
     async def _answer_pull(self, sender: Any, body: Any) -> list[Any]:
         trail, cursor = body
         if trail not in TRAILS:
-            raise errors.InvalidArgument(f"unknown trail; expected one of {', '.join(TRAILS)}")
+            raise errors.InvalidArgument(f"unknown audit trail; expected one of {', '.join(TRAILS)}")
         try:
             piece = await run_sync(replica_files.read_piece, directory_of(self._top, trail), Cursor(*cursor))
             return list(piece)
         except OSError as error:
-            raise errors.Unavailable(f"its audit trail cannot be read: {error.strerror}") from None
+            raise errors.Unavailable(f"the member's audit trail cannot be read: {error.strerror}") from None
 
     # --- the holder ---
 

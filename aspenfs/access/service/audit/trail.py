@@ -161,7 +161,7 @@ class AuditTrail:
 
     def losses(self) -> list[ClusterProblem]:
         """Returns a warning for `aspen status` if the last offered record could not be written."""
-        advice = "fix that; the next record counts the missing ones as `left_out`"
+        advice = "fix the cause; the next record counts the missing ones as `left_out`"
         return [conditions.AUDIT_RECORDS_LOST(self._loss, advice)] if self._loss else []
 
     def _refusal(self, error: OSError) -> errors.AspenError:
@@ -342,7 +342,7 @@ class AuditTrail:
         for descriptor in descriptors:
             os.fdatasync(descriptor)
         if not os.fstat(descriptors[-1]).st_nlink:
-            raise OSError(errno.ENOENT, "its file was removed or replaced; starting a new one")
+            raise OSError(errno.ENOENT, "the audit file was removed or replaced; starting a new one")
         may_have_new_file = len(descriptors) > 1 or self.synced.link.record == 0
         if may_have_new_file:
             directory = os.open(self._directory, os.O_RDONLY | os.O_CLOEXEC)

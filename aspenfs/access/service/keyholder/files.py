@@ -71,7 +71,7 @@ def _values(path: str, text: bytes) -> Mapping[str, Any]:
 
     if b"sops" not in text.replace(b"\0", b""):  # in UTF-16 too
         raise errors.InvalidArgument(
-            f"{path}: has no line {_IDENTITY.decode()}… in UTF-8, and is not a SOPS file either"
+            f"{path}: must be a SOPS file, or a UTF-8 file with a line {_IDENTITY.decode()}…"
         )
     kind = "json" if path.endswith(".json") else "yaml"
     try:

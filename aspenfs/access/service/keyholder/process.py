@@ -91,7 +91,7 @@ class ProcessKeyHolder(FileKeyHolder):
         message = predecessor.recv(1 + 2 * KEY_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
         if message[:1] != _HANDOVER_FORMAT:
             raise errors.NotSupported(
-                "the previous daemon left them in a format that this release does not support"
+                "the previous daemon left the keys in a format that this release does not support"
             )
         self._identity = message[1 + KEY_BYTES :]
         self._follow(message[1 : 1 + KEY_BYTES], keyring, for_members)

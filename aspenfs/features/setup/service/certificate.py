@@ -112,8 +112,8 @@ class HostCertificate:
         return False
 
     def warnings(self) -> list[ClusterProblem]:
-        cause = f"the certificate for HTTPS is due, but cannot be renewed: {self._failure}"
-        advice = "fix that, and the node tries again; `aspen setup` recreates a deleted role or CA"
+        cause = f"the HTTPS certificate is due for renewal, but cannot be renewed: {self._failure}"
+        advice = "fix the cause, and the node will retry; `aspen setup` recreates a deleted role or CA"
         return [conditions.RENEWAL_FAILING(cause, advice, subject=conditions.HOST)] if self._failure else []
 
     def series(self) -> dict[str, float]:

@@ -36,7 +36,7 @@ async def grant(core: AccessCore, ticket_hash: bytes) -> None:
     def add(grants: JSON) -> JSON:
         stored = tickets.find(core.store, ticket_hash)
         if stored is None or stored[0].node:
-            raise errors.NotFound("the ticket is used or revoked")
+            raise errors.NotFound("the ticket was already used or revoked")
         valid = {name: entry for name, entry in grants.items() if entry[0] > core.clock.time_ns()}
         return {ticket_hash.hex(): [stored[0].expires_ns + CATCH_UP_NS, ""], **valid}
 

@@ -66,7 +66,7 @@ def _own_files() -> Iterator[tuple[str, bytes]]:
     yield "__main__.py", _MAIN
     licence = metadata.distribution("aspenfs").read_text("licenses/LICENSE")
     if licence is None:
-        raise errors.Unavailable("the installation of aspenfs lacks its licence")
+        raise errors.Unavailable("cannot build the portable `aspen`: the licence file of aspenfs is missing")
     yield "aspenfs.dist-info/licenses/LICENSE", licence.encode()
     yield "aspenfs.dist-info/METADATA", f"Name: aspenfs\nVersion: {installed.release()}\n".encode()
 
@@ -76,7 +76,7 @@ def _files_of(library: str) -> Iterator[tuple[str, bytes]]:
     listed = metadata.files(library) or ()
     licences = [file for file in listed if file.name.upper().startswith(_LICENCE_NAMES)]
     if not licences:
-        raise errors.Unavailable(f"the installation of {library} does not list its files with a licence")
+        raise errors.Unavailable(f"cannot build the portable `aspen`: no licence file of {library} was found")
     sources = [file for file in listed if file.suffix == ".py" and ".." not in file.parts]
     for file in (*sources, *licences):
         yield str(file), file.read_binary()

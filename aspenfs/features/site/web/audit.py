@@ -76,4 +76,4 @@ def _day(visit: Visit, name: str) -> str:
     try:
         return date.fromisoformat(text).isoformat() if (text := visit.query.get(name)) else ""
     except ValueError:
-        raise errors.InvalidArgument(f"{name}: give a date such as 2026-03-01") from None
+        raise errors.InvalidArgument(f"{name}: must be a date such as 2026-03-01") from None

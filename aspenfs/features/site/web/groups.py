@@ -108,10 +108,10 @@ class GroupPages:
                 name = visit.form.get("member", "").strip()[: NAME_BYTES_MAX + 1]
                 id_ = name and self._core.opened().identities.index.named(ENTITY, name)
                 if not id_:
-                    raise errors.InvalidArgument("nobody has that name: give one from the People page")
+                    raise errors.InvalidArgument("unknown user: enter a name from the People page")
                 change = {"add_ids": [id_]}
             case "remove":
                 change = {"remove_ids": [visit.form.get("id", "")]}
             case _:
-                raise errors.InvalidArgument("this page has no such form: reload it")
+                raise errors.InvalidArgument("unknown form action: reload the page")
         await who.request(SecretsOperation.UPDATE, "identity/group/edit", {"name": group["name"], **change})

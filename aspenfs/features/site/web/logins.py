@@ -91,10 +91,10 @@ class PageLogins:
             )
         if visit.query.get("error") == "invalid_scope":  # a link's own text is never shown
             raise errors.AccessDenied(
-                "the provider refuses a scope: an administrator must correct the role's oidc_scopes"
+                "the provider rejected a scope: an administrator must correct the role's oidc_scopes"
             )
         if "code" not in visit.query:
-            raise errors.AccessDenied("the provider has not signed you in")
+            raise errors.AccessDenied("the provider did not sign you in")
         data = {"state": visit.query.get("state", ""), "code": visit.query["code"], "client_nonce": nonce}
         return token_in(await self._request(visit, SecretsOperation.READ, f"{mount}/oidc/callback", data))
 
@@ -114,4 +114,4 @@ class PageLogins:
 
 def _require(is_offered: bool) -> None:
     if not is_offered:
-        raise errors.AccessDenied("this node does not offer that way to sign in now")
+        raise errors.AccessDenied("this sign-in method is currently not available on this node")

@@ -69,7 +69,7 @@ async def answer(
     candidates = await likely_duplicates(core, who, [person])
     candidate = next((pair for pair in candidates if pair["login"] == login and pair["may_link"]), None)
     if candidate is None:
-        raise errors.InvalidArgument("nothing was linked, since that login or this person has changed")
+        raise errors.InvalidArgument("cannot link the login: the login or the person has changed meanwhile")
     opened = core.opened()
     name = opened.identities.index.name_of(person["id"])
     moves = (await link_preview.preview(core, by, {"name": name, "login": login}))["moves"]
@@ -87,7 +87,7 @@ def links_account(visit: Visit, name: str, groups: Sequence[str]) -> bool:
     confirmed = visit.form.get("link_account")
     if confirmed and confirmed != _confirmation(name, groups):
         raise errors.InvalidArgument(
-            "nobody was added, since the name or the groups have changed: check the rights that a link moves"
+            "cannot add the user: the name or the groups have changed; review the rights again"
         )
     return bool(confirmed)
 

@@ -192,7 +192,7 @@ def read_fields(encoded: bytes, fields_max: int = HTTP_QUERY_FIELDS_MAX) -> dict
         )
     except ValueError:
         raise errors.InvalidArgument(
-            f"the query or form is not UTF-8, or has more than {fields_max} fields"
+            f"the query or form must be valid UTF-8 with at most {fields_max} fields"
         ) from None
     return {name: value.replace("\r\n", "\n") for name, value in pairs}
 

@@ -66,7 +66,7 @@ def test_a_missing_or_wrong_file_is_named(file: Path) -> None:
 def test_a_file_of_another_kind_is_named_and_no_identity_is_looked_for(file: Path, content: bytes) -> None:
     file.write_bytes(content)
     file.with_name("aspen-age").unlink()
-    with pytest.raises(errors.InvalidArgument, match=r"a\.json: has no line"):
+    with pytest.raises(errors.InvalidArgument, match=r"a\.json: must be a SOPS file"):
         FileKeyHolder(ENTROPY).found_by_file(str(file))
 
 

@@ -32,11 +32,13 @@ _HOST_NAME: Final = re.compile(rf"{_LABEL}(?:\.{_LABEL})+", re.ASCII)  # a name 
 def parsed(shown: Sequence[bytes]) -> Chain:
     """Parses a client's certificates from DER. Raises LoginRefusal."""
     if len(shown) > CERTIFICATES_MAX or sum(map(len, shown)) > CHAIN_BYTES_MAX:
-        raise LoginRefusal("the chain is too long")
+        raise LoginRefusal(
+            f"the chain is too long (limit {CERTIFICATES_MAX} certificates, {CHAIN_BYTES_MAX} bytes)"
+        )
     try:
         return [pem.certificate_of(der, "certificate") for der in shown]
     except errors.InvalidArgument:
-        raise LoginRefusal("a certificate cannot be read") from None
+        raise LoginRefusal("cannot parse a certificate in the chain") from None
 
 
 def extension(certificate: x509.Certificate, kind: type[Extension]) -> Extension | None:
@@ -84,9 +86,9 @@ def _validated(shown: Chain, trusted: Chain, now: datetime) -> Chain:
             for link in crypto.X509StoreContext(store, leaf, others).get_verified_chain()
         ]
     except crypto.X509StoreContextError as error:
-        raise LoginRefusal(f"the chain is invalid: {error}") from None
+        raise LoginRefusal(f"the certificate chain is invalid: {error}") from None
     except crypto.Error:
-        raise LoginRefusal("a certificate cannot be read") from None
+        raise LoginRefusal("cannot parse a certificate in the chain") from None
 
 
 def _check_common_name(path: Chain) -> None:
@@ -129,7 +131,7 @@ def _check_use(path: Chain, now: datetime) -> None:
         raise LoginRefusal("a certificate has expired, or is not valid yet")
     usage = extension(path[0], x509.KeyUsage)
     if not all(map(is_for_clients, path)) or (usage is not None and not usage.digital_signature):
-        raise LoginRefusal("the key usage does not allow the authentication of clients")
+        raise LoginRefusal("the key usage does not allow client authentication")
     try:
         signed = path[:-1]  # the last is trusted as it is
         hashes = [certificate.signature_hash_algorithm for certificate in signed]

@@ -124,7 +124,7 @@ class CertLogins:
     async def login(self, request: SecretsRequest) -> Login:
         wanted = fields.text(request.data, "name", "").lower()
         if not request.caller.certificates:
-            raise errors.InvalidArgument("client certificate must be supplied, to the HTTPS address")
+            raise errors.InvalidArgument("client certificate must be supplied: connect to the HTTPS address")
         checked_ns = self._context.clock.time_ns()  # a certificate's own start is backdated
         name, role, path = await self._match(request.caller.certificates, wanted, self._context.login_work)
         metadata = role.metadata(name, path[0])
@@ -176,7 +176,7 @@ class CertLogins:
         for match in await work(partial(_matches, shown, rows, now)):
             if not await self._revocations.has(match.path):
                 return match
-        raise LoginRefusal("a certificate is revoked")
+        raise LoginRefusal("a certificate in the chain is revoked")
 
     async def handle(self, request: SecretsRequest) -> SecretsResponse:
         kind, _, name = request.path.lower().partition("/")

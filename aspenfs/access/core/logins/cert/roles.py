@@ -119,7 +119,7 @@ def _check_oid(field: str, text: str, form: str) -> None:
     try:
         x509.ObjectIdentifier(text)
     except ValueError:
-        raise errors.InvalidArgument(f"{field}: each must be {form}") from None
+        raise errors.InvalidArgument(f"{field}: each entry must be {form}") from None
 
 
 def _extension(certificate: x509.Certificate, oid: str) -> bytes | None:

@@ -96,7 +96,7 @@ class Issuer:
         """Fetches the keys of a new configuration. Raises InvalidArgument if a source has none."""
         for keys in self._key_sets:
             if not await keys.get():
-                cause = keys.fault or "none is a signing key with a supported algorithm"
+                cause = keys.fault or "no signing key has a supported algorithm"
                 raise errors.InvalidArgument(f"the issuer's keys cannot be used: {cause}")
 
     async def verify(self, token: str) -> JSON:

@@ -111,7 +111,7 @@ class OidcFlow:
             ) from None
         begun = BegunLogin(seed, *json.loads(plain))
         if self._now_s() >= begun.expires_s or self._context.storage.stat(begun.row) is not None:
-            raise LoginRefusal("the state has expired, or has been used")
+            raise LoginRefusal("the OIDC state has expired or has been used")
         return begun
 
     async def redeem(self, issuer: Issuer, role: JwtRole, begun: BegunLogin, code: str) -> JSON:
@@ -138,7 +138,7 @@ class OidcFlow:
         try:
             await self._context.storage.commit({begun.row: b""}, {begun.row: 0})
         except errors.Conflict:
-            raise LoginRefusal("the state has been used") from None
+            raise LoginRefusal("the OIDC state has already been used") from None
 
     async def tidy(self, now_ns: int) -> None:
         """Removes the rows of expired states, somewhat late because the nodes' clocks differ."""
@@ -175,12 +175,16 @@ class OidcFlow:
             else:
                 answer = await post(form=form_with_client)
         except errors.Unavailable as error:
-            raise LoginRefusal(f"the code could not be exchanged: {error}", answer=UNREACHABLE) from None
+            raise LoginRefusal(
+                f"the authorization code could not be exchanged: {error}", answer=UNREACHABLE
+            ) from None
         try:
             return json_of(url, answer, (secret, quote_plus(secret), basic, form["code_verifier"], code))
         except errors.Unavailable as error:
             public_cause = UNREACHABLE if answer.status in _GATEWAY_ERRORS else ""
-            raise LoginRefusal(f"the code could not be exchanged: {error}", answer=public_cause) from None
+            raise LoginRefusal(
+                f"the authorization code could not be exchanged: {error}", answer=public_cause
+            ) from None
 
     async def _check_id_token(
         self, config: JwtConfig, role: JwtRole, begun: BegunLogin, id_claims: JSON

@@ -78,8 +78,10 @@ def from_jwks(document: JSON, configured: Sequence[str]) -> Sequence[Verificatio
 
     listed = document.get("keys")
     keys = []
-    if not isinstance(listed, list) or len(listed) > KEYS_MAX:
-        raise errors.Unavailable(f"the response is not a key set with at most {KEYS_MAX} keys")
+    if not isinstance(listed, list):
+        raise errors.Unavailable("the response is not a key set")
+    if len(listed) > KEYS_MAX:
+        raise errors.Unavailable(f"the key set has too many keys: {len(listed)} (limit {KEYS_MAX})")
     for jwk in listed:
         # A JWK with `d` is a private key. Anybody can sign with one that has been published.
         if isinstance(jwk, dict) and jwk.get("use", "sig") == "sig" and "d" not in jwk:
@@ -98,8 +100,10 @@ def verified_claims(token: str, keys: Sequence[VerificationKey]) -> JSON | None:
     """
     import jwt
 
-    if len(token) > TOKEN_CHARS_MAX or not token.isascii():
-        raise LoginRefusal("the token is too long, or not ASCII")
+    if len(token) > TOKEN_CHARS_MAX:
+        raise LoginRefusal(f"the token is too long (limit {TOKEN_CHARS_MAX} characters)")
+    if not token.isascii():
+        raise LoginRefusal("the token is not ASCII")
     try:
         header = jwt.get_unverified_header(token)
         if header.get("alg") not in ALGORITHMS or "crit" in header:

@@ -86,8 +86,8 @@ async def test_a_source_that_is_slow_large_moved_or_of_another_issuer_is_refused
         for answer, text in (
             ((302, {}), "redirects are not followed"),
             ((200, b" " * 300_000), "larger than 256 KiB"),
-            ((200, {"keys": [{}] * 101}), "at most 100 keys"),
-            ((200, {"keys": []}), "none is a signing key"),
+            ((200, {"keys": [{}] * 101}), r"too many keys: 101 \(limit 100\)"),
+            ((200, {"keys": []}), "no signing key"),
         ):
             issuer.answers["/other"] = answer
             with pytest.raises(errors.InvalidArgument, match=text):
