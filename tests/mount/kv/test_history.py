@@ -280,7 +280,7 @@ def check_going_back(node, *, is_compacted):
         "14" if is_compacted else "1",
     ]
     if is_compacted:
-        assert "1 of 6 cannot be rolled back" in node.refused("kv", "rollback", "at/", "--to", then)
+        assert "1 of 6 entries cannot be rolled back" in node.refused("kv", "rollback", "at/", "--to", then)
 
 
 def test_a_folder_goes_back_to_a_time_after_compaction(pair):
