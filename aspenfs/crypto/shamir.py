@@ -23,7 +23,7 @@ def split(secret: bytes, shares: int, threshold: int, entropy: Entropy) -> list[
     Raises InvalidArgument unless 2 <= threshold <= shares <= 255. For a single share, use the secret itself.
     """
     if not secret:
-        raise errors.InvalidArgument("there is no secret to split")
+        raise errors.InvalidArgument("cannot split an empty secret")
     if not 2 <= threshold <= shares <= SHARES_MAX:
         raise errors.InvalidArgument(
             f"cannot create {shares} key shares with a threshold of {threshold}: there must be 2 to "

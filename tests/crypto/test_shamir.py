@@ -78,7 +78,7 @@ def test_wrong_counts_are_refused(shares: int, threshold: int) -> None:
         errors.InvalidArgument, match=f"^cannot create {shares} key shares with a threshold of {threshold}:"
     ):
         split(b"secret", shares, threshold, SystemEntropy())
-    with pytest.raises(errors.InvalidArgument, match="no secret"):
+    with pytest.raises(errors.InvalidArgument, match="empty secret"):
         split(b"", 5, 3, SystemEntropy())
 
 

@@ -66,7 +66,9 @@ def _line(source: ByteStreamReader) -> bytes:
     text = line.removesuffix(b"\n").removesuffix(b"\r")
     # Only the END line may lack its line end.
     if len(text) > _COLUMNS or (text == line and text != END):
-        raise _malformed("a line is too long" if line else "the END line is missing")
+        raise _malformed(
+            f"a line is too long (limit {_COLUMNS} characters)" if line else "the END line is missing"
+        )
     return text
 
 
@@ -76,5 +78,5 @@ def _decoded(line: bytes) -> bytes:
     except (binascii.Error, ValueError):
         data = b""
     if not data or base64.b64encode(data) != line:
-        raise _malformed("a line is empty, or is not base64")
+        raise _malformed("expected a line of base64 data")
     return data

@@ -25,10 +25,10 @@ def decode(text: str) -> tuple[str, bytes]:
     Raises InvalidArgument if it is malformed. The message never includes `text`, which may be a secret key.
     """
     if text not in (text.lower(), text.upper()):
-        raise errors.InvalidArgument("it mixes uppercase and lowercase letters")
+        raise errors.InvalidArgument("the key mixes uppercase and lowercase letters")
     match = _FORM.fullmatch(text.lower())
     if match is None:
-        raise errors.InvalidArgument("it contains invalid characters")
+        raise errors.InvalidArgument("the key contains invalid characters")
     prefix = match[1]
     values = [_CHARSET.index(char) for char in match[2]]
     if _polymod([*_expanded(prefix), *values]) != 1:
@@ -36,7 +36,7 @@ def decode(text: str) -> tuple[str, bytes]:
     del values[-_CHECKSUM_CHARS:]
     # BIP 173: the padding after the last whole byte has at most four bits, and they are zero.
     if len(values) * 5 % 8 > 4 or (values and values[-1] & (1 << len(values) * 5 % 8) - 1):
-        raise errors.InvalidArgument("its last character is invalid")
+        raise errors.InvalidArgument("the key's last character is invalid")
     return prefix, bytes(_regrouped(values, 5, 8))
 
 

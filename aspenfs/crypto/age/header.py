@@ -100,7 +100,7 @@ def read(source: ByteStreamReader) -> AgeHeader:
         stanzas.append(stanza)
         signed += lines
     if not stanzas:
-        raise malformed("it has no recipients")
+        raise malformed("the file has no recipients")
     end = source.line(_COLUMNS)
     if not (end.startswith(b"--- ") and end.endswith(b"\n")):
         raise malformed("the MAC line is malformed")
@@ -113,7 +113,9 @@ def _read_stanza(source: ByteStreamReader, limit: int) -> tuple[Stanza, bytes]:
     first = source.line(limit)
     if not _ARGUMENTS.fullmatch(first):
         raise malformed(
-            "it is too long" if len(first) == limit else "a recipient stanza has a malformed first line"
+            "the header is too long"
+            if len(first) == limit
+            else "a recipient stanza has a malformed first line"
         )
     lines = [first]
     while True:
@@ -121,7 +123,7 @@ def _read_stanza(source: ByteStreamReader, limit: int) -> tuple[Stanza, bytes]:
         limit -= len(line)
         if not _BODY.fullmatch(line) or limit < len(first):
             raise malformed(
-                "it is too long"
+                "the header is too long"
                 if limit < len(first)
                 else "a line of a recipient stanza is too long, or is not base64"
             )

@@ -47,13 +47,13 @@ def decrypt(source: ByteStreamReader, file_key: bytes, nonce: bytes) -> Iterator
         sealed = source.read(CHUNK_BYTES + _TAG_BYTES)
         at_end = not source.peek(1)
         if not sealed:
-            raise _damaged("it is truncated")
+            raise _damaged("the file is truncated")
         chunk, last = _open(cipher, number, sealed, at_end)
         if not chunk and number:
-            raise _damaged("its last chunk is empty")
+            raise _damaged("the last chunk is empty")
         yield chunk
         if last and not at_end:
-            raise _damaged("there is data after its last chunk")
+            raise _damaged("there is data after the last chunk")
         number += 1
 
 

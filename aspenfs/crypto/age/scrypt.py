@@ -56,8 +56,8 @@ class ScryptIdentity:
                 if not re.fullmatch("[1-9][0-9]*", arguments[2]):
                     raise malformed("the work factor is not a valid number")
                 if len(arguments[2]) > 2 or int(arguments[2]) > WORK_FACTOR_MAX:
-                    limit = f"its work factor is above {WORK_FACTOR_MAX}"
-                    raise malformed(f"its passphrase would take too much time and memory: {limit}")
+                    limit = f"the work factor is above the limit of {WORK_FACTOR_MAX}"
+                    raise malformed(f"checking the passphrase would take too much time and memory: {limit}")
                 try:
                     key = _wrap_key(self._passphrase, salt, int(arguments[2]))
                     return ChaCha20Poly1305(key).decrypt(_NONCE, body, None)

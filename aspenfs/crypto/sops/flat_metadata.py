@@ -37,7 +37,7 @@ def unflatten(flat: Mapping[str, str]) -> dict[str, Any]:
     for name, value in flat.items():
         first, *rest = _PARTS.split(name)
         if len(rest) > _LEVELS_MAX * 2:
-            raise errors.InvalidArgument(f"sops: {name[:80]}: nested too deeply")
+            raise errors.InvalidArgument(f"sops: {name[:80]}: the metadata is nested too deeply")
         steps: list[Any] = [first]
         # `rest` alternates between a kind, "map" or "list", and its key or index.
         for kind, part in zip(rest[::2], rest[1::2], strict=True):
@@ -59,7 +59,7 @@ def _put(node: dict[Any, Any], name: str, steps: list[Any], value: str) -> None:
     for step in steps[:-1]:
         below = below.setdefault(step, {}) if isinstance(below, dict) else None
     if not isinstance(below, dict) or steps[-1] in below:
-        raise errors.InvalidArgument(f"sops: {name[:80]}: contradicts another line")
+        raise errors.InvalidArgument(f"sops: {name[:80]}: this metadata entry contradicts another line")
     below[steps[-1]] = value
 
 

@@ -25,7 +25,7 @@ class JsonDocument(SopsDocument):
 
     def edit(self, slot: Slot, value: Value) -> TextEdit:
         if isinstance(value, str) and join_surrogates(value) != value:
-            raise errors.InvalidArgument(f"{slot.name}: contains bytes that are not valid text")
+            raise errors.InvalidArgument(f"{slot.name}: the value contains bytes that are not valid text")
         return TextEdit(slot.start, slot.end, write(value))
 
     def attach(self, metadata: Mapping[str, Any]) -> Sequence[TextEdit]:
@@ -168,7 +168,7 @@ class _Reader:
             return _WORDS[text], None, ""
         number = float(text)
         if abs(number) == float("inf"):
-            raise self._refused("a number is too large")
+            raise self._refused("a number is too large for a 64-bit float")
         if not text.lstrip("-").isdigit() or text == "-0":
             return number, None, ""
         doubt = (

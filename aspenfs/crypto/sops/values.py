@@ -125,7 +125,7 @@ def unseal(text: str, key: bytes, path: str) -> Value:
         return text  # an empty text has no sealed form
     match = _SEALED.fullmatch(text.strip())
     if match is None:
-        raise errors.InvalidArgument("is not encrypted, and should be")
+        raise errors.InvalidArgument("the value should be encrypted, but is not")
     try:
         data, iv, tag = (base64.b64decode(part, validate=True) for part in match.groups()[:3])
         if len(tag) != _TAG_BYTES:
@@ -134,7 +134,7 @@ def unseal(text: str, key: bytes, path: str) -> Value:
         return _typed(plain.decode("utf-8", "surrogateescape"), match[4])
     except (InvalidTag, binascii.Error, ValueError, KeyError):
         raise errors.InvalidArgument(
-            "cannot be decrypted: it was changed, or moved from another place"
+            "the value cannot be decrypted: it was changed, or moved from another place"
         ) from None
 
 

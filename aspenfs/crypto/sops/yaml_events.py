@@ -52,7 +52,7 @@ def events(text: str) -> Iterator[Event]:
                 cause = (
                     f"the document is nested more than {DEPTH_MAX} levels deep"
                     if depth > DEPTH_MAX
-                    else "the document has too many values"
+                    else f"the document has too many values (limit {SLOTS_MAX:,})"
                 )
                 raise line_error(text, event.start_mark.index, cause)
             yield event
@@ -154,7 +154,9 @@ def _expansions(text: str, found: Sequence[Event]) -> Iterator[TextEdit]:
                 anchor = None
                 total += size
                 if total > SLOTS_MAX or chars > TEXT_CHARS_MAX or len(stack) + depth > DEPTH_MAX:
-                    raise line_error(text, at, "its aliases expand to too many values, levels or characters")
+                    raise line_error(
+                        text, at, "the document's aliases expand to too many values, levels or characters"
+                    )
                 expanded = scalars.below(value, stack[-1].column, isinstance(stack[-1].data, list))
                 chars += len(expanded)
                 # A value that begins on a new line also replaces the blank before the alias.

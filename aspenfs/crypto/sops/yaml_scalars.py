@@ -140,7 +140,7 @@ def quoted(text: str) -> str:
     escaped too.
     """
     if re.search("[\ud800-\udfff]", text):
-        raise errors.InvalidArgument("contains bytes that are not valid text")
+        raise errors.InvalidArgument("the value contains bytes that are not valid text")
     return _UNPRINTABLE.sub(lambda match: f"\\u{ord(match[0]):04x}", json.dumps(text, ensure_ascii=False))
 
 

@@ -46,8 +46,8 @@ async def ssh_authority(core: AccessCore, path: str) -> SshAuthority:
         role = await engine.role(name)
         if role.allow_user_certificates and "*" in fields.texts({"": role.allowed_users}, ""):
             raise errors.InvalidArgument(
-                f"{path}/roles/{name} has allowed_users=*, so its users could become anybody: "
-                "give git an engine of its own"
+                f"{path}/roles/{name} has allowed_users=*, so its users could impersonate anyone: "
+                "use a separate SSH secrets engine for git"
             )
     return engine
 

@@ -62,5 +62,5 @@ def test_wrong_padding_is_refused_despite_a_right_checksum(
     with monkeypatch.context() as patch:
         patch.setattr(bech32, "_regrouped", lambda *_: list(values))
         text = bech32.encode("a", b"")
-    with pytest.raises(errors.InvalidArgument, match="its last character"):
+    with pytest.raises(errors.InvalidArgument, match="the key's last character"):
         bech32.decode(text)

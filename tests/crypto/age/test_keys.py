@@ -58,8 +58,11 @@ def test_a_file_of_several_kinds() -> None:
         (b"# nothing\n", "no age identity"),
         (f"# mine\n{RECIPIENT}\n".encode(), "line 2: this is a recipient, which cannot decrypt"),
         (SECRET[:-1].encode(), "line 1: malformed identity: the checksum"),
-        (SECRET.replace("1", "1B", 1).encode(), "line 1: malformed identity: it contains invalid characters"),
-        (f"\n{SECRET[:-3]}abc".encode(), "line 2: malformed identity: it mixes uppercase"),
+        (
+            SECRET.replace("1", "1B", 1).encode(),
+            "line 1: malformed identity: the key contains invalid characters",
+        ),
+        (f"\n{SECRET[:-3]}abc".encode(), "line 2: malformed identity: the key mixes uppercase"),
         (b"password: hunter2", "line 1: not an age identity"),
         (b"AGE-PLUGIN-YUBIKEY-1QQQ", "plugin identities are not supported"),
         (b"\xff\xfe\x00", "invalid text"),

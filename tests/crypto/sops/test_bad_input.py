@@ -162,7 +162,9 @@ def test_bytes_that_are_no_text_come_back_where_a_format_has_room_for_them() -> 
     assert opened(encrypted, "dotenv").plain == latin
     for format in ("json", "yaml"):
         encrypted = sealed(latin, "binary")
-        with pytest.raises(errors.InvalidArgument, match=r"^data: contains bytes that are not valid text"):
+        with pytest.raises(
+            errors.InvalidArgument, match=r"^data: the value contains bytes that are not valid text"
+        ):
             assert opened(encrypted, format).plain
 
 
@@ -176,7 +178,9 @@ def test_many_comments_take_little_memory() -> None:
 
 
 def test_an_expression_that_never_ends_is_refused() -> None:
-    with pytest.raises(errors.InvalidArgument, match="encrypted_regex: takes too long"):
+    with pytest.raises(
+        errors.InvalidArgument, match="encrypted_regex: the regular expression takes too long"
+    ):
         sealed(f"{'a' * 60}: 1\n", encrypted_regex="^(a|a)*$b|(a*)*c")
 
 

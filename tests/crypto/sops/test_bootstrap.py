@@ -34,7 +34,7 @@ def test_the_values_of_a_file() -> None:
         ((r" +mac: .*\n", ""), r"^sops\.mac is missing"),
         ((r"app: read", "app: root"), r"^sops\.mac does not match"),
         ((r"(?s)\nsops:.*", "\n"), "^the file is not encrypted"),
-        ((r"unseal: \[.*", "unseal: [one]"), r"^unseal\.0: is not encrypted"),
+        ((r"unseal: \[.*", "unseal: [one]"), r"^unseal\.0: the value should be encrypted"),
         (
             (r"-----BEGIN AGE", "-----BEGIN PGP"),
             f"^sops: the data key for {RECIPIENTS[0]}: invalid age armor",

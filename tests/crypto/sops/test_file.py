@@ -67,18 +67,20 @@ def test_a_value_that_was_removed_or_added_is_noticed() -> None:
 def test_a_value_does_not_open_at_another_place() -> None:
     encrypted = sealed("user: x\nadmin: y\n").decode()
     swapped = encrypted.replace("user:", "_:").replace("admin:", "user:").replace("_:", "admin:")
-    with pytest.raises(errors.InvalidArgument, match=r"^admin: cannot be decrypted"):
+    with pytest.raises(errors.InvalidArgument, match=r"^admin: the value cannot be decrypted"):
         opened(swapped.encode())
 
 
 def test_a_mac_from_another_time_or_file_does_not_fit() -> None:
     encrypted = sealed("a: 1").decode()
-    with pytest.raises(errors.InvalidArgument, match=r"^sops\.mac: cannot be decrypted"):
+    with pytest.raises(errors.InvalidArgument, match=r"^sops\.mac: the value cannot be decrypted"):
         opened(re.sub(r"lastmodified: .*", 'lastmodified: "2001-01-01T00:00:00Z"', encrypted).encode())
 
 
 def test_a_value_in_clear_where_an_encrypted_one_belongs_is_refused() -> None:
-    with pytest.raises(errors.InvalidArgument, match=r"^b: is not encrypted, and should be") as caught:
+    with pytest.raises(
+        errors.InvalidArgument, match=r"^b: the value should be encrypted, but is not"
+    ) as caught:
         opened(b"b: hunter2\n" + sealed("a: 1"))
     assert "hunter2" not in str(caught.value)
 

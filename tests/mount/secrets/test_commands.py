@@ -137,7 +137,7 @@ def test_output_of_an_abandoned_rekey_spares_a_later_file_of_that_name(alone, as
 
 def test_output_that_a_killed_command_has_left_is_not_taken_for_shares(alone, aspen):
     (alone.base / "left").touch()
-    assert "it is empty" in aspen(f"secrets init --output {alone.base}/left", REFUSED)
+    assert "the file is empty" in aspen(f"secrets init --output {alone.base}/left", REFUSED)
 
 
 def test_output_has_the_shares_in_force_after_a_late_ctrl_c(alone, aspen, shares, monkeypatch):
@@ -438,7 +438,7 @@ def test_the_daemon_reveals_that_both_ends_of_a_trail_are_missing(alone: Mount, 
         ("secrets put secret/x -", b"[]", REFUSED, "not a JSON object"),
         ("secrets policy put x -", b"\xff", REFUSED, "save it as UTF-8"),
         ("secrets policy rm typo", b"", REFUSED, "there is no policy typo"),
-        ("secrets opener rm typo", b"", REFUSED, "`aspen secrets opener ls` lists them"),
+        ("secrets opener rm typo", b"", REFUSED, "`aspen secrets opener ls` lists the auto-unseal keys"),
         ("secrets allow @no-such-group secret/", b"", REFUSED, "give the group's number"),
         ("ca rotate", b"", REFUSED, "`aspen ticket create` creates it"),
         (

@@ -174,7 +174,7 @@ def test_edit_refuses_a_host_without_a_tmpfs(aspen, file, edit_by, monkeypatch):
         ("echo '# note' >> $1", 0, "nothing was changed"),
         ("echo 'a: b: c' >> $1", REFUSED, "line 7"),
         ("echo 'a: b' >> $1; exit 1", REFUSED, "exited with code 1"),
-        (": > $1", REFUSED, "no field would be left"),
+        (": > $1", REFUSED, "cannot remove all fields"),
     ],
 )
 def test_an_edit_without_a_valid_change_makes_no_version(aspen, file, edit_by, script, code, message):

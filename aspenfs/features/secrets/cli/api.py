@@ -37,7 +37,7 @@ def read_fields(words: Sequence[str]) -> dict[str, Any]:
         with failures():
             new_fields = _fields_of(word)
         if twice := new_fields.keys() & fields.keys():
-            raise click.UsageError(f"{min(twice)} is given twice")
+            raise click.UsageError(f"field {min(twice)} is given twice")
         fields |= new_fields
     return fields
 
@@ -67,7 +67,7 @@ def _object(file: str) -> dict[str, Any]:
     try:
         value = strict_json.loads(user_files.read_text(file, CONTROL_FRAME_BYTES_MAX))
     except ValueError as error:
-        raise Failure(f"{user_files.name_of(file)} is not JSON: {error}", advice=_OTHER_FILES) from None
+        raise Failure(f"{user_files.name_of(file)} is not valid JSON: {error}", advice=_OTHER_FILES) from None
     if not isinstance(value, dict):
         raise Failure(f"{user_files.name_of(file)} is not a JSON object")
     return value
@@ -79,7 +79,7 @@ def _text(name: str, value: bytes) -> str:
         text = value.decode()
     except UnicodeDecodeError:
         raise Failure(
-            f"{name}: is not valid UTF-8 text",
+            f"{name}: the value is not valid UTF-8 text",
             advice="save it as UTF-8, send it as base64, or write the bytes into the file below secrets/",
         ) from None
     if text.startswith("\ufeff") or "\0" in text[:2]:
@@ -120,7 +120,9 @@ def _check_raw(context: click.Context, _: click.Parameter, raw: bool) -> bool:
 field_option = click.option(
     "--field", metavar="NAME", is_eager=True, help="Print only this field, followed by a newline."
 )
-raw_option = click.option("--raw", is_flag=True, callback=_check_raw, help="With --field: add no newline.")
+raw_option = click.option(
+    "--raw", is_flag=True, callback=_check_raw, help="Omit the trailing newline from the output of --field."
+)
 
 
 @click.command("read")

@@ -93,7 +93,7 @@ def run_editor(command: Sequence[str], path: Path) -> None:
             [command[0], *options, *command[1:], str(path)], env=environment if options else None, check=False
         )
     except OSError as error:
-        raise errors.InvalidArgument(f"the editor {command[0]} cannot be run: {error.strerror}") from None
+        raise errors.InvalidArgument(f"cannot run the editor {command[0]}: {error.strerror}") from None
     finally:
         signal.signal(signal.SIGINT, former)
     if done.returncode:

@@ -25,7 +25,7 @@ file_option = click.option(
 format_option = click.option(
     "--format",
     type=click.Choice(["env", "yaml", "json"]),
-    help="The format of that file, if its name does not show it.",
+    help="The format of the --from-file input. Default: detected from the file name.",
 )
 expand_option = click.option(
     "--expand",
@@ -42,7 +42,7 @@ def given_fields(
     if format and not files:
         raise click.UsageError("--format needs --from-file")
     if expands and not any((format or _format_of(file)) == "env" for file in files):
-        raise click.UsageError("--expand needs a .env file in --from-file")
+        raise click.UsageError("--expand requires --from-file with a .env file")
     if sum(map(reads_standard_input, [*words, *(f"@{file}" for file in files)])) > 1:
         raise click.UsageError("standard input can be read only once")
     fields: dict[str, Any] = {}
@@ -51,7 +51,7 @@ def given_fields(
         read_fields(words),
     ]:
         if twice := new_fields.keys() & fields.keys():
-            raise click.UsageError(f"{min(twice)} is given twice")
+            raise click.UsageError(f"field {min(twice)} is given twice")
         fields |= new_fields
     return fields
 

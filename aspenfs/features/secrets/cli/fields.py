@@ -89,11 +89,11 @@ class _Target:
                     unanswered = failure
                 elif failure.reason != Reason.CAS_MISMATCH:
                     raise unanswered or failure from None
-        raise unanswered or self._conflict("it keeps being changed by other writers")
+        raise unanswered or self._conflict("cannot update the secret: other writers keep changing it")
 
     def _write(self, shown: _Version, newest: _Version, changes: FieldChanges) -> _Version:
         if shown.exists and not newest.exists:
-            raise self._conflict("it was deleted meanwhile")
+            raise self._conflict("the secret was deleted meanwhile")
         with failures():
             try:
                 fields = changes.merged(shown.fields, newest.fields)
@@ -131,7 +131,7 @@ class _Target:
 @file_option
 @format_option
 @expand_option
-@click.option("--cas", type=int, metavar="NUMBER", help="Only if this is the newest version.")
+@click.option("--cas", type=int, metavar="NUMBER", help="Write only if the newest version is NUMBER.")
 @json_option
 @click.pass_obj
 def patch(
@@ -155,17 +155,19 @@ def patch(
     shown = target.read()
     if not shown.exists:
         cause = f"version {shown.number} is deleted" if shown.number else "no such secret"
-        raise Failure(f"{path}: {cause}", advice="`aspen secrets put` writes a whole secret", name="NotFound")
+        raise Failure(
+            f"{path}: {cause}", advice="create the secret with `aspen secrets put`", name="NotFound"
+        )
     if unknown := set(remove) - shown.fields.keys():
-        advice = f"nothing was written; it has {listed(shown.fields) or 'none'}"
+        advice = f"nothing was written; available fields: {listed(shown.fields) or 'none'}"
         raise Failure(f"{path}: there is no field {listed(unknown)}", advice=advice, name="NotFound")
     changes = FieldChanges(given_fields(fields, files, format, expands), frozenset(remove))
     if both := changes.removed.intersection(changes.written):
         raise click.UsageError(f"{listed(both)} cannot be both set and removed")
     if SecretValue.of_fields(shown.fields).kind == RAW and "value" not in changes.names:
         raise Failure(
-            f"{path}: its file holds a bare value, which another field would turn into JSON",
-            advice="nothing was written; `aspen secrets edit` changes that text, or adds fields beside it",
+            f"{path}: cannot add a field: the secret holds a bare value, and its file would turn into JSON",
+            advice="nothing was written; use `aspen secrets edit` to change the value or to add fields",
             name="InvalidArgument",
         )
     written = target.change(shown, changes, cas)
@@ -194,7 +196,7 @@ def edit(settings: GlobalOptions, path: str) -> None:
     elif editor.memory_directory(os.environ) is None:
         raise Failure(
             "there is no writable tmpfs for the temporary file, which must not be stored on a disk",
-            advice="set XDG_RUNTIME_DIR to the mountpoint of one, or use `aspen secrets patch`",
+            advice="set XDG_RUNTIME_DIR to a directory on a tmpfs, or use `aspen secrets patch`",
         )
     target = _Target(settings, path)
     with failures(), editor.private_directory(os.environ, "aspen-edit-") as directory:

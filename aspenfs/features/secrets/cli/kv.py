@@ -70,12 +70,17 @@ class Secret(NamedTuple):
         if not self.has_versions:
             raise Failure(
                 f"{self.mount} is KV version 1, which keeps no versions",
-                advice="get, put, ls and rm work there, without options that name a version",
+                advice="use get, put, ls or rm without version options",
             )
 
 
 _versions = click.option(
-    "--versions", "-v", multiple=True, type=int, metavar="NUMBER", help="A version number; may be repeated."
+    "--versions",
+    "-v",
+    multiple=True,
+    type=int,
+    metavar="NUMBER",
+    help="Apply the command to version NUMBER; may be repeated.",
 )
 
 
@@ -134,7 +139,7 @@ def _print_env(path: str, fields: Mapping[str, object]) -> None:
         text = write_env(fields)
     except errors.InvalidArgument as error:
         raise Failure(
-            f"{path}: {error}", advice="--json can print any secret", name="InvalidArgument"
+            f"{path}: {error}", advice="use --json, which can print any secret", name="InvalidArgument"
         ) from None
     print_bytes([text.encode()])
 
@@ -148,14 +153,14 @@ def _print_env(path: str, fields: Mapping[str, object]) -> None:
 @click.option(
     "--if-changed",
     is_flag=True,
-    help='If the secret has these fields, add no version, and print "unchanged:" on stderr. It needs the '
-    'right to read. --json gets "changed".',
+    help='Skip the write and print "unchanged:" on stderr if the secret already has these fields. '
+    'Requires read access. Adds the field "changed" to the output of --json.',
 )
 @click.option(
     "--cas",
     type=int,
     metavar="NUMBER",
-    help="Write only if this is the newest version; with 0, only if there is none.",
+    help="Write only if the newest version is NUMBER; with 0, only if the secret has no version yet.",
 )
 @json_option
 @click.pass_obj
@@ -341,7 +346,7 @@ def undelete(settings: GlobalOptions, path: str, versions: Sequence[int]) -> Non
 def destroy(settings: GlobalOptions, path: str, versions: Sequence[int]) -> None:
     """Permanently erase the versions of a secret that --versions names."""
     if not versions:
-        raise click.UsageError("name the versions: --versions NUMBER")
+        raise click.UsageError("specify the versions to destroy with --versions NUMBER")
     _change(settings, "destroy", path, versions)
 
 

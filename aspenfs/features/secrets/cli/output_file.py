@@ -23,7 +23,7 @@ _INTERRUPTIONS: Final = frozenset({signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
 
 def _check_output(_context: click.Context, _option: click.Parameter, file: Path | None) -> Path | None:
     if file is not None and user_files.output_descriptor(str(file)) is not None:
-        raise click.BadParameter("name a new file, or leave the option out for standard output")
+        raise click.BadParameter("name a new file, or omit the option to write to standard output")
     return file
 
 
@@ -32,7 +32,7 @@ output_option = click.option(
     metavar="FILE",
     type=click.Path(readable=False, path_type=Path),
     callback=_check_output,
-    help="Write the result to this new file, which only you can read. It never overwrites a file.",
+    help="Write the result to a new file that only you can read. An existing file is never overwritten.",
 )
 
 
@@ -109,9 +109,11 @@ def _create(path: Path) -> int:
     try:
         return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:
-        advice = "keep it if this command has run before; to run it again, name a new file"
+        advice = "keep the file if this command has run before; to run it again, name a new file"
         if path.is_file() and not path.stat().st_size:
-            advice = "it is empty, perhaps because a command was killed or is still waiting; name a new file"
+            advice = (
+                "the file is empty, perhaps because a command was killed or is still waiting; name a new file"
+            )
         cause = f"{path} exists, and is never overwritten; nothing was changed"
         raise Failure(cause, advice=advice, name="AlreadyExists") from None
     except OSError as error:

@@ -44,22 +44,27 @@ Examples:
 )
 @click.argument("path", type=SecretPath())
 @to_option
-@click.option("--version", type=click.IntRange(1), metavar="N", help="Go back to this version of one secret.")
+@click.option(
+    "--version", type=click.IntRange(1), metavar="N", help="Roll a single secret back to this version."
+)
 @click.option(
     "--undo",
     metavar="FIRST[-LAST][@NS]",
-    help="Undo these versions, unless the value has changed since. NS is the last one's time in nanoseconds.",
+    help="Undo these versions, unless the value has changed since. "
+    "NS is the time of the last version, in nanoseconds.",
 )
 @click.option(
     "--undo-removal",
     metavar="NS[-NS]",
-    help="Undo the deletions of that time, unless there was a later change. `aspen changes` can print it.",
+    help="Undo the deletions made at this time, unless there was a later change. "
+    "`aspen changes --undo` prints the argument.",
 )
 @click.option(
     "--undo-move",
     type=(SecretPath(), str),
     metavar="TARGET VERSION@NS",
-    help="Copy back the value that `mv` turned into this version of TARGET. `aspen changes` can print it.",
+    help="Copy back the value that `mv` turned into this version of TARGET. "
+    "`aspen changes --undo` prints the argument.",
 )
 @deleted_option
 @dry_run_option
@@ -96,7 +101,7 @@ def rollback(
         }
     )
     if path.endswith("/") and (version or undo or undo_move):
-        raise click.UsageError("a folder has no versions: name one secret, or give --to")
+        raise click.UsageError("cannot roll a folder back by version: name one secret, or use --to")
     secret = Secret.at(settings, path)
     secret.require_versions()
     report = RollbackReport("version", as_json=as_json, is_dry_run=dry_run)
@@ -159,7 +164,7 @@ def _run_without_loop(steps: Coroutine[None, None, None]) -> None:
         steps.send(None)
     except StopIteration:
         return
-    raise AssertionError("the coroutine needs an event loop")
+    raise AssertionError("the coroutine was suspended, but no event loop is running")
 
 
 def _parse_move(mount: str, target: str, version: str) -> tuple[str, int, int]:

@@ -166,7 +166,10 @@ def _read_shares(file: Path, shares: int | None, threshold: int | None) -> tuple
         )
     count, needed = bytes.fromhex(check[1])[:2]  # a check begins with the share count and the threshold
     if shares not in (None, count) or threshold not in (None, needed):
-        raise Failure(f"{file} has {count} key shares with a threshold of {needed}", advice="name a new file")
+        raise Failure(
+            f"{file} has {count} key shares with a threshold of {needed}, which does not match the options",
+            advice="name a new file",
+        )
     return shares_in(text), check[1]
 
 

@@ -105,7 +105,7 @@ def _write(data: bytes, source: str, in_place: bool, output: str | None, mode: i
     if in_place and output:
         raise click.UsageError("--in-place and --output cannot be combined")
     if in_place and source == "-":
-        raise click.UsageError("stdin cannot be written in place")
+        raise click.UsageError("--in-place cannot be used with stdin")
     descriptor = None if in_place else user_files.output_descriptor(output or "-")
     if descriptor is None:
         write_file(Path(output or source), data, mode)
@@ -128,16 +128,18 @@ def _options(*options: Callable[[Command], Command]) -> Callable[[Command], Comm
 
 _TYPES = click.Choice(formats.NAMES)
 _input_type = click.option(
-    "--input-type", type=_TYPES, help="The input format, if the file name does not show it."
+    "--input-type", type=_TYPES, help="The input format. Default: detected from the file name."
 )
 _output_type = click.option(
-    "--output-type", type=_TYPES, help="The format to write. Default: that of the file."
+    "--output-type", type=_TYPES, help="The format to write. Default: the format of the input file."
 )
 _keys = click.option(
-    "-I", "--identity", "keys", metavar="FILE", multiple=True, help="A file with age identities."
+    "-I", "--identity", "keys", metavar="FILE", multiple=True, help="Read age identities from this file."
 )
 _output = _options(
-    click.option("-i", "--in-place", is_flag=True, help="Replace the file."),
+    click.option(
+        "-i", "--in-place", is_flag=True, help="Overwrite the input file instead of writing to stdout."
+    ),
     click.option("--output", metavar="FILE", help="Write into FILE instead of stdout."),
 )
 _called = click.option(
@@ -153,9 +155,13 @@ _for_whom = _options(
         metavar="RECIPIENTS",
         multiple=True,
         envvar="SOPS_AGE_RECIPIENTS",
-        help="The recipients (age1…), separated by commas. Default: those of .sops.yaml.",
+        help="The recipients (age1…), separated by commas. Default: the recipients in .sops.yaml.",
     ),
-    click.option("--config", metavar="FILE", help="Creation rules. Default: the nearest .sops.yaml."),
+    click.option(
+        "--config",
+        metavar="FILE",
+        help="Read the creation rules from this file. Default: the nearest .sops.yaml.",
+    ),
     *(
         click.option(f"--{rule.replace('_', '-')}", metavar="TEXT", help=f"Encrypt {words}.")
         for rule, words in zip(
@@ -306,7 +312,7 @@ def _parts(path: str) -> Sequence[str | int]:
         parts = []
     if not parts or _PART.sub("", path).strip():
         raise click.UsageError(
-            """--extract takes names in quotes and numbers, each in brackets: '["a"][0]'"""
+            """--extract must consist of quoted names or indexes in brackets, such as '["a"][0]'"""
         )
     return parts
 
@@ -340,10 +346,12 @@ def rotate(
 def _with_recipients(metadata: SopsMetadata, added: str, removed: str) -> SopsMetadata:
     gone = {key.recipient for key in creation_rules.age_group(removed)}
     if missing := gone - {key.recipient for key in metadata.master_keys}:
-        raise errors.NotFound(f"it is not encrypted for {', '.join(sorted(missing))}")
+        raise errors.NotFound(f"the file is not encrypted for {', '.join(sorted(missing))}")
     groups = [[key for key in group if key.recipient not in gone] for group in metadata.groups]
     if added and len(groups) > 1:
-        raise errors.NotSupported("it has several key groups: encrypt it again to add a recipient to one")
+        raise errors.NotSupported(
+            "cannot add a recipient to a file with several key groups: encrypt it again instead"
+        )
     present = {key.recipient for key in groups[0]}
     new_keys: list[MasterKey] = [
         key for key in creation_rules.age_group(added) if key.recipient not in present
@@ -378,7 +386,7 @@ def _variables(data: Mapping[str, Any]) -> dict[str, str]:
     for key, value in data.items():
         name = key.strip().removeprefix("export ").strip()
         if isinstance(value, Mapping | list):
-            raise errors.InvalidArgument(f"{key}: is a list or a mapping, which a variable cannot hold")
+            raise errors.InvalidArgument(f"{key}: a variable cannot hold a list or a mapping")
         text = _shown(value)
         if not name or "=" in name or "\0" in name + text:
             raise errors.InvalidArgument(f"{key!r}: invalid name or value for an environment variable")
@@ -452,7 +460,9 @@ def _replace(source: _File, former: bytes | None, data: bytes) -> None:
     if present != former:
         beside = f"{source.name}.edited"
         write_file(Path(beside), data, 0o644)
-        raise errors.Conflict(f"{source.name}: was changed meanwhile; your text is in {beside}, encrypted")
+        raise errors.Conflict(
+            f"{source.name} was changed meanwhile; your text was encrypted and saved as {beside}"
+        )
     write_file(Path(source.name), data, 0o644)
 
 

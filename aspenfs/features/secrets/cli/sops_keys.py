@@ -69,9 +69,9 @@ def _printed(command: str) -> bytes:
     try:
         done = subprocess.run(shlex.split(command), stdout=subprocess.PIPE, check=False)
     except (OSError, ValueError) as error:
-        raise errors.InvalidArgument(f"SOPS_AGE_KEY_CMD: cannot be run: {error}") from None
+        raise errors.InvalidArgument(f"cannot run SOPS_AGE_KEY_CMD: {error}") from None
     if done.returncode:
-        raise errors.InvalidArgument(f"SOPS_AGE_KEY_CMD: exited with code {done.returncode}")
+        raise errors.InvalidArgument(f"SOPS_AGE_KEY_CMD exited with code {done.returncode}")
     return done.stdout
 
 

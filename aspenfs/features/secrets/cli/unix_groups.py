@@ -47,7 +47,7 @@ def _allow_members(settings: GlobalOptions, group: str, data: JSON) -> JSON:
             raise Failure(
                 f"only the primary members got the grant, because another group named {name} already exists",
                 advice=f"run `aspen identity group NAME --alias unix:{shlex.quote(group)}` "
-                f"with a free name, and repeat",
+                f"with an unused name, and repeat the command",
             )
         ask(settings, "update", "identity/group/edit", {"name": name, "alias": f"{UNIX}:{group}"})
     return _grants(settings, name, data)
@@ -61,7 +61,7 @@ def _disallow(settings: GlobalOptions, group: str, data: JSON, for_primary: Call
     if "*" not in data.get("hosts", ["*"]):
         raise Failure(
             f"all members of {group} have a grant for {paths[0]} on every host, so nothing was changed",
-            advice="disallow it without --host",
+            advice="to revoke the grant on all hosts, run `aspen secrets disallow` without --host",
         )
     # This comes first, so that an interrupted command can be repeated.
     of_members = _grants(settings, name, {"disallow": paths, "write": data["write"]})

@@ -145,7 +145,7 @@ def _line(name: str, value: object) -> str:
         return errors.InvalidArgument(f"the field {name!r:.100} cannot be written to a .env file: {cause}")
 
     if not _PLAIN_NAME.fullmatch(name):
-        raise refusal("a name may only have letters, digits, _, . and -")
+        raise refusal("a name can only contain letters, digits, _, . and -")
     if not isinstance(value, str):
         raise refusal("its value is not a string")
     if _UNWRITABLE.search(value):
@@ -165,14 +165,16 @@ def _error(line: int, cause: str) -> errors.InvalidArgument:
 
 def _assignments(text: str) -> Iterator[_Assignment]:
     if "\0" in text:
-        raise _error(text.count("\n", 0, text.index("\0")) + 1, "it has a NUL byte; save the file as UTF-8")
+        raise _error(
+            text.count("\n", 0, text.index("\0")) + 1, "the text has a NUL byte; save the file as UTF-8"
+        )
     for name, value, (whole, first_line), is_malformed in parse_stream(io.StringIO(text)):
         line = first_line + whole.removesuffix(whole.lstrip()).count("\n")  # it starts with the empty lines
         is_comment = name is None and not is_malformed
         if is_comment:
             continue
         if name is None or value is None:
-            raise _error(line, "it is not NAME=VALUE, or its quotes do not match")
+            raise _error(line, "expected NAME=VALUE, with matching quotes")
         source = whole.partition("=")[2]
         quoted = _QUOTED.match(source.lstrip())
         yield _Assignment(line, name, value, source, quoted[0] if quoted else "")

@@ -46,7 +46,7 @@ def _parts(tokens: Iterator[re.Match[str]], depth: int) -> list[str | EnvReferen
         else:
             parts.append(token[0])
     if depth:
-        raise errors.InvalidArgument(f"a reference lacks its closing brace; add that, {_AS_TEXT}")
+        raise errors.InvalidArgument(f"a reference lacks its closing brace; add the brace, {_AS_TEXT}")
     return parts
 
 
@@ -68,6 +68,6 @@ def expand_references(parts: Sequence[str | EnvReference], earlier: Mapping[str,
             yield from expand_references(part.argument, earlier)
         else:
             raise errors.InvalidArgument(
-                "it refers to a name that no earlier line gives a value; "
-                f"set that above, write ${{NAME:-default}}, {_AS_TEXT}"
+                "the value refers to a variable that no earlier line sets; "
+                f"set it above, write ${{NAME:-default}}, {_AS_TEXT}"
             )

@@ -41,7 +41,7 @@ def parse_yaml(text: str, former: Mapping[str, Any] | None = None) -> dict[str, 
                     _line(event), "a second YAML document begins here, but a secret must be a single document"
                 )
             if not isinstance(event, yaml.MappingStartEvent):
-                raise _error(_line(event), "it is not NAME: VALUE, with a space after the colon")
+                raise _error(_line(event), "expected NAME: VALUE, with a space after the colon")
             fields = _mapping(events, text, former)[0]
     return fields or {}
 
@@ -54,7 +54,9 @@ def to_yaml(fields: Mapping[str, Any]) -> str:
 def _normalized(text: str) -> str:
     text = re.sub(r"\r\n?", "\n", text).removesuffix("\n") + "\n"
     if "\0" in text:
-        raise yaml_events.line_error(text, text.index("\0"), "it has a NUL byte; save the file as UTF-8")
+        raise yaml_events.line_error(
+            text, text.index("\0"), "the text has a NUL byte; save the file as UTF-8"
+        )
     return text
 
 

@@ -40,8 +40,8 @@ class EmptyDirectories:
     def make(self, path: str) -> None:
         if not self._make_room():
             raise errors.NoSpace(
-                f"the limit of {self._count_max} empty directories in secrets/ is "
-                "reached: write something into them"
+                f"too many empty directories in secrets/ (limit {self._count_max}): "
+                "remove some, or store secrets in them"
             )
         self.shown[path] = None
 

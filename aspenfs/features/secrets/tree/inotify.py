@@ -27,7 +27,7 @@ class SecretChanges(ChangeSource):
 
     def _path(self, ino: int, name: bytes = ITSELF) -> str:
         if (place := self._inodes.describe(ino)) is None:
-            raise errors.NotFound(f"inode {ino} is forgotten")
+            raise errors.NotFound(f"unknown inode {ino}")
         return f"{place[0]}/{as_text(name)}".strip("/")
 
     async def entry(self, ino: int, name: bytes) -> Entry | None:

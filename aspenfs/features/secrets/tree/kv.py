@@ -401,7 +401,7 @@ class KvSecretsView(EngineView, WrittenView):
         field = await self._field(path)
         if field is not None:
             if access != os.O_RDONLY:
-                raise errors.AccessDenied("a field is read-only: write the whole secret")
+                raise errors.AccessDenied("cannot write to a single field: write the whole secret instead")
             return await self._open_field(who, field.secret, field.name)
         api_path = self._data(secret)
         writes = access != os.O_RDONLY
@@ -480,7 +480,7 @@ class KvSecretsView(EngineView, WrittenView):
             self.check_write(who, path)  # or the error would confirm a guessed name
             raise errors.IsADirectory(path)
         if await self._field(path) is not None:
-            raise errors.AccessDenied("a field is read-only: write the whole secret")
+            raise errors.AccessDenied("cannot write to a single field: write the whole secret instead")
         return secret_of(path)
 
     async def _keep_fields(self, path: str) -> None:
@@ -490,7 +490,7 @@ class KvSecretsView(EngineView, WrittenView):
         """
         field = await self._field(_parent(path).rstrip("/"))
         if field is not None and field.contents.keys() - {"value", "encoding"}:
-            raise errors.AccessDenied("the fields are read-only: write the whole secret")
+            raise errors.AccessDenied("the directory of fields is read-only: write the whole secret")
 
     async def create(self, who: Authorizer, path: str, flags: int) -> OpenFile:
         """Opens a new secret for writing. It is stored when the file is closed; until then only its creator

@@ -44,7 +44,7 @@ class EnvironmentView(EngineView):
 
     async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
         if flags & (os.O_ACCMODE | os.O_TRUNC):
-            raise errors.AccessDenied("an environment file is read-only: write the secret")
+            raise errors.AccessDenied("cannot write to an environment file: write to the secret instead")
         value, version = await self._secrets.read(who, secret_of(path))
         return VersionFile(environment_file(value.fields()), version)
 

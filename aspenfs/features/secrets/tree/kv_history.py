@@ -104,7 +104,7 @@ class VersionsView(_HistoryView):
 
     async def open(self, who: Authorizer, path: str, flags: int) -> OpenFile:
         if flags & os.O_ACCMODE != os.O_RDONLY:
-            raise errors.AccessDenied("a version is read-only")
+            raise errors.AccessDenied("cannot write to a version of a secret: versions are read-only")
         secret, _, number = path.rpartition("/")
         response = await who.request(
             SecretsOperation.READ, f"{self.mount}/data/{secret}", {"version": int(number)}
@@ -186,7 +186,7 @@ def _object(text: bytes) -> Mapping[str, Any]:
     try:
         data = json.loads(text.decode("utf-8-sig"))
     except (ValueError, RecursionError) as error:
-        raise errors.InvalidArgument(f"not JSON: {error}") from None
+        raise errors.InvalidArgument(f"the settings are not valid JSON: {error}") from None
     if not isinstance(data, dict):
-        raise errors.InvalidArgument("not a JSON object")
+        raise errors.InvalidArgument("the settings must be a JSON object")
     return data

@@ -99,7 +99,7 @@ class SecretLocks:
         async def check() -> None:
             await self._mount.wait_invalidated(file.ino)
             if await identify() != file or not is_recorded(file):
-                raise errors.Conflict("this file has another lock now")
+                raise errors.Conflict("cannot lock the file: it was moved or replaced during the request")
 
         while True:
             file = await identify()

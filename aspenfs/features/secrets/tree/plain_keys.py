@@ -432,7 +432,7 @@ class PlainKeysView(EngineView, WrittenView):
         lost_attributes = record.attributes.keys() - _PLAIN - {SWAP, *carried}
         if record.lease or lost_attributes:
             raise errors.NotSupported(
-                "this key would lose its owner, mode or lease: rename or link it in kv/"
+                "the key would lose its owner, mode or lease: rename or link it in kv/ instead"
             )
         return carried
 

@@ -58,7 +58,9 @@ class Reservations:
             holder = self._manager.blocking_lock(number, wanted)
             if self.client_id and holder and holder.owner == self.client_id:
                 return 0
-            raise errors.AlreadyExists("another open file is creating this secret") from None
+            raise errors.AlreadyExists(
+                "the secret is already being created through another open file"
+            ) from None
         except errors.NoLocks:
             return 0
         self._keep(number, wanted)

@@ -66,7 +66,9 @@ class UnsealFile(OpenFile):
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
         if len(data) > _SHARE_BYTES_MAX:
-            raise errors.InvalidArgument("the data is too long for a key share")
+            raise errors.InvalidArgument(
+                f"the data is too long for a key share: {len(data)} bytes, the limit is {_SHARE_BYTES_MAX}"
+            )
         for line in data.decode(errors="replace").split("\n"):
             if line.strip():
                 await self._core.request(self._caller, SecretsOperation.UPDATE, "sys/unseal", {"key": line})

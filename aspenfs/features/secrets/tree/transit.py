@@ -116,7 +116,7 @@ class TransitView(EngineView):
             return FrozenFile(json.dumps(known, indent=2).encode() + b"\n")
         if flags & os.O_ACCMODE == os.O_WRONLY:
             raise errors.InvalidArgument(
-                "the response is read from the same open file: open it for both reading and writing"
+                "the file must be opened for both reading and writing, because the response is read from it"
             )
         ask = partial(self._ask, who, SecretsOperation.UPDATE, _PATHS[name].format(key))
         return ExchangeFile(partial(_ANSWERS[name], ask))

@@ -112,7 +112,7 @@ class EditorPage:
         """Applies the changes to the newest version, again if another writer was faster."""
         shown = await self._seen_fields()
         if clashes := shown.keys() & {row.name for row in self._rows if row.is_new}:
-            raise errors.AlreadyExists(f"there is a field {listed(clashes)} already: choose another name")
+            raise errors.AlreadyExists(f"the field {listed(clashes)} already exists: choose another name")
         retry = Retry("other people keep changing this secret: try again")
         while retry.attempt():
             self._found = version = await self._place.versions.read(self._place.name)

@@ -90,7 +90,7 @@ def field_name(field: str) -> str:
     with suppress(ValueError):
         if field.startswith('"'):
             return str(json.loads(field))
-    raise errors.InvalidArgument("the form names no field")
+    raise errors.InvalidArgument("the form does not specify a field")
 
 
 def changes_in(rows: Iterable[FieldRow]) -> FieldChanges:
@@ -101,7 +101,7 @@ def changes_in(rows: Iterable[FieldRow]) -> FieldChanges:
         if row.is_new and not (row.name and row.name.isprintable()):
             raise errors.InvalidArgument("a new field needs a name, without invisible characters")
         if row.name in written or row.name in removed:
-            raise errors.InvalidArgument("two fields have the same name: give the new one another")
+            raise errors.InvalidArgument("two fields have the same name: rename the new one")
         if row.kind == "remove":
             removed.add(row.name)
         else:
@@ -113,7 +113,9 @@ def _value(row: FieldRow) -> Any:
     called = "a new field" if row.is_new else repr(row.name)
     if row.kind == "generate":
         if row.text and not row.filled:
-            raise errors.InvalidArgument(f"{called} has a typed value: clear it to get a random password")
+            raise errors.InvalidArgument(
+                f"{called} already has a value: clear it to generate a random password"
+            )
         return "".join(secrets.choice(string.ascii_letters + string.digits) for _ in range(_PASSWORD_CHARS))
     if row.kind != "json":
         return row.text
@@ -121,5 +123,5 @@ def _value(row: FieldRow) -> Any:
         return strict_json.loads(row.text)
     except ValueError:  # whose message may quote the value
         raise errors.InvalidArgument(
-            f"the value of {called} is not JSON: correct it, or save it as text"
+            f"the value of {called} is not valid JSON: correct it, or save it as text"
         ) from None

@@ -101,7 +101,7 @@ class FieldsPage:
             case "undelete" if self._found and place.has_versions:
                 await place.request(SecretsOperation.UPDATE, "undelete", versions=[self._found.number])
                 return self._to_page(done="undeleted")
-        raise errors.InvalidArgument("this page has no such button, so nothing was changed")
+        raise errors.InvalidArgument("unknown form action, so nothing was changed")
 
     def _to_page(self, **query: object) -> Response:
         return redirect(f"{self._place.address}?{urlencode(query)}")
@@ -109,7 +109,7 @@ class FieldsPage:
     def _require_unchanged(self) -> None:
         newest = mark_of(self._found)
         if self._visit.form.get("seen", newest) != newest:
-            raise errors.Conflict("somebody else has changed it meanwhile, so it was not deleted")
+            raise errors.Conflict("somebody else has changed this secret meanwhile, so it was not deleted")
 
     async def _ticket(self, field: str) -> str:
         """Returns the ticket that reveals one field, or all."""

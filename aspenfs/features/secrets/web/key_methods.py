@@ -210,7 +210,7 @@ class _KeyRequest:
             if writes > ROLLBACK_KEYS_MAX:
                 raise errors.TooLarge(
                     f"a login can roll back at most {ROLLBACK_KEYS_MAX:,} keys at once, so nothing was "
-                    "changed: name a smaller folder, or run it on a member"
+                    "changed: name a smaller folder, or run the command on a member"
                 )
 
         is_folder = self._key.endswith(b"/")
@@ -224,7 +224,7 @@ class _KeyRequest:
             if self._hidden:
                 path = self._path(self._key.removesuffix(b"/") + b"/*")
                 with self._who.record(_READ, path):
-                    raise errors.AccessDenied(f"the deleted values need sudo on {path}") from None
+                    raise errors.AccessDenied(f"reading deleted values requires sudo on {path}") from None
             self._who.require(SecretsOperation.LIST if is_folder else _READ, self._path(self._key))
             raise
 
@@ -296,7 +296,9 @@ class _KeyRequest:
     def _range(self) -> tuple[bytes, bytes]:
         start = fields.decoded(self._given, "start", self._key)
         if not start.startswith(self._key) or len(start) > KEY_BYTES_MAX + 1:
-            raise errors.InvalidArgument("start must be the `next` of a response for this key")
+            raise errors.InvalidArgument(
+                "start must be the `next` value from an earlier response for this key"
+            )
         return KEYS + start, prefix_end(KEYS + self._key)
 
     async def _admit(self) -> None:

@@ -104,7 +104,9 @@ class KeyPage:
         revision = now.mod_revision if now else 0
         if number(form, "seen", revision) != revision:
             advice = (
-                "Your text is below: save it again to override that" if "body" in form else "Nothing was done"
+                "Your text is below: save it again to overwrite that change"
+                if "body" in form
+                else "Nothing was done"
             )
             raise errors.Conflict(
                 f"somebody else has {'changed' if now else 'deleted'} this key meanwhile. {advice}"

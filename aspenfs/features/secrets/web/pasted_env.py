@@ -16,7 +16,7 @@ def read_pasted(text: str, *, expands: bool) -> EnvFile:
     """Returns the fields and differences of a text. Raises InvalidArgument."""
     file = read_env(text, expands=expands)
     if not file.fields:
-        raise errors.InvalidArgument("the text has no line NAME=VALUE")
+        raise errors.InvalidArgument("the text must contain at least one NAME=VALUE line")
     if "sops_mac" in file.fields:
         raise errors.InvalidArgument(
             "the text is encrypted by SOPS: paste the output of `aspen secrets sops decrypt FILE`"

@@ -168,7 +168,9 @@ class KeyPlace:
         """Raises AccessDenied, and audits that, unless `may_read` allows this value of the key."""
         if not self.may_read(self.name, value):
             with self.who.record(SecretsOperation.READ, self.path(self.name)):
-                raise errors.AccessDenied(f"this earlier value needs sudo on {self.path(self.name)}")
+                raise errors.AccessDenied(
+                    f"reading this earlier value requires sudo on {self.path(self.name)}"
+                )
 
     def shows_history(self, key: bytes) -> bool:
         """Whether the visitor may read a key, and has either named it or could find it."""
@@ -238,4 +240,6 @@ def mark_of(found: SecretVersion | None) -> str:
 def require_recent(visit: Visit) -> None:
     """Guards the editor. `section.py` leads the other forms of a secret through the sign-in."""
     if not visit.is_recent:
-        raise errors.NotPermitted("nothing was revealed or changed, because that needs a recent sign-in")
+        raise errors.NotPermitted(
+            "nothing was revealed or changed, because this action requires a recent sign-in"
+        )

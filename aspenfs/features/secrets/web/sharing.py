@@ -31,7 +31,9 @@ def may_share(who: Authorizer) -> bool:
 async def share(visit: Visit, place: SecretPlace, index: IdentityIndex) -> str:
     """Shares or stops sharing, as the form says. Returns the query that shows the effect."""
     if _PATTERN.search(place.path(place.name)):
-        raise errors.InvalidArgument("a policy would take this name for a pattern: rename it first")
+        raise errors.InvalidArgument(
+            "this name cannot be shared, because a policy would treat it as a pattern: rename it first"
+        )
     if place.name != place.name.rstrip():  # the API trims each path, and would share another secret
         raise errors.InvalidArgument("a name that ends with white space cannot be shared: rename it first")
     name = f"{place.name}*" if place.is_folder else place.name
@@ -109,13 +111,13 @@ async def _send(who: Authorizer, data: JSON) -> JSON:
         return (await who.request(SecretsOperation.UPDATE, "identity/grants", data)).data or {}
     except errors.NotFound:
         raise errors.NotFound(
-            "nobody has that name: give one from the People page, or a group with @ before its name"
+            "no such person or group: enter a name from the People page, or @ followed by a group name"
         ) from None
     except errors.InvalidArgument as error:
         if error.reason != Reason.NO_GRANT:
             raise
         raise errors.InvalidArgument(
-            "it is not shared with them directly, so nothing was changed. If they can read it through a "
+            "this person or group has no direct grant, so nothing was changed. If they have access through a "
             "group or a folder, stop sharing there"
         ) from None
 

@@ -28,7 +28,7 @@ async def answer(visit: Visit, place: SecretPlace) -> WebPage | Response:
 def result_of(outcome: Outcome) -> str:
     """Returns what a rollback has done, as the templates name it. Raises Conflict if it has failed."""
     if outcome.action not in (RESTORED, UNCHANGED):
-        raise errors.Conflict(f"it was not rolled back: {outcome.note}")
+        raise errors.Conflict(f"the rollback failed: {outcome.note}")
     return "restored" if outcome.action == RESTORED else "same"
 
 
@@ -39,7 +39,7 @@ async def _roll_back(visit: Visit, place: SecretPlace) -> str:
     place.who.require(SecretsOperation.UPDATE, place.path(place.name))
     newest = mark_of(await place.versions.read(place.name))
     if visit.form.get("seen", newest) != newest:
-        raise errors.Conflict("somebody else has changed it meanwhile, so it was not rolled back")
+        raise errors.Conflict("somebody else has changed this secret meanwhile, so it was not rolled back")
     return result_of(await SecretRollback(request, place.mount, place.name).to(number(visit.form, "action")))
 
 

@@ -190,8 +190,8 @@ def test_what_is_wrong_with_the_keys_is_said_by_place(run: Run, secret: Path, tm
         ({"SOPS_AGE_KEY": KEYS[0][:-1]}, "SOPS_AGE_KEY: line 1: malformed identity"),
         ({"SOPS_AGE_KEY_FILE": "key.txt"}, "key.txt: line 2: malformed identity"),
         ({"SOPS_AGE_KEY_FILE": "none.txt"}, "none.txt: No such file"),
-        ({"SOPS_AGE_KEY_CMD": "false"}, "SOPS_AGE_KEY_CMD: exited with code 1"),
-        ({"SOPS_AGE_KEY_CMD": "no-such-program"}, "SOPS_AGE_KEY_CMD: cannot be run"),
+        ({"SOPS_AGE_KEY_CMD": "false"}, "SOPS_AGE_KEY_CMD exited with code 1"),
+        ({"SOPS_AGE_KEY_CMD": "no-such-program"}, "cannot run SOPS_AGE_KEY_CMD"),
     ):
         assert cause in run("decrypt", "app.yaml", **variables, code=1).stderr
 
@@ -250,7 +250,7 @@ def test_rotate_changes_the_data_key_and_who_can_open(run: Run, secret: Path, tm
     run("decrypt", "app.yaml", code=1)
     assert run("decrypt", "app.yaml", SOPS_AGE_KEY=KEYS[1]).stdout == PLAIN
     again = run("rotate", "--rm-age", RECIPIENTS[0], "app.yaml", SOPS_AGE_KEY=KEYS[1], code=1)
-    assert f"it is not encrypted for {RECIPIENTS[0]}" in again.stderr
+    assert f"the file is not encrypted for {RECIPIENTS[0]}" in again.stderr
     alone = run("rotate", "--rm-age", RECIPIENTS[1], "app.yaml", SOPS_AGE_KEY=KEYS[1], code=1)
     assert "no recipients were given" in alone.stderr
 
@@ -272,7 +272,9 @@ def test_exec_env_gives_values_by_the_environment_alone(run: Run, tmp_path: Path
 
 
 def test_exec_env_refuses_what_is_no_variable(run: Run, secret: Path, tmp_path: Path) -> None:
-    assert "db: is a list or a mapping" in run("exec-env", "app.yaml", "true", code=1).stderr
+    assert (
+        "db: a variable cannot hold a list or a mapping" in run("exec-env", "app.yaml", "true", code=1).stderr
+    )
     (tmp_path / "b.yaml").write_bytes(sealed('a: "x\\0y"\n'))
     assert "'a': invalid name or value" in run("exec-env", "b.yaml", "true", code=1).stderr
 
@@ -350,7 +352,10 @@ def test_a_file_that_somebody_else_changes_meanwhile_is_not_overwritten(
 ) -> None:
     other = sealed("other: 1\n").decode()
     refused = edit(LAST + f"sed -i s/hunter2/mine/ \"$1\"; cat > '{secret}' <<'END'\n{other}END", code=1)
-    assert "app.yaml: was changed meanwhile; your text is in app.yaml.edited, encrypted" in refused.stderr
+    assert (
+        "app.yaml was changed meanwhile; your text was encrypted and saved as app.yaml.edited"
+        in refused.stderr
+    )
     assert run("decrypt", "app.yaml").stdout == "other: 1\n"
     assert run("decrypt", "app.yaml.edited", "--input-type", "yaml").stdout == PLAIN.replace(
         "hunter2", "mine"
@@ -388,7 +393,7 @@ def test_nothing_is_left_if_the_command_is_asked_to_end(
 
 def test_there_has_to_be_an_editor(run: Run, secret: Path, tmp_path: Path) -> None:
     assert "no editor was found" in run("edit", "app.yaml", PATH=str(tmp_path), code=1).stderr
-    assert "the editor none cannot be run" in run("edit", "app.yaml", EDITOR="none", code=1).stderr
+    assert "cannot run the editor none" in run("edit", "app.yaml", EDITOR="none", code=1).stderr
 
 
 def test_options_choose_what_is_encrypted_and_the_owner_stays(tmp_path: Path) -> None:
@@ -398,7 +403,7 @@ def test_options_choose_what_is_encrypted_and_the_owner_stays(tmp_path: Path) ->
     os.chown(path, *owner)
     line = f"secrets sops encrypt -i --age {RECIPIENTS[0]} --encrypted-regex ^pass --mac-only-encrypted"
     assert "cannot be combined" in aspen(f"{line} {path} --output {tmp_path}/other", USAGE)
-    assert "in place" in aspen(f"{line} --input-type yaml -", USAGE, PLAIN)
+    assert "--in-place cannot be used with stdin" in aspen(f"{line} --input-type yaml -", USAGE, PLAIN)
     aspen(f"{line} {path}")
     found = YAML(typ="safe").load(path)
     assert (found["db"]["user"], found["db"]["password"][:4]) == ("app", "ENC[")

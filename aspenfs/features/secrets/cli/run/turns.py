@@ -124,7 +124,10 @@ class Turns:
         except FileNotFoundError:
             return b""
         if line and not line.startswith(_LEAD):
-            raise Failure(f"{shown(self._path)} has other content, which a turn would erase", advice=_ADVICE)
+            raise Failure(
+                f"cannot use {shown(self._path)} for --turns: it has other content, which would be erased",
+                advice=_ADVICE,
+            )
         return line
 
     def _forget_if_untried(self) -> None:
@@ -139,7 +142,8 @@ class Turns:
                 return
             if content.strip() == self._seen:
                 raise Failure(
-                    f"{turn} has failed: store other values, or empty {shown(self._path)} to try these"
+                    f"{turn} has failed: store other values, "
+                    f"or empty {shown(self._path)} to retry the current ones"
                 )
         raise Failure(f"waiting for {turn} to end")
 

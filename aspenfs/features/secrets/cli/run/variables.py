@@ -176,7 +176,7 @@ def _encoded(fields: Mapping[str, Any]) -> dict[bytes, bytes]:
 
 def _check(path: str, name: bytes, value: bytes) -> None:
     if not name or b"=" in name or b"\0" in name:
-        reason = "this is not a valid variable name"
+        reason = "not a valid variable name"
     elif b"\0" in value:
         reason = "a variable cannot contain a NUL byte"
     elif len(name) + 1 + len(value) > VARIABLE_BYTES_MAX:
@@ -185,5 +185,6 @@ def _check(path: str, name: bytes, value: bytes) -> None:
         return
     raise Failure(
         f"'{escape_bytes(name, limit=80)}' of {path}: {reason}",
-        advice="let the program read it as a file, and pass other fields by --env NAME=SECRET.d/FIELD",
+        advice="let the program read the value from a file, "
+        "and pass other fields with --env NAME=SECRET.d/FIELD",
     )

@@ -355,7 +355,8 @@ class AccessImport:
                     self._ids[theirs["id"]] = owners[key]["id"]
                     return ImportResult(UNCHANGED)
                 raise errors.InvalidArgument(
-                    f"one of its aliases belongs to the local entity {owners[key]['name']}: delete that one"
+                    f"one of its aliases belongs to the local entity {owners[key]['name']}: "
+                    "delete that entity"
                 )
         data = {
             "policies": theirs.get("policies") or [],

@@ -488,7 +488,7 @@ def _renames(context: click.Context, option: click.Parameter, words: Sequence[st
         raise click.BadParameter("the value must have the form MOUNT=NAME, such as keys=vault-keys")
     paths = [path for pair in pairs for path in pair]
     if len(set(paths)) < len(paths):
-        raise click.BadParameter("a path is given twice")
+        raise click.BadParameter("the same path is given twice")
     return {pair[0]: pair[1] for pair in pairs}
 
 
@@ -506,7 +506,7 @@ def _renames(context: click.Context, option: click.Parameter, words: Sequence[st
     "--ca",
     metavar="FILE",
     type=click.Path(exists=True, dir_okay=False),
-    help="The CA certificates (PEM) for ADDRESS. Default: those of this host.",
+    help="The CA certificates (PEM) for ADDRESS. Default: this host's trust store.",
 )
 @click.option(
     "--rename",
@@ -521,13 +521,17 @@ def _renames(context: click.Context, option: click.Parameter, words: Sequence[st
     is_flag=True,
     help="Overwrite items that differ from the source; KV version 2 keeps old values.",
 )
-@click.option("--prune", is_flag=True, help="Remove unchanged copies of what the source has deleted since.")
+@click.option(
+    "--prune",
+    is_flag=True,
+    help="Remove imported items that were deleted in the source and have not changed locally.",
+)
 @click.option(
     "--destroy-keys",
     is_flag=True,
     help="Let --overwrite and --prune destroy transit keys that the source lacks.",
 )
-@click.option("--dry-run", is_flag=True, help="Write nothing; show what would be done.")
+@click.option("--dry-run", is_flag=True, help="Show what would be done without writing anything.")
 @json_option
 @click.pass_obj
 def import_(
@@ -596,9 +600,7 @@ def _copies(there: SourceVault, here: LocalSecrets, importer: Importer) -> Copie
     try:
         return Copies(there.name(), there, here, importer)
     except errors.NotFound:
-        cause = (
-            "the daemon is too old to remember copies, and to keep overwritten values: run `aspen restart`"
-        )
+        cause = "the daemon is too old to track imports and keep overwritten values: run `aspen restart`"
     except errors.AccessDenied:
         cause = "only an import by root records what it has copied"
     if importer.prunes:

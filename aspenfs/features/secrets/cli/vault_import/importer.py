@@ -302,7 +302,7 @@ class Importer:
         self._destination("update", "sys/remount", {"from": path, "to": aside})
         try:
             if not self._is_empty(aside):
-                raise errors.Conflict("a secret was written to it here meanwhile")
+                raise errors.Conflict("a secret was written to the local mount meanwhile")
             self._destination("update", f"sys/mounts/{path}", data)
         except errors.AspenError:
             self._destination("update", "sys/remount", {"from": aside, "to": path})

@@ -223,7 +223,7 @@ class PolicyPlan:
         """Reports how the source's policy `default` differs from the local one."""
         lost = self._lost(DEFAULT)
         there = {rule.path for rule in policy.rules}
-        advice = "edit the policy `default` here"
+        advice = "edit the local policy `default`"
         if any(rule.allows & DENY or _has_limits(rule) for rule in lost):
             return ImportResult(DIFFERS, f"it has restrictions that are missing here: {advice}")
         if lost:

@@ -71,14 +71,16 @@ class SourceVault:
         if 300 <= answer.status < 400:
             where = quoted(answer.headers.get("Location", ""))
             raise Failure(
-                f"{self.address} redirects to another address", advice=f"give that address: {where}"
+                f"{self.address} redirects to another address", advice=f"use that address instead: {where}"
             )
         try:
             body = exact_json.loads(answer.body)
         except (ValueError, RecursionError):
             body = None
         if not isinstance(body, dict):
-            raise Failure(f"{self.address} is not Vault: status {answer.status} without JSON")
+            raise Failure(
+                f"{self.address} is not Vault: it returned HTTP {answer.status} without a JSON body"
+            )
         if answer.status == 503:
             raise Failure(f"{self.address} is sealed, or not ready")
         if answer.status not in (200, 404):  # a deleted version has data too
@@ -89,7 +91,7 @@ class SourceVault:
         """Returns the `data` at `path` like `read`, but raises Refused (404) if there is none."""
         data = self.read(path, **query)
         if not isinstance(data, dict):
-            raise Refused(404, f"there is no {path}")
+            raise Refused(404, f"{path} was not found in the source")
         return data
 
     def names(self, path: str) -> Sequence[str]:

@@ -319,8 +319,8 @@ def _change_metadata(metadata: SecretMetadata, data: JSON, patches: bool) -> Non
             )
         if len(name.encode()) > CUSTOM_NAME_MAX or len(value.encode()) > CUSTOM_VALUE_MAX:
             raise errors.InvalidArgument(
-                f"custom_metadata: {name[:40]!r}: a name may have {CUSTOM_NAME_MAX} "
-                f"bytes, and a value {CUSTOM_VALUE_MAX}"
+                f"custom_metadata: {name[:40]!r}: the name cannot exceed {CUSTOM_NAME_MAX} "
+                f"bytes, and the value cannot exceed {CUSTOM_VALUE_MAX} bytes"
             )
     if len(custom) > CUSTOM_MAX:
         raise errors.InvalidArgument(

@@ -47,7 +47,9 @@ class FieldChanges:
         if both := self.between(shown, newest).names & self.between(newest, result).names:
             raise errors.Conflict(f"somebody else has changed {listed(both)} meanwhile")
         if not result:
-            raise errors.InvalidArgument("no field would be left; `aspen secrets rm` deletes a secret")
+            raise errors.InvalidArgument(
+                "cannot remove all fields of a secret; to delete it, use `aspen secrets rm`"
+            )
         return result
 
 

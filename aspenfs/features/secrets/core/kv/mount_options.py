@@ -68,7 +68,7 @@ def tuned(mount: EngineMount, options: Options) -> Options:
 
 def _version(options: Options, default: str) -> str:
     if options.get("leased_passthrough", "false").lower() not in ("false", ""):
-        raise errors.InvalidArgument("options.leased_passthrough: is not supported by aspenfs; leave it out")
+        raise errors.InvalidArgument("options.leased_passthrough is not supported by aspenfs; leave it out")
     version = options.get("version") or default
     if version not in ("1", "2"):
         raise errors.InvalidArgument(f"options.version: must be 1 or 2, not {version[:40]!r}")

@@ -220,6 +220,7 @@ def _check_algorithms(data: Mapping[str, Any], given: x509.Certificate, own: x50
         own_type, given_type = [keys.kind_of(certificate.public_key()).type for certificate in (own, given)]
         if own_type != given_type:
             raise errors.InvalidArgument(
-                f"the issuer has a key of type {own_type}, the given certificate one of type {given_type}, "
+                f"the issuer has a key of type {own_type}, "
+                f"but the given certificate has one of type {given_type}, "
                 "and require_matching_certificate_algorithms is set"
             )

@@ -94,7 +94,7 @@ async def _resolve_context(
     wanted = fields.text(data, "issuer_ref", "")
     if wanted not in ("", "default") and authority.signing(wanted).id != issuer.id:
         raise errors.InvalidArgument(
-            "issuer_ref: the role has another issuer; change the role, or use the path issuer/REF/…"
+            "issuer_ref: the role uses another issuer; change the role, or use the path issuer/REF/…"
         )
     return IssuanceContext(role, authority, issuer, caller)
 
@@ -114,7 +114,7 @@ async def issue(mount: PkiMount, request: SecretsRequest, *where: str) -> Secret
     warnings = lasting.warnings
     role = place.role
     if role.key_type != "any":
-        reason = "the role decides the key"
+        reason = "the role determines the key type and size"
         warnings += unused(data, "key_type key_bits", reason, key_type=role.key_type, key_bits=role.key_bits)
     return _answer(mount, data, place, certificate, warnings, key)
 

@@ -86,7 +86,10 @@ class Renewal:
     async def run_for(self, who: Authorizer) -> None:
         """Renews at the owner's request. Raises like `run`, and Busy."""
         if sum(expiry_s(issued) >= self._mount.now_s() for issued in self._certificates) > FORMER_MAX:
-            raise errors.Busy(f"{FORMER_MAX} former certificates are still valid: wait until one expires")
+            raise errors.Busy(
+                f"cannot renew: too many former certificates are still valid (limit {FORMER_MAX}); "
+                "wait until one expires"
+            )
         await self._renew(who, who.subject, owned_by(self._core, who.identity, self.owned), "requested")
 
     async def has_revoked_chain(self, successor: issue.Reissue | None = None) -> bool:
@@ -114,7 +117,7 @@ class Renewal:
         owner = ExportOwner(self._name.uid, self.owned.policy)
         who = await self._core.policy_authorizer(owner.policy)
         if not who.may(SecretsOperation.READ, owner.proof_path(self._path, self._name.role)):
-            raise errors.AccessDenied("its export is deleted, or no longer has the role")
+            raise errors.AccessDenied("the certificate's export is deleted, or no longer has the role")
         return who
 
     def _gid(self) -> int:
@@ -128,7 +131,7 @@ class Renewal:
         else:
             is_owner = user == owned.user
         if not is_owner:
-            raise errors.AccessDenied("the account of its owner is missing, or has another name")
+            raise errors.AccessDenied("the account of the certificate's owner was removed or renamed")
         if owned.gid is not None and (not owned.is_member or str(owned.gid) in groups):
             return owned.gid
         return int(groups[0]) if groups else _NO_GID
@@ -136,11 +139,15 @@ class Renewal:
     async def _check_key(self) -> None:
         """Raises InvalidArgument if the key was revoked, may have been, or cannot be certified again."""
         if self.owned.is_revoked or self.is_newly_revoked:
-            raise errors.InvalidArgument("it was revoked, or an earlier certificate for its key was")
+            raise errors.InvalidArgument("the certificate, or an earlier one for the same key, was revoked")
         if await tidy.may_have_removed(self._mount, self._certificates[0]):
-            raise errors.InvalidArgument("it has expired, and tidy may have removed its revocation")
+            raise errors.InvalidArgument(
+                "the certificate has expired, and tidy may have removed its revocation"
+            )
         if not (self.owned.key or self.owned.csr):
-            raise errors.InvalidArgument("an earlier release has signed it, and did not keep its CSR")
+            raise errors.InvalidArgument(
+                "the certificate was signed by an earlier release, which did not keep its CSR"
+            )
 
     async def _plan(self, owner: Subject) -> issue.Reissue:
         decision = decide(owner, SecretsOperation.UPDATE, self._request_path, data=self._data)

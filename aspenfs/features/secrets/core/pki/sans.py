@@ -131,7 +131,7 @@ def in_csr(csr: x509.CertificateSigningRequest) -> CertificateNames:
         others=tuple(_other(name) for name in general.get_values_for_type(x509.OtherName)),
     )
     if _count(names) != len(list(general)):
-        raise errors.InvalidArgument("csr: has a subject alternative name of an unsupported type")
+        raise errors.InvalidArgument("csr: the request has a subject alternative name of an unsupported type")
     _check(names)
     return names
 
@@ -157,7 +157,7 @@ def _attribute(subject: x509.Name, oid: x509.ObjectIdentifier) -> str:
 
 def _single(value: Address | Network) -> Address:
     if isinstance(value, ipaddress.IPv4Network | ipaddress.IPv6Network):
-        raise errors.InvalidArgument("csr: a subject alternative name is a network, not an address")
+        raise errors.InvalidArgument("csr: a subject alternative name must be an IP address, not a network")
     return value
 
 

@@ -95,7 +95,7 @@ def _config(data: Mapping[str, Any], base: TidyConfig) -> TidyConfig:
     if fields.boolean(data, "tidy_revocation_list"):  # the former name
         config = replace(config, tidy_revoked_certs=True)
     if config.safety_buffer < 1 or config.issuer_safety_buffer < 1:
-        raise errors.InvalidArgument("safety_buffer, issuer_safety_buffer: the minimum is one second")
+        raise errors.InvalidArgument("safety_buffer and issuer_safety_buffer must be at least one second")
     return config
 
 

@@ -76,7 +76,7 @@ def kind(key_type: str, bits: int, rsa_bits: int) -> KeyKind:
 def read_public(text: str) -> PublicKey:
     """Parses the public key of an authority. Raises InvalidArgument."""
     if (key := read_subject(text)).application is not None:
-        raise errors.InvalidArgument("public_key: a security key cannot be the authority")
+        raise errors.InvalidArgument("public_key: a security key cannot be used as the CA key")
     return key.plain
 
 
@@ -201,6 +201,6 @@ def _split(wire: bytes) -> Iterator[bytes]:
     while wire:
         end = 4 + int.from_bytes(wire[:4], "big")
         if end > len(wire):
-            raise ValueError("a string is truncated")
+            raise ValueError("truncated string in SSH wire format")
         yield wire[4:end]
         wire = wire[end:]

@@ -112,7 +112,7 @@ def _check(role: SshRole) -> None:
         if getattr(role, f"{name}_template") and (unknown := rules.unknown_templates(text)):
             raise errors.InvalidArgument(f"{name}: these templates are unknown: {listed(unknown)}")
     if not set(_KEY_ID_PART.findall(role.key_id_format)) <= set(_KEY_ID_PARTS):
-        raise errors.InvalidArgument(f"key_id_format: can only have {', '.join(_KEY_ID_PARTS)} in braces")
+        raise errors.InvalidArgument(f"key_id_format: only {', '.join(_KEY_ID_PARTS)} are allowed in braces")
 
 
 def _object(data: JSON, name: str) -> JSON:
@@ -195,7 +195,9 @@ class CertificateRequest:
     def check_key(self, kind: KeyKind) -> None:
         if not self._role.allows(kind):
             size = f" of {kind.bits} bits" if kind.bits else ""
-            raise errors.InvalidArgument(f"the role's allowed_user_key_lengths has no {kind.type} key{size}")
+            raise errors.InvalidArgument(
+                f"the role's allowed_user_key_lengths does not allow {kind.type} keys{size}"
+            )
 
     def claims(self, key: keys.SubjectKey, now_s: int) -> keys.Claims:
         self.check_key(kind_of(key.plain))
@@ -224,7 +226,9 @@ class CertificateRequest:
         if not wanted and not self._is_host and role.default_user:
             wanted = _names(role.default_user, role.default_user_template, self._caller)
             if not wanted:  # it must not become a certificate for everybody
-                raise errors.InvalidArgument("the role's default_user expands to no name for this caller")
+                raise errors.InvalidArgument(
+                    "the role's default_user expands to an empty name for this caller"
+                )
         if not wanted and not role.allow_empty_principals:
             raise errors.InvalidArgument("empty valid principals not allowed by role: give valid_principals")
         if len(wanted) > NAMES_MAX or any(not name or "," in name for name in wanted):

@@ -99,7 +99,10 @@ class RsaMaterial(PairMaterial):
     def _digest(self, data: bytes, how: SigningOptions) -> bytes:
         if how.hash == "none":
             if len(data) > self.private_key.key_size // 8 - 11:  # the least padding of PKCS #1 v1.5
-                raise errors.InvalidArgument(f"input: {len(data)} bytes are too many to sign without a hash")
+                raise errors.InvalidArgument(
+                    f"input is too large to sign without a hash: {len(data)} bytes, "
+                    f"the limit is {self.private_key.key_size // 8 - 11}"
+                )
             return data
         digest = how.digest(data)
         size = ALGORITHMS[how.hash].digest_size

@@ -79,7 +79,7 @@ class TransitEngine:
                 return await self._signatures.verify(name, "".join(rest), data)
             case ["hmac", name, *rest]:
                 return await self._signatures.hmac(name, "".join(rest), data)
-        raise AssertionError(f"a route without a handler: {parts[0]}")
+        raise AssertionError(f"the transit route {parts[0]} has no handler")
 
     async def exists(self, path: str) -> bool:
         """Returns False only for `encrypt` with a missing key: creating it needs the `create` capability, as
@@ -159,7 +159,7 @@ class TransitEngine:
                 return hash_input("".join(rest), data)
             case ["random", *rest]:
                 return random_bytes(tuple(rest), data, self._entropy)
-        raise AssertionError(f"a route without a handler: {parts[0]}")
+        raise AssertionError(f"the transit route {parts[0]} has no handler")
 
     def _list(self, data: JSON) -> SecretsResponse:
         limit = max(fields.integer(data, "limit"), 0)

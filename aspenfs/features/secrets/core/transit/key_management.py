@@ -112,7 +112,9 @@ def read_new(name: str, data: JSON, *, imported: bool = False) -> TransitKey:
     if type_name == "ml-dsa":  # as Vault's Enterprise release names it
         type_name += "-" + fields.text(data, "parameter_set", "44")
     elif (parameters := fields.text(data, "parameter_set", "")) and type_name != f"ml-dsa-{parameters}":
-        raise errors.InvalidArgument(f"parameter_set: keys of type {type_name[:40]} have none; leave it out")
+        raise errors.InvalidArgument(
+            f"parameter_set is not valid for keys of type {type_name[:40]}; leave it out"
+        )
     derived = fields.boolean(data, "derived")
     convergent = fields.boolean(data, "convergent_encryption")
     check_derivation(find_type(type_name), derived, convergent)
@@ -309,7 +311,7 @@ def export_version(key: TransitKey, version: KeyVersion, kind: str, form: str) -
         return material.public(form) if kind == "public-key" else material.private(form)
     if kind == "public-key":
         raise errors.InvalidArgument(
-            "a derived key has a public key for each context: read it with `context`"
+            "cannot export the public key of a derived key: read the key with `context` instead"
         )
     # the key that all others derive from, as Vault exports it
     return key.key_type.load(version.secret).private(form)

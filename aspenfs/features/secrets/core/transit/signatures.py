@@ -136,7 +136,7 @@ def check_signs(key: TransitKey, how: SigningOptions, what: str) -> TransitKey:
     if not key.key_type.signs:
         raise errors.InvalidArgument(f"key type {key.type} does not support {what}")
     if how.context and not key.type.startswith("ml-dsa-"):
-        raise errors.InvalidArgument(f"signature_context: is not supported for keys of type {key.type}")
+        raise errors.InvalidArgument(f"signature_context is not supported for keys of type {key.type}")
     return key
 
 

@@ -144,7 +144,7 @@ def test_several_issuers_have_names_one_default_and_roles_that_choose() -> None:
             made = await place.write(path, common_name="www.example.com")
             assert made["issuing_ca"] == issuer["certificate"], path
         await place.write("issue/web", common_name="a.example.com", issuer_ref=first["issuer_id"])
-        with pytest.raises(errors.InvalidArgument, match="the role has another issuer"):
+        with pytest.raises(errors.InvalidArgument, match="the role uses another issuer"):
             await place.write("issue/web", common_name="a.example.com", issuer_ref="next")
         await place.write("root/replace")
         assert (await place.write("issue/web", common_name="a.example.com"))["issuing_ca"] == second[

@@ -53,9 +53,9 @@ def extension(pem: str, kind: Any) -> Any:
         ("issue/web", {**LEAF, "alt_names": [f"{n}.{NAME}" for n in range(NAMES_MAX)]}, "the limit is"),
         ("sign/web", {"csr": csr(NAME) + csr(NAME)}, "csr"),
         ("sign/web", asking_for(x509.RegisteredID(OID)), "csr"),
-        ("sign/web", asking_for(x509.IPAddress(ipaddress.ip_network("192.0.2.0/24"))), "is a network"),
+        ("sign/web", asking_for(x509.IPAddress(ipaddress.ip_network("192.0.2.0/24"))), "not a network"),
         ("sign/web", asking_for(x509.OtherName(OID, b"\x0c\x01\xff")), "no UTF-8 string"),
-        ("tidy", {"tidy_revocation_list": True, "safety_buffer": 0}, "the minimum is one second"),
+        ("tidy", {"tidy_revocation_list": True, "safety_buffer": 0}, "must be at least one second"),
     ],
 )
 def test_a_bad_value_is_named_and_changes_nothing(path: str, data: Any, cause: str) -> None:

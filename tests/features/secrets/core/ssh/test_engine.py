@@ -107,8 +107,8 @@ async def test_a_request_outside_the_role_is_refused_by_name():
         (USERS | FORCED, {"critical_options": {"force-command": "sh"}}, "allowed list: force-command"),
         (USERS, {"key_id": "mine"}, "key_id"),
         (USERS | {"max_ttl": "1h"}, {"ttl": "61m"}, "maximum allowed 3600"),
-        (USERS | {"allowed_user_key_lengths": {"rsa": 4096}}, {}, "no ed25519 key"),
-        (USERS | {"allowed_user_key_lengths": {"ec": "384,521"}}, {"public_key": P256}, "ec key of 256"),
+        (USERS | {"allowed_user_key_lengths": {"rsa": 4096}}, {}, "does not allow ed25519 keys"),
+        (USERS | {"allowed_user_key_lengths": {"ec": "384,521"}}, {"public_key": P256}, "ec keys of 256"),
         (USERS, {"public_key": certificate}, "or certificates"),
         (USERS, {"public_key": KEY[:40]}, "must be an OpenSSH public key"),
         (USERS | {"algorithm_signer": "rsa-sha2-256"}, {}, "needs an authority with an RSA key"),
@@ -155,7 +155,7 @@ async def test_a_template_gives_one_principal_or_none():
     assert "Principals: ann Critical" in shown((await sign("ann", "")).data["signed_key"])
     for user in ("", "eve,root", "*", "r??t", " root"):
         for wanted in ("root", name, user, ""):
-            with pytest.raises(errors.InvalidArgument, match=r"not a valid|expands to no name"):
+            with pytest.raises(errors.InvalidArgument, match=r"not a valid|expands to an empty name"):
                 await sign(user, wanted)
 
 

@@ -268,7 +268,7 @@ def test_rsa_signs_what_others_have_encoded() -> None:
         plain = await api("verify/a", input=b64(MESSAGE), signature=signature, signature_algorithm="pkcs1v15")
         assert plain == {"valid": True}
         await api.refused("sign/a", "hash_algorithm=none requires", input=encoded, hash_algorithm="none")
-        await api.refused("sign/a", "too many to sign without a hash", input=b64(bytes(246)), **how)
+        await api.refused("sign/a", "too large to sign without a hash", input=b64(bytes(246)), **how)
 
     run(main)
 
@@ -284,7 +284,7 @@ def test_rsa_signs_what_others_have_encoded() -> None:
         ({"salt_length": 223}, "requested salt length 223 is invalid: the limit is 222"),
         ({"input": "%"}, "input: must be base64"),
         ({"input": {"a": 1}}, "input: must be base64"),
-        ({"signature_context": "eA=="}, "signature_context: is not supported for keys of type rsa-2048"),
+        ({"signature_context": "eA=="}, "signature_context is not supported for keys of type rsa-2048"),
         (
             {"signature_context": b64(bytes(256))},
             "signature_context is too large: 256 bytes, the limit is 255",
@@ -333,7 +333,7 @@ def test_a_derived_key_signs_with_another_one_for_each_context() -> None:
         assert await api("verify/a", **check, context=context) == {"valid": True}
         assert await api("verify/a", **check, context=b64("bob")) == {"valid": False}
         await api.refused("verify/a", "missing 'context'", **check)
-        with pytest.raises(errors.InvalidArgument, match="a public key for each context"):
+        with pytest.raises(errors.InvalidArgument, match="the public key of a derived key"):
             await api.read("export/public-key/a")
 
     run(main)
