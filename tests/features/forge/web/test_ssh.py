@@ -303,7 +303,7 @@ async def test_a_certificate_stands_for_the_one_entity_whose_id_it_names(team, t
         team.forge.clock.wall_ahead_ns += 61 * 10**9
         await check_refused(good, "expired")
         await host.write("ssh/roles/any", **role, allowed_users="*")
-        await check_refused(good, "could become anybody")
+        await check_refused(good, "could impersonate anyone")
 
 
 @in_team
