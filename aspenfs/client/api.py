@@ -113,7 +113,7 @@ class Client:
         Raises InvalidArgument for an empty prefix, which would be every key.
         """
         if not prefix:
-            raise errors.InvalidArgument("the prefix must not be empty, since that would match every key")
+            raise errors.InvalidArgument("the prefix must not be empty: an empty prefix matches every key")
         return sum(delete_in_steps(self._write, to_bytes(prefix)))
 
     def txn(

@@ -239,7 +239,7 @@ class ControlClient:
                 self._send(self._watching, {"id": number, "method": method, "params": params})
             if (message := answers.get(timeout=self.timeout_s)) is not None:
                 return _result(message)
-        raise errors.Unreachable("no watch is connected to the daemon")
+        raise errors.Unreachable("cannot send the request: no watch is connected to the daemon")
 
     def write(self, method: str, **params: Any) -> ControlResponse:
         """Sends a request that changes keys, like `call`, with a sequence number so that it applies once."""
@@ -496,7 +496,7 @@ class ControlClient:
                     f"{self.path}: only root and the user who runs the daemon may use it"
                 ).because(Reason.NOT_OWNER) from None
             except BlockingIOError:  # a unix socket with a full backlog refuses at once, despite the timeout
-                raise errors.Unreachable(f"the daemon at {self.path} accepts no connections") from None
+                raise errors.Unreachable(f"the daemon at {self.path} is not accepting connections") from None
             except OSError as error:
                 raise errors.Unreachable(f"{self.path}: {error.strerror or error}") from None
             with contextlib.suppress(_Lost):  # a daemon that refuses says so and closes, without reading

@@ -42,7 +42,7 @@ def queue_prefix(kind: bytes, name: bytes) -> bytes:
     """Returns the prefix of the claims of a lock or an election. Raises InvalidArgument for a bad name."""
     if len(name) > NAME_BYTES_MAX or {b"", b".", b".."} & set(name.split(b"/")):
         raise errors.InvalidArgument(
-            f"use a name like backup or db/migration, of at most {NAME_BYTES_MAX} bytes"
+            f"invalid name: use a name like backup or db/migration, of at most {NAME_BYTES_MAX} bytes"
         )
     return kind + name + b"/"
 
@@ -125,7 +125,9 @@ class LockClaim:
                 threading.Thread(target=run, args=[renew], daemon=True).start()
                 for claims in follow(client, self._prefix, is_patient=True):
                     if all(claim.key != self.key for claim in claims):
-                        raise errors.LockLost("its key was deleted, or its lease has expired or was revoked")
+                        raise errors.LockLost(
+                            "the lock's key was deleted, or its lease has expired or was revoked"
+                        )
                     self.holder = claims[0]
                     changed()
 
@@ -269,7 +271,7 @@ class Lock:
                 if claim.failure is not None:
                     raise claim.failure
                 holder = claim.holder
-                cause = "the cluster does not answer"
+                cause = "the cluster is not responding"
                 wait_s = FIRST_ANSWER_S
                 if holder is not None and holder.key != claim.key:
                     cause = f"it is held by {holder.value!r:.200}"

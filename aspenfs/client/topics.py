@@ -190,7 +190,7 @@ class GroupConsumer:
             self._member = 0
             if self._name in link.call("groups", group=group).items[0]["members"]:
                 raise errors.Stale(
-                    f"another consumer has joined as {self._name}: give each its own --name"
+                    f"another consumer has joined as {self._name}: give each consumer its own --name"
                 ) from None
             link.note(f"the session of {self._name} has expired; joining again")
             return []

@@ -328,9 +328,9 @@ class ClusterControl:
         if type(texts) not in (list, tuple) or not all(type(text) is str for text in texts):
             raise InvalidArgument("addresses must be a list of strings")
         if not 0 < len(texts) <= PEER_SEEK_ADDRESSES_MAX:
-            raise InvalidArgument(f"give 1 to {PEER_SEEK_ADDRESSES_MAX} addresses, not {len(texts)}")
+            raise InvalidArgument(f"expected 1 to {PEER_SEEK_ADDRESSES_MAX} addresses, not {len(texts)}")
         if network is None:
-            raise NotSupported("this node has no cluster network, and so no other members")
+            raise NotSupported("cannot look for other members: this node has no cluster network")
         before = network.connected()
         network.seek([addresses.parse(text) for text in texts])
         with trio.move_on_after(_FIND_S):

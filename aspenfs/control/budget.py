@@ -100,4 +100,4 @@ class UnreadBudget:
             count += 1
         if count:
             self.disconnected_count += count
-            log.warning("control: disconnected clients=%d that did not read their answers", count)
+            log.warning("control: disconnected %d clients that did not read their responses", count)

@@ -64,7 +64,7 @@ def pack(value: object) -> bytes:
     except UnicodeEncodeError as error:
         raise errors.InvalidArgument(f"{error.object!r:.80} is not valid UTF-8") from None
     except (TypeError, ValueError) as error:
-        raise errors.InvalidArgument(f"a message cannot be packed: {error}") from None
+        raise errors.InvalidArgument(f"cannot encode the message: {error}") from None
     if len(packed) <= _REUSE_BYTES_MAX:
         _idle_packers.append(packer)
     return packed
@@ -201,7 +201,7 @@ def read_request(message: Message) -> ControlRequest:
     method = message.get("method")
     params = message.get("params")
     if type(number) is not int or number < 0 or not isinstance(method, str) or not isinstance(params, dict):
-        raise errors.ProtocolError("a request needs id (a number), method (text) and params (a map)")
+        raise errors.ProtocolError("a request must have id (a number), method (a string) and params (a map)")
     return ControlRequest(number, method, params)
 
 

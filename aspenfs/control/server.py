@@ -277,7 +277,7 @@ class _Admission:
     def admit(self) -> Generator["_Slot", None, None]:
         """Holds a connection slot for the duration of the block. Raises Overloaded if none is free."""
         if self.count >= self.count_max + CONTROL_SPARE_CONNECTIONS:
-            raise self.refuse(f"{self.count} clients are connected to this node, which is its limit")
+            raise self.refuse(f"too many clients are connected to this node (limit {self.count})")
         place = _Slot(self)
         self.count += 1
         try:
@@ -300,7 +300,7 @@ class _Admission:
             cause += "; the daemon's limit on open files (ulimit -Hn, LimitNOFILE=) sets that number"
         if trio.current_time() - self._warned_at >= _WARNING_SECONDS:
             self._warned_at = trio.current_time()
-            log.warning("control: refused=%d so far: %s", self.refused_count, cause)
+            log.warning("control: refused %d connections so far: %s", self.refused_count, cause)
         return errors.Overloaded(cause)
 
 
@@ -315,8 +315,8 @@ class _Slot:
         """Moves a spare connection to a regular slot. Raises Overloaded if none is free."""
         if self.is_spare and not self._admission.take_regular():
             raise self._admission.refuse(
-                f"{self._admission.count_max} clients are connected to this node; "
-                "further ones may send short requests, but not watch"
+                f"too many clients are connected to this node (limit {self._admission.count_max}): "
+                "additional clients can send short requests, but cannot watch"
             )
         self.is_spare = False
 

@@ -34,9 +34,9 @@ class Allowance:
     def take(self, uid: int, amount: int) -> None:
         """Adds to what a user holds. Raises Overloaded if that would pass a bound."""
         if self.held[uid] + amount > self._user_max:
-            cause = f"uid {uid} may have at most {self._user_max} {self._what} on this node"
+            cause = f"uid {uid} cannot have more than {self._user_max} {self._what} on this node"
         elif self.total + amount > self._total_max:
-            cause = f"all users together may have at most {self._total_max} {self._what} on this node"
+            cause = f"all users together cannot have more than {self._total_max} {self._what} on this node"
         else:
             self.held[uid] += amount
             self.total += amount

@@ -135,7 +135,7 @@ class DelegationHolder:
         NoQuorum without a session, as before a successor has taken over.
         """
         if not self.session.created:
-            raise errors.NoQuorum("this host has no session")
+            raise errors.NoQuorum("this host has no lock session with the cluster")
         await self.queues.do(ino, DelegationEnd())
 
     def delegated_rows(self) -> list[tuple[int, bytes]]:

@@ -166,7 +166,7 @@ class LockQueues:
                 return
             if operations:
                 if not session:
-                    raise errors.NoQuorum("this host has no session")
+                    raise errors.NoQuorum("this host has no lock session with the cluster")
                 compares = [self.session.is_ours, *rows.compares(), *conditions]
                 try:
                     if not (await self.volume.txn(compares[:TXN_OPS_MAX], operations)).succeeded:

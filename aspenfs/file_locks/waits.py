@@ -128,7 +128,7 @@ class LockWaits:
             table := self.queues.preview(ino, self.tables.rows(ino).table), wanted
         ):
             if tasks is None or self.volume.monotonic_ns() > until_ns:
-                raise errors.NoLocks(f"node {holders[0]} does not report its locks on inode {ino}")
+                raise errors.NoLocks(f"node {holders[0]} has not reported its locks on inode {ino}")
             if unasked := [host for host in holders if host not in asked_hosts]:
                 for host in unasked:
                     asked_hosts.add(host)

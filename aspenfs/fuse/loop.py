@@ -113,7 +113,9 @@ def install(*, spin_us: int | None = None, no_spin: Callable[[], bool] = lambda:
         return True
     cause = _wrong_version() or _wrong_pyfuse3() or self_test()
     if cause is not None:
-        logger.warning("fuse event-loop hook is off, requests cost about five times more: cause=%s", cause)
+        logger.warning(
+            "fuse event-loop hook is off, so requests cost about five times as much: cause=%s", cause
+        )
         return False
     _hook = LoopHook(spin_us, no_spin)
     vars(pyfuse3)["trio"] = _hook

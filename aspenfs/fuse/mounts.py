@@ -226,7 +226,7 @@ def abort(connection: int, *, fusectl: Path = FUSECTL) -> None:
                 if error.errno != errno.EBUSY:  # after EBUSY the mount is still in use, but aborted
                     raise
             return
-    raise OSError(errno.ENXIO, f"no fuse connection {connection}")
+    raise OSError(errno.ENXIO, f"FUSE connection {connection} not found")
 
 
 def set_read_ahead(directory: str | os.PathLike[str], kib: int) -> None:
@@ -237,5 +237,5 @@ def set_read_ahead(directory: str | os.PathLike[str], kib: int) -> None:
     """
     mount = find_mount(directory)
     if mount is None:
-        raise OSError(errno.ENOENT, "nothing is mounted here", os.fspath(directory))
+        raise OSError(errno.ENOENT, "not a mountpoint", os.fspath(directory))
     (BDI / f"{mount.major}:{mount.minor}" / "read_ahead_kb").write_text(f"{kib}\n")

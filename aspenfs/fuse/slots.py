@@ -185,10 +185,18 @@ class Slots:
             elif (outcome := self._syncing.get(header.unique, 0)) < 0:  # its sync has failed
                 tap.reply(header.unique, error=-outcome)
             elif after_crash and opcode != _SETLKW and self._memory[_REPEATED_AT + number]:
-                log.error("a request may have crashed two daemons: opcode=%d inode=%d", opcode, header.inode)
+                log.error(
+                    "failing a request that may have crashed two daemons: opcode=%d inode=%d",
+                    opcode,
+                    header.inode,
+                )
                 failed.append(header.unique)
             elif _may_happen_twice(opcode, arguments) and not outcome:
-                log.warning("a change under way may have happened: opcode=%d inode=%d", opcode, header.inode)
+                log.warning(
+                    "failing an interrupted change that may have happened already: opcode=%d inode=%d",
+                    opcode,
+                    header.inode,
+                )
                 failed.append(header.unique)
                 names += names_in(header, arguments)
             else:

@@ -37,7 +37,7 @@ class _AccountFile(Generic[_Entry]):
         that disable that name.
         """
         path = os.path.join(directory(), self._name)
-        cause = "it has no entries"
+        cause = "the file has no entries"
         try:
             status = os.stat(path)
             version = path, status.st_ino, status.st_ctime_ns, status.st_size

@@ -54,7 +54,7 @@ class RealFile:
         while written < len(view):
             step = os.pwrite(self._fd, view[written:], offset + written)
             if step == 0:
-                raise OSError(errno.EIO, "the kernel accepted no bytes of a write")
+                raise OSError(errno.EIO, "short write: 0 bytes were written")
             written += step
 
     def allocate(self, size: int) -> None:

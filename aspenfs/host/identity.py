@@ -75,7 +75,7 @@ def read(directory: Path) -> NodeIdentity | None:
         or type(identity.node_id) is not int
         or identity.node_id < 1
     ):
-        raise Corrupt(str(path), 0, "an id or the name is out of bounds", _ADVICE)
+        raise Corrupt(str(path), 0, "invalid id or name", _ADVICE)
     return identity
 
 
@@ -206,7 +206,7 @@ def _read_incarnations(directory: Path) -> tuple[int, list[int]]:
         pass
     nonces_fit = all(nonce < 1 << 8 * NONCE_BYTES for nonce in nonces)
     if type(number) is not int or not 0 < number <= INCARNATION_MAX or len(nonces) > number or not nonces_fit:
-        advice = "write the number of the member's row (`aspen member list`), or any greater one, into it"
+        advice = "write the number in the member's row (`aspen member list`), or a greater one, into the file"
         raise Corrupt(str(path), 0, "invalid incarnation file", advice)
     return number, nonces
 

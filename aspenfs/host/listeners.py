@@ -75,7 +75,7 @@ class Listeners:
             await attempt()
         except (errors.AspenError, OSError) as error:
             if self._failed.get((option, attempt)) != (cause := f"{option}: {error}"):
-                log.warning("a listener is down, and is retried: %s", cause)
+                log.warning("a listener is down and will be retried: %s", cause)
             self._failed[option, attempt] = cause
         else:
             self._failed.pop((option, attempt), None)

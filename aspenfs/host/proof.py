@@ -65,11 +65,11 @@ def _output(command: str) -> bytes:
         try:
             output, _ = process.communicate(timeout=COMMAND_S)
         except subprocess.TimeoutExpired:
-            raise errors.InvalidArgument(f"the proof command has not exited within {COMMAND_S} s") from None
+            raise errors.InvalidArgument(f"the proof command did not exit within {COMMAND_S} s") from None
         finally:
             if process.returncode is None:
                 with suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
     if process.returncode:
-        raise errors.InvalidArgument(f"the proof command has failed with exit code {process.returncode}")
+        raise errors.InvalidArgument(f"the proof command failed with exit code {process.returncode}")
     return output

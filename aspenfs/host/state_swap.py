@@ -162,7 +162,7 @@ def _read(disk: Disk) -> Swap | None:
         raise Corrupt(MARKER, 0, f"invalid swap file: {error!r}", _ADVICE) from error
     named = all(type(name) is str and name and "/" not in name for name in swap.replace + swap.remove)
     if not named or not {*swap.replace} <= {*PARTS}:
-        raise Corrupt(MARKER, 0, "it names files that are not parts of a state directory", _ADVICE)
+        raise Corrupt(MARKER, 0, "the swap file names files that are not part of a state directory", _ADVICE)
     if swap.log_index is not None and (type(swap.log_index) is not int or swap.log_index < 0):
         raise Corrupt(MARKER, 0, f"invalid log index {swap.log_index!r}", _ADVICE)
     return swap

@@ -57,7 +57,7 @@ def decode(data: bytes, name: str) -> str:
         return data.decode(json.detect_encoding(data)).lstrip("\ufeff")
     except UnicodeDecodeError as error:
         raise errors.InvalidArgument(
-            f"{name}: not text: byte {error.start} is not {error.encoding.upper()}; save it as UTF-8"
+            f"{name}: not text: byte {error.start} is not valid {error.encoding.upper()}; save it as UTF-8"
         ) from None
 
 

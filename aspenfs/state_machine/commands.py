@@ -127,15 +127,15 @@ def decode(data: bytes | bytearray | memoryview) -> Command:
     try:
         fields = msgpack.unpackb(data, use_list=False)
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
-        raise errors.InvalidArgument(f"not a command: {error}") from error
+        raise errors.InvalidArgument(f"cannot decode the command: {error}") from error
     if type(fields) is not tuple or not fields or type(fields[0]) is not int:
-        raise errors.InvalidArgument("not a command")
+        raise errors.InvalidArgument("malformed command: expected an array that begins with a format number")
     if fields[0] > FORMAT:
         raise _unknown(f"a command of format {fields[0]}")
     if len(fields) == 5:
         fields += (b"",)  # it has no stamp
     if len(fields) != 6 or fields[0] != FORMAT:
-        raise errors.InvalidArgument("not a command of a known format")
+        raise errors.InvalidArgument("unknown command format")
     command = tuple.__new__(Command, fields[1:])
     try:
         _check(command, len(data))
@@ -183,9 +183,9 @@ def _check(command: Command, encoded_len: int) -> None:
     """
     kind, time_ns, dedup, body, by = command
     if type(kind) is not int or type(time_ns) is not int or not 0 <= time_ns <= _INT64_MAX:
-        raise errors.InvalidArgument("invalid kind or time")
+        raise errors.InvalidArgument("the command has an invalid kind or time")
     if type(body) is not tuple or type(by) is not bytes:
-        raise errors.InvalidArgument("invalid body or stamp")
+        raise errors.InvalidArgument("the command has an invalid body or stamp")
     if dedup is not None:
         check_dedup(dedup)
     if kind == TXN:
@@ -323,14 +323,16 @@ def _check_key(key: bytes) -> None:
     if key < b"\x01":
         raise errors.InvalidArgument("empty key" if not key else "keys that begin with 0x00 are reserved")
     if len(key) > STORE_KEY_BYTES_MAX or key[:2] in keys.HISTORY_KEYSPACES:
-        raise errors.NameTooLong(f"the key is too long: {len(key)} bytes")
+        raise errors.NameTooLong(f"the key is too long: {len(key)} bytes, the limit is {STORE_KEY_BYTES_MAX}")
 
 
 def _check_bounds(start: bytes, end: bytes) -> None:
     if type(start) is not bytes or type(end) is not bytes:
         raise errors.InvalidArgument("the start and end of a range must be bytes")
     if len(start) > STORE_KEY_BYTES_MAX or len(end) > STORE_KEY_BYTES_MAX:
-        raise errors.NameTooLong("the start or end of the range is too long")
+        raise errors.NameTooLong(
+            f"the start or end of the range is too long: the limit is {STORE_KEY_BYTES_MAX} bytes"
+        )
 
 
 def _check_value(value: bytes) -> None:
@@ -403,7 +405,9 @@ def _check_operation(operation: Operation) -> None:
         if lease != 0 or type(lease) is not int:  # False and 0.0 equal 0 too
             check_natural(lease)
             if len(key) > _LEASED_KEY_BYTES_MAX:
-                raise errors.NameTooLong(f"the key is too long for a lease: {len(key)} bytes")
+                raise errors.NameTooLong(
+                    f"the key is too long for a lease: {len(key)} bytes, the limit is {_LEASED_KEY_BYTES_MAX}"
+                )
         if attributes is not None or code == types.UPDATE:
             _check_attributes(attributes)
     elif code == types.MERGE:

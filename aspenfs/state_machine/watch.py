@@ -204,7 +204,7 @@ class WatchHub:
             if revision <= committed and not reader.replaying:
                 self._idle.discard(reader)
                 reader.error = errors.Lagged(
-                    f"this node has skipped revisions: watch again from {revision}", revision
+                    f"this node has skipped revisions: watch again from revision {revision}", revision
                 )
                 reader.wake()
 
@@ -266,7 +266,7 @@ class WatchHub:
             raise self._closed
         revision = reader.next_revision
         if not keys.keyspace_with_history(reader.start, reader.end):
-            raise errors.Lagged(f"the watcher is too slow: watch again from {revision}", revision)
+            raise errors.Lagged(f"the watcher is too slow: watch again from revision {revision}", revision)
         # Nothing else runs between this check for compaction and the reads below.
         self._check_compacted(revision)
         reader.replaying = True

@@ -142,7 +142,7 @@ class Restore:
         path = shown(tree, self.names)
         if not advice:
             search = f"ls -d .snapshots/*/{shlex.quote(path)}"
-            advice = f": at the top of the mount, `{search}` lists those that have it"
+            advice = f": at the top of the mount, `{search}` lists the snapshots that contain it"
         return errors.NotFound(f"the snapshot {self.snapshot.name} has no {path}{advice}")
 
 

@@ -56,7 +56,7 @@ class Buffer:
         error the renaming process has not seen.
         """
         if not self.is_whole:
-            raise errors.NotPermitted("a write to this file has failed: write it again")
+            raise errors.NotPermitted("a write to this file has failed: write the file again")
         return self.whole()
 
     def read(self, offset: int, size: int) -> bytes:

@@ -139,7 +139,7 @@ class LastLines:
             return
         try:
             if not isinstance(file, LineWriter):
-                raise errors.Lost("the line was in the memory of the previous daemon")
+                raise errors.Lost("the unfinished line was lost when the daemon restarted")
             if line.doubted:
                 raise errors.Lost(CUT_LINE).because(Reason.CUT_LINE)
             await file.end_line()

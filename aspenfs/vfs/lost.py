@@ -11,7 +11,7 @@ from aspenfs.vfs.tree import Attr, Caller, OpenFile, Tree
 
 
 def _lost() -> NoReturn:
-    raise errors.Lost("this open file was in the memory of the previous daemon: open it again")
+    raise errors.Lost("this open file was lost when the daemon restarted: open it again")
 
 
 class LostFile(OpenFile):
@@ -42,7 +42,7 @@ class LostFile(OpenFile):
 
 
 def _stale(ino: int) -> NoReturn:
-    raise errors.Stale(f"inode {ino} was numbered by the previous daemon")
+    raise errors.Stale(f"inode {ino} is stale: the daemon has restarted")
 
 
 class LostTree(Tree):

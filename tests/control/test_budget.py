@@ -83,4 +83,4 @@ def test_stalled_clients_make_room_but_one_that_has_been_reading_stays(
 
     clock = MockClock()
     trio.run(main, clock=clock)
-    assert "did not read their answers" in caplog.text
+    assert "did not read their responses" in caplog.text

@@ -172,7 +172,7 @@ def test_clients_that_stay_leave_room_for_short_requests(
             clients.enter_context(Raw(daemon.path))
         with Raw(daemon.path, hello=False) as late:
             error = (late.receive() or {})["error"]
-            assert (error["name"], "which is its limit" in error["message"]) == ("Overloaded", True)
+            assert (error["name"], "too many clients" in error["message"]) == ("Overloaded", True)
         figures = daemon.server.figures()
         assert figures["control_connections"] == 5 + CONTROL_SPARE_CONNECTIONS
         assert (figures["control_connections_limit"], figures["control_refused_total"]) == (5, 2)

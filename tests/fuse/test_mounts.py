@@ -177,7 +177,7 @@ def test_abort_without_fusectl_frees_a_client_of_a_hung_daemon(
 
 
 def test_abort_of_an_unknown_connection_is_an_error() -> None:
-    with pytest.raises(OSError, match="no fuse connection 999999"):
+    with pytest.raises(OSError, match="FUSE connection 999999 not found"):
         mounts.abort(999_999)
 
 
@@ -189,7 +189,7 @@ def test_set_read_ahead_changes_the_mount_and_nothing_else(mountpoint: Path) -> 
         toy.run_in_mount("os.stat(m)")  # the reply to INIT sets the read-ahead too: let it come first
         mounts.set_read_ahead(mountpoint, 1024)
         assert (mounts.BDI / f"0:{found.minor}" / "read_ahead_kb").read_text() == "1024\n"
-    with pytest.raises(OSError, match="nothing is mounted here"):
+    with pytest.raises(OSError, match="not a mountpoint"):
         mounts.set_read_ahead(mountpoint, 1024)
 
 

@@ -52,7 +52,7 @@ trio.run(lambda: session.serve(pyfuse3.Operations(), None, "{tmp_path}/gone", se
 def test_the_end_goes_on_when_the_connection_cannot_be_aborted(caplog: pytest.LogCaptureFixture) -> None:
     with patch.object(mounts, "abort", side_effect=PermissionError("not root")):
         session._abort(Mock(stop=lambda timeout_s: False), Mock(minor=51))
-    assert "the connection cannot be aborted: not root" in caplog.messages
+    assert "cannot abort the FUSE connection: not root" in caplog.messages
     assert "cannot stop the notifier: it is blocked in the kernel" in caplog.messages
 
 

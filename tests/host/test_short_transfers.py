@@ -21,5 +21,5 @@ def test_short_transfers_are_completed_and_an_empty_write_is_an_error(
         file.pwrite(b"0123456789", 2)
         assert file.pread(100, 1) == b"\x000123456789"
         kernel.pwrite = lambda *_: 0
-        with pytest.raises(OSError, match="accepted no bytes"):
+        with pytest.raises(OSError, match="0 bytes were written"):
             file.pwrite(b"a", 0)

@@ -335,7 +335,7 @@ class Consensus:
 
     def _new_waiter(self) -> _Waiter:
         if self.run_inline:
-            raise errors.NoQuorum("this node is not running, so it cannot reach a quorum")
+            raise errors.NoQuorum("cannot reach a quorum: this node is not running")
         return _Waiter()
 
     # --- `ReplicaOwner`, where these methods are documented ---

@@ -174,7 +174,7 @@ class MemberManager:
             return table[int(word)]
         matches = [member for member in table.values() if member.name == word and member.state != "removed"]
         if not matches:
-            raise errors.NotFound(f"no member {word!r}: `aspen member list` shows them")
+            raise errors.NotFound(f"no member {word!r}: `aspen member list` shows the members")
         if len(matches) > 1:
             raise errors.InvalidArgument(f"{len(matches)} members are called {word!r}: specify one by its id")
         return matches[0]
@@ -260,11 +260,15 @@ class MemberManager:
         """Makes a learner a voter. Raises Busy if it still lacks entries or chunks."""
         self._lead()
         if node not in self.configuration.learners:
-            raise errors.InvalidArgument(f"node {node} is {self.role(node)}, not a learner")
+            raise errors.InvalidArgument(
+                f"cannot promote node {node}: it is {self.role(node)}, not a learner"
+            )
         if not self.has_caught_up(node):
-            raise errors.Busy(f"node {node} has not caught up yet: try again when it has")
+            raise errors.Busy(f"cannot promote node {node}: it has not caught up yet; try again later")
         if incomplete := await self.incomplete([node]):
-            raise incomplete[0].error or errors.Busy(f"{causes(incomplete)}: try again when it has them")
+            raise incomplete[0].error or errors.Busy(
+                f"{causes(incomplete)}: try again after the transfer has finished"
+            )
         await self._change(ChangeKind.ADD_VOTER, node)
         await self._write(node, state="member", promote=False)
 
@@ -280,7 +284,7 @@ class MemberManager:
             await self._write(node, promote=False)
             return []
         if node not in voters:
-            raise errors.InvalidArgument(f"node {node} is {self.role(node)}, not a voter")
+            raise errors.InvalidArgument(f"cannot demote node {node}: it is {self.role(node)}, not a voter")
         if len(voters) == 1:
             raise errors.InvalidArgument("the only voter cannot be demoted: promote another member first")
         self._check_quorum_without(node)
@@ -329,7 +333,7 @@ class MemberManager:
         if 2 * len(down) >= len(rest):  # those that run would be no majority
             raise errors.PeerUnreachable(
                 f"the voters would have no quorum without {self._name(leaving)}: "
-                f"first start or remove the unreachable {', '.join(down)}"
+                f"first start or remove the unreachable voters: {', '.join(down)}"
             )
 
     async def lead(self, node: int) -> None:
@@ -346,7 +350,9 @@ class MemberManager:
             while consensus.leader != node:  # noqa: ASYNC110 – a change of leader has no event
                 await trio.sleep(TICK_MS / 1000)
             return
-        raise errors.Busy(f"node {node} did not take over: is it reachable and up to date?")
+        raise errors.Busy(
+            f"node {node} did not take over as leader: check that it is reachable and up to date"
+        )
 
     async def step_down(self) -> None:
         """Tries for two seconds to transfer leadership, so that this node's stop causes no election."""
@@ -418,7 +424,9 @@ class MemberManager:
                         "the leader changed during the operation: check the result with `aspen member list`"
                     )
             return
-        raise errors.NoQuorum("the membership change has not reached a quorum yet: `aspen status` says why")
+        raise errors.NoQuorum(
+            "the membership change has not reached a quorum yet: see `aspen status` for the cause"
+        )
 
     def _is_in_effect(self, kind: ChangeKind, node: int) -> bool:
         configuration = self.configuration
@@ -440,7 +448,9 @@ class MemberManager:
                 return await self._do(act, node, force)
             except errors.NotLeader as error:
                 if not error.leader:
-                    raise errors.NoQuorum("there is no leader now: `aspen status` says why") from None
+                    raise errors.NoQuorum(
+                        "there is no leader now: see `aspen status` for the cause"
+                    ) from None
                 if self._requests is not None and error.leader != self._consensus.node_id:
                     return await self._forward(error.leader, act, node, force)
             await trio.sleep(TICK_MS / 1000)
@@ -460,7 +470,7 @@ class MemberManager:
                     return await self.remove(node, force)
                 if self._requests is not None and self.leader not in (0, consensus.node_id):
                     return await self._forward(self.leader, "remove", node, force)
-                failure = errors.NoQuorum("there is no leader now: `aspen status` says why")
+                failure = errors.NoQuorum("there is no leader now: see `aspen status` for the cause")
             except errors.NotLeader as error:
                 failure = error
             except errors.PeerUnreachable as error:

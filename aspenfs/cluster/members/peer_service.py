@@ -76,7 +76,7 @@ class DeferredPeers:
     async def request(self, to: int, kind: str, body: Any, *, timeout_s: float) -> Any:
         """Sends a request and returns its answer. Raises PeerUnreachable, or the peer's error."""
         if self._network is None:
-            raise errors.PeerUnreachable("this node has no cluster network")
+            raise errors.PeerUnreachable(f"cannot reach node {to}: this node has no cluster network")
         if kind.startswith(_FORWARDED) and to not in self.connected() and (third := self.detour(to)):
             return await self._network.request(third, _FORWARD, (to, kind, body), timeout_s=timeout_s)
         return await self._network.request(to, kind, body, timeout_s=timeout_s)
@@ -87,7 +87,7 @@ class DeferredPeers:
         match request:
             case (int() as to, str() as kind, body) if kind.startswith(_FORWARDED) and to in self.connected():
                 return await self._network.request(to, kind, body, timeout_s=math.inf)
-        raise errors.PeerUnreachable("that request cannot be forwarded")
+        raise errors.PeerUnreachable("the request cannot be forwarded to its destination node")
 
     def handle_at_once(self, kind: str, handler: AtOnce) -> None:
         self._handlers_at_once[kind] = handler

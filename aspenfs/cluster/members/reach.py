@@ -110,7 +110,7 @@ def describe_apart(
         )
     else:
         cost = "files and locks pass between them more slowly, through a third member"
-        advice = f"everything else works; to fix it, {_MEND}"
+        advice = f"the cluster is otherwise unaffected; to restore the link, {_MEND}"
         is_problem = False
     kind = conditions.MEMBERS_APART if is_problem else conditions.MEMBERS_RELAYED
     return kind(

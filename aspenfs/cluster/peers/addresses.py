@@ -110,7 +110,7 @@ def parse_tcp(text: str, *, listen: bool = False) -> PeerAddress:
         return PeerAddress("", number)
     if len(text) > PEER_ADDRESS_BYTES_MAX or not _is_host(host):
         forms = "use HOST:PORT or iroh:KEY@HOST:PORT; to listen, you can also use *:PORT or iroh:*:PORT"
-        raise InvalidArgument(f"address {text!r}: neither a host name nor an IP address; {forms}")
+        raise InvalidArgument(f"address {text!r} is neither a host name nor an IP address; {forms}")
     return PeerAddress(host, number)
 
 
@@ -185,7 +185,7 @@ async def connect(address: PeerAddress) -> socket.socket:
             return detach_socket(stream.socket)
     except OSError as error:
         raise PeerUnreachable(f"{address}: {_reason(error)}") from None
-    raise PeerUnreachable(f"{address}: no answer in {PEER_CONNECT_S} s")
+    raise PeerUnreachable(f"{address}: no answer within {PEER_CONNECT_S} s")
 
 
 def detach_socket(sock: trio.socket.SocketType) -> socket.socket:

@@ -169,7 +169,9 @@ class JoinServer:
             raise ProtocolError("a certificate of this cluster, or a ticket, is required")
         self._failures.check(host)
         if self._under_way >= JOINS_MAX:
-            raise errors.Overloaded(f"{JOINS_MAX} nodes are already joining: try again")
+            raise errors.Overloaded(
+                f"too many nodes are already joining (limit {JOINS_MAX}): try again later"
+            )
         self._under_way += 1
         try:
             admitted = await self._admit(self._candidate(payload))
@@ -355,5 +357,5 @@ def _validate_candidate(candidate: JoinCandidate) -> JoinCandidate:
     check_node_name(candidate.name)
     addresses.parse_all(candidate.addresses)
     if len(candidate.log_id) != identity.LOG_ID_BYTES:
-        raise InvalidArgument("invalid log id")
+        raise InvalidArgument(f"invalid log id: it must be {identity.LOG_ID_BYTES} bytes long")
     return candidate

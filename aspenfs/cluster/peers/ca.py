@@ -273,7 +273,7 @@ def load_keys(pem: bytes) -> list[ec.EllipticCurvePrivateKey]:
     """Parses all private keys in a PEM file, which has two during a rotation. Raises InvalidArgument."""
     blocks = re.findall(rb"-----BEGIN [A-Z ]+-----.*?-----END [A-Z ]+-----\n?", pem, re.DOTALL)
     if not blocks:
-        raise InvalidArgument("not a private key")
+        raise InvalidArgument("no private key found in the PEM data")
     return [load_key(block) for block in blocks]
 
 

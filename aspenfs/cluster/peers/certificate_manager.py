@@ -202,7 +202,7 @@ class CertificateManager:
     async def _renew_for(self, peer: int, body: Any) -> bytes:
         """Answers `ca.renew` with a certificate (DER) for the request's key, always in the sender's name."""
         if type(body) is not bytes:
-            raise InvalidArgument("a certificate signing request was expected")
+            raise InvalidArgument("malformed renewal request: expected a certificate signing request")
         member = self._cluster.table().get(peer)
         if member is None or member.state == "removed" or not member.log_id:
             raise AccessDenied(f"node {peer} cannot get a certificate: it is not a member")
@@ -216,7 +216,10 @@ class CertificateManager:
         if not self._cluster.is_voter(peer):
             raise AccessDenied(f"node {peer} is not a voter: only voters may hold the keys of the CA")
         if not self._authorities:
-            raise NotSupported(f"node {self._network.node_id} does not have {identity.CA_KEY_FILE} either")
+            raise NotSupported(
+                f"node {self._network.node_id} cannot send the keys of the CA: "
+                f"it does not have {identity.CA_KEY_FILE}"
+            )
         return ca.keys_pem(authority.key for authority in self._authorities)
 
     async def _answer_state(self, peer: int, body: Any) -> RotationProgress:
@@ -316,7 +319,7 @@ class CertificateManager:
 
         def check_holds_all(answer: Any) -> None:
             if not row.fingerprints <= set(_parse_progress(answer).keys):
-                raise NotSupported("no voter that answered has all keys of the CA")
+                raise NotSupported("cannot fetch the keys of the CA: no voter that answered has all of them")
 
         await self._ask_voters(STATE, None, check_holds_all)
         await self._keep_keys(set())
@@ -441,7 +444,9 @@ class CertificateManager:
                 endorsement = endorse(former, new, self._clock.time_ns() + overlap_s * 10**9)
                 earlier = [other for other in self.endorsements() if other.former != endorsement.former]
                 return (*earlier, endorsement)[-ENDORSEMENTS_MAX:]
-        raise NotSupported("an overlap needs the key of the old CA: run this on another voter")
+        raise NotSupported(
+            "an overlap needs the key of the old CA: run the command on a voter that holds that key"
+        )
 
     async def _begin_rotation(self, progress: Callable[[str], object]) -> tuple[AuthorityRow, int]:
         """Starts or resumes a rotation. Returns the row with both CAs, the newer last, and its mod revision.

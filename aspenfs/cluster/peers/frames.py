@@ -397,7 +397,7 @@ def decode_numbers(payload: memoryview, count: int) -> tuple[int, ...]:
     """Decodes the first `count` numbers of a CANCEL, PING or PONG frame."""
     value = unpack_greeting(payload)
     if type(value) is not tuple or len(value) < count:
-        raise errors.ProtocolError(f"{count} numbers were expected")
+        raise errors.ProtocolError(f"malformed frame: expected {count} numbers")
     _check_numbers(value[:count])
     return value[:count]
 
@@ -405,7 +405,7 @@ def decode_numbers(payload: memoryview, count: int) -> tuple[int, ...]:
 def _check_numbers(values: Iterable[Any]) -> None:
     for value in values:
         if type(value) is not int or not 0 <= value <= _NUMBER_MAX:
-            raise errors.ProtocolError(f"{value!r} is not a number from 0 to 2^64 - 1")
+            raise errors.ProtocolError(f"invalid number {value!r} in a frame: it must be from 0 to 2^64 - 1")
 
 
 def _read_level(rest: tuple[Any, ...]) -> int:
@@ -413,7 +413,7 @@ def _read_level(rest: tuple[Any, ...]) -> int:
     if not rest:
         return levels.FIRST
     if type(rest[0]) is not int or rest[0] < levels.FIRST:
-        raise errors.ProtocolError(f"{rest[0]!r} is not a feature level")
+        raise errors.ProtocolError(f"invalid feature level {rest[0]!r}")
     return rest[0]
 
 

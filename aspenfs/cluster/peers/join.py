@@ -199,7 +199,7 @@ async def _exchange_over_tls(
         raise PeerUnreachable(f"{address}: {error}") from None
     finally:
         stream.close()
-    raise PeerUnreachable(f"{address}: no answer in {timeout_s:g} s")
+    raise PeerUnreachable(f"{address}: no answer within {timeout_s:g} s")
 
 
 async def _answer(stream: TlsStream, frame: bytes, wanted: PeerFrameType, bytes_max: int) -> memoryview:

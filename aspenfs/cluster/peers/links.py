@@ -399,7 +399,7 @@ class PeerLink:
             stream.close()
             raise
         stream.close()
-        raise PeerUnreachable(f"{address}: no greeting in {PEER_HANDSHAKE_S} s")
+        raise PeerUnreachable(f"{address}: no greeting received within {PEER_HANDSHAKE_S} s")
 
     async def _greet(
         self, stream: TlsStream, direction: Direction, address: PeerAddress

@@ -182,7 +182,7 @@ class PeerNetwork:
             if link is None or link.channel is None:
                 raise self._not_connected(to)
             return await link.channel.ask(number, frame)
-        raise PeerUnreachable(f"node {to} did not answer {kind} in {timeout_s:g} s")
+        raise PeerUnreachable(f"node {to} did not answer the {kind} request within {timeout_s:g} s")
 
     def start_request(
         self, to: int, kind: str, body: Any, done: Callable[[Any], object], *, timeout_s: float

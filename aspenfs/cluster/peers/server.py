@@ -164,9 +164,9 @@ class IncomingChannel(PeerChannel):
     def _start(self, request: PeerRequest) -> None:
         """Passes a request to its handler: in a new task, or directly if the handler needs none."""
         if request.number in self._running:
-            raise ProtocolError(f"request {request.number} is still under way")
+            raise ProtocolError(f"request {request.number} is already in progress")
         if len(self._running) >= PEER_REQUESTS_MAX:
-            raise ProtocolError(f"more than {PEER_REQUESTS_MAX} requests under way")
+            raise ProtocolError(f"too many requests in progress (limit {PEER_REQUESTS_MAX})")
         self._running[request.number] = scope = trio.CancelScope()
         if handler := self._owner.handlers.get(request.kind):
             assert self.nursery is not None
@@ -324,7 +324,7 @@ class PeerServer:
             return None
         name = ca.name_of(certificate)
         if name is None or kind != PeerFrameType.HELLO:
-            raise ProtocolError("the certificate or the greeting is not that of a node")
+            raise ProtocolError("the peer must present a node certificate and begin with a greeting")
         hello = frames.decode_hello(payload)
         await self._owner.check_client(name, hello, stranger.host)
         await stream.send([frames.encode_welcome(self._owner.welcome())])
@@ -378,7 +378,7 @@ async def open_listeners(wanted: Sequence[PeerAddress], directory: Path) -> list
             listener.socket.close()
         cause = f"cannot listen on {address}: {getattr(error, 'strerror', None) or error}"
         if error.errno == errno.EADDRINUSE:
-            raise errors.Busy(f"{cause}: another daemon is using that port, choose another port") from None
+            raise errors.Busy(f"{cause}: another daemon is using that port; choose another port") from None
         if error.errno == errno.EADDRNOTAVAIL:
             cause += (
                 ": this host does not have that address (any more); mount with -o listen=HOST:PORT, or "

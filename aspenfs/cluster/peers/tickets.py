@@ -135,7 +135,7 @@ def _validate_fields(value: Any) -> JoinTicket:
         sets_up or not more,
     )
     if not all(checks):
-        raise ValueError("one of its fields is invalid")
+        raise ValueError("a field of the ticket is invalid")
     identity.check_name(cluster_name)
     peer_addresses.parse_all(addresses)
     return JoinTicket(cluster_id, cluster_name, addresses, fingerprint, secret, expires_s, sets_up)
@@ -211,7 +211,7 @@ def create(store: TicketStore, ticket: JoinTicket, now_ns: int) -> Transaction:
             open_tickets += 1
     if open_tickets >= TICKETS_MAX:
         raise InvalidArgument(
-            f"{open_tickets} tickets are open, which is the limit: revoke some before you create another one"
+            f"too many tickets are open (limit {TICKETS_MAX}): revoke some before you create another one"
         )
     key = key_of(ticket.hash)
     known = TicketRow(ticket.expires_s * _NS_PER_S, now_ns)

@@ -91,7 +91,7 @@ class TlsStream:
                 break
         await self._flush()
         if self._tls.selected_alpn_protocol() != ALPN:
-            raise Broken(f"it does not speak {ALPN}")
+            raise Broken(f"the peer does not support the protocol {ALPN}")
 
     def peer_certificate(self, now_ns: int, where: str) -> "x509.Certificate | None":
         """Returns the peer's certificate, or None. Raises PeerRefused if it has expired (`ca.check_time`).
@@ -310,7 +310,7 @@ class TlsStream:
             self._send_alert()
             raise Broken(_cause(error)) from None
         if not read:
-            raise Broken("it closed the connection")
+            raise Broken("the peer closed the connection")
         return read
 
     async def _fill(self) -> None:
@@ -329,7 +329,7 @@ class TlsStream:
         except OSError as error:
             raise Broken(_cause(error)) from None
         if not size:
-            raise Broken("it closed the connection")
+            raise Broken("the peer closed the connection")
         self.bytes_received += size
         self.received_at = self._now()
         self._incoming.write(self._received[:size])
@@ -367,5 +367,5 @@ def _cause(error: OSError) -> str:
             return f"it refuses this node: {reason.partition('alert ')[2] or reason}"
         return f"the TLS protocol failed: {reason}"
     if error.errno in (errno.ECONNRESET, errno.EPIPE):
-        return "it closed the connection"
+        return "the peer closed the connection"
     return error.strerror or str(error)

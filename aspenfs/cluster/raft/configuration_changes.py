@@ -111,7 +111,7 @@ def read_configuration(value: Any) -> Configuration:
     sets: list[tuple[int, ...]] = []
     for ids in value[:4]:
         if not isinstance(ids, (tuple, list)) or len(ids) > MEMBERS_MAX:
-            raise errors.InvalidArgument("a set of members is not an array, or is too long")
+            raise errors.InvalidArgument(f"a set of members must be an array of at most {MEMBERS_MAX} ids")
         last = 0
         for node in ids:
             if type(node) is not int or not last < node <= _ID_MAX:

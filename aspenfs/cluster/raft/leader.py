@@ -168,7 +168,8 @@ class Leader:
         too_much = uncommitted and uncommitted + size > limits.uncommitted_bytes_max
         if too_much or log.unapplied_bytes > limits.unapplied_bytes_max:
             raise errors.Overloaded(
-                f"{uncommitted} bytes of the log are waiting for a quorum, and {log.unapplied_bytes} to be "
+                f"too many pending writes: {uncommitted} bytes of the log are waiting for a quorum, "
+                f"and {log.unapplied_bytes} to be "
                 "applied"
             )
         return self._append(entries)
@@ -179,7 +180,9 @@ class Leader:
         `Raft.ready` must have handed out all earlier entries. The owner limits the uncommitted bytes.
         """
         if not self._alone:
-            raise errors.NotLeader("this node is not the only member", self._node_id)
+            raise errors.NotLeader(
+                "cannot append without replication: this node is not the only member", self._node_id
+            )
         entry = _new(Entry, (self.term, self.log.last_index + 1, kind, data))
         self.log.append_written(entry)
         return entry
@@ -461,7 +464,7 @@ class Leader:
         """
         self._check_change()
         if self._members.configuration.outgoing:
-            raise errors.Busy("a change of the configuration is under way")
+            raise errors.Busy("a configuration change is in progress")
         self._pending_change = self._append([(_NORMAL, data)])
         return self._pending_change
 
@@ -471,7 +474,7 @@ class Leader:
             # An earlier leader's change could still commit, by a disjoint majority (Ongaro's bug of 2015).
             raise errors.Busy("the leader has just been elected: try again in a moment")
         if self._pending_change > self.log.applied:
-            raise errors.Busy("another change of the configuration is under way")
+            raise errors.Busy("another configuration change is in progress")
 
     def on_configuration(self) -> None:
         """Adapts to a change that was just applied."""
@@ -505,7 +508,7 @@ class Leader:
 
     def _refuse_during_transfer(self) -> None:
         if self.transferring:
-            raise errors.NotLeader("leadership is being handed over")
+            raise errors.NotLeader("a leadership transfer is in progress")
 
     def transfer(self, to: int) -> None:
         """Hands leadership to the voter `to` once its log is complete; gives up after an election timeout."""

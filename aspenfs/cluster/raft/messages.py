@@ -160,7 +160,7 @@ def from_wire(value: object) -> Message:
         and int is type(log_term) is type(index) is type(commit) is type(reject_hint)
         and 0 <= (number | to | sender | term | log_term | index | commit | reject_hint) <= NUMBER_MAX
     ):
-        raise errors.InvalidArgument("a numeric field of a message is not an integer, or is out of range")
+        raise errors.InvalidArgument("the numeric fields of a message must be integers within their range")
     kind = _TYPES.get(number)
     if kind is None:
         raise errors.InvalidArgument(f"unknown message type {number}")
@@ -213,7 +213,7 @@ def _read_entries(
         if is_append:
             expected_index += 1
             if entry_index != expected_index or not previous_term <= entry_term <= term or not entry_term:
-                raise errors.InvalidArgument("entries are not in order")
+                raise errors.InvalidArgument("the entries of a message are not in order")
             previous_term = entry_term
         elif not 0 < entry_index <= NUMBER_MAX or not 0 <= entry_term <= term:
             raise errors.InvalidArgument("a number in an entry is out of range")
@@ -230,6 +230,6 @@ def _read_state_position(value: object) -> StatePosition:
     for number in (index, term):
         if type(number) is not int or not 0 < number <= NUMBER_MAX:
             raise errors.InvalidArgument(
-                "a numeric field of a state transfer is not an integer, or is out of range"
+                "the numeric fields of a state transfer must be integers within their range"
             )
     return StatePosition(index, term, read_configuration(configuration))

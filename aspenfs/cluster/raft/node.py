@@ -445,7 +445,9 @@ class Raft:
         try:
             members.replace(*Changer.of(members).apply(change))
         except errors.InvalidArgument as error:
-            raise AssertionError(f"a committed change does not fit {self.configuration}: {error}") from error
+            raise AssertionError(
+                f"a committed change cannot be applied to {self.configuration}: {error}"
+            ) from error
         if self.leadership is not None:
             self.leadership.on_configuration()
         elif self.role is not _FOLLOWER and not members.is_voter(self.node_id):

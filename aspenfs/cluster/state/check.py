@@ -65,7 +65,7 @@ def verify_file(
     except OSError as error:
         if error.errno in _PASSING:
             raise StorageError(f"{path} cannot be checked now: {error.strerror}; try again") from error
-        raise Corrupt(path, 0, f"it cannot be read: {os.strerror(error.errno or 0)}", ADVICE) from error
+        raise Corrupt(path, 0, f"the file cannot be read: {os.strerror(error.errno or 0)}", ADVICE) from error
     return verifier.summary()
 
 
@@ -158,7 +158,7 @@ class _Verifier:
         value = self._value(key, stored)
         if is_link:
             if value is None or len(value) != NODE_ID_BYTES or value in self._above:
-                raise self._corrupt(key, "a link is invalid, or refers to a node that already has one")
+                raise self._corrupt(key, "invalid or duplicate link to a node")
             self._above[value] = name
             return
         self._keys += 1

@@ -448,7 +448,9 @@ class StateDb:
     def _check_room(self, need: int) -> None:
         free = self.free_bytes()
         if free < need:
-            raise NoSpace(f"{self._path}: {need} bytes must be written, but only {free} are free")
+            raise NoSpace(
+                f"{self._path}: not enough disk space: {need} bytes are needed, but only {free} are free"
+            )
 
     def _free_bytes_of_file_system(self) -> int:
         status = os.statvfs(self._path)
@@ -588,7 +590,7 @@ class StateDb:
         environment = self._environment
         while not environment.take():
             if environment is self._environment:
-                raise Closed(f"{self._path}: the state is closed")
+                raise Closed(f"{self._path}: the state database is closed")
             environment = self._environment  # another one was adopted in between
         try:
             # Read this before the transaction begins: a later value may require checksums that its rows lack.
@@ -598,7 +600,9 @@ class StateDb:
         except lmdb.PanicError as error:
             if not self._is_halted:
                 raise
-            raise Closed(f"{self._path}: the state is being reopened on a full disk") from error
+            raise Closed(
+                f"{self._path}: the state database is being reopened because the disk is full"
+            ) from error
         finally:
             environment.drop()
 

@@ -258,10 +258,13 @@ class PageWalker:
         used = self._used
         if number + count > len(used):
             raise DamagedPage(
-                self._parent * self._page_bytes, f"it refers to page {number}, beyond the end of the file"
+                self._parent * self._page_bytes,
+                f"the page refers to page {number}, beyond the end of the file",
             )
         if any(used[number : number + count]):
-            raise DamagedPage(self._parent * self._page_bytes, f"it refers to page {number}, which is in use")
+            raise DamagedPage(
+                self._parent * self._page_bytes, f"the page refers to page {number}, which is already in use"
+            )
         used[number : number + count] = b"\1" * count
 
     def _walk(self, walk: _Walk) -> None:
@@ -323,7 +326,7 @@ class PageWalker:
         is_ascending = keys == sorted(keys) and len(set(keys)) == len(keys)
         is_in_range = keys[0] >= low and (high is None or keys[-1] < high)
         if not is_ascending or not is_in_range:
-            raise DamagedPage(at, "its keys are out of order")
+            raise DamagedPage(at, "the page's keys are out of order")
         if is_leaf:
             walk.leaf_pages += 1
             walk.entries += len(entries)

@@ -56,7 +56,8 @@ def replay(
     applied = state.applied_index
     if not wal.first_index - 1 <= applied <= wal.last_index:
         cause = (
-            f"it has entries {wal.first_index} to {wal.last_index}, but the state ends with entry {applied}"
+            f"the log has entries {wal.first_index} to {wal.last_index}, "
+            f"but the state ends with entry {applied}"
         )
         raise Corrupt(directory, 0, cause, _ADVICE)
     apply_at = _APPLY_AT_BYTES

@@ -103,7 +103,7 @@ class Scrubber:
                 return
             trio.from_thread.check_cancelled()
             if self._state.size_bytes() - file_bytes > DIGEST_GROWTH_BYTES_MAX:
-                raise _GivenUp("the state database grew too much during the check")
+                raise _GivenUp("cannot finish the check: the state database grew too much while it ran")
             time.sleep((time.thread_time() - resumed_s) * (100 - DIGEST_PERCENT) / DIGEST_PERCENT)
             resumed_s = time.thread_time()
 

@@ -125,7 +125,7 @@ class DiskSpace:
     def check(self, operations: Sequence[Operation]) -> None:
         """Raises NoSpace if a transaction of these operations may not be written now."""
         if self.is_log_full and not self.is_exempt(operations):
-            raise NoSpace("no space for the log: free some on the file system of the state directory")
+            raise NoSpace("no space for the log: free disk space on the file system of the state directory")
         if self.refusal is not None and not self.is_exempt(operations):
             raise self.refusal.with_traceback(None)
 

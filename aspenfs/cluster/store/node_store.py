@@ -236,7 +236,7 @@ class NodeStore:
             return
         assert not self.pipeline.is_running, "close while the store runs"
         if count := self.ahead.position - self.ahead.settled:
-            logger.warning("changes=%d of files/ are not known to be committed, and may be lost", count)
+            logger.warning("%d changes to files/ are not known to be committed, and may be lost", count)
         try:
             if self.health.failure is None:
                 self.pipeline.sync_now()
@@ -325,13 +325,14 @@ class NodeStore:
                     self._check_members_know(level)
                 await trio.sleep(TICK_MS / 1000)
             return
-        raise errors.NoQuorum(f"feature level {level} is not in force yet: `aspen status` says why")
+        raise errors.NoQuorum(f"feature level {level} is not in force yet: see `aspen status` for the cause")
 
     def _check_members_know(self, level: int) -> None:
         outdated = [name for check in self.level_checks for name in check(level)]
         if outdated:
             raise errors.UpgradeNeeded(
-                f"this needs feature level {level}, which not all members support: install this release of "
+                f"this operation needs feature level {level}, which not all members support: "
+                "install this release of "
                 f"aspenfs on {', '.join(outdated)}"
             )
 

@@ -102,8 +102,8 @@ class StateReplacement:
         """
         if self._replica.is_stalled:
             logger.warning(
-                "cannot install the fetched state until there is space for the log: free some on its file "
-                "system"
+                "cannot install the fetched state until there is space for the log: "
+                "free disk space on its file system"
             )
         while self._replica.is_stalled:
             self._health.check_not_stopped()

@@ -84,7 +84,7 @@ def open_storage(
                 raise
             marker = salvage.quarantined(directory, node.node_id, error)
             summary = None
-            logger.error("the state is damaged, and another one will be fetched: %s", error)
+            logger.error("the state is damaged, and a new copy will be fetched: %s", error)
         # Release 0.1.0 may have to open the state of a joining node, until all members are upgraded.
         state = StateDb(
             directory / STATE_DIRECTORY, map_bytes=map_bytes, free_bytes=free_bytes, seals=existing is None

@@ -83,7 +83,7 @@ def finish_load(state: StateDb, index: int, term: int, configuration: bytes | No
         raise Corrupt(
             "the newly created state",
             0,
-            "its digest differs when it is read back",
-            "try again; check the disk",
+            "digest mismatch after reading the state back",
+            "check the disk and try again",
         )
     state.sync()

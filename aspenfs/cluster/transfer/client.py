@@ -278,7 +278,7 @@ class _Loader:
     def add(self, block: _Block) -> None:
         self._hasher.update(block.rows)
         if self._hasher.digest() != block.digest:
-            raise self._corrupt("the rows do not match the digest")
+            raise self._corrupt("the transferred rows do not match the digest")
         try:
             self.rows += self._state.load(rows.unpack(block.rows))
         except InvalidArgument as error:
@@ -323,7 +323,7 @@ def _block(node: int, answer: Any) -> _Block:
     match answer:
         case {"rows": bytes(block), "last": bytes(last), "digest": bytes(digest), "end": bool(end)}:
             if not block and not end:
-                raise _bad_answer(node, "only the last block may be empty")
+                raise _bad_answer(node, "only the last block of a state transfer may be empty")
             return _Block(block, last, digest, end)
     raise _bad_answer(node, "malformed block of a state transfer")
 

@@ -25,7 +25,10 @@ def load(path: Path) -> bytes:
             identity.write_file(path, b"%b\n" % os.urandom(32).hex().encode())
     if not re.fullmatch(rb"[0-9a-f]{64}", text := path.read_bytes().strip()):
         raise Corrupt(
-            str(path), 0, "the key must be 64 hex digits", "remove it: the node gets a new key and address"
+            str(path),
+            0,
+            "the key must be 64 hex digits",
+            "remove the file, and the node will get a new key and address",
         )
     return bytes.fromhex(text.decode())
 

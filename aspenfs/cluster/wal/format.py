@@ -141,7 +141,7 @@ def decode_header(file: DiskFile, name: str) -> WalSegmentHeader:
         raise Corrupt(name, 0, "the segment header does not match its checksum", ADVICE)
     magic, version, first_frame, cluster_id, number, size, tag = _HEADER.unpack(fields)
     if magic != MAGIC:
-        raise Corrupt(name, 0, "this is not a log segment", ADVICE)
+        raise Corrupt(name, 0, "the file is not a log segment", ADVICE)
     if version != FORMAT_VERSION or first_frame != FIRST_FRAME:
         raise StorageError(
             f"{name}: log format version {version} is not supported by this release (it supports "

@@ -48,7 +48,9 @@ class KernelSync:
         """
         try:
             if not hasattr(linux_aio, "Context"):  # it is None if caio's own trial has failed
-                raise OSError("io_setup(2) is refused, or fs.aio-max-nr is used up")
+                raise OSError(
+                    "io_setup(2) failed: check that it is permitted and that fs.aio-max-nr is high enough"
+                )
             kernel_sync = cls(linux_aio.Context(max_requests=_FILES_MAX))
             os.set_inheritable(kernel_sync._context.fileno, False)
             kernel_sync._try(directory)
@@ -78,7 +80,9 @@ class KernelSync:
         """
         assert self._left == 0
         if not 0 < len(files) <= _FILES_MAX:
-            raise OverflowError(f"cannot sync {len(files)} files at once")
+            raise OverflowError(
+                f"cannot sync {len(files)} files at once: the count must be 1 to {_FILES_MAX}"
+            )
         operations = [linux_aio.Operation.fdsync(file.fileno()) for file in files]
         for operation in operations:
             operation.set_callback(self._ended)

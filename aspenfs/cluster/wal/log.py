@@ -407,7 +407,7 @@ class Wal:
         Returns None if there is nothing to sync. Raises SyncFailed, or Busy if a sync is under way.
         """
         if not self._sync_lock.acquire(blocking=False):
-            raise Busy("a sync of the log is under way")
+            raise Busy("a sync of the log is already in progress")
         try:
             pending = self._pending_sync()
         except BaseException:

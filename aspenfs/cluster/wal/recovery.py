@@ -143,7 +143,7 @@ class RecoveredLog:
         kind = frame.kind
         if kind <= ENTRY_KIND_MAX:
             if frame.index != self.last_index + 1:
-                cause = f"entry {frame.index} follows entry {self.last_index}"
+                cause = f"entries are out of sequence: entry {frame.index} follows entry {self.last_index}"
                 raise Corrupt(segment.name, frame.offset, cause, ADVICE)
             self.last_index = frame.index
             if not frame.index % _SEEK_ENTRIES:
@@ -173,7 +173,8 @@ class RecoveredLog:
             self.hard_state = begin.hard_state
         elif begin.index != self.last_index:
             cause = (
-                f"it continues after entry {begin.index}, but the segment before ends with {self.last_index}"
+                f"the segment continues after entry {begin.index}, "
+                f"but the previous one ends with entry {self.last_index}"
             )
             raise Corrupt(segment.name, FIRST_FRAME, cause, ADVICE)
         if begin.previous_synced:

@@ -34,13 +34,17 @@ Lines:  ID TYPE SUBJECT FIELD=VALUE...      ID is REVISION.ORDINAL
 @click.command(epilog=_EXAMPLES)
 @click.argument("prefix", default="")
 @click.option(
-    "--type", "types", metavar="PATTERN", multiple=True, help="Show only these types, such as 'files.*'."
+    "--type",
+    "types",
+    metavar="PATTERN",
+    multiple=True,
+    help="Show only events whose type matches PATTERN, such as 'files.*'.",
 )
 @click.option(
-    "--from-revision", metavar="REV", type=click.IntRange(0, 2**63 - 1), help="Begin with this revision."
+    "--from-revision", metavar="REV", type=click.IntRange(0, 2**63 - 1), help="Start at revision REV."
 )
-@click.option("--after", metavar="ID", help="Begin after the event with this id.")
-@click.option("--count", metavar="N", type=click.IntRange(min=1), help="Exit after this many events.")
+@click.option("--after", metavar="ID", help="Start after the event with id ID.")
+@click.option("--count", metavar="N", type=click.IntRange(min=1), help="Exit after N events.")
 @require_leader_option
 @click.option("--json", "as_json", is_flag=True, help="Print one CloudEvent per line.")
 @click.pass_obj
@@ -94,10 +98,10 @@ def _start(from_revision: int | None, after: str | None) -> StreamPosition | Non
     if after is None:
         return None if from_revision is None else StreamPosition(from_revision)
     if from_revision is not None:
-        raise click.UsageError("give either --after or --from-revision.")
+        raise click.UsageError("--after and --from-revision cannot be used together.")
     position = StreamPosition.after(after)
     if position is None:
-        raise click.UsageError("--after takes the id of an event, such as 1207.0.")
+        raise click.UsageError("--after must be the id of an event, such as 1207.0.")
     return position
 
 

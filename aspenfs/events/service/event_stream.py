@@ -60,13 +60,13 @@ def commands(stream: EventStream) -> Mapping[str, Command]:
         types = call.params.get("types")
         if isinstance(types, list) and len(str(types)) > _USER_TYPES_CHARS_MAX:
             raise errors.InvalidArgument(
-                f"the types must have at most {_USER_TYPES_CHARS_MAX} characters in total"
+                f"the event types must have at most {_USER_TYPES_CHARS_MAX} characters in total"
             )
         selection = _selection(call.params)
         if len(selection.prefix) > 4 * KEY_BYTES_MAX:  # an escaped byte has four characters
-            raise errors.NameTooLong("the prefix is longer than any key")
+            raise errors.NameTooLong(f"the prefix is too long: the limit for a key is {KEY_BYTES_MAX} bytes")
         if not stream.has_events_for_users(selection):
-            raise errors.AccessDenied("only root and the daemon's user can watch more than the events of kv/")
+            raise errors.AccessDenied("only root and the daemon's user can watch events outside kv/")
         source, position, ended = await watch(call)
         assert isinstance(source, EventSource)
         return ItemSubscription(UserEventSource(source, stream, selection, call), position, ended)

@@ -160,7 +160,11 @@ class NameIndex:
         if directory is None:
             raise error
         # As text: a handler that keeps the record would keep the file open through the traceback.
-        log.warning("events: directory=%s the index of names moves to memory: %s", directory, str(error))
+        log.warning(
+            "events: directory=%s cannot keep the index of names on disk, moving it to memory: %s",
+            directory,
+            str(error),
+        )
 
     def _has(self, revision: int) -> bool:
         """Whether the journal is replayed past `revision`, and past all changes during the scan."""

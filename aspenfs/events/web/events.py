@@ -45,7 +45,7 @@ async def _answer(stream: EventStream, idle: IdleWatchers, exchange: ApiExchange
     permit = await exchange.permit(_READ, path, lambda caller: caller.may_reach(path.rpartition("/")[0]))
     selection = EventSelection(_types(exchange), prefix)
     if not stream.areas(selection):
-        raise errors.InvalidArgument("no event can match this prefix and type: a prefix looks like kv/app/")
+        raise errors.InvalidArgument("no event can match this prefix and type: use a prefix such as kv/app/")
     async with exchange.lasting(permit):
         await stream.store.require_level(selection.level)
         present = await stream.join()
@@ -77,10 +77,10 @@ def _start(exchange: ApiExchange) -> StreamPosition | None:
     after = _single(exchange, "after")
     revision = _single(exchange, "from_revision")
     if after is not None and revision is not None:
-        raise errors.InvalidArgument("give either after or from_revision")
+        raise errors.InvalidArgument("after and from_revision cannot be used together")
     if (after := exchange.headers.get("last-event-id") or after) is not None:
         if (position := StreamPosition.after(after)) is None:
-            raise errors.InvalidArgument("Last-Event-ID and after take the id of an event, such as 1207.0")
+            raise errors.InvalidArgument("Last-Event-ID and after must be the id of an event, such as 1207.0")
         return position
     if revision is not None and not re.fullmatch("[0-9]{1,18}", revision):
         raise errors.InvalidArgument("from_revision must be a whole number")

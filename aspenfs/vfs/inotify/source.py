@@ -96,7 +96,9 @@ class ChangeSource(ABC):
             async for names in self.names(ino):
                 entries |= {name: entry for name in names if (entry := await self.entry(ino, name))}
                 if len(entries) > names_max:
-                    raise errors.Overloaded("the watched directories have too many names")
+                    raise errors.Overloaded(
+                        f"the watched directories have too many entries (limit {names_max})"
+                    )
                 await step()
         return entries
 

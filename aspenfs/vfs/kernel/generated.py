@@ -75,7 +75,9 @@ class GeneratedFiles:
 
     def read_pages(self, inode: int, offset: int, size: int) -> bytes:
         if inode not in self._pages:
-            raise errors.InvalidArgument("each open of this file has its own content: use read(2)")
+            raise errors.InvalidArgument(
+                "cannot map this file, because its content is generated for each open: use read(2)"
+            )
         return self._pages[inode][offset : offset + size]
 
     def for_kernel(self, inode: int, timeouts: CacheTimeouts, attr: Attr) -> tuple[CacheTimeouts, Attr]:

@@ -42,4 +42,8 @@ class WalIndexes:
             self._refused.clear()
             _, raw_name = self._names[inode]
             name = raw_name.decode(errors="replace")
-            log.warning("refused a lock of %r: %s: close it there, or use journal_mode=delete", name, REFUSAL)
+            log.warning(
+                "refused a lock of %r: %s: close the database on the other host, or use journal_mode=delete",
+                name,
+                REFUSAL,
+            )

@@ -31,7 +31,8 @@ async def check_crossing(source: TreeEntry, target: TreeEntry, caller: Caller | 
         raise errors.NotSupported("cannot move a key onto itself: kv/ and secrets/keys/ show the same keys")
     if target_keys.publishes and not await _is_public(tree, await tree.lookup_by(parent, name, caller)):
         raise errors.NotSupported(
-            "everyone could read this in kv/: move it there directly, or guard the target"
+            "the move would make the file readable by everyone in kv/: move it to kv/ directly, "
+            "or guard the target"
         )
 
 

@@ -50,7 +50,7 @@ class Failures:
         is_cut = error.reason == Reason.CUT_LINE
         self._facts["is cut"] = is_cut
         cause = str(error) if is_empty or is_cut else f"{type(error).__name__}: {os.strerror(error.errno)}"
-        log.warning("a written value may not be stored: %s/%s uid=%d: %s", tree, label, uid, cause)
+        log.warning("a written value may not have been stored: %s/%s uid=%d: %s", tree, label, uid, cause)
         self._facts["last"] = LastFailure(self._clock.time_ns(), tree, uid, error.errno)
         self._facts.update(
             {"count": self._facts.get("count", 0) + 1, "is unreported": True, "is empty": is_empty}
@@ -63,7 +63,9 @@ class Failures:
     def raise_unreported(self) -> None:
         """For `aspen sync`: raises Lost once after a failure."""
         if self._facts.pop("is unreported", False):
-            raise errors.Lost("a value or message was not stored at its close: `aspen status` has the cause")
+            raise errors.Lost(
+                "a value or message was not stored when its file was closed: see `aspen status` for the cause"
+            )
 
     def warnings(self) -> list[conditions.Finding]:
         """Returns a cause and advice, for an hour after a failure."""

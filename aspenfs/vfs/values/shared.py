@@ -136,7 +136,7 @@ class Shared:
             may_be_full = len(large) * MIB >= USER_BYTES_MAX  # a value has at most 1 MiB
             if may_be_full and _bytes_of(large) + size > USER_BYTES_MAX:
                 raise errors.TooManyFiles(
-                    f"a user can have at most {USER_BYTES_MAX // MIB} MiB of values open"
+                    f"a user cannot have more than {USER_BYTES_MAX // MIB} MiB of values open"
                 )
             large.add(handle)
 

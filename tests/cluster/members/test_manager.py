@@ -206,7 +206,7 @@ def test_a_learner_stays_only_while_no_voter_has_all_files(tmp_path):
 def test_force_does_not_take_away_a_voter_that_the_quorum_needs(tmp_path, act):
     async def test(at):
         at.disconnect(at.other)
-        with pytest.raises(errors.PeerUnreachable, match=f"no quorum.*unreachable n{at.other}"):
+        with pytest.raises(errors.PeerUnreachable, match=f"no quorum.*unreachable voters: n{at.other}"):
             await at.members.change(act, at.leaving, force=True)
         assert at.members.is_voter(at.leaving)
 

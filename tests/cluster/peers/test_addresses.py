@@ -72,7 +72,7 @@ async def test_the_cause_of_a_failure_to_connect_is_named() -> None:
         full.listen(0)
         address = PeerAddress(*full.getsockname())
         held = [await addresses.connect(address)]  # and one more fits its queue
-        with pytest.raises(PeerUnreachable, match="no answer in"):
+        with pytest.raises(PeerUnreachable, match="no answer within"):
             await _connect_all(address, held)
         for sock in held:
             sock.close()

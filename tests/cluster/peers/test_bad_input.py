@@ -69,6 +69,6 @@ async def test_a_malformed_join_does_not_use_up_its_ticket(
 async def test_a_join_gives_up_on_a_listener_that_never_answers() -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as silent,
-        pytest.raises(errors.PeerUnreachable, match="no answer in"),
+        pytest.raises(errors.PeerUnreachable, match="no answer within"),
     ):
         await join._exchange_over_tls(PeerAddress(*silent.getsockname()), [], Mock(), 0)

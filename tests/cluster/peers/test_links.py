@@ -85,7 +85,7 @@ async def test_a_peer_that_ignores_the_limit_of_requests_is_cut_off(
     monkeypatch.setattr(links, "PEER_REQUESTS_MAX", PEER_REQUESTS_MAX + 1)
     async with connection(tmp_path) as link:
         await link.ask(PEER_REQUESTS_MAX + 1)
-        assert f"more than {PEER_REQUESTS_MAX} requests" in link.outgoing.cause
+        assert f"in progress (limit {PEER_REQUESTS_MAX})" in link.outgoing.cause
 
 
 @timeless

@@ -294,7 +294,9 @@ async def test_a_request_that_is_not_answered_in_time_is_given_up_at_both_ends(t
     two.network.handle("for_ever", for_ever)
     two.network.handle("echo", echo)
     async with running(one, two):
-        with pytest.raises(errors.PeerUnreachable, match=r"did not answer for_ever in 0\.05 s"):
+        with pytest.raises(
+            errors.PeerUnreachable, match=r"did not answer the for_ever request within 0\.05 s"
+        ):
             await one.network.request(2, "for_ever", None, timeout_s=0.05)
         await ended.wait()
         assert await one.network.request(2, "echo", 1, timeout_s=DEADLINE_S) == 1

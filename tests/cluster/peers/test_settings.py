@@ -141,7 +141,7 @@ def test_own_addresses_of_iroh_get_the_key_of_the_state_directory(tmp_path: Path
     with pytest.raises(errors.InvalidArgument, match=r"does not match .*; use iroh:db1:7420"):
         peer_settings.with_key(first, tmp_path)
     file.write_text("9d61")
-    with pytest.raises(errors.Corrupt, match="remove it"):
+    with pytest.raises(errors.Corrupt, match="remove the file"):
         peer_settings.with_key(wanted, tmp_path)
 
 

@@ -387,7 +387,7 @@ def test_a_committed_change_that_does_not_fit_stops_the_node() -> None:
     cluster.elect(1)
     from aspenfs.cluster.raft.configuration_changes import ConfigurationChange
 
-    with pytest.raises(AssertionError, match="does not fit"):
+    with pytest.raises(AssertionError, match="cannot be applied"):
         cluster[1].raft.apply_configuration(ConfigurationChange((remove(1),)))
 
 

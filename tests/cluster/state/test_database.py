@@ -266,8 +266,8 @@ def test_a_file_that_is_not_lmdb_is_corrupt(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("database", "key", "value", "cause"), [
-    ("root", b"k" * KEY_PART_BYTES, b"short", "a link is invalid"),
-    ("root", b"k" * KEY_PART_BYTES, (1).to_bytes(8, "big"), "a link is invalid"),
+    ("root", b"k" * KEY_PART_BYTES, b"short", "invalid or duplicate link"),
+    ("root", b"k" * KEY_PART_BYTES, (1).to_bytes(8, "big"), "invalid or duplicate link"),
     ("root", b"k" * KEY_PART_BYTES, (99).to_bytes(8, "big"), "a missing node"),
     ("nodes", (99).to_bytes(8, "big") + b"x", records.pack(record(b"v")), "no link refers"),
 ])  # fmt: skip

@@ -34,7 +34,7 @@ def test_a_failed_sync_or_copy_makes_nothing_durable(
 
 
 def test_a_fetched_state_that_reads_back_differently_is_refused(state: Any) -> None:
-    with pytest.raises(errors.Corrupt, match="differs when it is read back"):
+    with pytest.raises(errors.Corrupt, match="mismatch after reading the state back"):
         finish_load(state, 1, 1, None, bytes(32))
     assert state.durable_index == 0
 

@@ -71,7 +71,7 @@ def overwrite(file: Path, structure: str, offset: int, new: bytes) -> None:
     ("root tree", 4, b"\x01", "entry in the list of trees"),
     ("root tree", ENTRIES, b"\x09", "but should have"),
     ("root tree", ROOT, b"\xff", "beyond the end"),
-    ("root tree", ROOT, b"\x01", "which is in use"),
+    ("root tree", ROOT, b"\x01", "which is already in use"),
     ("leaf", 0, b"\xff", "unexpected page"),
     ("leaf", 14, b"\xff\xff", "invalid page header"),
     ("overflow", 12, b"\xff", "invalid overflow pages of a large value"),

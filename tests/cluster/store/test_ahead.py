@@ -197,4 +197,4 @@ def test_closing_with_uncommitted_work_is_logged(tmp_path: Path, caplog: pytest.
         write(store, b"a")
 
     with_a_life(test)(tmp_path)
-    assert "changes=1 of files/ are not known to be committed" in caplog.text
+    assert "1 changes to files/ are not known to be committed" in caplog.text

@@ -244,7 +244,7 @@ def test_what_is_always_damaged_is_refused_and_leaves_nothing(tmp_path: Path, fi
             return answer
 
         nodes.wire.change = change
-        with pytest.raises(Corrupt, match="the rows do not match"):
+        with pytest.raises(Corrupt, match="the transferred rows do not match"):
             await nodes.fetch()
         assert list(nodes.ours.iterdir()) == []
         assert nodes.wire.count("snapshot.open") == 3

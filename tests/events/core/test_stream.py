@@ -290,7 +290,7 @@ def test_names_are_in_a_nameless_file_and_in_memory_after_it_fails(
         await check(revision)
 
     trio.run(run)
-    assert caplog.text.count("moves to memory") == 3
+    assert caplog.text.count("moving it to memory") == 3
 
 
 def test_idle_watchers_miss_nothing_and_sleep_through_the_events_of_others() -> None:
