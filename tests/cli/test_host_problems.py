@@ -221,7 +221,10 @@ def test_a_daemon_with_a_full_backlog_is_reported_as_present() -> None:
         listener.bind(path)
         listener.listen(0)
         first.connect(path)
-        with pytest.raises(errors.Unreachable, match="accepts no connections"), ControlClient(path) as client:
+        with (
+            pytest.raises(errors.Unreachable, match="not accepting connections"),
+            ControlClient(path) as client,
+        ):
             client.call("status")
 
 

@@ -187,7 +187,7 @@ def test_an_attempt_gives_up_on_a_silent_holder_whose_session_lasts():
         await keep(a)
         keep_session(hosts, a, c)
         a.kill()
-        with pytest.raises(errors.NoLocks, match="node 1 does not report"):
+        with pytest.raises(errors.NoLocks, match="node 1 has not reported its locks on"):
             await tries(b, INO, lock())
 
     with_hosts(test)

@@ -43,7 +43,7 @@ def test_a_second_host_is_refused_until_the_first_has_closed_the_database_or_fai
             for said in pool.map(lambda path: sqlite(pairs[path][1], path), pairs):
                 assert "locking protocol" in said
         for host in a, b, client:
-            assert "open in WAL mode: close it there" in host.new_log()
+            assert "open in WAL mode: close the database" in host.new_log()
         for path, (first, second) in pairs.items():
             first.sh(f"touch {path}-other")
             for host, name, result in (

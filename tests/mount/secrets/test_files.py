@@ -99,7 +99,7 @@ def test_who_changes_a_version_that_is_not_the_newest_any_more_is_told(mount: Mo
     path.write_text("other")
     with pytest.raises(BlockingIOError):
         os.close(slow)
-    assert "may not be stored" in mount.new_log()
+    assert "may not have been stored" in mount.new_log()
     assert path.read_text() == "other"
 
 
@@ -255,7 +255,7 @@ def test_a_request_that_is_dropped_in_is_signed(mount: Mount, here: Path) -> Non
     assert not sh(here, request).returncode
     assert "a.example.net" in sh(here, "openssl x509 -noout -subject -in pki/roles/any/csr/a.pem").stdout
     assert sh(here, "echo nonsense > pki/roles/any/csr/b.csr; cat pki/roles/any/csr/b.pem").returncode
-    assert "may not be stored" in mount.new_log()
+    assert "may not have been stored" in mount.new_log()
 
 
 def test_no_page_of_a_secret_stays_in_the_kernels_cache(here: Path) -> None:

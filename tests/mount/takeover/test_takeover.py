@@ -291,7 +291,7 @@ def test_a_request_that_kills_two_daemons_gets_eio_and_a_bug_is_survived(kept: M
     arm(kept, "getxattr before 2")
     assert failure(os.getxattr, here, "user.x") == errno.EIO
     kept.await_successor()
-    assert "a request may have crashed two daemons" in kept.new_log()
+    assert "a request that may have crashed two daemons" in kept.new_log()
     arm(kept, "getxattr bug")
     assert failure(os.getxattr, here, "user.x") == errno.ENODATA
     kept.await_successor()

@@ -247,7 +247,7 @@ def test_commands_report_their_results_and_the_mistakes_in_their_arguments(desk:
         ("topic group delete t other", True, ""),
         ("topic lag t other", False, "no group"),
         ("kv watch --exact", False, "needs a key"),
-        ("watch --after 1.0 --from-revision 1", False, "either --after or"),
+        ("watch --after 1.0 --from-revision 1", False, "--after and --from-revision cannot"),
     )
 
 

@@ -191,7 +191,7 @@ def _programs(world: World, rng: random.Random, node: Node) -> Iterator[list[Fau
         r"in the memory of the previous daemon|lost when the daemon restarted",
         r"has not stored yet is lost|unsaved data of an open file was lost",
     )
-    world.explain(r"may not be stored: (secrets|forge|cluster)/")
+    world.explain(r"may not have been stored: (secrets|forge|cluster)/")
     prepare(world, node)
     defers = [] if len(world.nodes) == 1 else [APPEND, WRITE] + [NAME] * node.is_nowsync
     faults: list[Fault] = []
