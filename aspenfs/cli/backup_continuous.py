@@ -245,7 +245,7 @@ def _show(state: dict[str, Any] | None, as_json: bool) -> None:
         click.echo(f"  {state['url']} has those of the former cluster, and is left alone")
         click.echo("  turn them on with: aspen backup continuous s3://BUCKET/NEW-PREFIX")
     elif not state["on"]:
-        click.echo(f"continuous backups are off; {state['url']} keeps its restore points")
+        click.echo(f"continuous backups are off; {state['url']} keeps its points")
         _show_point(state["point"])
         click.echo(f"  turn them on again with: aspen backup continuous {state['url']}")
     else:
@@ -254,9 +254,7 @@ def _show(state: dict[str, Any] | None, as_json: bool) -> None:
 
 def _show_active(state: Mapping[str, Any]) -> None:
     every = exact_time(state["every_s"] * 1000)
-    click.echo(
-        f"a restore point every {every} into {state['url']}, taken by {state['member'] or 'no member'}"
-    )
+    click.echo(f"a point every {every} into {state['url']}, taken by {state['member'] or 'no member'}")
     _show_point(state["point"])
     if progress := state["running"]:
         chunks = f"{progress['chunks_done']:,} of {progress['chunks_total']:,} chunks"
@@ -280,7 +278,7 @@ def _show_active(state: Mapping[str, Any]) -> None:
 
 def _show_point(point: Mapping[str, Any] | None) -> None:
     if point is None:
-        click.echo("  there is no restore point yet")
+        click.echo("  there is no point yet")
         return
     age_s = max(0, int(time.time() - datetime.fromisoformat(point["time"]).timestamp()))
     stored = format_size(point["stored_bytes"])

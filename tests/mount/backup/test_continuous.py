@@ -102,7 +102,7 @@ def test_another_member_goes_on_when_the_working_one_is_lost_also_a_sealed_one(t
         first.aspen("secrets", "init")
         write(first, "before", MIB)
         output = target.turn_on(first)
-        assert f"a restore point every 5m into {target.url}, taken by n1" in output
+        assert f"a point every 5m into {target.url}, taken by n1" in output
         assert "n2 cannot take them: there are no credentials" in output
         assert "aspen backup continuous --login" in wait_for_warnings(first, ("no_access", "n2"))
         wrong_shell = target.shell | {"AWS_SECRET_ACCESS_KEY": "wrong"}
