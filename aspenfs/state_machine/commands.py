@@ -322,8 +322,9 @@ def _check_key(key: bytes) -> None:
         raise errors.InvalidArgument(f"a key must be bytes, not {type(key).__name__}")
     if key < b"\x01":
         raise errors.InvalidArgument("empty key" if not key else "keys that begin with 0x00 are reserved")
-    if len(key) > STORE_KEY_BYTES_MAX or key[:2] in keys.HISTORY_KEYSPACES:
-        raise errors.NameTooLong(f"the key is too long: {len(key)} bytes, the limit is {STORE_KEY_BYTES_MAX}")
+    bytes_max = _HISTORY_KEY_BYTES_MAX if key[:2] in keys.HISTORY_KEYSPACES else STORE_KEY_BYTES_MAX
+    if len(key) > bytes_max:
+        raise errors.NameTooLong(f"the key is too long: {len(key)} bytes, the limit is {bytes_max}")
 
 
 def _check_bounds(start: bytes, end: bytes) -> None:

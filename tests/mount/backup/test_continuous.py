@@ -154,7 +154,7 @@ def test_wrong_targets_are_refused_and_a_missing_lock_is_named(node, target, sto
     create_locked(store, "governed", "GOVERNANCE")
     assert "governance mode" in continuous(node, "s3://governed/demo", shell=shell)
     assert "earlier backups" in continuous(node, f"{target.url}/open", shell=shell, exit_code=1)
-    assert "keeps its restore points" in continuous(node, "--off")
+    assert "keeps its points" in continuous(node, "--off")
     assert "continuous_backup_running" not in node.call("status")["figures"]
     assert "taken by n1" in continuous(node, f"s3://{LOCKED}/demo", shell=shell)
     node.assert_healthy()
