@@ -10,6 +10,7 @@ import trio
 from aspenfs import errors
 from aspenfs.backup.continuous import format as fmt
 from aspenfs.backup.continuous.blocks import KnownBlocks, read_block
+from aspenfs.chunks.bucket.port import ListedObject
 from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.cluster.transfer.blocks import digest_of
 from aspenfs.crypto.age.x25519 import X25519Identity
@@ -28,6 +29,9 @@ class DictBucket(dict):
         if name in self:
             raise errors.AlreadyExists(name)
         self[name] = data
+
+    async def list(self, prefix):
+        return [ListedObject(name, len(self[name]), 0) for name in sorted(self) if name.startswith(prefix)]
 
     async def get(self, name):
         return self[name]

@@ -33,7 +33,7 @@ from aspenfs.host.system import SystemEntropy
 from aspenfs.state_machine.apply import state_hash
 from aspenfs.state_machine.types import put
 from tests.support.backup.backed_up import FILES, damage, on_a_node, read_file
-from tests.support.backup.points import IDENTITY, TIME_S, write_point
+from tests.support.backup.points import IDENTITY, TIME_S, read_point, write_point
 from tests.support.cluster.node_on_disk import Node
 from tests.support.mount.mounting import BIN
 from tests.support.object_store.locked import LOCKED, locked_bucket
@@ -149,6 +149,18 @@ def target(store, history, tmp_path, monkeypatch):
 
 def parts_of(objects):
     return [name for name in objects if name.startswith(fmt.PARTS)]
+
+
+def test_a_run_stores_the_parts_again_that_were_deleted_from_a_versioned_bucket(store, tmp_path):
+    async def scenario(node):
+        await write_point(bucket, node)
+        for listed in await bucket.list(fmt.PARTS):
+            await bucket.delete(listed.name)
+        name = await write_point(bucket, node, generation=2)
+        assert FILES[b"two"] in (await read_point(bucket, name)).chunks.values()
+
+    with locked_bucket(store, "deleted-parts") as bucket:
+        on_a_node(tmp_path, scenario)
 
 
 def test_the_newest_point_restores_as_the_cluster_that_it_was_taken_from(target, history, tmp_path):

@@ -5,7 +5,7 @@ the generation and the time, listing the bucket and expiring old data are its ca
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from typing import Final, NamedTuple, Protocol
 
 import trio
@@ -205,8 +205,14 @@ class PointWriter:
 
     async def _put(self, name: str, content: bytes, *, exclusive: bool) -> None:
         body = fmt.seal(content, self._plan.recipients, SystemEntropy())
-        with suppress(errors.AlreadyExists):  # by an attempt whose answer was lost
+        try:
             await self._bucket.put(name, body, exclusive=exclusive)
+        except errors.AlreadyExists:
+            # Usually an attempt whose answer was lost has stored it. But in a versioned bucket, SeaweedFS
+            # gives this answer for a deleted object too.
+            is_stored = any(listed.name == name for listed in await self._bucket.list(name))
+            if not is_stored:
+                await self._bucket.put(name, body, exclusive=False)
         self.stored_objects += 1
         self.stored_bytes += len(body)
 
