@@ -104,10 +104,10 @@ def test_every_command_that_reports_takes_json(commands):
         ("forge token root", USAGE, "cannot be root"),
         ("issue comment app 1", USAGE, "give the comment"),
         ("issue comment app 1 -m text -F -", USAGE, "not both"),
-        ("issue comment app 1 -F /dev/zero", REFUSED, "/dev/zero: more than"),
+        ("issue comment app 1 -F /dev/zero", REFUSED, "/dev/zero is too large: the limit is"),
         ("issue edit app 1", USAGE, "give --title"),
         ("kv txn --file /dev/zero", REFUSED, "the transaction is too large"),
-        ("secrets sops decrypt --input-type json /dev/zero", REFUSED, "/dev/zero: more than"),
+        ("secrets sops decrypt --input-type json /dev/zero", REFUSED, "/dev/zero is too large: the limit is"),
         ("secrets sops edit --input-type json -", USAGE, "stdin cannot be edited"),
     ],
 )

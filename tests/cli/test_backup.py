@@ -276,7 +276,7 @@ def test_a_recipient_that_is_missing_or_wrong_writes_nothing(
     recipient = a_key(key := tmp_path / "key")
     for option, value, cause in (
         ("--encrypt-to", "", "no recipient was given"),
-        ("--encrypt-to", recipient[:-1], "a damaged recipient"),
+        ("--encrypt-to", recipient[:-1], "malformed recipient: the checksum is wrong"),
         ("--recipients-file", os.devnull, "no recipient was given"),
         ("--recipients-file", str(key), "expected a recipient (age1…), got a secret key"),
     ):

@@ -180,7 +180,7 @@ async def test_wrong_requests_are_refused_by_their_cause(world):
         (PUBLISH, {"messages": one * 1001}, 413, "1000"),
         ("topics/u/publish", {"messages": one}, 404, "no topic"),
         ("topics/t/groups/h/receive", {}, 404, "no group"),
-        (GROUP + "seek", {}, 404, "paths"),
+        (GROUP + "seek", {}, 404, "unknown path: use"),
         (GROUP + "receive", {"wait_ms": 60_001}, 400, "wait_ms"),
         (GROUP + "ack", {}, 400, "ids"),
         ("events?token=a", None, 400, "no field 'token'"),

@@ -72,7 +72,7 @@ def test_who_shows_a_certificate_that_is_over_hears_by_which_clock() -> None:
     certificate = signed(ca.new_authority("demo", NOW_NS))
     ca.check_time(certificate, NOW_NS + CERTIFICATE_S * 10**9 - 1, "node 7")
     says = (
-        r"certificate of node 42, good until 2024-11-13, has expired by the clock of node 7, which says "
+        r"certificate of node 42, valid until 2024-11-13, has expired by the clock of node 7, which shows "
         r"2024-11-13 22:13 UTC"
     )
     with pytest.raises(PeerRefused, match=says):

@@ -116,7 +116,7 @@ def test_each_write_of_a_rollback_needs_its_right(site):
     site.node.sh(
         "mkdir -p kv/app/mixed; echo v | tee kv/app/mixed/fixed kv/app/mixed/free; rm -r kv/app/mixed"
     )
-    assert "1 of 2 cannot" in site.ann("kv rollback app/mixed", 1)
+    assert "1 of 2 entries cannot" in site.ann("kv rollback app/mixed", 1)
     assert site.root("kv ls app/mixed/") == "app/mixed/free\n"
 
 

@@ -174,7 +174,7 @@ def test_a_client_logs_in_again_and_keeps_its_files_and_locks(server, host):
         proof.write_text("wrong")
         (second,) = tokens(server, "approle")
         server.write("auth/token/revoke-accessor", accessor=second)
-        assert wait_for(lambda: "the login at auth/approle fails" in problems(host), DEADLINE_S)
+        assert wait_for(lambda: "the login at auth/approle failed" in problems(host), DEADLINE_S)
         assert "Permission denied" in host.sh("cat secrets/secret/work/s 2>&1", check=False)
         proof.write_text(good)
         host.wait_connected()
@@ -269,7 +269,7 @@ def test_a_job_with_only_a_jwt_reads_its_one_secret_until_it_is_disabled(server,
     host.wait_connected()
     assert [one["client"] for one in server.call("client.list")["sessions"] if one["connected"]] == ["deploy"]
     server.write(f"identity/entity/id/{entity}", disabled=True)
-    assert wait_for(lambda: "the login at auth/jwt as ci fails" in problems(host), DEADLINE_S)
+    assert wait_for(lambda: "the login at auth/jwt as ci failed" in problems(host), DEADLINE_S)
     assert not host.sh("cat secrets/secret/work/deploy", check=False)
 
 
@@ -295,7 +295,7 @@ def test_a_certificate_needs_its_key_in_each_connection_and_ends_with_its_revoca
     host.attach("", *line(server), *login)
     host.sh("touch files/work/by-certificate")
     server.write("pki/revoke", serial_number=issued["serial_number"])
-    assert wait_for(lambda: "the login at auth/cert fails" in problems(host), DEADLINE_S)
+    assert wait_for(lambda: "the login at auth/cert failed" in problems(host), DEADLINE_S)
 
 
 def test_a_person_logs_in_by_password_and_in_a_browser(server, host, issuer):

@@ -78,8 +78,8 @@ def test_the_names_of_secrets_are_listed(restore, saved):
 @pytest.mark.parametrize(
     ("path", "cause"),
     [
-        ("secret/app/never", "--list --path secrets/secret/app shows"),
-        ("secret/app", "--list --path secrets/secret/app shows"),
+        ("secret/app/never", "--list --path secrets/secret/app lists"),
+        ("secret/app", "--list --path secrets/secret/app lists"),
         ("secret/app/db.d/password", "name --path secrets/secret/app/db,"),
         ("secret/app/db.d", "name --path secrets/secret/app/db,"),
         ("secret/app/deleted", "use an earlier backup"),

@@ -83,7 +83,7 @@ def test_a_line_that_means_something_else_is_refused(aspen, line):
 def test_a_wrong_large_file_is_named_with_the_limit(aspen, line):
     with open("large", "wb") as file:
         file.truncate(32 << 20)
-    assert "large: more than" in aspen(line, REFUSED)
+    assert "large is too large: the limit is" in aspen(line, REFUSED)
 
 
 @pytest.mark.parametrize("output", ["link | cat >out", "link >out", "/dev/fd/3 3>out", "- >out 2>&1"])

@@ -124,7 +124,7 @@ def test_a_refused_line_does_not_replace_the_credentials_of_a_mount(member: Node
     host.attach(add_client(member, "all", "twice"))
     assert host.member() == member.number  # at once
     saved = Path(host.credentials_file).read_bytes()
-    with pytest.raises(AssertionError, match="not saved: the token is unknown"):
+    with pytest.raises(AssertionError, match="cannot save the credentials: the token is unknown"):
         host.attach(old)
     assert Path(host.credentials_file).read_bytes() == saved
 

@@ -115,7 +115,7 @@ def test_what_is_no_ticket_is_refused(cluster: Cluster, stranger: Node) -> None:
     changed = ticket[:20] + ("A" if ticket[20] != "A" else "B") + ticket[21:]
     assert "damaged or cut off" in refused_join(stranger, ticket[:-5])
     assert "damaged" in refused_join(stranger, changed)
-    assert "begins with aspen1-" in refused_join(stranger, "hello")
+    assert "must begin with aspen1-" in refused_join(stranger, "hello")
 
 
 def test_ticket_of_another_cluster_with_the_same_addresses_is_refused(

@@ -348,7 +348,7 @@ async def test_no_text_is_declared_after_a_refused_write(scene: Scene) -> None:
         with pytest.raises(errors.TooLarge):
             await file.write(size, bytes(1 << 20))
         await file.release()
-    with pytest.raises(errors.NotPermitted, match="write it again"):
+    with pytest.raises(errors.NotPermitted, match="write the file again"):
         await files.rename(b"draft", b"h.toml", 0, root)
     assert scene.registry.text("h") == TEXT
 
