@@ -202,6 +202,28 @@ def test_the_history_lists_versions_and_also_names_that_came_and_went(anywhere: 
     assert "--limit 0" in table.err
 
 
+def test_the_history_does_not_call_the_names_in_a_closed_directory_removed(folder: Folder) -> None:
+    folder.sh(ANN, "mkdir -p p/d; echo 1 | tee p/d/f gone")
+    for script in "chmod 644 p; rm gone", "chmod 755 p", "chmod 300 p":
+        folder.now()
+        folder.sh(ANN, script)
+    lines = aspen_files(folder.host, ANN, "history", folder.path, "--limit", "3").out.splitlines()
+    assert [line.split("  ", 1)[1] for line in lines[1:]] == ["M p/", "M p/", "-gone  M p/"]
+
+
+def test_refusals_lead_to_the_path_or_the_spelling_that_works(folder: Folder) -> None:
+    folder.sh(ANN, "mkdir d; echo 1 | tee d/f real; chmod 600 real; ln -s real link")
+    folder.now()
+    folder.sh(ANN, "echo 2 > link; mv d e; echo 2 > e/f")
+    assert f"`aspen files history {folder.path}/real`" in folder.rollback(ANN, "link", code=1).err
+    assert "give its former path" in folder.rollback(ANN, "e/f", code=1).err
+    assert "replaced, unreadable" in aspen_files(folder.host, BOB, "history", folder.path / "real").out
+    unquoted = "--before", "2027-01-04", "13:33:58"
+    for words in (folder.path, *unquoted), (*unquoted, folder.path):
+        assert "in quotes" in aspen_files(folder.host, ANN, "rollback", *words, code=2).err
+    assert "one PATH" in folder.rollback(ANN, "real", "link", code=2).err
+
+
 def test_a_colleagues_file_keeps_its_owner_unless_forced(anywhere: Folder) -> None:
     anywhere.sh(ANN, "echo old | tee shared removed private edited; chmod 644 private; mkdir d; echo 1 > d/f")
     good = anywhere.now()

@@ -2,6 +2,7 @@
 
 import errno
 import os
+import re
 import shlex
 import stat
 import sys
@@ -42,10 +43,12 @@ from aspenfs.text import json_bytes
 
 _PATH: Final = click.Path(readable=False)
 _PATHS_HELP: Final = "PATH is a path in this host's mount. It need not exist any more."
+_TIME_OF_DAY: Final = re.compile(r"\d?\d:\d\d\S*")
 _SECOND_NS: Final = 10**9
 _LINES: Final = 20  # that `history` prints by default
 _NAMES_SHOWN: Final = 6  # in one of them
 _KEPT_CONTENTS: Final = "kept"
+_CLOSED_CONTENTS: Final = "closed"
 _MARKS: Final = {ADDED: "+", REMOVED: "-", MODIFIED: "M "}
 _DRY_VERBS: Final = {RESTORED: "would restore", DELETED: "would delete", KEPT: "would keep"}
 
@@ -83,9 +86,17 @@ class _Place:
             return tree.stat(self.top)
 
     def not_found(self, first: int) -> Failure:
+        advice = (
+            "if it or a folder above it was renamed, give its former path; "
+            "files are recorded once a minute, and a snapshot or the trash may have an earlier version"
+        )
+        live = self.live()
+        if live is not None and stat.S_ISLNK(live.st_mode):
+            command = command_line("aspen files history", os.path.realpath(self.absolute(self.top)))
+            advice = f"it is a symbolic link: `{command}` shows the versions of its target"
         return Failure(
             f"the history has no earlier version of {self.shown(self.top)} since {time_text(first)}",
-            advice="files are recorded once a minute; a snapshot or the trash may have an earlier version",
+            advice=advice,
             name="NotFound",
         )
 
@@ -180,7 +191,7 @@ def _contents(history: History, moment: int, change: Change) -> str:
             with history.tree(moment) as tree, tree.open(change.path):
                 pass
     except PermissionError:
-        return "closed"
+        return _CLOSED_CONTENTS
     except OSError as error:
         if error.errno != errno.ENODATA:
             raise
@@ -190,6 +201,8 @@ def _contents(history: History, moment: int, change: Change) -> str:
 
 def _version_row(version: _Version) -> tuple[str, ...]:
     moment, state, info, contents = version
+    if contents == _CLOSED_CONTENTS:
+        contents = "unreadable"  # beside a file's state, "closed" would read as the opposite of "open"
     return (
         "-" if moment is None else time_text(moment),
         local_time(info.st_mtime_ns),
@@ -247,6 +260,7 @@ def _turn_text(place: _Place, turn: Turn) -> str:
 
 @declare(Property.DESTRUCTIVE)
 @files.command(
+    context_settings={"allow_extra_args": True},  # `_refuse_extra_arguments` explains them
     epilog=f"""\b
 Examples:
   aspen files rollback report.txt                    the previous version
@@ -256,7 +270,7 @@ Examples:
 
 {_PATHS_HELP}
 
-{EXIT_CODES_HELP}"""
+{EXIT_CODES_HELP}""",
 )
 @click.argument("path", type=_PATH)
 @click.option(
@@ -288,6 +302,7 @@ def rollback(
     that change meanwhile, or that you could not bring back are skipped, and the exit code is then 1.
     Databases and git directories return whole or not at all. After an interruption, repeat it with --before.
     """
+    _refuse_extra_arguments(path, click.get_current_context().args)
     with failures():
         place = _Place(path)
         printer = _Printer(place, Options(deletes, force, dry_run), as_json=as_json)
@@ -303,6 +318,15 @@ def rollback(
         printer.end(moment, job.undo, is_complete=True)
     if printer.counts[SKIPPED]:
         sys.exit(EXIT_REFUSED)
+
+
+def _refuse_extra_arguments(path: str, extra: list[str]) -> None:
+    """Raises UsageError after a wildcard, or a time that was pasted from the history without quotes."""
+    if not extra:
+        return
+    if any(_TIME_OF_DAY.fullmatch(word) for word in (path, *extra)):
+        raise click.UsageError("put a time with a space in quotes, as in --before 'friday 16:00'")
+    raise click.UsageError("give one PATH: for several files, roll back each, or their folder with --before")
 
 
 def _previous(place: _Place, job: Rollback) -> int:

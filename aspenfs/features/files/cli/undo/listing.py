@@ -5,6 +5,7 @@ and those that a changed directory had in between.
 """
 
 import errno
+import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -80,13 +81,36 @@ class ChangeSearch:
         middle = self._history.between(first, last)
         if middle is None:
             changes = [Change(path, start[path].info, end[path].info) for path in suspects]
-            if changes := [change for change in changes if _is_visible(change)]:
+            changes = [change for change in changes if _is_visible(change)]
+            if changes := self._without_hidden(changes, first, last):
                 yield Turn(first, changes)
             return
         with self._history.tree(middle) as tree:
             state = self._state_between(tree, start, end)
         yield from self._bisect(middle, last, state, end)
         yield from self._bisect(first, middle, start, state)
+
+    def _without_hidden(self, changes: list[Change], first: int, last: int) -> list[Change]:
+        """Drops the names that only seem to come or go, because `chmod` opened or closed a directory."""
+        modified_directories = {
+            path for path, before, after in changes if is_directory(before) and is_directory(after)
+        }
+        if not modified_directories:
+            return changes
+        is_present = self._history.at(last) != last
+        closed = set[Names]()
+        for moment in first, None if is_present else last:
+            try:
+                with self._history.live() if moment is None else self._history.tree(moment) as tree:
+                    closed.update(path for path in modified_directories if _is_closed(tree, path))
+            except OSError as error:
+                if error.errno not in (errno.ENOENT, errno.ESTALE):  # the moment has expired meanwhile
+                    raise
+        return [
+            change
+            for change in changes
+            if closed.isdisjoint(change.path[:length] for length in range(len(change.path)))
+        ]
 
     def _state_between(self, tree: Tree, start: _State, end: _State) -> _State:
         state = dict[Names, _Mark]()
@@ -134,6 +158,16 @@ def _stat(tree: Tree, path: Names) -> Stat | None:
     with suppress(PermissionError):
         return tree.stat(path)
     return None
+
+
+def _is_closed(tree: Tree, directory: Names) -> bool:
+    """Whether the user may not examine the names in a directory."""
+    try:
+        return not tree.may(directory, os.R_OK | os.X_OK)
+    except PermissionError:
+        return True
+    except (FileNotFoundError, NotADirectoryError):  # it was removed during the search
+        return False
 
 
 def _is_visible(change: Change) -> bool:
