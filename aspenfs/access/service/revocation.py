@@ -1,23 +1,40 @@
-"""The methods behind `aspen identity`: they resolve a name, and end what `inventory.py` finds for its holder.
+"""The methods behind `aspen identity`: they resolve a name, and revoke the credentials of its holder.
+
+A *holder* is a person or a machine (`holders.py`), and `inventory.py` finds its credentials. A *mark* is a
+text that names a holder, such as `entity:ID`, `uid:1000` or `token:ACCESSOR`. Each credential has `marks`
+for the holder that uses it, and `makers`: the marks of those who created it or its ancestors.
 
 identity.resolve
-    params  name; with_tokens; to_grant, which refuses a name that is not `Resolved.is_exact`
-    result  {name, id, is_deleted, uid, account, alias, namesake, tokens, notes}. Without an entity, one
-            with the `alias` ACCESSOR:NAME, or else with the name `namesake`, would be the holder's.
-            `linked_person` is the result of `LinkedAccounts.for_sharing`. Unless the entity `is_linked`, its
-            `account` only has its name. `has_logins` is about other ways in than that account
+    params  name            the name to resolve
+            with_tokens     also list the holder's tokens, if the caller may revoke them
+            to_grant        refuse a former name, and a login without its method (`Resolved.is_exact`)
+    result  name            the holder's name
+            id              the id of its entity, or "" if it has none
+            is_deleted      whether the holder was deleted
+            uid, account    its Unix account on this host
+            is_linked       whether the entity is linked to a Unix account; if not, `account` only has the
+                            same name
+            linked_person   the result of `LinkedAccounts.for_sharing`
+            has_logins      whether it has a login besides the Unix account
+            alias           for a holder without an entity, the ACCESSOR:NAME by which to look for one
+            namesake        the entity name to look for if that alias finds none
+            tokens          the labels of its own tokens
+            notes           sentences about other holders of that name
 identity.revoke, identity.revoke-own
+    The second spares the credentials that the holder has created for machines.
     params  name
-    items   each credential that has ended, in words; nil each second
-    result  {name, spared: what the holder has made for machines, if only its own have ended, left: what it
-            cannot end, failed: what it has failed to end, notes}
+    items   the label of each revoked credential; nil each second, as a keepalive
+    result  name, notes     as above
+            spared          the credentials of machines that were spared
+            left            sentences about what this method cannot revoke
+            failed          the credentials whose revocation has failed, each with its error
 identity.preview, identity.preview-own
-    the same, and nothing ends
+    These report the same, and revoke nothing.
 identity.sign-out, identity.preview-sign-out
-    params  name; accessor, for only that login
+    params  name; accessor, to sign out only that login
     result  {name, ended, ended_with, stays, notes}: see `sign_out.py`
 
-Each form is a method of its own, since an older daemon would ignore a parameter and end everything.
+Each form is a method of its own, since an older daemon would ignore a parameter and revoke everything.
 `METHODS` also has those of `invitations.py`, `link_preview.py` and `removal.py`.
 """
 
@@ -51,7 +68,7 @@ _PASSES_MAX: Final = 10  # a credential can make another before it ends, so the 
 _UNNAMED: Final = frozenset({"root", "token"})  # the names of tokens that have no holder of their own
 _UPDATE: Final = SecretsOperation.UPDATE
 
-_Item = Callable[[str], Awaitable[None]]
+_SendItem = Callable[[str], Awaitable[None]]  # streams one item of a method's reply to its caller
 
 
 def identity_commands(core: AccessCore) -> Mapping[str, Command]:
@@ -62,7 +79,7 @@ def identity_commands(core: AccessCore) -> Mapping[str, Command]:
     return {name: Command(with_keepalive(partial(handle, name))) for name in METHODS}
 
 
-async def collected(
+async def call_and_collect(
     core: AccessCore, by: CallerCredentials, method: str, params: JSON
 ) -> tuple[JSON, list[str]]:
     """Calls one of `METHODS`, and returns its result and its items."""
@@ -74,7 +91,7 @@ async def collected(
     return await METHODS[method](core, by, params, keep), items
 
 
-async def by_page(
+async def revoke_for_page(
     core: AccessCore, by: CallerCredentials, entity: str, *, offboards: bool, is_preview: bool
 ) -> JSON:
     """Revokes for the page of people, which gives its own advice. The result has the items as `ended`.
@@ -92,7 +109,7 @@ async def by_page(
         by,
         {"name": entity},
         keep,
-        spares=offboards,
+        spares_machines=offboards,
         is_preview=is_preview,
         suspends=offboards,
         is_for_page=True,
@@ -133,7 +150,7 @@ async def _resolved(core: AccessCore, params: JSON) -> Resolved:
     return resolved
 
 
-async def _describe(core: AccessCore, by: CallerCredentials, params: JSON, item: _Item) -> JSON:
+async def _describe(core: AccessCore, by: CallerCredentials, params: JSON, send_item: _SendItem) -> JSON:
     """Answers `identity.resolve`."""
     path = "identity/lookup/entity"
     who = await core.permit(by, _UPDATE, path, lambda caller: caller.may(_UPDATE, path))
@@ -161,7 +178,7 @@ async def _describe(core: AccessCore, by: CallerCredentials, params: JSON, item:
     else:
         alias = "".join(aliases)  # a holder without an entity has one login at most
     has_own_name = holder.account or holder.name in holder.names
-    own_tokens = [token.label for token in tokens if token.relation == "own"]
+    own_tokens = [token.label for token in tokens if token.is_own]
     return {
         "name": holder.name,
         "id": entity,
@@ -197,7 +214,7 @@ def _check_may_disable(who: Authorizer, holder: Holder) -> None:
 
 
 async def _sign_out(
-    core: AccessCore, by: CallerCredentials, params: JSON, item: _Item, *, is_preview: bool
+    core: AccessCore, by: CallerCredentials, params: JSON, send_item: _SendItem, *, is_preview: bool
 ) -> JSON:
     who = await _permit(core, by)
     if unknown := params.keys() - {"name", "accessor"}:
@@ -219,17 +236,18 @@ async def _revoke(
     core: AccessCore,
     by: CallerCredentials,
     params: JSON,
-    item: _Item,
+    send_item: _SendItem,
     *,
-    spares: bool,
+    spares_machines: bool,
     is_preview: bool,
     suspends: bool = False,
     is_for_page: bool = False,
 ) -> JSON:
-    """Ends the credentials of the holder that `params` name, and reports each to `item`.
+    """Ends the credentials of the holder that `params` name, and reports each to `send_item`.
 
-    With `spares`, those that it has made for machines stay. With `is_preview`, they are only listed. With
-    `suspends`, its entity is disabled first. `is_for_page` words the advice for the page of people.
+    With `spares_machines`, the credentials that it has made for machines stay. With `is_preview`, all are
+    only listed. With `suspends`, its entity is disabled first. `is_for_page` words the advice for the page
+    of people.
     """
     who = await _permit(core, by)
     if unknown := params.keys() - {"name"}:  # ignoring it could end more than a newer client has asked for
@@ -240,35 +258,45 @@ async def _revoke(
     if holder.uid in (0, core.owner) or holder.names & _UNNAMED:
         raise errors.InvalidArgument("root's tokens and unnamed tokens must be revoked by their accessors")
     act = Act(ADMIN, "identity.preview" if is_preview else "identity.revoke", {"name": holder.name})
-    if spares:
+    if spares_machines:
         act = act._replace(params={**act.params, "spare_machines": True})
     with recorded(acting_subject(core, by, who), "cluster", act):
         _check_may_disable(who, holder)
-        if not is_preview and not holder.marks.isdisjoint([*who.identity.marks, *who.identity.makers]):
+        # The caller is the holder, or uses a token that descends from one of the holder's.
+        revokes_caller = not holder.marks.isdisjoint([*who.identity.marks, *who.identity.makers])
+        if revokes_caller and not is_preview:
             raise errors.NotPermitted(
                 "nothing was revoked, since your own login would be revoked halfway through: ask another "
                 "administrator, or end your sessions on the page /account"
             )
         if suspends and not is_preview:  # first, or single sign-on could give a new token meanwhile
             await core.request(by, _UPDATE, f"identity/entity/id/{holder.ids[0]}", {"disabled": True})
-        revocation = _Revocation(core, by, item, holder, spares=spares, is_for_page=is_for_page)
+        revocation = _Revocation(
+            core, by, send_item, holder, spares_machines=spares_machines, is_for_page=is_for_page
+        )
         return {"name": holder.name, **await revocation.run(is_preview=is_preview), "notes": notes}
 
 
-METHODS: Final[Mapping[str, Callable[[AccessCore, CallerCredentials, JSON, _Item], Awaitable[JSON]]]] = {
+METHODS: Final[Mapping[str, Callable[[AccessCore, CallerCredentials, JSON, _SendItem], Awaitable[JSON]]]] = {
     "identity.resolve": _describe,
-    "identity.revoke": partial(_revoke, spares=False, is_preview=False),
-    "identity.revoke-own": partial(_revoke, spares=True, is_preview=False),
-    "identity.preview": partial(_revoke, spares=False, is_preview=True),
-    "identity.preview-own": partial(_revoke, spares=True, is_preview=True),
+    "identity.revoke": partial(_revoke, spares_machines=False, is_preview=False),
+    "identity.revoke-own": partial(_revoke, spares_machines=True, is_preview=False),
+    "identity.preview": partial(_revoke, spares_machines=False, is_preview=True),
+    "identity.preview-own": partial(_revoke, spares_machines=True, is_preview=True),
     "identity.sign-out": partial(_sign_out, is_preview=False),
     "identity.preview-sign-out": partial(_sign_out, is_preview=True),
-    "identity.invite": lambda core, by, params, item: invitations.invite(core, by, params),
-    "identity.invite-again": lambda core, by, params, item: invitations.invite_again(core, by, params),
-    "identity.withdraw": lambda core, by, params, item: invitations.withdraw(core, by, params),
-    "identity.preview-link": lambda core, by, params, item: link_preview.preview(core, by, params),
-    "identity.remove": lambda core, by, params, item: removal.remove(core, by, params),
+    "identity.invite": lambda core, by, params, _: invitations.invite(core, by, params),
+    "identity.invite-again": lambda core, by, params, _: invitations.invite_again(core, by, params),
+    "identity.withdraw": lambda core, by, params, _: invitations.withdraw(core, by, params),
+    "identity.preview-link": lambda core, by, params, _: link_preview.preview(core, by, params),
+    "identity.remove": lambda core, by, params, _: removal.remove(core, by, params),
 }
+
+
+def _name_in(mark: str) -> str:
+    """Returns a mark without its type: "1000" for `uid:1000`."""
+    _, _, name = mark.partition(":")
+    return name
 
 
 class _Revocation:
@@ -278,73 +306,84 @@ class _Revocation:
         self,
         core: AccessCore,
         by: CallerCredentials,
-        item: _Item,
+        send_item: _SendItem,
         holder: Holder,
         *,
-        spares: bool,
+        spares_machines: bool,
         is_for_page: bool,
     ) -> None:
         self._core = core
         self._by = by
-        self._item = item
+        self._send_item = send_item
         self._holder = holder
         self._opened = core.opened()
-        self._spares = spares
-        self._ending = ("own", "void") if spares else ("own", "void", "made")  # see `Held.relation`
+        self._spares_machines = spares_machines
         self._is_for_page = is_for_page
-        self.left: list[str] = []  # sentences on what it cannot end
-        self._failed: dict[str, str] = {}  # the errors, by credential
-        self._ended = 0  # the number of credentials that were reported
+        self._unrevocable: list[str] = []  # sentences about what it cannot revoke; the result's `left`
+        # The result's `failed`: a sentence by the label of each credential, and by None for the whole run.
+        self._failures: dict[str | None, str] = {}
+        self._reported_count = 0
 
     async def run(self, *, is_preview: bool) -> dict[str, Any]:
         """Ends the holder's credentials, or only lists them. Returns `spared`, `left` and `failed`."""
         is_named = bool(self._holder.ids or self._holder.names)  # and not only an accessor or a bare uid
         if not is_named:
-            await self._name_the_rest_of_a_token()  # while its row exists
+            await self._note_survivors_of_token()  # while its row exists
         held = await inventory.held_by(self._core, self._holder) if is_preview else await self._end_all()
-        for kind in self._core.revoked_kinds:  # last, since a credential could add one until it has ended
-            remains = await kind(self._core, self._holder)
+        # These kinds come last, since a credential could add one of them until it is revoked.
+        for find_credentials in self._core.revoked_kinds:
+            remains = await find_credentials(self._core, self._holder)
             if is_preview:
                 held += remains
             else:
                 await self._end(remains)
         await self._report_remaining(held, is_preview=is_preview)
-        spared = [credential.label for credential in held if self._spares and credential.relation == "made"]
+        spared = [
+            credential.label for credential in held if self._spares_machines and credential.is_for_machine
+        ]
+        failed = list(self._failures.values())
         if is_named:
-            await self._name_the_rest()
-            await self._name_unlinked_providers()
-        elif not (self._holder.is_known or self._ended or self._failed or spared):
+            await self._report_unstored()
+            self._note_untraceable()
+            await self._note_unlinked_providers()
+        elif not (self._holder.is_known or self._reported_count or failed or spared):
             raise unknown_name(self._core, self._holder.name)
-        failed = [f"{credential}: {error}" for credential, error in self._failed.items()]
-        return {"spared": spared, "left": self.left, "failed": failed}
+        return {"spared": spared, "left": self._unrevocable, "failed": failed}
+
+    def _should_revoke(self, credential: inventory.Held) -> bool:
+        if credential.is_for_machine:
+            return not self._spares_machines
+        return credential.is_own or credential.is_void
 
     async def _report_remaining(self, held: list[inventory.Held], *, is_preview: bool) -> None:
         """Notes the credentials that cannot be ended, and in a preview reports those that would end."""
         for credential in held:
             if self._is_for_page and credential.kind == inventory.SEPARATE_IDENTITY:
-                continue  # see `by_page`
-            if credential.relation == "outside":
-                self.left.append(credential.label)
-            elif is_preview and credential.relation in self._ending:
+                continue  # see `revoke_for_page`
+            if credential.outlives_holder:
+                self._unrevocable.append(credential.label)
+            elif is_preview and self._should_revoke(credential):
                 await self._report(credential.label)
 
     async def _end_all(self) -> list[inventory.Held]:
         """Ends credentials until a pass finds no more. Returns what that pass has found."""
+        # Batch tokens and certificates have no rows, so a cutoff time for each mark revokes them. The cutoff
+        # of an entity, a name or a uid also covers its tokens.
         marks = self._holder.marks
         non_token_marks = {mark for mark in marks if not mark.startswith("token:")}
         for _ in range(_PASSES_MAX):
-            ended_before = self._ended
+            reported_before = self._reported_count
             held = []
-            for mark in sorted(non_token_marks or marks):  # a name covers its tokens
-                await self._opened.tokens.rows.void_unstored(OWN + mark if self._spares else mark)
-            for kind in inventory.kinds(self._core):
-                of_kind = await kind(self._core, self._holder)
+            for mark in sorted(non_token_marks or marks):
+                await self._opened.tokens.rows.void_unstored(OWN + mark if self._spares_machines else mark)
+            for find_credentials in inventory.kinds(self._core):
+                of_kind = await find_credentials(self._core, self._holder)
                 held += of_kind
-                await self._end([credential for credential in of_kind if credential.relation in self._ending])
-            if self._ended == ended_before:
+                await self._end([credential for credential in of_kind if self._should_revoke(credential)])
+            if self._reported_count == reported_before:
                 return inventory.distinct(held)
-        self._failed["it keeps getting new tokens"] = (
-            "run `aspen identity disable`, and then repeat this command"
+        self._failures[None] = (
+            "it keeps getting new tokens: run `aspen identity disable`, and then repeat this command"
         )
         return inventory.distinct(held)
 
@@ -355,14 +394,14 @@ class _Revocation:
                 if credential.end is not None:
                     await credential.end(self._by)
             except (errors.AccessDenied, errors.InvalidArgument, errors.NoSpace) as error:
-                self._failed[credential.label] = str(error)
+                self._failures[credential.label] = f"{credential.label}: {error}"
             else:
-                if credential.relation != "void":
+                if not credential.is_void:
                     has_button = self._is_for_page and credential.kind == "password"
                     advice = f": {credential.advice}" if credential.advice and not has_button else ""
                     await self._report(credential.label + advice)
 
-    async def _name_the_rest_of_a_token(self) -> None:
+    async def _note_survivors_of_token(self) -> None:
         """Notes what outlasts a token that is revoked by its accessor, since it does not record that.
 
         Raises InvalidArgument if even the token's descendants do not record it (`CallerIdentity.is_traced`).
@@ -372,7 +411,7 @@ class _Revocation:
             if (stored := await tokens.rows.by_accessor(accessor)) is None:
                 continue
             identity = await tokens.identity_of(stored.token)
-            owner = identity.person.name or identity.marks[0].partition(":")[2]
+            owner = identity.person.name or _name_in(identity.marks[0])
             owner = (await known_as(self._core, [(owner, identity.person.id)])).get(owner, owner)
             advice = f"`aspen identity revoke {shlex.quote(owner)}` revokes them, with all that {owner} holds"
             if not identity.is_traced:
@@ -381,14 +420,14 @@ class _Revocation:
                     f"do not record its accessor. {advice}; auth/token/revoke-accessor revokes only the "
                     "token itself"
                 )
-            self.left += [
+            self._unrevocable += [
                 "the personal tokens and SSH keys that it has made, and the credentials from its child tokens"
                 + ("" if owner in _UNNAMED else f": {advice}"),
                 "the credential with which it has logged in, its orphan tokens, and the secrets that it has "
                 "read: `aspen audit search` shows these requests",
             ]
 
-    async def _name_unlinked_providers(self) -> None:
+    async def _note_unlinked_providers(self) -> None:
         """Notes each OIDC provider that a person is not linked to. They may have another identity there."""
         logins = self._holder.logins
         if not any(login.mount.type == "userpass" for login in logins):
@@ -397,13 +436,13 @@ class _Revocation:
         for mount in (await self._opened.mounts.table()).values():
             if mount.type == "oidc" and mount.path not in linked:
                 listing = "the page People" if self._is_for_page else "`aspen identity list`"
-                self.left.append(
+                self._unrevocable.append(
                     f"any single sign-on at {mount.path.removeprefix('auth/')}, which is not linked to them: "
                     f"close their account at the provider, and offboard each identity of theirs in {listing}"
                 )
 
-    async def _name_the_rest(self) -> None:
-        """Reports what ends without a row of its own, and what has left no trace of its maker."""
+    async def _report_unstored(self) -> None:
+        """Reports the revoked credentials that have no row of their own: batch tokens and certificates."""
         holder = self._holder
         store = self._core.store
         has_ssh = any(mount.type == "ssh" for mount in (await self._opened.mounts.table()).values())
@@ -417,18 +456,21 @@ class _Revocation:
             for login in holder.logins
             if login.mount.type == "cert"
         ]
-        level, release = (OWN_CREDENTIALS, "0.5.0") if self._spares else (REVOKED_HOLDERS, "0.4.0")
+        level, release = (OWN_CREDENTIALS, "0.5.0") if self._spares_machines else (REVOKED_HOLDERS, "0.4.0")
         for text in unstored:
             await self._report(text)
             if not store.is_only_member and store.level < level:
-                self.left.append(f"{text}, at members with release {release} or older")
+                self._unrevocable.append(f"{text}, at members with release {release} or older")
+
+    def _note_untraceable(self) -> None:
+        """Notes what does not record its maker, and so cannot be found. The page has its own advice."""
         if not self._is_for_page:
-            self.left.append(
+            self._unrevocable.append(
                 "the secrets that they have read, passwords that they have set for others, and orphan "
-                f"tokens: `aspen identity exposed {shlex.quote(holder.name)}` lists them, and `aspen audit "
-                "search` shows other credentials that do not record their maker"
+                f"tokens: `aspen identity exposed {shlex.quote(self._holder.name)}` lists them, and "
+                "`aspen audit search` shows other credentials that do not record their maker"
             )
 
     async def _report(self, credential: str) -> None:
-        self._ended += 1
-        await self._item(credential)
+        self._reported_count += 1
+        await self._send_item(credential)

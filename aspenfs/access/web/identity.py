@@ -8,13 +8,13 @@ from functools import partial
 from starlette.routing import BaseRoute, Route
 
 from aspenfs.access.core.router import AccessCore
-from aspenfs.access.service.revocation import METHODS, collected
+from aspenfs.access.service.revocation import METHODS, call_and_collect
 from aspenfs.access.web.token_api import PREFIX, ApiExchange, TokenApi, encode
 
 
 def routes(core: AccessCore) -> list[BaseRoute]:
     async def answer(method: str, exchange: ApiExchange) -> None:
-        result, items = await collected(core, exchange.credentials, method, exchange.fields)
+        result, items = await call_and_collect(core, exchange.credentials, method, exchange.fields)
         await exchange.write(encode({"items": items, "result": result}) + b"\n")
 
     return [

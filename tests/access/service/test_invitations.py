@@ -45,7 +45,7 @@ class Office(Secrets):
 
     async def call(self, method, name="ann", by=ROOT, **params):
         self.clock.advance_ms(1)
-        result, items = await revocation.collected(
+        result, items = await revocation.call_and_collect(
             self.core, by, f"identity.{method}", {"name": name, **params}
         )
         return {**result, "items": items}

@@ -11,7 +11,7 @@ from aspenfs import errors
 from aspenfs.access.core.identity.ssh_keys import read_key
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import CallerCredentials
-from aspenfs.access.service.revocation import collected, identity_commands
+from aspenfs.access.service.revocation import call_and_collect, identity_commands
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.engines import run
 from tests.support.secrets.people import new_key, rule
@@ -378,8 +378,8 @@ def test_revoking_and_seeing_accessors_need_sudo():
         bob = CallerCredentials(await secrets.token("auth/userpass/login/bob", password="p"))
         for method in ("preview", "revoke"):
             with pytest.raises(errors.AccessDenied, match="sudo"):
-                await collected(secrets.core, bob, f"identity.{method}", {"name": "ann"})
-        found, _ = await collected(
+                await call_and_collect(secrets.core, bob, f"identity.{method}", {"name": "ann"})
+        found, _ = await call_and_collect(
             secrets.core, bob, "identity.resolve", {"name": "ann", "with_tokens": True}
         )
         assert (found["tokens"], await secrets.is_valid(ann)) == ([], True)

@@ -27,7 +27,7 @@ async def answer(core: AccessCore, by: CallerCredentials, visit: Visit, person: 
         wanted["accessor"] = visit.form.get("accessor", "")
     values = {"person": person, "action": action, "is_question": False, "outcome": None}
     if choice in ("ask", "yes"):  # also for yes, so that a missing right refuses the reset too
-        preview, _ = await revocation.collected(core, by, "identity.preview-sign-out", wanted)
+        preview, _ = await revocation.call_and_collect(core, by, "identity.preview-sign-out", wanted)
         if choice == "ask" and preview["ended"]:
             return WebPage("sign_out.html", values | {"is_question": True, "outcome": preview})
 
@@ -41,7 +41,7 @@ async def answer(core: AccessCore, by: CallerCredentials, visit: Visit, person: 
             by, SecretsOperation.DELETE, f"{chosen_login(visit, person).path}/second-factor", {}
         )
     if signs_out:
-        values["outcome"], _ = await revocation.collected(core, by, "identity.sign-out", wanted)
+        values["outcome"], _ = await revocation.call_and_collect(core, by, "identity.sign-out", wanted)
     if action == "invite-again":
         return WebPage("invited.html", values, script=COPY_SCRIPT)
     return WebPage("sign_out.html", values)

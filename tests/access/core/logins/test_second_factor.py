@@ -205,7 +205,7 @@ def test_a_revocation_that_cannot_end_the_password_leaves_the_factor(monkeypatch
     async def main():
         ann, root = await Ann().start(), CallerCredentials(uid=0, gid=0)
         monkeypatch.setattr(userpass.PasswordUsers, "revoke_password", full)
-        await revocation.collected(ann.core, root, "identity.revoke", {"name": "userpass:ann"})
+        await revocation.call_and_collect(ann.core, root, "identity.revoke", {"name": "userpass:ann"})
         assert await ann.begin()
 
     run(main)
