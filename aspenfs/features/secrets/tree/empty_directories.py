@@ -33,6 +33,16 @@ class EmptyDirectories:
         self.removed = removed
         self._count_max = CLIENT_EMPTY_MAX if is_client else EMPTY_MAX
 
+    def __contains__(self, path: str) -> bool:
+        return path in self.shown
+
+    def was_emptied(self, path: str) -> bool:
+        """Whether a directory of `shown` has lost its last value, and was not made by mkdir(2)."""
+        return bool(self.shown[path])
+
+    def forget(self, path: str) -> None:
+        self.shown.pop(path, None)
+
     def below(self, path: str) -> list[str]:
         """Returns the names of the empty directories in `path`."""
         return [name for above, _, name in (empty.rpartition("/") for empty in self.shown) if above == path]

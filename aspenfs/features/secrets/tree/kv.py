@@ -4,10 +4,14 @@ Values are read, written and deleted through `AccessCore`, which authorizes and 
 requests. Names and attributes come directly from the engine's rows, filtered by the policies.
 
 A *stamp* identifies one version of a secret, also across a removal (`SecretMetadata.stamp`). `seen` is the
-stamp that a write expects to replace.
+stamp that a write expects to replace, and `emptied_at` the stamp that was the newest when an open file was
+truncated or created. A *draft* is the content of an open file that is not stored yet (`writers.py`).
 
-A path is a directory for one of three reasons: secrets lie below it, mkdir(2) has stored it
-(`core/kv/directories.py`), or this mount remembers it (`empty_directories.py`).
+A path is a directory for one of three reasons:
+
+- It is *implied*: secrets lie below it (`core/kv/folders.py`).
+- It is *stored*: mkdir(2) has written a row for it (`core/kv/directories.py`).
+- It is *local*: it is empty, and only this mount remembers it (`empty_directories.py`).
 """
 
 import os
@@ -74,28 +78,27 @@ class KvSecretsView(EngineView, WrittenView):
         assert isinstance(place.engine, KvEngine | UnversionedEngine)
         self._mount = place.mount
         self._versions = place.engine.versions
-        self._folders = place.engine.folders
+        self._implied_directories = place.engine.folders
         self._has_below = place.engine.folders.has_below
         self._is_versioned = isinstance(place.engine, KvEngine)
-        self._directories = place.directories
-        # The empty directories of this mount: True if one has lost its last secret, None if it was made.
-        self._empty = place.directories.shown
+        self._stored_directories = self._versions.directories
+        self._local_directories = place.directories
         self._writers = place.writers
         self._shows_fields = shows_fields
-        self._fence = place.fence
+        # Gives the compares that fail a write to a path once the writer has lost its lock (`locks.py`).
+        self._lock_compares_for = place.fence
         self._core = place.core
-        self._stored_directories = self._versions.directories
         self._lost_fields = LostFields(self._mount, self._versions)
         # mv(1) moves a folder by copying each secret and removing the original. `rename` notes the folder,
         # `store` notes each copy, and `_delete` turns the removal into a rename.
         self._moves = deque[tuple[str, str]](maxlen=_MOVES_MAX)  # the old and the new path of each
         self._copies: Lru[str, tuple[Source, Source]] = Lru(_COPIES_MAX)  # original and copy, by old path
 
-    def _data(self, secret: str) -> str:
+    def _data_path(self, secret: str) -> str:
         """Returns the API path of a secret, which is the path that policies name."""
         return f"{self._mount}/data/{secret}" if self._is_versioned else f"{self._mount}/{secret}"
 
-    def _directory(self, path: str) -> str:
+    def _list_path(self, path: str) -> str:
         """Returns the API path that lists a directory."""
         top = f"{self._mount}/metadata" if self._is_versioned else self._mount
         return f"{top}/{path}".rstrip("/") + "/"
@@ -107,7 +110,7 @@ class KvSecretsView(EngineView, WrittenView):
         missing or deleted.
         """
         data = {"version": version} if version else NO_DATA
-        response = await who.request(SecretsOperation.READ, self._data(secret), data)
+        response = await who.request(SecretsOperation.READ, self._data_path(secret), data)
         assert response.data is not None
         fields = response.data["data"] if self._is_versioned else response.data
         if fields is None:
@@ -126,7 +129,7 @@ class KvSecretsView(EngineView, WrittenView):
         keeps_content: bool = False,
     ) -> int:
         """Writes a new version and returns its stamp. Raises Conflict unless `seen` is None or the newest."""
-        fields = value.fields().only_at(seen, source, self._fence(f"{self._mount}/{secret}"))
+        fields = value.fields().only_at(seen, source, self._lock_compares_for(f"{self._mount}/{secret}"))
         fields.keeps_content = keeps_content
         fields.may_read = partial(self.may_read, who, secret)
         options = {}
@@ -135,14 +138,14 @@ class KvSecretsView(EngineView, WrittenView):
         data = {"data": fields, **options} if self._is_versioned else fields
         version_with_fields = await self._lost_fields.version_replaced_by(secret, value)
         try:
-            await who.request(SecretsOperation.UPDATE, self._data(secret), data)
+            await who.request(SecretsOperation.UPDATE, self._data_path(secret), data)
         except (errors.InvalidArgument, errors.AccessDenied) as error:
             # A caller who may only create gets AccessDenied if somebody else has created the secret first.
             is_mismatch = error.reason == Reason.CAS_MISMATCH
             if not is_mismatch and seen in (None, await self.newest(secret)):
                 raise
             raise errors.Conflict(f"{secret} has changed since it was opened") from None
-        self._directories.note_stored(secret)
+        self._local_directories.note_stored(secret)
         if version_with_fields:
             await self._lost_fields.warn(secret, version_with_fields, who.identity.uid)
         return fields.new_stamp
@@ -170,7 +173,7 @@ class KvSecretsView(EngineView, WrittenView):
         value, source = original or (SecretValue.of_file(content), None)
         stamp = await self.write(who, name, value, seen, sends_cas=sends_cas, keeps_content=keeps_content)
         if source is not None:
-            self._copies.keep(source[0], (source, (name, stamp)))
+            self._copies.keep(source.path, (source, Source(name, stamp)))
         return stamp
 
     async def _original(
@@ -188,12 +191,12 @@ class KvSecretsView(EngineView, WrittenView):
                     if await self.exists(source):
                         value, stamp = await self._read_stamped(who, source)
                         if value.content == content:
-                            return value, (source, stamp)
+                            return value, Source(source, stamp)
         return None
 
     def check_write(self, who: Authorizer, name: str) -> None:
-        if not who.may(SecretsOperation.CREATE, self._data(name)):
-            who.require(SecretsOperation.UPDATE, self._data(name))
+        if not who.may(SecretsOperation.CREATE, self._data_path(name)):
+            who.require(SecretsOperation.UPDATE, self._data_path(name))
 
     async def newest(self, secret: str) -> int:
         """Returns the stamp of the newest version, deleted or not; 0 if there is none."""
@@ -206,12 +209,12 @@ class KvSecretsView(EngineView, WrittenView):
         return metadata.current if metadata is not None else 0
 
     async def exists(self, secret: str) -> bool:
-        return await self._folders.is_live(secret)
+        return await self._implied_directories.is_live(secret)
 
     def may_read(self, who: Authorizer, name: str) -> bool:
-        return who.may(SecretsOperation.READ, self._data(name))
+        return who.may(SecretsOperation.READ, self._data_path(name))
 
-    async def if_older(self, secret: str, version: int) -> int:
+    async def version_parameter(self, secret: str, version: int) -> int:
         """Returns `version` for `read`, or 0 if it is the newest, since a policy may forbid the parameter."""
         return version if self._is_versioned and version != await self._number(secret) else 0
 
@@ -227,7 +230,7 @@ class KvSecretsView(EngineView, WrittenView):
             bool(self._stored_directories.below(path, limit=1)) or not await self.exists(path)
         )
 
-    async def _stays(self, path: str) -> bool:
+    async def _is_directory_on_all_hosts(self, path: str) -> bool:
         """Whether the stored rows make a path a directory, on all hosts.
 
         Live secrets below it always do. Deleted ones do until rmdir(2), unless a secret has the directory's
@@ -236,32 +239,32 @@ class KvSecretsView(EngineView, WrittenView):
         if not path:
             return True
         if self._has_below(path):
-            is_removed = path in self._directories.removed or self._stored_directories.is_removed(path)
+            is_removed = path in self._local_directories.removed or self._stored_directories.is_removed(path)
             needs_live_secret = is_removed or self._versions.has(path)
-            if not needs_live_secret or await self._folders.has_live_below(path):
+            if not needs_live_secret or await self._implied_directories.has_live_below(path):
                 return True
         return await self._is_stored(path)
 
     async def _is_directory(self, path: str) -> bool:
-        if path in self._empty:
+        if path in self._local_directories:
             # A directory that has only lost its last secret gives way to a new secret of its name.
-            is_replaced = self._empty[path] and await self.exists(path)
+            is_replaced = self._local_directories.was_emptied(path) and await self.exists(path)
             if not is_replaced:
                 return True
-        return await self._stays(path)
+        return await self._is_directory_on_all_hosts(path)
 
-    async def _keep_above(self, path: str) -> None:
-        """Keeps the directories above a removed name on this mount, unless they are files again."""
+    async def _remember_emptied_parents(self, path: str) -> None:
+        """Turns the directories that a removal has emptied into local ones, unless they are files again."""
         above = path
         vanished = set()
         while above := above.rpartition("/")[0]:
-            if await self._stays(above) or await self.exists(above):
+            if await self._is_directory_on_all_hosts(above) or await self.exists(above):
                 break
             vanished.add(above)
-        self._directories.note_deleted(path, lambda ancestor: ancestor not in vanished)
+        self._local_directories.note_deleted(path, lambda ancestor: ancestor not in vanished)
 
-    def _folder(self, who: Authorizer, path: str) -> ViewStat:
-        return folder(who, self._directory(path), self._data(path))
+    def _directory_stat(self, who: Authorizer, path: str) -> ViewStat:
+        return folder(who, self._list_path(path), self._data_path(path))
 
     async def prepare(self, path: str, names: Sequence[str]) -> None:
         await self._versions.load(path, names)
@@ -276,17 +279,17 @@ class KvSecretsView(EngineView, WrittenView):
         if field is not None:
             return await self._find_field(who, field)
         if await self._is_directory(path):
-            if path and not who.may_reach(self._data(path)) and not who.may_reach(self._directory(path)):
-                raise who.hide(self._data(path))
-            return self._folder(who, path)._replace(lasts=path not in self._empty)
+            if path and not who.may_reach(self._data_path(path)) and not who.may_reach(self._list_path(path)):
+                raise who.hide(self._data_path(path))
+            return self._directory_stat(who, path)._replace(is_cacheable=path not in self._local_directories)
         secret = secret_of(path)
-        api_path = self._data(secret)
+        api_path = self._data_path(secret)
         reads = who.may(SecretsOperation.READ, api_path)
         writes = who.may(SecretsOperation.UPDATE, api_path)
         # The capability `create` alone shows a secret while its creator has it open.
         own_writers = self._writers.of(self._mount, secret, who)
         has_right = reads or writes or own_writers
-        if not has_right and not who.may(SecretsOperation.LIST, self._directory(_parent(secret))):
+        if not has_right and not who.may(SecretsOperation.LIST, self._list_path(_parent(secret))):
             raise who.hide(api_path)
         metadata = await self._versions.metadata(secret)
         now_ns = self._versions.clock.time_ns()
@@ -294,15 +297,15 @@ class KvSecretsView(EngineView, WrittenView):
         if metadata is not None and newest is not None and newest.is_readable(now_ns):
             size = self._versions.size(secret, metadata.current)
             file_stat = value_file(size, newest.created_ns, reads=reads, writes=writes)
-            return file_stat._replace(lasts=not own_writers and not newest.deletion_ns)
+            return file_stat._replace(is_cacheable=not own_writers and not newest.deletion_ns)
         # No readable version is stored, so the file exists only while this caller is creating it.
         if not any(writer.writing.is_new for writer in own_writers):
             raise errors.NotFound(path)
         return ViewStat(stat.S_IFREG | 0o600, len(own_writers[-1].buffer), now_ns)
 
     async def _find_field(self, who: Authorizer, field: _FieldPath) -> ViewStat:
-        if not who.may(SecretsOperation.READ, self._data(field.secret)):
-            raise who.hide(self._data(field.secret))
+        if not who.may(SecretsOperation.READ, self._data_path(field.secret)):
+            raise who.hide(self._data_path(field.secret))
         if not field.name:
             return directory(listed=True)
         metadata = await self._versions.metadata(field.secret)
@@ -343,7 +346,7 @@ class KvSecretsView(EngineView, WrittenView):
         if not secret or secret.endswith("/") or "/" in name:
             return None
         real_folder = secret + FIELDS_END
-        if self._has_below(real_folder) and await self._folders.has_live_below(real_folder):
+        if self._has_below(real_folder) and await self._implied_directories.has_live_below(real_folder):
             return None
         newest = await self._versions.read(secret)
         if newest is None or newest.value is None:
@@ -357,16 +360,18 @@ class KvSecretsView(EngineView, WrittenView):
         field = await self._field(path)
         if field is not None:
             # The names of the fields are a part of the value.
-            await who.check(SecretsOperation.READ, self._data(field.secret))
+            await who.check(SecretsOperation.READ, self._data_path(field.secret))
             field_names = set(field.contents)
             if await self.exists(path):  # a secret that is itself called a.d
                 field_names.add(VALUE_NAME)
             return fixed_names(sorted(field_names))
-        if self._folder(who, path).is_way:  # the caller may not list it, and sees the names in its own rules
-            way = {name.rstrip("/") for name in await self._folders.way(who.subject, self._mount, path)}
+        if self._directory_stat(who, path).is_way:
+            # The caller may not list it, and sees only the names that its own rules spell out.
+            named_in_rules = await self._implied_directories.way(who.subject, self._mount, path)
+            way = {name.rstrip("/") for name in named_in_rules}
             has_value = path and self.may_read(who, path) and await self.exists(path)
             return fixed_names([*way, VALUE_NAME] if has_value else way)
-        who.require(SecretsOperation.LIST, self._directory(path))
+        who.require(SecretsOperation.LIST, self._list_path(path))
         return partial(self._listed, path)
 
     def _listed(self, path: str, after: str, limit: int) -> tuple[Sequence[str], str | None]:
@@ -391,7 +396,7 @@ class KvSecretsView(EngineView, WrittenView):
     def _unstored_in(self, path: str) -> set[str]:
         """Returns the names of the empty directories and the new open files in a directory."""
         new = (secret.rpartition("/") for secret in self._writers.new_names(self._mount))
-        return {*self._directories.below(path), *(name for above, _, name in new if above == path)}
+        return {*self._local_directories.below(path), *(name for above, _, name in new if above == path)}
 
     # --- open files ---
 
@@ -403,36 +408,42 @@ class KvSecretsView(EngineView, WrittenView):
             if access != os.O_RDONLY:
                 raise errors.AccessDenied("cannot write to a single field: write the whole secret instead")
             return await self._open_field(who, field.secret, field.name)
-        api_path = self._data(secret)
-        writes = access != os.O_RDONLY
         draft = await self._writers.draft_for(self, self._mount, secret, who, flags)
         if draft is not None:
-            await who.check(SecretsOperation.READ, api_path)
+            await who.check(SecretsOperation.READ, self._data_path(secret))
             return VersionFile(draft, 0)
-        newest = await self.newest(secret) if writes else 0
-        own_writers = self._writers.of(self._mount, secret, who) if writes else ()
+        if access == os.O_RDONLY:
+            return await self._open_for_reading(who, secret)
+        return await self._open_for_writing(who, secret, flags)
+
+    async def _open_for_reading(self, who: Authorizer, secret: str) -> VersionFile:
+        who.require(SecretsOperation.READ, self._data_path(secret))
+        value, number = await self.read(who, secret)
+        is_small = len(value.content) <= SMALL_BYTES
+        repetition = await self._repetition(who, secret, number) if is_small else None
+        return VersionFile(value.content, number, repetition)
+
+    async def _open_for_writing(self, who: Authorizer, secret: str, flags: int) -> OpenFile:
+        """Opens a draft. It starts with the newest value, unless the file is truncated or not stored yet."""
+        api_path = self._data_path(secret)
+        newest = await self.newest(secret)
+        own_writers = self._writers.of(self._mount, secret, who)
         # The caller may be opening a file again that it has just created, as after mkstemp(3).
         is_new = any(writer.writing.is_new and writer.writing.emptied_at == newest for writer in own_writers)
         starts_empty = flags & os.O_TRUNC or is_new
         # A write that keeps a part of the value needs the right to read too. Otherwise the writer could find
         # out the value's length, and test guesses against a policy.
-        reads = access != os.O_WRONLY or not starts_empty
-        if reads:
+        needs_read_right = flags & os.O_ACCMODE != os.O_WRONLY or not starts_empty
+        if needs_read_right:
             who.require(SecretsOperation.READ, api_path)
-        if writes:
-            who.require(SecretsOperation.UPDATE, api_path)
-        if not reads or is_new:  # no value is read, so this check makes the audit record
-            await who.check(SecretsOperation.READ if reads else SecretsOperation.UPDATE, api_path)
-        elif not writes:
-            value, number = await self.read(who, secret)
-            is_small = len(value.content) <= SMALL_BYTES
-            repetition = await self._repetition(who, secret, number) if is_small else None
-            return VersionFile(value.content, number, repetition)
-        else:
+        who.require(SecretsOperation.UPDATE, api_path)
+        if needs_read_right and not is_new:
             value, stamp = await self._read_stamped(who, secret)
-            if not flags & os.O_TRUNC:
+            if not starts_empty:
                 writing = self._writing(who, secret, seen=stamp)
                 return SecretWriter(self._writers, writing, value.content).join(flags, stamp)
+        else:  # no value is read, so this check makes the audit record
+            await who.check(SecretsOperation.READ if needs_read_right else SecretsOperation.UPDATE, api_path)
         writing = self._writing(who, secret, seen=None, emptied_at=newest, is_new=is_new)
         return SecretWriter(self._writers, writing).join(flags, newest)
 
@@ -442,7 +453,7 @@ class KvSecretsView(EngineView, WrittenView):
         version = metadata.versions.get(number) if metadata is not None else None
         if version is None or version.deletion_ns:
             return None
-        access = who.record(SecretsOperation.READ, self._data(secret)).access._replace(version=number)
+        access = who.record(SecretsOperation.READ, self._data_path(secret)).access._replace(version=number)
         decrypt = self._versions.decrypter(secret, number)
         return decrypt and Repetition(access, decrypt)
 
@@ -469,7 +480,7 @@ class KvSecretsView(EngineView, WrittenView):
     async def read_again(self, who: Authorizer, path: str, version: int) -> bytes:
         field = await self._field(path)
         secret = secret_of(path) if field is None else field.secret
-        version = await self.if_older(secret, version)
+        version = await self.version_parameter(secret, version)
         if field is not None:
             return (await self._open_field(who, secret, field.name, version)).content
         return (await self.read(who, secret, version))[0].content
@@ -483,7 +494,7 @@ class KvSecretsView(EngineView, WrittenView):
             raise errors.AccessDenied("cannot write to a single field: write the whole secret instead")
         return secret_of(path)
 
-    async def _keep_fields(self, path: str) -> None:
+    async def _check_not_among_fields(self, path: str) -> None:
         """Refuses a new name among the fields of a secret, such as an editor's file: it would hide them all.
 
         A plain file has no fields of its own, so `sudoers.d/` can be copied beside `sudoers`.
@@ -496,19 +507,21 @@ class KvSecretsView(EngineView, WrittenView):
         """Opens a new secret for writing. It is stored when the file is closed; until then only its creator
         sees it.
         """
-        await self._keep_fields(path)
+        await self._check_not_among_fields(path)
         secret = await self._changeable(who, path)
         newest = await self.newest(secret)
         # As in Vault's API, writing a deleted secret again needs `update`.
-        await who.check(SecretsOperation.UPDATE if newest else SecretsOperation.CREATE, self._data(secret))
-        if secret != path and not await self._folders.has_live_below(secret):
-            self._directories.make(secret)  # a copy of a folder may begin with its %value
+        await who.check(
+            SecretsOperation.UPDATE if newest else SecretsOperation.CREATE, self._data_path(secret)
+        )
+        if secret != path and not await self._implied_directories.has_live_below(secret):
+            self._local_directories.make(secret)  # a copy of a folder may begin with its %value
         if flags & os.O_EXCL:
             return await self._create_exclusively(who, secret, flags)
         if newest and await self.exists(secret) and not flags & os.O_TRUNC:  # it was made since the lookup
             with suppress(errors.NotFound):  # and it may be gone again
                 return await self.open(who, path, flags)
-        overwrites = who.may(SecretsOperation.UPDATE, self._data(secret))
+        overwrites = who.may(SecretsOperation.UPDATE, self._data_path(secret))
         seen = None if overwrites else newest  # who may only create must not replace a faster writer's value
         writing = self._writing(who, secret, seen=seen, emptied_at=newest, is_new=True)
         return SecretWriter(self._writers, writing).join(flags, newest)
@@ -545,16 +558,16 @@ class KvSecretsView(EngineView, WrittenView):
         secret = secret_of(path)
         newest = await self._number(secret)
         stored_size = self._versions.size(secret, newest) if newest else None
-        opening = partial(self.open, who, path, truncate_flags(who, self._data(secret), size))
+        opening = partial(self.open, who, path, truncate_flags(who, self._data_path(secret), size))
         await truncate(self, who, self._writers.of(self._mount, secret, who), opening, size, stored_size)
 
     # --- names ---
 
     async def make_directory(self, who: Authorizer, path: str) -> None:
-        data = self._data(path)
+        data = self._data_path(path)
         if not who.may_create_below(data):
             who.require(SecretsOperation.CREATE, data)
-        await self._keep_fields(path)
+        await self._check_not_among_fields(path)
         if self._core is None or not await stores_directories(self._core.store):
             return await self.show_directory(who, path)
         is_secret = await self.exists(path)
@@ -562,18 +575,18 @@ class KvSecretsView(EngineView, WrittenView):
             raise errors.AlreadyExists(path)
         if is_secret:  # the caller has only rights below it, and must not learn of it
             return await self.show_directory(who, path)
-        with who.record(SecretsOperation.CREATE, self._directory(path)):
+        with who.record(SecretsOperation.CREATE, self._list_path(path)):
             await self._stored_directories.make(path, who.identity)
-        self._directories.note_stored(f"{path}/")
+        self._local_directories.note_stored(f"{path}/")
 
     async def show_directory(self, who: Authorizer, path: str) -> None:
-        if not who.may_create_below(self._data(path)):
-            await who.check(SecretsOperation.CREATE, self._data(path))
-        self._directories.removed.pop(path, None)
-        if await self._stays(path):  # or it raises NameTooLong
+        if not who.may_create_below(self._data_path(path)):
+            await who.check(SecretsOperation.CREATE, self._data_path(path))
+        self._local_directories.removed.pop(path, None)
+        if await self._is_directory_on_all_hosts(path):  # or it raises NameTooLong
             return
-        await self._keep_fields(path)
-        self._directories.make(path)
+        await self._check_not_among_fields(path)
+        self._local_directories.make(path)
 
     async def remove_directory(self, who: Authorizer, path: str) -> None:
         """Removes a directory, after checking that it exists, is empty, and that the caller may remove it.
@@ -583,29 +596,33 @@ class KvSecretsView(EngineView, WrittenView):
         """
         has_history = self._has_below(path)
         is_stored = self._stored_directories.has(path)
-        if not (has_history or is_stored or path in self._empty):
+        if not (has_history or is_stored or path in self._local_directories):
             raise errors.NotFound(path)
         await self._check_empty(who, path, has_history=has_history)
         may_delete = await self._check_may_remove(who, path, is_stored=is_stored)
         if is_stored:
-            with who.record(SecretsOperation.DELETE, self._directory(path)):
+            with who.record(SecretsOperation.DELETE, self._list_path(path)):
                 # Somebody else may have removed the directory and made it anew since the check.
                 only_of = None if may_delete else who.identity
                 await self._stored_directories.remove(path, has_history=has_history, only_of=only_of)
         elif has_history and self._core is not None and await stores_directories(self._core.store):
-            with who.record(SecretsOperation.DELETE, self._directory(path)):
+            with who.record(SecretsOperation.DELETE, self._list_path(path)):
                 await self._stored_directories.hide(path)
         elif has_history:
-            self._directories.hide(path)
-        self._empty.pop(path, None)
-        self._moves = deque((move for move in self._moves if move[0] != path), _MOVES_MAX)
-        await self._keep_above(path)
+            self._local_directories.hide(path)
+        self._local_directories.forget(path)
+        self._moves = deque(((old, new) for old, new in self._moves if old != path), _MOVES_MAX)
+        await self._remember_emptied_parents(path)
 
     async def _check_empty(self, who: Authorizer, path: str, *, has_history: bool) -> None:
         """Raises DirectoryNotEmpty. Only a caller who may list it learns that all its secrets are deleted."""
         if has_history:
-            may_know = path and who.may(SecretsOperation.LIST, self._directory(path))
-            if not may_know or await self.exists(path) or await self._folders.has_live_below(path):
+            may_know = path and who.may(SecretsOperation.LIST, self._list_path(path))
+            if (
+                not may_know
+                or await self.exists(path)
+                or await self._implied_directories.has_live_below(path)
+            ):
                 raise errors.DirectoryNotEmpty(path)
         if self._unstored_in(path) or self._stored_directories.below(path, limit=1):
             raise errors.DirectoryNotEmpty(path)
@@ -615,7 +632,7 @@ class KvSecretsView(EngineView, WrittenView):
 
         The right to create is enough for a directory that the caller has made, or whose maker is not stored.
         """
-        data = self._data(path)
+        data = self._data_path(path)
         may_make = who.may(SecretsOperation.CREATE, data) or who.may_create_below(data)
         is_own = may_make and (not is_stored or await self._stored_directories.is_made_by(path, who.identity))
         delete = SecretsOperation.DELETE
@@ -628,7 +645,7 @@ class KvSecretsView(EngineView, WrittenView):
         secret = await self._changeable(who, path)
         async with self._writers.changing(self._mount, secret):
             await self._delete(who, secret)
-            await self._keep_above(path)
+            await self._remember_emptied_parents(path)
 
     async def _delete(self, who: Authorizer, secret: str) -> None:
         """Deletes the newest version of a secret.
@@ -636,7 +653,7 @@ class KvSecretsView(EngineView, WrittenView):
         If mv(1) has copied that version, it is removed as by a rename. Otherwise somebody with rights on the
         old path could undelete it.
         """
-        data = self._data(secret)
+        data = self._data_path(secret)
         if (copied := self._copies.get(secret)) is not None:
             who.require(SecretsOperation.DELETE, data)
             self._copies.drop(secret)
@@ -653,17 +670,17 @@ class KvSecretsView(EngineView, WrittenView):
         secret, stamp = source
         target, new_stamp = copy
         if self._is_versioned:
-            with who.record(SecretsOperation.DELETE, self._data(secret)):
+            with who.record(SecretsOperation.DELETE, self._data_path(secret)):
                 await self._versions.finish_move(source, copy)
         elif (await self.newest(secret), await self.newest(target)) != (stamp, new_stamp):
             raise errors.Conflict("the secret or its copy has changed during the move")
         else:
-            await who.request(SecretsOperation.DELETE, self._data(secret))
+            await who.request(SecretsOperation.DELETE, self._data_path(secret))
         for file in self._writers.at(self._mount, secret):
             await file.follow(target, stamp, new_stamp)
 
     async def link(self, who: Authorizer, path: str, new_path: str) -> None:
-        await self._keep_fields(new_path)
+        await self._check_not_among_fields(new_path)
         secret = await self._changeable(who, path)
         target = await self._changeable(who, new_path)
         async with self._writers.adding(self, self._mount, target, who) as seen:
@@ -678,16 +695,16 @@ class KvSecretsView(EngineView, WrittenView):
         secret = secret_of(path)
         target = secret_of(new_path)
         if await self._is_directory(path):
-            if not who.may_create_below(self._data(target)):
+            if not who.may_create_below(self._data_path(target)):
                 self.check_write(who, target)
-            who.require(SecretsOperation.LIST, self._directory(path))  # or mv(1) would move only a part
+            who.require(SecretsOperation.LIST, self._list_path(path))  # or mv(1) would move only a part
             self._moves.appendleft((path, new_path))
             raise errors.CrossTree("a folder must be moved secret by secret, as mv(1) does after this error")
         if await self._is_directory(new_path):
             self.check_write(who, target)
             raise errors.IsADirectory(new_path)
-        who.require(SecretsOperation.DELETE, self._data(secret))
-        await self._keep_fields(new_path)
+        who.require(SecretsOperation.DELETE, self._data_path(secret))
+        await self._check_not_among_fields(new_path)
         if target == secret:
             return
         async with self._writers.changing(self._mount, secret, target):
@@ -706,14 +723,14 @@ class KvSecretsView(EngineView, WrittenView):
         for file in self._writers.of(self._mount, secret, who):
             if file.writing.is_new:
                 file.check_locks()  # or it would empty the target, and then store nothing
-        source = None if is_new else (secret, stamp)
+        source = None if is_new else Source(secret, stamp)
         seen = None if may_replace else await self.absent_since(target)
-        with who.record(SecretsOperation.DELETE, self._data(secret)):
+        with who.record(SecretsOperation.DELETE, self._data_path(secret)):
             # For anybody else the write fails, and must not reveal what the target holds.
-            if who.may(SecretsOperation.UPDATE, self._data(target)) and await self.exists(target):
+            if who.may(SecretsOperation.UPDATE, self._data_path(target)) and await self.exists(target):
                 await self._lost_fields.check_rename(target, value, who.identity.uid)
             new_stamp = await self.write(who, target, value, seen, sends_cas=False, source=source)
-        await self._keep_above(path)
+        await self._remember_emptied_parents(path)
         creator = who if is_new else None
         await self._writers.renamed(self._mount, (secret, stamp), (target, new_stamp), creator)
 

@@ -50,5 +50,7 @@ class EnvironmentView(EngineView):
 
     async def read_again(self, who: Authorizer, path: str, version: int) -> bytes:
         secret = secret_of(path)
-        value, _ = await self._secrets.read(who, secret, await self._secrets.if_older(secret, version))
+        value, _ = await self._secrets.read(
+            who, secret, await self._secrets.version_parameter(secret, version)
+        )
         return environment_file(value.fields())

@@ -361,7 +361,7 @@ class PlainKeysView(EngineView, WrittenView):
         fence = self._fence(f"{self.mount}/{name}")
         unlocked = list[Compare]()  # they fail a rename that moves no lock number, if a lock comes first
         if source is not None and self._moving_number is not None:
-            fields.lock_number, unlocked = await self._moving_number(f"{self.mount}/{source[0]}")
+            fields.lock_number, unlocked = await self._moving_number(f"{self.mount}/{source.path}")
 
         async def compares() -> list[Compare]:
             return [*await fence(), *unlocked]
@@ -460,7 +460,9 @@ class PlainKeysView(EngineView, WrittenView):
                 value = await self.content(who, key)
             seen = await self.absent_since(target) if flags else None
             with who.record(SecretsOperation.DELETE, self._policy_path(key)):
-                new_revision = await self.store(who, target, value, seen, source=(key, revision), new=carried)
+                new_revision = await self.store(
+                    who, target, value, seen, source=Source(key, revision), new=carried
+                )
             if record is not None and self._hides_mode(as_bytes(key), record):
                 self._vacated[who.identity.uid] = (who.identity.pid, key)
             self._directories.note_deleted(path, self._stays)

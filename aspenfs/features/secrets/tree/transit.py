@@ -64,7 +64,7 @@ class TransitView(EngineView):
         return response.data
 
     async def find(self, who: Authorizer, path: str) -> ViewStat:
-        return (await self._find(who, path))._replace(lasts=True)
+        return (await self._find(who, path))._replace(is_cacheable=True)
 
     async def _find(self, who: Authorizer, path: str) -> ViewStat:
         key, _, name = path.partition("/")

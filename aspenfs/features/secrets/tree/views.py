@@ -213,7 +213,7 @@ class Views:
 
     async def find(self, place: UserPath, pid: int = 0) -> ViewStat:
         if not place.path:
-            return directory(listed=True)._replace(lasts=True)
+            return directory(listed=True)._replace(is_cacheable=True)
         try:
             area, who, below = await self.at(place, pid)
         except errors.NotFound:
