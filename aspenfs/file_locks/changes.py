@@ -5,7 +5,9 @@ it after a failure: an unlock is repeated, whereas a request is undone. The queu
 
 A *table* has all locks of a file. A lock with a `turn` is a request that waits; one without is held. The
 locks of an absent host are *parked*, and have *lapsed* once others may take them. A *tag* names the host or
-client whose locks they are (`parking.py`).
+client whose locks they are (`parking.py`). A node with a *delegation* holds a lock on the whole file, and
+grants its processes' locks from memory; a *recall* asks it to give that back (`delegations.py`). A *fence*
+makes a write fail if its host has lost the file's locks meanwhile (`fences.py`).
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -49,8 +51,11 @@ class LockChange:
         """
         return self._change(table)
 
-    def filter_lapsed(self, lapsed: Table) -> Table:
-        """Returns the lapsed locks that stay. It is called before each `apply`."""
+    def apply_to_lapsed(self, lapsed: Table) -> Table:
+        """Returns the file's lapsed locks with this change applied.
+
+        It is called before each `apply`, and like that may record what it has found.
+        """
         return lapsed
 
     def preview(self, table: Table) -> Table:
@@ -97,13 +102,17 @@ class Unparking(LockChange):
     """Removes the parked locks with a tag, whether lapsed or not."""
 
     def __init__(self, tag: int) -> None:
-        super().__init__(self.filter_lapsed)  # the same filter serves for those that have not lapsed
+        super().__init__(self._without_parked)
         self._tag = tag
         self.has_removed = False
 
-    def filter_lapsed(self, lapsed: Table) -> Table:
-        remaining = tuple(lock for lock in lapsed if lock.host != PARKED or tag_of(lock) != self._tag)
-        if remaining != lapsed:
+    def apply_to_lapsed(self, lapsed: Table) -> Table:
+        return self._without_parked(lapsed)
+
+    def _without_parked(self, locks: Table) -> Table:
+        """Returns `locks` without the parked ones of this tag, and sets `has_removed` if there were any."""
+        remaining = tuple(lock for lock in locks if lock.host != PARKED or tag_of(lock) != self._tag)
+        if remaining != locks:
             self.has_removed = True
         return remaining
 
@@ -111,10 +120,13 @@ class Unparking(LockChange):
 class Reclaim(DelegationEnd):
     """Gives a returning host those of its locks back that no other host has taken meanwhile.
 
-    `choices` has the sets of locks that the host would accept, the best first. The first set that the locks
-    with its tag still cover replaces all its locks and requests, and `chosen_index` is then the index of that
-    set. If none is covered, the host loses them all. Lapsed locks count too, and so does a lock without a tag
-    if the choices name its own handle.
+    `choices` has the sets of locks that the host would accept, the best first.
+
+    1. The host still *holds* the granted locks that have its tag, lapsed or not. A lock without a tag counts
+       too if a choice has the same host and handle.
+    2. All its locks and requests are removed.
+    3. It gets the first choice that lies wholly within what it held, and fits into the table. `chosen_index`
+       is the index of that choice. If there is none, it is None, and the host has lost all its locks.
     """
 
     def __init__(self, tag: int, choices: Sequence[Table]) -> None:
@@ -125,7 +137,7 @@ class Reclaim(DelegationEnd):
         self.chosen_index: int | None = None
         self.error: errors.AspenError | None = None
 
-    def filter_lapsed(self, lapsed: Table) -> Table:
+    def apply_to_lapsed(self, lapsed: Table) -> Table:
         self._lapsed = lapsed  # `apply` needs the ones that are removed here
         return tuple(lock for lock in lapsed if tag_of(lock) != self._tag)
 
@@ -147,7 +159,8 @@ class Reclaim(DelegationEnd):
 
     def on_failure(self, error: errors.AspenError) -> LockChange | None:
         self.error = error
-        return LockChange()  # the empty change sets the fence if this one has committed after all
+        # This change may have committed after all. An empty one finds that out, and fences the new locks.
+        return LockChange()
 
 
 class LockCopy(DelegationEnd):
@@ -168,7 +181,8 @@ class LockCopy(DelegationEnd):
 
     def on_failure(self, error: errors.AspenError) -> LockChange | None:
         self.error = error
-        return LockChange()  # the empty change sets the fence if this one has committed after all
+        # This change may have committed after all. An empty one finds that out, and fences the new locks.
+        return LockChange()
 
 
 class LockRequest(LockChange):

@@ -192,7 +192,7 @@ def _after_changes(rows: lock_rows.LockRows, changes: list[LockChange], conditio
     table = rows.table
     lapsed = rows.lapsed
     for change in changes:
-        lapsed = change.filter_lapsed(unopposed(lapsed, table))
+        lapsed = change.apply_to_lapsed(unopposed(lapsed, table))
         table = change.apply(table, conditions)
     table = with_waiters_granted(table)
     return table + unopposed(lapsed, table)
