@@ -50,7 +50,7 @@ _NAMING: Final = frozenset({"lookup", "create", "mknod", "mkdir", "symlink", "li
 _OF_KERNEL: Final = frozenset({"release", "releasedir"})  # they name no caller
 _WRITE_SIZE: Final = struct.Struct("=16xI")
 _GIT_PATHS: Final = "/info/refs", "/git-upload-pack", "/git-receive-pack"
-_KINDS_OF_USERS: Final = ("fuse", "client", "http", "ssh", "etcd")  # not commands, which may only be polling
+_USER_REQUEST_KINDS: Final = ("fuse", "client", "http", "ssh", "etcd")  # commands may only be polling
 
 
 class _Program(NamedTuple):
@@ -76,7 +76,7 @@ class _Program(NamedTuple):
 class _Answered(NamedTuple):
     """A request with its outcome, as the observers get it."""
 
-    key: tuple[str, str, str]  # as in `Timings`
+    key: tuple[str, str, str]  # kind, group and detail, such as ("fuse", "kv", "open"); see `Timings`
     program: _Program
     result: str
     has_failed: bool
@@ -84,9 +84,10 @@ class _Answered(NamedTuple):
     ended_ns: int  # of the wall clock
     size: int | None = None  # of a read or a write
     inode: int = 0
-    names: tuple[Name, ...] = ()
+    names: tuple[Name, ...] = ()  # the directory entries that it names; a rename has two
     entry: int = 0  # the inode that the reply has given for the name
-    places: tuple[tuple[int | bytes, bytes], ...] = ()  # as in `EntranceRequest`
+    # The files for the log's `paths`. Each is an inode or a path, and a name below that or b"".
+    places: tuple[tuple[int | bytes, bytes], ...] = ()
 
 
 class _Waiting(NamedTuple):
@@ -140,7 +141,8 @@ class RequestMonitor:
         self._counts: RequestCounts | None = None
         self._observers: list[Callable[[_Answered], None]] = []
         # Maps the id of each FUSE request to its header, caller, names and written size, until its reply.
-        self._begun: dict[int, tuple[tap.FuseInHeader, _Program, tuple[Name, ...], int | None]] = {}
+        # The values are plain tuples, since one is built for each request.
+        self._in_flight: dict[int, tuple[tap.FuseInHeader, _Program, tuple[Name, ...], int | None]] = {}
         # Caches the program by thread and uid. It is emptied at `_programs_end_ns`.
         self._programs: dict[tuple[int, int | None], _Program] = {}
         self._programs_end_ns = 0
@@ -157,10 +159,10 @@ class RequestMonitor:
         copied = {key: Histogram(histogram.words) for key, histogram in self.timings.items()}
         return copied if self._counts is None else self._counts.timings() | copied
 
-    def count_of_users(self) -> int:
+    def user_request_count(self) -> int:
         """Returns how many requests the mount, its clients and the servers have answered."""
         timings = self.all_timings().items()
-        return sum(histogram.count for (kind, _, _), histogram in timings if kind in _KINDS_OF_USERS)
+        return sum(histogram.count for (kind, _, _), histogram in timings if kind in _USER_REQUEST_KINDS)
 
     def commands(self) -> dict[str, Command]:
         return {
@@ -228,7 +230,7 @@ class RequestMonitor:
                 self.entrances.observer = None
                 if self._counts is not None:
                     self._counts.stop_observing()
-                self._begun.clear()
+                self._in_flight.clear()
 
     def _on_request(self, request: bytes) -> None:
         """Identifies the caller at once, since a short process may end right after the reply."""
@@ -237,14 +239,16 @@ class RequestMonitor:
         program = self._program_of(Requester(header.uid, header.pid))
         operation = OPERATIONS[header.opcode]
         size = _WRITE_SIZE.unpack_from(arguments)[0] if operation == "write" else None
-        self._begun[header.unique] = header, program, tuple(names_in(header, arguments)), size
+        self._in_flight[header.unique] = header, program, tuple(names_in(header, arguments)), size
 
     def _on_reply(
-        self, unique: int, error: int, has_failed: int, duration_ns: int, length: int, word: int
+        self, unique: int, error: int, has_failed: int, duration_ns: int, length: int, first_word: int
     ) -> None:
-        if (begun := self._begun.pop(unique, None)) is None or self._counts is None:
+        """Publishes a FUSE request. `first_word` begins the reply's payload; in an entry it is the inode."""
+        request = self._in_flight.pop(unique, None)
+        if request is None or self._counts is None:
             return
-        header, program, names, size = begun
+        header, program, names, size = request
         operation = OPERATIONS[header.opcode]
         self._publish(
             _Answered(
@@ -257,7 +261,7 @@ class RequestMonitor:
                 length if operation == "read" else size,
                 header.inode,
                 names,
-                word if operation in _NAMING else 0,
+                first_word if operation in _NAMING else 0,
             )
         )
 
@@ -296,14 +300,16 @@ class RequestMonitor:
         loads: dict[_Program, _Load] = {}
 
         def add(request: _Answered) -> None:
-            load = loads.get(request.program)
-            if request.key[2] in _OF_KERNEL:
+            _, _, detail = request.key
+            if detail in _OF_KERNEL:
                 return
+            load = loads.get(request.program)
             if load is None:
                 if len(loads) >= _REMEMBERED_MAX:
                     return
                 load = loads[request.program] = _Load()
-            load.groups[_labels(request.key)[0]] += 1
+            group, _ = _labels(request.key)
+            load.groups[group] += 1
             load.errors += request.has_failed
             load.sum_ns += request.duration_ns
 
@@ -420,7 +426,7 @@ async def _caller_rows(loads: dict[_Program, _Load]) -> list[dict[str, Any]]:
 
 
 def _log_row(request: _Answered, paths: "_Paths") -> dict[str, Any]:
-    kind = request.key[0]
+    kind, _, _ = request.key
     group, operation = _labels(request.key)
     return {
         "time_ns": request.ended_ns,
@@ -440,17 +446,26 @@ class _Paths:
 
     def __init__(self, inodes: MountInodes) -> None:
         self._inodes = inodes
-        self._names: dict[int, Name] = {}  # that replies have given since the log began
-        self._named: dict[Name, int] = {}
+        # Both have the entries that replies have given since the log began, and are emptied when full.
+        self._name_by_inode: dict[int, Name] = {}
+        self._inode_by_name: dict[Name, int] = {}
 
     def learn(self, request: _Answered) -> None:
-        is_rename = len(request.names) == 2 and request.result == "ok"
-        if inode := self._named.pop(request.names[0], 0) if is_rename else request.entry:
-            if len(self._named) + len(self._names) >= 2 * _REMEMBERED_MAX:
-                self._names = {}
-                self._named = {}
-            self._names[inode] = request.names[-1]
-            self._named[request.names[-1]] = inode
+        """Remembers the name that a request has looked up, created, or renamed a file to."""
+        has_renamed = len(request.names) == 2 and request.result == "ok"
+        if has_renamed:
+            old_name, _ = request.names
+            inode = self._inode_by_name.pop(old_name, 0)
+        else:
+            inode = request.entry
+        if not inode:
+            return
+        if len(self._inode_by_name) + len(self._name_by_inode) >= 2 * _REMEMBERED_MAX:
+            self._name_by_inode = {}
+            self._inode_by_name = {}
+        new_name = request.names[-1]
+        self._name_by_inode[inode] = new_name
+        self._inode_by_name[new_name] = inode
 
     def with_present_names(self, request: _Answered) -> _Answered:
         """Completes `places`. Its row is made later, when a file may already have been renamed."""
@@ -459,7 +474,7 @@ class _Paths:
             places.append((request.inode, b""))
         for index, (inode, name) in enumerate(places):
             if not name and isinstance(inode, int) and inode not in self._inodes.names.directories:
-                places[index] = self._names.get(inode, (inode, name))
+                places[index] = self._name_by_inode.get(inode, (inode, name))
         return request._replace(places=tuple(places))
 
     def of(self, inode: int | bytes, name: bytes = b"") -> bytes:
@@ -482,7 +497,7 @@ class _Paths:
         tree, ino = inodes.locate(inode)
         if ino == tree.root and tree in inodes.trees:
             return ROOT_INODE, tree.name.encode()
-        if link := inodes.names.directories.get(inode) or self._names.get(inode):
+        if link := inodes.names.directories.get(inode) or self._name_by_inode.get(inode):
             return link
         if entries := inodes.names.of(inode):
             return entries[-1].name
