@@ -125,7 +125,7 @@ class ClusterParts:
         store.maintenance.compaction.heed_other_disks(
             lambda: self.reports.free_bytes_of(self.members.configuration.members)
         )
-        peers.detour = lambda to: self.reports.reach(store.node_id).between(store.node_id, to)
+        peers.detour = lambda to: self.reports.reach(store.node_id).find_relay(store.node_id, to)
         self.roles = Roles(self.members, self.reports, store.node_id)
         self.catching_up = StateFetcher(store, peers, path)
         self.transfers = StateTransferServer(

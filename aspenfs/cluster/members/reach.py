@@ -5,9 +5,10 @@ members can be *apart*: both run, but they have no connection. A firewall betwee
 
 Not here: the connections (`cluster/peers/links.py`), collecting the reports (`reports.py`).
 
-Between two members that are apart, chunks come from a third one. A third one also forwards their recalls and
-shares for unsealing (`member.forward` [member, kind, body]). Otherwise a recall would take a holder on a slow
-line for dead, and force it. Raft messages are never forwarded.
+Two members that are apart get each other's chunks from a third one, the *relay*. It also forwards their key
+shares and their recalls (`member.forward` [member, kind, body]). A *recall* asks a member to give up its
+delegation of a file. If recalls were not forwarded, that member would seem dead, and its delegations would be
+revoked by force. Raft messages are never forwarded.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -17,8 +18,9 @@ from aspenfs.cluster.peers.network import LinkStates
 from aspenfs.host import conditions
 from aspenfs.host.problem import ClusterProblem
 
-APART_S: Final = 5  # longer than a report is out of date
-_MEND: Final = (
+# Two members count as apart after this long without a connection. A shorter gap may only be a stale report.
+APART_S: Final = 5
+_PORT_ADVICE: Final = (
     'forward a port to one of the two, and set it as "advertise" in its peer.json (for Iroh a UDP port, as '
     "iroh:HOST:PORT)"
 )
@@ -34,24 +36,35 @@ class Reach:
         self._running = set(views).union(*(view.connected for view in views.values()))
         self.hidden = set[int]().union(*(view.hidden for view in views.values()))
 
-    def _missed_s(self, one: int, other: int) -> list[int]:
-        """Returns for how many seconds `one` has had no connection to `other`, and then the reverse.
+    def _disconnected_s(self, node: int, peer: int) -> int | None:
+        """Returns for how long `node` has had no connection to `peer`, or None if it reports no such gap.
 
-        -1 means that the connection is not missing. A member without a report is left out of the list.
+        The report of `node` decides. If it has sent none, that of `peer` does.
         """
-        ends = ((one, other), (other, one))
-        return [self._views[node].missed_s.get(peer, -1) for node, peer in ends if node in self._views]
+        if node in self._views:
+            return self._views[node].missed_s.get(peer)
+        if peer in self._views:
+            return self._views[peer].missed_s.get(node)
+        return None
+
+    def _is_disconnected(self, node: int, peer: int, for_s: int) -> bool:
+        disconnected_s = self._disconnected_s(node, peer)
+        return disconnected_s is not None and disconnected_s >= for_s
 
     def apart(self) -> list[Pair]:
-        """Returns the pairs of members that both run, and have missed each other for a while."""
-        missed = {
+        """Returns the pairs of members that both run, and have been disconnected for `APART_S` or longer."""
+        candidates = {
             _pair(node, peer)
             for node, view in self._views.items()
             for peer in view.missed_s.keys() & self._running
         }
-        return sorted(pair for pair in missed if min(self._missed_s(*pair)) >= APART_S)
+        return sorted(
+            (one, other)
+            for one, other in candidates
+            if self._is_disconnected(one, other, APART_S) and self._is_disconnected(other, one, APART_S)
+        )
 
-    def between(self, one: int, other: int) -> int | None:
+    def find_relay(self, one: int, other: int) -> int | None:
         """Returns a member that is connected with both, or None if there is none or they are not apart."""
         if _pair(one, other) not in self.apart():
             return None
@@ -65,13 +78,13 @@ class Reach:
         is_hidden = node in self.hidden
         for voter in voters:
             # The voter's view decides, because one that lags refuses a member that it does not know yet.
-            missed_s = next(iter(self._missed_s(voter, node)), -1)
-            is_missed = missed_s >= for_s and (is_hidden or voter in self._running)
+            lacks_link = self._is_disconnected(voter, node, for_s) and (is_hidden or voter in self._running)
             # A voter of release 0.2.0 reports no links. It only dials, so it cannot reach a hidden node.
-            if is_missed or (is_hidden and voter not in self._views):
+            if lacks_link or (is_hidden and voter not in self._views):
                 return f"it has no connection with the voter {name(voter)}"
         if is_hidden and len(voters) % 2:
-            # The next member may be hidden too, and then the number stays even.
+            # An even number of voters is only useful as a step to the next odd one. That step may never come:
+            # if the next member is hidden too, it cannot reach this one, and so cannot become a voter.
             return (
                 f"it cannot be dialled, and {len(voters) + 1} voters would survive no more failures than "
                 f"{len(voters)}"
@@ -94,23 +107,23 @@ def describe_apart(
     """Returns what it costs that two members are apart, and whether that is a problem or only a warning."""
     # `first` is the leader if the pair has it, else a voter if it has one.
     first, second = sorted(pair, key=lambda node: (node != leader, node not in voters, name(node)))
-    missed = [voter for voter in voters if _pair(voter, second) in all_pairs]
-    advice = f"aspen member demote {name(first)}, or {_MEND}"
+    unreached_voters = [voter for voter in voters if _pair(voter, second) in all_pairs]
+    advice = f"aspen member demote {name(first)}, or {_PORT_ADVICE}"
     is_problem = True
     if first == leader:
         cost = f"{name(second)} receives no changes and serves no requests while {name(first)} is the leader"
-        advice = f"aspen leader transfer to a voter that reaches both, or {_MEND}"
+        advice = f"aspen leader transfer to a voter that reaches both, or {_PORT_ADVICE}"
     elif second in voters:
         cost = "they cannot form a quorum together, so the cluster survives fewer failures"
-        advice = f"aspen member demote one of them, or {_MEND}"
-    elif first in voters and 2 * len(missed) >= len(voters):
+        advice = f"aspen member demote one of them, or {_PORT_ADVICE}"
+    elif first in voters and 2 * len(unreached_voters) >= len(voters):
         cost = (
             f"{name(second)} cannot reach a majority of the voters, so it cannot write files of 16 KiB or "
             "more"
         )
     else:
         cost = "files and locks pass between them more slowly, through a third member"
-        advice = f"the cluster is otherwise unaffected; to restore the link, {_MEND}"
+        advice = f"the cluster is otherwise unaffected; to restore the link, {_PORT_ADVICE}"
         is_problem = False
     kind = conditions.MEMBERS_APART if is_problem else conditions.MEMBERS_RELAYED
     return kind(

@@ -18,7 +18,7 @@ def seen_by(node):
 
 def test_every_member_names_the_two_that_are_apart():
     assert [seen_by(node).apart() for node in VIEWS] == [[(3, 4)]] * 4
-    assert (seen_by(4).between(4, 3), seen_by(4).between(4, 2)) == (1, None)
+    assert (seen_by(4).find_relay(4, 3), seen_by(4).find_relay(4, 2)) == (1, None)
 
 
 def test_a_member_that_is_down_or_has_just_started_is_not_apart():
