@@ -45,7 +45,7 @@ def readable_by_user(tree: KVTree, user: LocalUser, name: bytes) -> Readable:
 
     def readable(key: bytes, values: list[PastValue]) -> list[PastValue]:
         listed = folder if key.startswith(folder) else b""  # the target of a rename may be anywhere
-        judge = UserAccess(tree.directories, user, None if key == name else (listed, prefix_end(listed)))
+        judge = UserAccess(tree.directory_rights, user, None if key == name else (listed, prefix_end(listed)))
         return judge.readable(key, values, is_named=key == name)
 
     return readable
