@@ -51,6 +51,7 @@ def _snapshots(resources: Resources) -> TreeSupport:
 
     def part(snapshot: Snapshot) -> OldFiles:
         rows = snapshot.reader(resources.store)
+        # A *moment* is an unlisted snapshot that the history of files takes. Users see its files as versions.
         if not snapshot.is_moment:
             return OldFiles(rows, volume)
         assert resources.filesystem is not None
@@ -66,7 +67,8 @@ def _snapshots(resources: Resources) -> TreeSupport:
     return TreeSupport(part, diff, restore)
 
 
-READER: Final = StateReader(KIND, (layout.INODE_PREFIX[:2],), _backup, _snapshots)
+_ROWS_PREFIX: Final = layout.INODE_PREFIX[:2]  # b"f/", with which all rows of files/ begin
+READER: Final = StateReader(KIND, (_ROWS_PREFIX,), _backup, _snapshots)
 
 
 def live_reader(resources: Resources) -> FilesReader:
@@ -105,7 +107,11 @@ async def settle(resources: Resources) -> None:
 
 
 def give_way_before_trash(resources: Resources, yielding_bytes: Callable[[], int]) -> None:
-    """Has the trash's early expiry leave out the space that `yielding_bytes()` promises."""
+    """Makes the caller free its space before the trash does.
+
+    When the disk runs low, the trash deletes files before their time. It then deletes less by
+    `yielding_bytes()`, the number of bytes that the caller is going to free.
+    """
     resources.part(FilesTree).trash_space.count_on(yielding_bytes)
 
 
@@ -132,7 +138,9 @@ def is_removed(resources: Resources, ino: int) -> bool:
 
 
 def forgettable_prefixes(ino: int) -> list[bytes]:
-    """Returns the prefixes of a file's contents and of its users' attributes. Its ACLs guard its versions."""
+    """Returns the prefixes of the rows to erase when a file's history is purged: its contents and its
+    `user.*` attributes. Its ACLs stay, since they decide who may read the versions that remain.
+    """
     return [layout.EXTENT_PREFIX + ino.to_bytes(8, "big"), layout.xattr_key(ino, b"user.")]
 
 
@@ -142,7 +150,11 @@ def has_lost_change(file: OpenFile) -> bool:
 
 
 def allow_reserve(file: OpenFile, is_allowed: bool) -> None:
-    """Sets whether the next write through a file passes a full cache."""
+    """Sets whether writes through an open file may use the cache's reserve.
+
+    With an object store, a write normally waits while the local cache is full of chunks that are not uploaded
+    yet. A write that may use the reserve does not wait.
+    """
     if isinstance(file, OpenInode):
         file.uses_reserve = is_allowed
 
@@ -158,9 +170,11 @@ def written_state(file: OpenFile) -> tuple[int, int] | None:
 
 
 async def settle_file(file: OpenFile) -> tuple[int, int]:
-    """Decides the writes to a file that another node has accepted or proposed.
+    """Makes the outcome of earlier writes to a file final, and returns its ctime and size after that.
 
-    A new revision of its inode keeps out those that have not landed. Returns its ctime and size after that.
+    A client calls this after it has moved here from another member, which may still try to commit the
+    client's writes. This gives the inode's row a new revision, so any such write that is not committed yet
+    fails. The result then shows the client which writes it must repeat.
     """
     assert isinstance(file, OpenInode)
     volume = file.files.volume
@@ -168,8 +182,9 @@ async def settle_file(file: OpenFile) -> tuple[int, int]:
     retry = Retry()
     await file.gate.enter(file.ino)
     while retry.attempt():
-        volume.opened(file.ino)
-        if (await volume.txn([exists(key)], [merge(key, add(layout.ALLOCATED, 0))])).succeeded:
+        volume.opened(file.ino)  # raises Stale if the file was deleted, which ends the retries
+        touch = merge(key, add(layout.ALLOCATED, 0))  # adding 0 changes only the row's revision
+        if (await volume.txn([exists(key)], [touch])).succeeded:
             inode = volume.opened(file.ino)
             await file.gate.sync()
             return inode.ctime, inode.size
