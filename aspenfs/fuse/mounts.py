@@ -170,7 +170,11 @@ def recover_stale(directory: str | os.PathLike[str]) -> int:
         if mount is None or not is_stale(directory):
             return count
         detach(mount.mountpoint)
-    raise OSError(errno.ELOOP, "too many stale mounts are stacked on the mountpoint", os.fspath(directory))
+    raise OSError(
+        errno.ELOOP,
+        f"too many stale mounts are stacked on the mountpoint (limit {_STACKED_MAX})",
+        os.fspath(directory),
+    )
 
 
 def detach(mountpoint: str) -> None:

@@ -65,7 +65,12 @@ def read(directory: Path) -> NodeIdentity | None:
     try:
         fields: Any = json.loads(text)
         if fields["format"] != FORMAT:
-            raise Corrupt(str(path), 0, f"format {fields['format']!r}", "use the version that wrote it")
+            raise Corrupt(
+                str(path),
+                0,
+                f"the file has format {fields['format']!r}, but this release reads only format {FORMAT}",
+                "use the release of aspenfs that wrote it",
+            )
         identity = NodeIdentity(bytes.fromhex(fields["cluster_id"]), fields["name"], fields["node_id"])
     except (ValueError, KeyError, TypeError) as error:
         raise Corrupt(str(path), 0, f"invalid identity file: {error!r}", _ADVICE) from error

@@ -156,7 +156,12 @@ def _read(disk: Disk) -> Swap | None:
     try:
         fields: Any = json.loads(content)
         if fields["format"] != FORMAT:
-            raise Corrupt(MARKER, 0, f"format {fields['format']!r}", "use the version that wrote it")
+            raise Corrupt(
+                MARKER,
+                0,
+                f"the file has format {fields['format']!r}, but this release reads only format {FORMAT}",
+                "use the release of aspenfs that wrote it",
+            )
         swap = Swap(tuple(fields["replace"]), tuple(fields["remove"]), fields["log_index"])
     except (ValueError, KeyError, TypeError) as error:
         raise Corrupt(MARKER, 0, f"invalid swap file: {error!r}", _ADVICE) from error

@@ -215,7 +215,9 @@ class WatchHub:
         if from_revision is None:
             from_revision = self.committed + 1
         if from_revision < 0:
-            raise errors.InvalidArgument(f"revision {from_revision}")
+            raise errors.InvalidArgument(
+                f"cannot watch from revision {from_revision}: it must not be negative"
+            )
         reader = _Cursor(max(start, keys.USER_START), end, from_revision)
         if from_revision > self.committed:
             self._idle.add(reader)

@@ -14,7 +14,7 @@ from aspenfs.daemon.mount_options import MountOptions, is_for_daemon, is_remembe
 from aspenfs.host import identity, systemd, user_files
 from aspenfs.host.paths import ROOT_STATE_DIR, StateDirectory, credentials_directory
 
-_WITHOUT: Final = "--no-unit does everything else, and leaves the mount at boot to you"
+_NO_UNIT_ADVICE: Final = "pass --no-unit to skip the systemd unit, and arrange the mount at boot yourself"
 
 
 def instance(mountpoint: str) -> str:
@@ -36,11 +36,13 @@ def host_files(mountpoint: str) -> Path:
 def check(cluster: str, directory: StateDirectory) -> None:
     """Raises Failure if no unit can mount this node."""
     if os.geteuid():
-        raise Failure("only root can enable the systemd unit", advice=f"run it with sudo; {_WITHOUT}")
+        raise Failure(
+            "only root can enable the systemd unit", advice=f"run it with sudo, or {_NO_UNIT_ADVICE}"
+        )
     if not systemd.is_running():
-        raise Failure("systemd is not running on this host", advice=_WITHOUT)
+        raise Failure("systemd is not running on this host", advice=_NO_UNIT_ADVICE)
     if any(fstab_entries(cluster, directory)):
-        raise Failure(f"{FSTAB} already mounts this node", advice=f"remove that line; or {_WITHOUT}")
+        raise Failure(f"{FSTAB} already mounts this node", advice=f"remove that line, or {_NO_UNIT_ADVICE}")
     systemctl("cat", "aspenfs@.service", advice="`aspen install-system` installs the unit")
 
 

@@ -36,7 +36,12 @@ def read(directory: Path) -> dict[int, BootstrapPeer]:
     try:
         fields: Any = json.loads(path.read_bytes())
         if fields["format"] != FORMAT:
-            raise Corrupt(str(path), 0, f"format {fields['format']!r}", "use the version that wrote it")
+            raise Corrupt(
+                str(path),
+                0,
+                f"the file has format {fields['format']!r}, but this release reads only format {FORMAT}",
+                "use the release of aspenfs that wrote it",
+            )
         return {
             int(row["node"]): BootstrapPeer(tuple(map(str, row["addresses"])), bytes.fromhex(row["born"]))
             for row in fields["members"]

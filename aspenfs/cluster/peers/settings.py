@@ -194,7 +194,12 @@ def read(directory: Path) -> PeerSettings | None:
     try:
         fields: Any = strict_json.loads(path.read_bytes())
         if fields["format"] != FORMAT:
-            raise Corrupt(str(path), 0, f"format {fields['format']!r}", "use the version that wrote it")
+            raise Corrupt(
+                str(path),
+                0,
+                f"the file has format {fields['format']!r}, but this release reads only format {FORMAT}",
+                "use the release of aspenfs that wrote it",
+            )
         # Without this check, a text in place of `advertise` would be taken for a list of its characters.
         kinds: dict[str, type] = {"name": str, "listen": str, "advertise": list}
         if wrong := [name for name, kind in kinds.items() if type(fields.get(name)) is not kind]:

@@ -54,7 +54,12 @@ def read(directory: Path) -> StateQuarantine | None:
     try:
         fields: Any = json.loads(path.read_bytes())
         if fields["format"] != FORMAT:
-            raise Corrupt(str(path), 0, f"format {fields['format']!r}", "use the version that wrote it")
+            raise Corrupt(
+                str(path),
+                0,
+                f"the file has format {fields['format']!r}, but this release reads only format {FORMAT}",
+                "use the release of aspenfs that wrote it",
+            )
         return StateQuarantine(
             int(fields["index"]),
             bytes.fromhex(fields["digest"]),

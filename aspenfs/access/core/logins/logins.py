@@ -231,7 +231,9 @@ class Logins:
                 raise errors.InvalidArgument(DISABLED).because(Reason.IDENTITY_DISABLED)
             voided_ns = await self._tokens.rows.own_voided_ns(person.id)
             if voided_ns and login.issued_ns is not None and login.issued_ns <= voided_ns:
-                raise LoginRefusal("the certificate is older than a revocation of its identity")
+                raise LoginRefusal(
+                    "the certificate was issued before its identity's credentials were revoked"
+                )
             auth["identity"] = person.id
             if mount.type in ("jwt", "oidc"):
                 await provider_emails.record(self._people.rows, mount.accessor, login.alias, login.email)
@@ -239,7 +241,9 @@ class Logins:
                 auth["login"] = {**auth["login"], ADDRESS: remote}
             if login.maker:  # `Token.login` needs the same feature level as an entity
                 if login.made_ns <= await self._tokens.rows.voided_ns(*login.maker.splitlines()):
-                    raise LoginRefusal("the credential is older than a revocation of its creator", login)
+                    raise LoginRefusal(
+                        "the credential was made before its creator's credentials were revoked", login
+                    )
                 auth["login"] = {**login.renewal, MAKER: login.maker}
         return auth
 

@@ -53,7 +53,8 @@ class BatchTokenCipher:
         shown = PREFIX + urlsafe_b64encode(nonce + sealed).decode().rstrip("=")
         if len(shown) > SHOWN_MAX:
             raise errors.InvalidArgument(
-                "the batch token would be too large: give it fewer policies or less meta"
+                f"the batch token would be too large (limit {SHOWN_MAX} characters): "
+                "give it fewer policies or less meta"
             )
         return shown
 

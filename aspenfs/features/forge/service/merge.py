@@ -203,7 +203,9 @@ def _committer(who: Principal) -> dict[str, str]:
 async def _read_commit(git: GitCommand, identity: bytes) -> Commit:
     output = await git("cat-file", "commit", identity, bytes_max=MIB)
     if output.cut:
-        raise errors.InvalidArgument(f"the commit {identity.decode()} is too large: rebase in a clone")
+        raise errors.InvalidArgument(
+            f"the commit {identity.decode()} is too large (limit {MIB} bytes): rebase in a clone"
+        )
     return parse_commit(identity, stdout_of(output))
 
 

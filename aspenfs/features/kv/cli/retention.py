@@ -23,12 +23,14 @@ Examples:
 @json_option
 @click.pass_obj
 def retention(settings: GlobalOptions, time: int | None, as_json: bool) -> None:
-    """Show how far the history of keys reaches, or set how long it lasts.
+    """Show how far back the history of keys goes, or set how long it is kept.
 
-    TIME is at most 7d, the default, holds for all members, and needs root. The history ends sooner when it
-    exceeds 256 MiB, or an eighth of a member's free space. The last 10,000 revisions stay at any age, within
-    64 MiB. A shorter TIME ends the exact undo of older changes for all keys, but spares the earlier values
-    that `aspen kv history` lists.
+    Only root can set TIME, and it applies to all members. The default is 7d, which is also the maximum. The
+    oldest history is dropped sooner if it exceeds 256 MiB, or an eighth of a member's free space. The last
+    10,000 revisions are kept at any age, up to 64 MiB.
+
+    If you shorten TIME, older changes can no longer be undone exactly, for any key. The earlier values that
+    `aspen kv history` lists are not affected.
 
     With --json: {"retention_s", "in_force", "exact_undo_since", "exact_undo_revision"}.
     """

@@ -138,7 +138,10 @@ class _UserKeys:
         """Checks the directory or key that a request names. Returns what makes the judge of its keys."""
         start, end = rpc.key_range(call.params)
         if max(len(start), len(end)) > STORE_KEY_BYTES_MAX:
-            raise errors.NameTooLong("the start or end of the range is too long")
+            raise errors.NameTooLong(
+                f"the start or end of the range is too long: "
+                f"the limit is {STORE_KEY_BYTES_MAX - len(KEYS)} bytes"
+            )
         keys = start[len(KEYS) :], call.params.get("end", b"")
         access = partial(UserAccess, self._rights, call.user, keys)
         await self._store.barrier(REVISION)

@@ -80,8 +80,8 @@ def parse(text: str) -> dict[str, int]:
         period, _, count = part.partition("=")
         if period not in PERIODS or period in keep or not re.fullmatch("[1-9][0-9]{0,8}", count):
             raise errors.InvalidArgument(
-                f"{part!r:.40} is not valid in a schedule such as hourly=24,daily=7: name each of "
-                f"{', '.join(PERIODS)} at most once, with a number to keep of at least 1, or use off"
+                f"invalid schedule entry {part!r:.40}: use PERIOD=COUNT, as in hourly=24,daily=7, or off. "
+                f"The periods are {', '.join(PERIODS)}; each may appear once, and COUNT must be at least 1"
             )
         keep[period] = int(count)
     if sum(keep.values()) > _KEPT_MAX:

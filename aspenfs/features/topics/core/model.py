@@ -247,7 +247,8 @@ def check_group_name(topic: str, group: str) -> None:
     check_name("group", group)
     if len(dead_topic(topic, group)) > NAME_BYTES_MAX:
         raise errors.NameTooLong(
-            "the name of the group's dead-letter topic would be too long: use a shorter group name"
+            f"the name of the group's dead-letter topic would be too long (limit {NAME_BYTES_MAX} bytes): "
+            "use a shorter group name"
         )
 
 

@@ -37,7 +37,10 @@ class UnpublishedBudget:
 
     def _reserve(self, growth: int) -> None:
         if growth > self._left:
-            raise errors.NoSpace("too much data is waiting to be published: remove files in topics/*/tmp/")
+            raise errors.NoSpace(
+                f"too much data is waiting to be published (limit {UNPUBLISHED_BYTES_MAX} bytes): "
+                "remove files in topics/*/tmp/"
+            )
         self._left -= growth
 
 

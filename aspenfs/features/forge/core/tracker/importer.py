@@ -744,7 +744,10 @@ def _check_commits(*commits: str) -> None:
 
 def _checked_item(source: SourceItem) -> SourceItem:
     if len(source.versions) > VERSIONS_MAX or max(len(source.labels), len(source.assignees)) > LABELS_MAX:
-        raise errors.TooLarge(f"#{source.number} has too many versions, labels or assignees")
+        raise errors.TooLarge(
+            f"#{source.number} has too many versions, labels or assignees: "
+            f"the limits are {VERSIONS_MAX} versions, {LABELS_MAX} labels and {LABELS_MAX} assignees"
+        )
     if source.versions:
         _check_commits(source.base, *(commit for commit, _ in source.versions))
         check_ref(HEADS + source.branch.encode())

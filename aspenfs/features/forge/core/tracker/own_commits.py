@@ -70,7 +70,10 @@ class OwnCommits:
             return True
         self._walks += 1
         if self._walks > _WALKS_MAX:
-            raise errors.TooLarge("the patch's history has too many merges with its target branch")
+            raise errors.TooLarge(
+                f"the patch's history has too many merges with its target branch: the limit is {_WALKS_MAX} "
+                "ancestry checks"
+            )
         return await is_ancestor(self._repository, old, new, _WALKED_COMMITS_MAX)
 
 
@@ -78,7 +81,9 @@ async def read_links(repository: Repository, commit: bytes) -> CommitLinks:
     """Returns the tree and the parents of a commit, as git reads them."""
     content = await read_commit(repository, commit)
     if len(content) >= WHOLE_BYTES_MAX:  # further parents may follow
-        raise errors.TooLarge(f"the commit {commit.decode()} is too large")
+        raise errors.TooLarge(
+            f"the commit {commit.decode()} is too large: it must be smaller than {WHOLE_BYTES_MAX} bytes"
+        )
     first_line = content.partition(b"\n")[0]
     tree = first_line.removeprefix(b"tree ").lower()
     if not first_line.startswith(b"tree ") or not repository.object_format.is_id(tree):

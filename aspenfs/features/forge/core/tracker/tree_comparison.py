@@ -92,7 +92,9 @@ class TreeComparison:
         location = await locate(self._repository, bytes.fromhex(entry.id.decode()))
         size = await location.size()
         if size > _FILE_BYTES_MAX:
-            raise errors.TooLarge(f"{entry.id.decode()} is too large to compare")
+            raise errors.TooLarge(
+                f"{entry.id.decode()} is too large to compare: the limit is {_FILE_BYTES_MAX} bytes"
+            )
         self._spend(size)
         content = await (await location.open()).read(0, size)
         return Counter(content.splitlines(keepends=True))
@@ -136,11 +138,15 @@ class TreeComparison:
         location = await locate(self._repository, bytes.fromhex(tree.decode()))
         size = await location.size()
         if await location.type() != TREE or size > PARSED_BYTES_MAX:
-            raise errors.InvalidArgument(f"{tree.decode()} is not a tree, or is too large")
+            raise errors.InvalidArgument(
+                f"{tree.decode()} is not a tree, or is too large (limit {PARSED_BYTES_MAX} bytes)"
+            )
         self._spend(_TREE_COST_BYTES + size)
         return await (await location.open()).read(0, size)
 
     def _spend(self, cost_bytes: int) -> None:
         self._bytes_left -= cost_bytes
         if self._bytes_left < 0:
-            raise errors.TooLarge("the revisions are too large to compare")
+            raise errors.TooLarge(
+                f"the revisions are too large to compare: the limit is {COMPARED_BYTES_MAX} bytes"
+            )

@@ -201,7 +201,10 @@ class _Transfer:
         while self._mark != pkt_line.FLUSH and (data := await self._packet()):
             bytes_left -= len(data) + pkt_line.HEAD_BYTES
             if bytes_left < 0:
-                raise errors.ProtocolError("the request is too long: lower lfs.transfer.batchSize")
+                raise errors.ProtocolError(
+                    f"the request is too long (limit {HTTP_SMALL_BODY_BYTES} bytes): "
+                    "lower lfs.transfer.batchSize"
+                )
             lines.append(data.decode(errors="replace").removesuffix("\n"))
         await trio.lowlevel.checkpoint()
         return lines
