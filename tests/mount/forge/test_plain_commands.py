@@ -260,6 +260,6 @@ def test_a_user_creates_and_renames_what_the_policies_allow(own_mount):
     assert listed == {"home/nobody/roots": ["root"], "team/a": ["nobody"], "team/b": ["nobody"]}
 
     add = "aspen", "--state-dir", str(own_mount.state), "account", "add", "team"
-    assert b"forge/team/ has" in run(work, *add, **own_mount.environment).stdout
+    assert b"forge/team/ contains" in run(work, *add, **own_mount.environment).stdout
     own_mount.aspen("identity", "link", "team", "userpass:team")
     own_mount.aspen(*add[3:])
