@@ -163,7 +163,7 @@ def invite(
     if is_guest:  # release 0.9.0 refuses the fields
         wanted |= {"guest": True, "read": list(read), "write": list(write)}
     invitation = {**_send(settings, "identity.invite", **wanted, **dated), **dated}
-    _print_invitation(invitation, name, address, as_json=as_json)
+    _print_invitation(invitation, name, address, has_own_url=bool(url), as_json=as_json)
 
 
 def _check_options_of_mode(
@@ -192,12 +192,13 @@ def _confirm_link(settings: GlobalOptions, name: str, groups: Sequence[str]) -> 
 
 
 def _print_invitation(
-    invitation: Mapping[str, Any], name: str, address: LoginAddress, *, as_json: bool
+    invitation: Mapping[str, Any], name: str, address: LoginAddress, *, has_own_url: bool, as_json: bool
 ) -> None:
     install = address.installing_command("--user", name)
     _print_link(invitation, address.url + invitation["link"], as_json, install=install)
     if not as_json:
-        click.echo(f"Send this command too, which logs in with the new password:\n  {address.command(name)}")
+        login = f"Send this command too, which logs in with the new password:\n  {address.command(name)}"
+        click.echo(login, err=has_own_url)  # with --url, scripts rely on the link being the only URL
         offer_installation(address, name)
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.mount.clients import ClientHost
 from tests.support.mount.clusters import Cluster
-from tests.support.mount.mounting import read_pid
+from tests.support.mount.mounting import BIN, read_pid
 from tests.support.mount.networks import free_port
 from tests.support.web.self_signed import make
 from tools.harness.fixtures import Loopback
@@ -46,6 +46,10 @@ def test_links_name_the_new_certificate_and_the_error_leads_a_laptop_to_it():
         for user, url, options in (("dan", numeric, pin), ("eve", "https://proxy.example:8443", "--git")):
             invitation = json.loads(node.aspen("account", "invite", user, "--url", url, "--json"))
             assert invitation["install"].endswith(f"' {url} --user {user} {options}")
+        # A script that takes the only URL on standard output must get the link.
+        invited = node.run(str(BIN / "aspen"), "account", "invite", "fay", "--url", "https://proxy.example")
+        assert invited.stdout.count(b"https://") == 1
+        assert b"aspen login https://proxy.example --user fay --git" in invited.stderr
         for address in (numeric, named):
             laptop.aspen("login", address, "--user", "ann", *pin.split(), stdin=PASSWORD)
         git = "env", "-u", "GIT_SSL_CAINFO", "no_proxy=*", "git", "ls-remote", f"{named}/forge/app.git"
