@@ -1,16 +1,14 @@
 """What rollbacks say about other writers, and the times, counts and remarks that commands print."""
 
 import json
-import os
 import shlex
-import subprocess
 import time
 
 import pytest
 
 from tests.support.mount.clients import open_secrets
-from tests.support.mount.clusters import COMMAND_S, Cluster
-from tests.support.mount.mounting import BIN
+from tests.support.mount.clusters import Cluster
+from tests.support.mount.terminal import on_terminal
 from tests.support.mount.users import aspen_as
 from tests.support.secrets.people import rule
 from tools.harness.fixtures import Loopback
@@ -37,23 +35,6 @@ def node(cluster):
 
 def stderr_of(node, command):
     return node.sh(f"{command} 2>&1 >/dev/null").splitlines()
-
-
-def on_terminal(node, *words):
-    """Returns what `aspen` prints on a terminal."""
-    screen, terminal = os.openpty()
-    with open(screen, "rb", buffering=0) as output:
-        environment = os.environ | node.environment | {"TERM": "dumb"}
-        with open(terminal, "wb") as device:
-            command = [BIN / "aspen", *words]
-            subprocess.run(
-                command, stdout=device, stderr=device, env=environment, timeout=COMMAND_S, check=True
-            )
-            os.write(terminal, b"<end>")
-            text = b""
-            while not text.endswith(b"<end>"):
-                text += output.read(4096)
-        return text.decode().removesuffix("<end>")
 
 
 def edited_by_two(node, top):

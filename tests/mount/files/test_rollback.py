@@ -31,6 +31,7 @@ from tests.support.mount.file_undo import (
     time_of,
 )
 from tests.support.mount.mounting import BIN
+from tests.support.mount.terminal import on_terminal
 from tests.support.mount.users import aspen_as
 from tests.support.waiting import DEADLINE_S, wait_for
 from tools.harness.fixtures import Loopback
@@ -476,7 +477,8 @@ def test_the_trash_names_the_remover_and_leads_to_the_rollback(anywhere: Folder)
     site = str(anywhere.truth / "site")
     items = json.loads(member.aspen("trash", "list", site, "--json"))["items"]
     assert [(item["uid"], item["removed_by_uid"]) for item in items] == [(ANN, BOB)] * 2
-    assert b"plan (by " in member.aspen("trash", "list", site)
+    assert "plan (by " in on_terminal(member, "trash", "list", site)
+    assert b"site/plan\n" in member.aspen("trash", "list", site)  # scripts take the path from the line's end
     advice = member.run(str(BIN / "aspen"), "trash", "restore", site).stderr.decode().splitlines()
     assert "site/report was replaced" in advice[0]
     assert "aspen files rollback" in member.refused("trash", "restore", site, "--since", "1h")
