@@ -45,7 +45,7 @@ def points(url: str, stored_before_ns: int | None, as_json: bool) -> None:
         else:
             has_series = any(point.series > 1 for point in stored_points)
             rows = [_row(point, has_series=has_series) for point in stored_points]
-            print_table(("TAKEN", "STORED", "STATE"), rows, empty=f"{url} has no restore points")
+            print_table(("TAKEN", "STORED", "STATE"), rows, empty=f"{url} has no points")
 
 
 def _fields(point: StoredPoint) -> dict[str, object]:

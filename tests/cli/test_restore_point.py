@@ -388,6 +388,7 @@ def test_mistakes_are_explained(target, monkeypatch):
     assert "use the key that was set when it was taken" in target.verify(code=1).stderr
     target.url = f"s3://{LOCKED}/typo"
     assert "has no backups" in target.verify(code=1).stderr
+    assert target.run("backup", "points").stdout == f"{target.url} has no points\n"  # scripts match it
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
     assert "SignatureDoesNotMatch" in target.run("backup", "points", code=1).stderr
     target.url = "key"

@@ -23,7 +23,7 @@ _ACTS: Final = {
     "identity.withdraw": "withdrew the password link of {name}",
     "identity.remove": "removed {name}, who had never signed in",
     "identity.revoke": "revoked the credentials of {name}",
-    "identity.expire": "disabled {name} at the end date",
+    "identity.expire": "suspended {name} at the end date",
     "identity.sign-out": "signed out {name}",
     "member.promote": "promoted the member {member}",
     "member.demote": "demoted the member {member}",
@@ -111,7 +111,8 @@ def _of_act(act: str, details: _Details) -> str:
     if act in ("identity.invite", "identity.withdraw"):
         details["name"] = details["name"].removeprefix("userpass:")
         details.pop("ttl", None)
-    if details.get("dry_run") is False:  # the sentence already says that it was done
+    # The sentence already says that it was done. Acts that 0.9.0 lists keep the detail, for scripts.
+    if act in ("kv.forget", "files.forget") and details.get("dry_run") is False:
         del details["dry_run"]
     template = _ACTS.get(act, "")
     needed = [field for _, field, _, _ in Formatter().parse(template) if field]

@@ -43,6 +43,13 @@ def test_an_erasure_does_not_mention_that_it_was_no_dry_run():
     assert summaries(erasure) == ["erased the earlier values of the key app/conf"]
 
 
+def test_released_acts_keep_the_words_that_scripts_match():
+    restore = record("cluster", "snapshot.restore", name="s1", dry_run=False)
+    restore["details"]["path"] = "files/a"
+    assert summaries(restore) == ["restored files/a from the snapshot s1 (dry_run=false)"]
+    assert summaries(record("identity", "identity.expire", name="kim")) == ["suspended kim at the end date"]
+
+
 def test_a_name_cannot_pass_for_further_words():
     assert summaries(record("identity/group/edit", name="a and b", add_ids=KIM)) == [
         'added kim to "@a and b"'
