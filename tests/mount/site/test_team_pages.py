@@ -133,6 +133,8 @@ def test_copy_puts_a_link_and_the_folded_installing_line_into_the_clipboard(team
         assert "python3" not in browser.text("main")
         browser.open(f"{team.url}/account")
         assert "python3" in copied("install")
+        margin = browser.evaluate("getComputedStyle(document.querySelector('#command p')).marginTop")
+        assert margin == "0px", "the box has its own padding"
 
 
 def test_a_large_cluster_is_examined_in_part_and_policies_lead_to_a_repository(team):
