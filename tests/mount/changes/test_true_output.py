@@ -144,6 +144,18 @@ def test_a_deletion_by_prefix_prints_its_count_only_on_a_terminal(node):
     assert node.sh("aspen kv delete --prefix many/b 2>&1") == ""
 
 
+def test_a_user_learns_that_only_root_may_ask_the_daemon(node):
+    aspen = f"env -u ASPEN_STATE_DIR -u XDG_STATE_HOME HOME=/nonexistent {NOBODYS_ASPEN}"
+    for command in "status", "trash list", "snapshot list", "hook list", "top -n1", "files keep":
+        said = node.sh(f"{aspen} {command} 2>&1 || echo exit $?")
+        assert said.startswith("aspen: only root may ask the daemon of the mount at ")
+        assert "sudo" in said
+        assert "start the daemon" not in said
+        assert said.endswith("exit 4\n")
+    assert json.loads(node.sh(f"{aspen} status --json || true"))["daemon"] is None
+    assert node.sh(f"{aspen} --state-dir /nonexistent status || true").startswith("not running\n")
+
+
 def test_a_forced_push_has_a_remark_and_a_field(node, tmp_path):
     node.aspen("forge", "create", "app")
     git = f"git -C {tmp_path} -c user.name=n -c user.email=n@example.net"
