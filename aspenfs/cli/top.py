@@ -95,15 +95,17 @@ Examples:
   aspen top
   aspen top --count 1 --interval 10s --json | jq '.callers[0]'
 
-BUSY is the time for which a caller's requests were under way, as a share of the interval. P99 is an upper
-bound for 99% of the requests. Processes that have exited count towards their parent, shown as `script > cat`.
+BUSY is the time for which a caller's requests were under way, as a share of the interval. It leaves out
+those that wait for a message, an event or a lock, which are the part "wait_seconds" of "seconds". P99 is an
+upper bound for 99% of the requests. Processes that have exited count towards their parent, shown as
+`script > cat`.
 A token is shown by its display name and the start of its accessor, and a client mount as NAME@ADDRESS.
 
 \b
 With --json: {{"seconds", "requests", "callers", "waiting"}} for each interval.
   requests  {{"kind", "group", "detail", "count", "errors", "seconds", "p99_seconds"}}
   callers   {{"pid", "uid", "command", "children", "address", "token_name", "count", "errors", "seconds",
-            "groups"}}
+            "wait_seconds", "groups"}}
   waiting   {{"pid", "uid", "command", "address", "token_name", "group", "operation", "seconds"}}
 A kind is fuse, client, control, http, ssh, etcd, commit or sync. Its group is a tree, an API or a method.
 
@@ -152,8 +154,12 @@ def _screen(report: Mapping[str, Any], rows_max: int | None = None) -> list[str]
             for rate in (row["count"] / seconds, row["errors"] / seconds)
         ]
 
+    def busy(row: Mapping[str, Any]) -> str:
+        wait_s = row.get("wait_seconds", 0)  # an earlier release's daemon sends none
+        return f"{(row['seconds'] - wait_s) / seconds:.0%}"
+
     callers = [
-        (*_caller(row), *rates(row), f"{row['seconds'] / seconds:.0%}", " ".join(row["groups"]))
+        (*_caller(row), *rates(row), busy(row), " ".join(row["groups"]))
         for row in report["callers"][:rows_max]
     ]
     waiting = [

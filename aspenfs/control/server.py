@@ -452,7 +452,9 @@ class _TimedRequests:
         if command is None or not command.internal:
             key = ("control", request.method if command else "other", "")
             lasts = bool(command and command.lasting)
-            self._begun[request.id] = self._entrances.begin(key, self._requester, lasts=lasts)
+            begun = self._entrances.begin(key, self._requester, lasts=lasts)
+            begun.may_wait = lasts and request.params.get("wait_ms") != 0
+            self._begun[request.id] = begun
 
     def end(self, number: int, outcome: object) -> None:
         if (request := self._begun.pop(number, None)) is not None:

@@ -6,6 +6,7 @@ together with the requests of FUSE and HTTP.
 
 import errno
 from collections.abc import Callable, Hashable
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final, NamedTuple, Protocol
 
@@ -14,6 +15,9 @@ from aspenfs.histogram import new_timings
 # These results count as no failure. As in `fuse/tap.c` they mean success, absent, unsupported or to be
 # repeated. ESHUTDOWN is that of a cancellation.
 _ROUTINE: Final = 0, errno.ENOENT, errno.ENODATA, errno.EOPNOTSUPP, errno.ESTALE, errno.ESHUTDOWN
+
+# Whether the running HTTP request has become a long poll or a stream.
+HTTP_MAY_WAIT: Final[ContextVar[bool]] = ContextVar("http_may_wait", default=False)
 
 
 class Requester(NamedTuple):
@@ -40,6 +44,7 @@ class EntranceRequest:
     places: tuple[tuple[int | bytes, bytes], ...] = ()
     size: int | None = None
     entry: int = 0  # the inode of the mount that the answer gives for the name
+    may_wait: bool = False  # it is a long poll or a stream, so its duration is no load
 
 
 class Shares(Protocol):

@@ -31,9 +31,10 @@ from aspenfs.fuse.request_counts import OPERATIONS, RequestCounts
 from aspenfs.fuse.slots import names_in
 from aspenfs.histogram import Histogram, Timings
 from aspenfs.host.callers import CALLERS
-from aspenfs.host.entrances import EntranceRequest, Entrances, Requester
+from aspenfs.host.entrances import HTTP_MAY_WAIT, EntranceRequest, Entrances, Requester
 from aspenfs.host.fair_shares import FairShares
 from aspenfs.host.token_name import TOKEN_NAME
+from aspenfs.vfs.handles import Handles
 from aspenfs.vfs.inodes import ROOT_INODE, MountInodes
 from aspenfs.vfs.kernel.names import Name
 from aspenfs.web.connection import HttpPeer
@@ -49,6 +50,8 @@ _DEPTH_MAX: Final = 64  # of a path in the log
 _NAMING: Final = frozenset({"lookup", "create", "mknod", "mkdir", "symlink", "link"})  # the reply is an entry
 _OF_KERNEL: Final = frozenset({"release", "releasedir"})  # they name no caller
 _WRITE_SIZE: Final = struct.Struct("=16xI")
+_READ_HANDLE: Final = struct.Struct("=Q")
+_ETCD_WAITS: Final = "Lock", "Campaign"  # they last as long as another client holds the lock or leads
 _GIT_PATHS: Final = "/info/refs", "/git-upload-pack", "/git-receive-pack"
 _USER_REQUEST_KINDS: Final = ("fuse", "client", "http", "ssh", "etcd")  # commands may only be polling
 
@@ -88,6 +91,13 @@ class _Answered(NamedTuple):
     entry: int = 0  # the inode that the reply has given for the name
     # The files for the log's `paths`. Each is an inode or a path, and a name below that or b"".
     places: tuple[tuple[int | bytes, bytes], ...] = ()
+    may_wait: bool = False  # it is a long poll or a stream
+
+    @property
+    def is_wait(self) -> bool:
+        """Whether it lasts until a message, an event or a lock comes, which causes no load."""
+        kind, group, detail = self.key
+        return self.may_wait or detail in LOCK_WAITS or (kind == "etcd" and group in _ETCD_WAITS)
 
 
 class _Waiting(NamedTuple):
@@ -106,6 +116,7 @@ class _Load:
     groups: Counter[str] = field(default_factory=Counter)
     errors: int = 0
     sum_ns: int = 0
+    wait_ns: int = 0  # the part of `sum_ns` that was spent in waits
 
 
 def _program(thread: int, uid: int | None) -> _Program:
@@ -133,16 +144,17 @@ def _api_of(path: str) -> str:
 class RequestMonitor:
     """Has the timings of a daemon's requests, and their callers' shares. Other parts add to `timings`."""
 
-    def __init__(self, inodes: MountInodes) -> None:
+    def __init__(self, inodes: MountInodes, handles: Handles) -> None:
         self.shares = FairShares()
         self.entrances = Entrances(time.monotonic_ns, self.shares)
         self.timings = self.entrances.timings
         self._inodes = inodes
+        self._handles = handles
         self._counts: RequestCounts | None = None
         self._observers: list[Callable[[_Answered], None]] = []
-        # Maps the id of each FUSE request to its header, caller, names and written size, until its reply.
-        # The values are plain tuples, since one is built for each request.
-        self._in_flight: dict[int, tuple[tap.FuseInHeader, _Program, tuple[Name, ...], int | None]] = {}
+        # Maps the id of each FUSE request, until its reply, to its header, caller, names and written size,
+        # and whether it reads a stream. The values are plain tuples, since one is built for each request.
+        self._in_flight: dict[int, tuple[tap.FuseInHeader, _Program, tuple[Name, ...], int | None, bool]] = {}
         # Caches the program by thread and uid. It is emptied at `_programs_end_ns`.
         self._programs: dict[tuple[int, int | None], _Program] = {}
         self._programs_end_ns = 0
@@ -181,7 +193,8 @@ class RequestMonitor:
                 address=peer.remote, token_name=TOKEN_NAME.get()
             )
             key = "http", api, method[:16]
-            self._publish(_Answered(key, program, str(status), has_failed, duration_ns, time.time_ns()))
+            request = _Answered(key, program, str(status), has_failed, duration_ns, time.time_ns())
+            self._publish(request._replace(may_wait=HTTP_MAY_WAIT.get()))
 
     def _on_answer(self, request: EntranceRequest, result: str, has_failed: bool, duration_ns: int) -> None:
         program = self._program_of(request.requester)
@@ -199,6 +212,7 @@ class RequestMonitor:
                 names=names,
                 entry=request.entry if names else 0,
                 places=request.places,
+                may_wait=request.may_wait,
             )
         )
 
@@ -239,7 +253,10 @@ class RequestMonitor:
         program = self._program_of(Requester(header.uid, header.pid))
         operation = OPERATIONS[header.opcode]
         size = _WRITE_SIZE.unpack_from(arguments)[0] if operation == "write" else None
-        self._in_flight[header.unique] = header, program, tuple(names_in(header, arguments)), size
+        handle = self._handles.get(_READ_HANDLE.unpack_from(arguments)[0]) if operation == "read" else None
+        reads_stream = handle is not None and handle.target.endless
+        names = tuple(names_in(header, arguments))
+        self._in_flight[header.unique] = header, program, names, size, reads_stream
 
     def _on_reply(
         self, unique: int, error: int, has_failed: int, duration_ns: int, length: int, first_word: int
@@ -248,7 +265,7 @@ class RequestMonitor:
         request = self._in_flight.pop(unique, None)
         if request is None or self._counts is None:
             return
-        header, program, names, size = request
+        header, program, names, size, reads_stream = request
         operation = OPERATIONS[header.opcode]
         self._publish(
             _Answered(
@@ -262,6 +279,7 @@ class RequestMonitor:
                 header.inode,
                 names,
                 first_word if operation in _NAMING else 0,
+                may_wait=reads_stream,
             )
         )
 
@@ -312,6 +330,8 @@ class RequestMonitor:
             load.groups[group] += 1
             load.errors += request.has_failed
             load.sum_ns += request.duration_ns
+            if request.is_wait:
+                load.wait_ns += request.duration_ns
 
         with self._observing(add):
             before = self.all_timings()
@@ -412,6 +432,7 @@ async def _caller_rows(loads: dict[_Program, _Load]) -> list[dict[str, Any]]:
         total.groups += load.groups
         total.errors += load.errors
         total.sum_ns += load.sum_ns
+        total.wait_ns += load.wait_ns
     return [
         {
             **program.fields(),
@@ -419,6 +440,7 @@ async def _caller_rows(loads: dict[_Program, _Load]) -> list[dict[str, Any]]:
             "count": load.groups.total(),
             "errors": load.errors,
             "seconds": load.sum_ns / 1e9,
+            "wait_seconds": load.wait_ns / 1e9,
             "groups": dict(load.groups.most_common()),
         }
         for program, load in sorted(rows.items(), key=lambda item: -item[1].groups.total())[:_ROWS_MAX]

@@ -1,5 +1,6 @@
 """Requests are counted and timed, and `aspen top` and `aspen requests` show them with their callers."""
 
+import fcntl
 import json
 import os
 import re
@@ -7,6 +8,7 @@ import signal
 import subprocess
 import sys
 import termios
+import threading
 from collections import Counter
 from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection
@@ -16,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from aspenfs import errors
+from aspenfs.cli.top import _screen
 from aspenfs.client.connection import ControlClient
 from aspenfs.host.paths import users_socket
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
@@ -160,6 +163,46 @@ def test_top_finds_a_script_by_its_short_children_and_shows_a_request_that_waits
         while wanted:
             line = next(top.stdout)
             wanted = {one for one in wanted if not re.match(one, line)}
+
+
+def test_top_does_not_count_a_wait_for_a_message_or_a_lock_as_busy(mount, ports):
+    mount.aspen("topic", "create", "idle")
+    mount.aspen("topic", "group", "create", "idle", "pool")
+    token = json.loads(mount.aspen("secrets", "write", "auth/token/create", "--json"))["client_token"]
+    (lock := mount.mountpoint / "files/awaited").touch()
+
+    def poll_by_socket():
+        with ControlClient(str(mount.state / "ctl.sock"), timeout_s=DEADLINE_S) as client:
+            client.call("topic.receive", topic="idle", group="pool", limit=1, wait_ms=1000)
+
+    def poll_by_http():
+        with closing(HTTPConnection("127.0.0.1", ports["http"], timeout=DEADLINE_S)) as connection:
+            path = "/api/v1/topics/idle/groups/pool/receive"
+            connection.request("POST", path, '{"wait_ms": 1000}', {"Authorization": f"Bearer {token}"})
+            assert connection.getresponse().status == 200
+
+    def poll_by_file():
+        assert (mount.mountpoint / "topics/idle/groups/pool/receive").read_bytes() == b""
+
+    def wait_for_lock():
+        with (
+            running(sys.executable, "-c", HOLDER, lock, stdin=subprocess.PIPE) as holder,
+            lock.open() as file,
+        ):
+            holder.stdout.readline()
+            threading.Timer(1.5, holder.kill).start()
+            fcntl.flock(file, fcntl.LOCK_EX)
+
+    for wait in poll_by_socket, poll_by_http, poll_by_file, wait_for_lock:
+        with ControlClient(str(mount.state / "ctl.sock"), timeout_s=DEADLINE_S) as client:
+            reports = client.stream("requests.top", interval_ms=200)
+            assert next(reports) is None
+            wait()
+            rows = (row for report in reports if report for row in report["callers"])
+            row = next(row for row in rows if row["seconds"] > 0.9)
+        assert row["wait_seconds"] > 0.9, wait.__name__
+        report = {"seconds": 1.0, "callers": [row | {"seconds": row["wait_seconds"] + 0.25}]}
+        assert " 25% " in "".join(_screen(report | {"waiting": [], "requests": []}))
 
 
 def test_the_log_goes_on_after_a_restart(mount):
