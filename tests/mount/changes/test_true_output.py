@@ -144,6 +144,14 @@ def test_a_deletion_by_prefix_prints_its_count_only_on_a_terminal(node):
     assert node.sh("aspen kv delete --prefix many/b 2>&1") == ""
 
 
+def test_a_competing_group_shows_no_count_of_members_on_a_terminal(node):
+    node.sh("aspen topic create t; aspen topic group create t pool")
+    node.sh("aspen topic group create t split --mode partitioned")
+    on_screen = on_terminal(node, "topic", "groups", "t").splitlines()
+    assert [line.split()[3] for line in on_screen] == ["MEMBERS", "-", "0"]
+    assert [line.split()[3] for line in node.sh("aspen topic groups t").splitlines()] == ["MEMBERS", "0", "0"]
+
+
 def test_a_user_learns_that_only_root_may_ask_the_daemon(node):
     aspen = f"env -u ASPEN_STATE_DIR -u XDG_STATE_HOME HOME=/nonexistent {NOBODYS_ASPEN}"
     for command in "status", "trash list", "snapshot list", "hook list", "top -n1", "files keep":

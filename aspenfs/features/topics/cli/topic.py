@@ -21,7 +21,7 @@ from aspenfs.console.output import Failure, failures, print_json
 from aspenfs.console.properties import Property, declare
 from aspenfs.console.removals import print_removals
 from aspenfs.console.repeatable import if_missing
-from aspenfs.console.table import aligned, print_table
+from aspenfs.console.table import aligned, is_for_person, print_table
 from aspenfs.errors import Reason
 from aspenfs.features.topics.cli import input, messages, options
 from aspenfs.features.topics.cli.connections import entrance_of
@@ -452,11 +452,20 @@ def _no_groups(name: str) -> str:
 @topic.command()
 @options.of_topic
 def groups(settings: "GlobalOptions", name: str, as_json: bool) -> None:
-    """Show the groups of a topic."""
+    """Show the groups of a topic.
+
+    MEMBERS counts the workers of a partitioned group. Those of a competing group, as in a queue, do not join
+    it and are not counted. LEASED is the number of messages that they are working on.
+    """
     descriptions = _call(settings, "groups", topic=name).items
     columns = "group mode timeout_ms members leased lag dead skipped"
     if any(description.get("queue") for description in descriptions):
         columns += " waiting failing"
+    if is_for_person() and not as_json:  # scripts keep the released 0
+        descriptions = [
+            group if group["mode"] == model.PARTITIONED else {**group, "members": ""}
+            for group in descriptions
+        ]
     _table(descriptions, columns, as_json, _no_groups(name))
 
 
