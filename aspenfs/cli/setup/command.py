@@ -1,6 +1,7 @@
 """`aspen setup`: collects the choices, creates or mounts the node, and prints what `steps.py` has done."""
 
 import os
+import shlex
 import sys
 import textwrap
 from collections.abc import Callable, Mapping, Sequence
@@ -175,6 +176,11 @@ def _print_result(cluster: str, result: Mapping[str, Any], notes: Mapping[str, s
         "  aspen snapshot schedule daily=7\n"
         "  aspen trash keep 7d            also keeps files that lasted less than a minute"
     )
+    if os.geteuid() == 0:
+        click.echo(
+            f"  install -d -o USER {shlex.quote(result['mountpoint'])}/files/USER\n"
+            "                                 gives a user a folder; at first only root may write to files/"
+        )
     if result["keys_file"]:
         click.echo(f"\nMove {chosen.keys} to a safe place off this host.")
         click.echo(keys_file.describe(Path(chosen.keys), result["backup_recipients"]))

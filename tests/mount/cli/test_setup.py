@@ -89,6 +89,15 @@ def test_a_person_clones_from_the_second_host_and_a_repetition_replaces_no_key(h
     a.run("env", "-u", "GIT_SSL_CAINFO", "no_proxy=*", *clone)
 
 
+def test_setup_prints_a_command_that_gives_a_user_a_folder(hosts):
+    node = hosts[1]
+    said = node.aspen("setup", "demo", str(node.mountpoint), *node.addresses, "--no-unit").decode()
+    node.pid = read_pid(node.state / "daemon.pid")
+    (command,) = re.findall("install -d .*", said)
+    node.sh(command.replace("USER", "nobody"))
+    node.sh("setpriv --reuid=nobody --regid=65534 --clear-groups mkdir files/nobody/first")
+
+
 def test_a_revoked_key_is_not_made_an_opener_again(hosts):
     a, _ = hosts
     finish(a, "setup", "demo")
