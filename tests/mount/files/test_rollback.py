@@ -3,6 +3,7 @@
 import fcntl
 import json
 import os
+import shlex
 import signal
 import sqlite3
 import struct
@@ -246,6 +247,50 @@ def test_a_colleagues_file_keeps_its_owner_unless_forced(anywhere: Folder) -> No
     assert "removed: it is yours now" in forced.out
     assert anywhere.state()["removed"] == before["removed"]._replace(uid=BOB)
     assert anywhere.sh(BOB, "ls; cat edited").split() == ["d", "edited", "newer", "removed", "shared", "old"]
+
+
+def test_the_advice_after_a_colleagues_sed_leads_to_a_command_that_works(folder: Folder) -> None:
+    folder.sh(ANN, "echo old | tee shared unshared; chmod 644 unshared")
+    good = folder.now()
+    before = folder.state()
+    folder.sh(BOB, "sed -i s/o/O/ shared unshared")
+    assert "to run this with --force" in folder.rollback(BOB, "shared", code=1).err
+    refusal = folder.rollback(ANN, "shared", code=1).err
+    assert "add --force" in refusal
+    assert "ask " not in refusal
+    folder.rollback(ANN, "shared", "--force")
+    # Ann could not bring Bob's copy of this file back, so only root can help.
+    for user in BOB, ANN:
+        assert folder.rollback(user, "unshared", "--before", good, code=1).err.endswith(": ask root\n")
+    folder.rollback(ROOT, "unshared")
+    assert folder.state() == before
+
+
+def test_only_root_is_named_for_taking_a_chown_back(folder: Folder) -> None:
+    folder.sh(ANN, "mkdir d")
+    good = folder.now()
+    folder.sh(ROOT, f"chown {BOB} d")
+    for user in ANN, BOB:
+        assert ": ask root" in folder.rollback(user, "d", "--before", good, code=1).err
+
+
+def test_a_path_below_ones_closed_directory_leads_to_that_directory(folder: Folder) -> None:
+    folder.sh(ANN, "mkdir -p p/q; echo 1 > p/q/f")
+    good = folder.now()
+    folder.sh(ANN, "chmod 644 p")
+    for words in ["history"], ["rollback"], ["rollback", "--before", good]:
+        refusal = aspen_files(folder.host, ANN, *words, folder.path / "p/q/f", code=1).err
+        assert f"`aspen files rollback {folder.path}/p --before TIME`" in refusal
+    assert "rollback" not in aspen_files(folder.host, BOB, "history", folder.path / "p/q/f", code=1).err
+
+
+def test_a_rollback_of_the_deleted_working_directory_says_to_enter_it_again(folder: Folder) -> None:
+    folder.sh(ANN, "mkdir p; echo 1 > p/f")
+    good = folder.now()
+    rollback = shlex.join(files_command(ANN, "rollback", ".", "--before", good))
+    said = folder.host.sh(f"cd {folder.path}/p; rm -r ../p; {rollback} 2>&1")
+    assert f"`cd {folder.path}/p`" in said
+    assert "`cd " not in folder.host.sh(f"cd {folder.path}/p; {rollback} 2>&1")
 
 
 def test_root_restores_owners_and_set_id_bits_and_a_forced_copy_loses_those(folder: Folder) -> None:

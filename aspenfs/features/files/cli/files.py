@@ -9,6 +9,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
@@ -85,6 +86,25 @@ class _Place:
         with self.history.live() as tree:
             return tree.stat(self.top)
 
+    def check_reachable(self) -> None:
+        """Raises Failure if a chmod has closed one of the user's own directories above the path."""
+        with self.history.live() as tree, suppress(PermissionError):
+            for length in range(1, len(self.top)):
+                above = self.top[:length]
+                info = tree.stat(above)
+                if info is None or not is_directory(info):
+                    return
+                if info.st_uid == os.geteuid() and not tree.may(above, os.X_OK):
+                    listing = command_line("aspen files history", self.typed(above))
+                    undo = command_line("aspen files rollback", self.typed(above))
+                    raise Failure(
+                        f"{self.shown(self.top)} is in your directory {self.shown(above)}, which you cannot "
+                        f"enter with its mode {stat.S_IMODE(info.st_mode):04o}",
+                        advice=f"roll back that directory with `{undo} --before TIME`; `{listing}` shows the "
+                        "times",
+                        name="PermissionError",
+                    )
+
     def not_found(self, first: int) -> Failure:
         advice = (
             "if it or a folder above it was renamed, give its former path; "
@@ -138,6 +158,7 @@ def history(path: str, since_ns: int | None, limit: int, as_json: bool) -> None:
     """
     with failures(), ProgressReporter(quiet=as_json) as progress:
         place = _Place(path)
+        place.check_reachable()
         oldest = place.history.oldest()
         first = (since_ns and place.history.at(since_ns // _SECOND_NS)) or oldest
         search = ChangeSearch(place.history, place.top, lambda: progress.count("searching", "the history"))
@@ -305,6 +326,7 @@ def rollback(
     _refuse_extra_arguments(path, click.get_current_context().args)
     with failures():
         place = _Place(path)
+        place.check_reachable()
         printer = _Printer(place, Options(deletes, force, dry_run), as_json=as_json)
         with ProgressReporter(quiet=as_json) as progress:
             job = Rollback(place.history, place.top, printer.options, progress, printer.add)
@@ -367,6 +389,14 @@ def _chosen(place: _Place, before_ns: int, deletes: bool) -> int:
     return moment
 
 
+def _is_replaced(former_path: str) -> bool:
+    """Whether the path that the working directory had now leads to another directory."""
+    try:
+        return os.path.isdir(former_path) and not os.path.samefile(former_path, ".")
+    except OSError as error:  # a deleted directory may have no attributes any more
+        return error.errno in (errno.ENOENT, errno.ESTALE)
+
+
 class _Printer:
     """Prints the outcomes of a rollback as they come, or collects them for --json."""
 
@@ -374,6 +404,7 @@ class _Printer:
         self._place = place
         self.options = options
         self._as_json = as_json
+        self._working_directory = working_directory()
         self._entries: list[dict[str, Any]] = []
         self.counts = Counter(dict.fromkeys((RESTORED, DELETED, KEPT, SKIPPED, OPENED), 0))
 
@@ -420,6 +451,9 @@ class _Printer:
             self._say("nothing has changed since then")
         if self.counts[KEPT]:
             self._say("newer files are kept unless you add --delete")
+        if command and _is_replaced(self._working_directory):
+            enter = command_line("cd", os.fsencode(self._working_directory))
+            self._say(f"your shell is still in the deleted directory: `{enter}` enters the restored one")
         if command:
             self._say(f"to undo this rollback, run:\n  {command}")
 

@@ -2,6 +2,9 @@
 
 from bisect import bisect_right
 
+import pytest
+
+from aspenfs.console.output import Failure
 from aspenfs.features.files.cli.undo.moments import History
 
 
@@ -26,3 +29,10 @@ def test_a_busy_day_after_an_idle_week_is_halved_and_no_moment_is_missed() -> No
     found = depths(1, history.moments[-1] + 1, 0)
     assert list(found) == history.moments
     assert max(found.values()) < 20
+
+
+def test_the_wait_for_the_first_saved_state_is_not_understated(tmp_path) -> None:
+    """A daemon that has just started lets the rest of its minute and one whole minute pass."""
+    with pytest.raises(Failure) as refusal:
+        History(str(tmp_path)).oldest()
+    assert "within two minutes" in refusal.value.advice

@@ -22,6 +22,7 @@ from aspenfs.stored.hidden_attributes import WRITTEN_XATTR
 
 _CHANGED: Final = "it has changed during the rollback"
 _FLOCK: Final = struct.Struct("hhqqi4x")  # type, whence, start, length and pid, as fcntl(2) takes them
+_READ_WRITE: Final = os.R_OK | os.W_OK
 _WRITE_BITS: Final = stat.S_IWUSR | stat.S_IWGRP | stat.S_IWOTH
 
 
@@ -72,7 +73,7 @@ class Checks:
     def _check_reset(self, pair: Pair) -> None:
         assert pair.live is not None
         if not self._user.owns(pair.live.st_uid):
-            raise Skip(f"only its owner can change its attributes: ask {owner_text(pair.live.st_uid)}")
+            raise Skip(f"only its owner can change its attributes: ask {self._helper(pair)}")
         wanted = self._check_obtainable(pair, pair.live.st_gid)
         present = Attributes.at(self._live, pair.path)
         self._check_recoverable(present, wanted.gid)
@@ -98,8 +99,8 @@ class Checks:
             return
         if pair.old is None and not self._user.owns(pair.live.st_uid):
             raise Skip(f"it is newer and belongs to {owner_text(pair.live.st_uid)}, who can delete it")
+        self._check_saved_contents(pair.path, pair.live)  # first, since --force cannot help with that
         self._check_recoverable(Attributes.at(self._live, pair.path), pair.given_gid)
-        self._check_saved_contents(pair.path, pair.live)
 
     def _check_version(self, pair: Pair) -> None:
         assert pair.old is not None
@@ -108,22 +109,39 @@ class Checks:
                 with self._old.open(pair.path):
                     pass
         except PermissionError:
-            helper = "root" if self._user.owns(pair.old.st_uid) else owner_text(pair.old.st_uid)
-            raise Skip(f"you may not read that version: ask {helper}") from None
+            raise Skip(f"you may not read that version: ask {self._helper(pair)}") from None
 
     def _check_obtainable(self, pair: Pair, given_gid: int | None) -> Attributes:
         """Returns the attributes that the pair will get."""
         wanted = self._user.nearest(Attributes.at(self._old, pair.path), given_gid)
         if obstacle := self._user.obstacle(wanted, given_gid):
-            helper = "root" if self._user.owns(wanted.uid) else owner_text(wanted.uid)
+            helper = "root" if self._user.owns(wanted.uid) else self._helper(pair)
             choice = "" if self._user.takes_over else ", or add --force to make it yours"
             raise Skip(f"you cannot give it {obstacle}: ask {helper}{choice}")
         return wanted
 
     def _check_recoverable(self, present: Attributes, given_gid: int | None) -> None:
         if obstacle := self._user.obstacle(self._user.nearest(present, given_gid), given_gid):
-            choice = "" if self._user.takes_over else ", or add --force"
-            raise Skip(f"it now has {obstacle}, which you could not restore afterwards: ask root{choice}")
+            remedy = "ask root" if self._user.takes_over else "add --force to roll it back all the same"
+            raise Skip(f"it now has {obstacle}, which you could not restore afterwards: {remedy}")
+
+    def _helper(self, pair: Pair) -> str:
+        """Returns who can give a name its former state and owner, and how, to follow "ask"."""
+        old = pair.old
+        live = pair.live
+        assert old is not None
+        if self._user.owns(old.st_uid):
+            return "root"
+        if live is None or live.st_uid == old.st_uid:
+            return owner_text(old.st_uid)
+        # The owner has changed, as by a colleague's `sed -i`. The former owner cannot chown the inode, and
+        # may replace it only if the history lets them read it afterwards.
+        needs_chown = pair.difference is Difference.ATTRIBUTES
+        shared_bits = live.st_mode >> 3 if live.st_gid == old.st_gid else live.st_mode
+        is_shared = shared_bits & _READ_WRITE == _READ_WRITE
+        if needs_chown or (is_file(live) and not is_shared):
+            return "root"
+        return f"{owner_text(old.st_uid)} to run this with --force"
 
     # --- the undo ---
 

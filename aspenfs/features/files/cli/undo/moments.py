@@ -24,7 +24,7 @@ _OTHER_TREES: Final = {
     b".snapshots": "give the path as it is outside of .snapshots",
 }
 _NO_MOMENT_YET: Final = (
-    "it begins about a minute after it is turned on, needs release 0.10.0 on all members, "
+    "it begins within two minutes after it is turned on, needs release 0.10.0 on all members, "
     "and leaves out an export's read-only paths; a snapshot in .snapshots/ or the trash may have the file"
 )
 
