@@ -58,7 +58,7 @@ def translate(root: click.Context, typed: Sequence[str], error: click.UsageError
         wants_help = "-h" in line.options or "--help" in line.options
         if is_changed and not wants_help:
             ours = shlex.join([*top.options, *_names(context), *line.words()])
-            raise _suggesting(context, "aspen uses a different syntax for that; nothing was done.", [ours])
+            raise _suggesting(context, "That has a different syntax here, so nothing was done.", [ours])
     elif _means_current_branch(context, line):
         line.arguments = [*(line.arguments or [FROM_ORIGIN]), FROM_BRANCH]
         is_changed = True

@@ -113,7 +113,7 @@ def test_names_that_no_mount_makes_are_refused(backups, name):
     [
         ("secrets/secret/app", "the backup has no secrets"),
         ("topics", "must begin with files/, kv/, secrets/ or forge/"),
-        ("files/good/never", "--list --path files/good shows"),
+        ("files/good/never", "--list --path files/good lists"),
         ("files/..", "the backup does not contain files/.."),
         ("files/good/link/small", "files/good/link is a link to .."),
         ("forge/demo", "the backup does not contain forge/demo"),

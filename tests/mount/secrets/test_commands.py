@@ -439,7 +439,7 @@ def test_the_daemon_reveals_that_both_ends_of_a_trail_are_missing(alone: Mount, 
         ("secrets policy put x -", b"\xff", REFUSED, "save it as UTF-8"),
         ("secrets policy rm typo", b"", REFUSED, "there is no policy typo"),
         ("secrets opener rm typo", b"", REFUSED, "`aspen secrets opener ls` lists the auto-unseal keys"),
-        ("secrets allow @no-such-group secret/", b"", REFUSED, "give the group's number"),
+        ("secrets allow @no-such-group secret/", b"", REFUSED, "give the group's numeric ID"),
         ("ca rotate", b"", REFUSED, "`aspen ticket create` creates it"),
         (
             "leader transfer",

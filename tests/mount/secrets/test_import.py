@@ -199,7 +199,7 @@ def test_what_cannot_be_asked_is_named_and_the_token_is_not_shown(there: Api, he
     denied, unreached = refused(here, there.url, token), refused(here, "http://127.0.0.1:1", token)
     assert "permission denied" in denied
     assert "must have the form https://" in refused(here, "vault.example.com", token)
-    assert "not a token" in refused(here, there.url, token, stdin=b"two words")
+    assert "not a valid token" in refused(here, there.url, token, stdin=b"two words")
     assert "refused" in unreached
     assert "nothing" in refused(here, there.url, token, "nothing", stdin=there.token.encode())
     assert "hvs.wrong" not in denied + unreached
@@ -275,7 +275,7 @@ def test_a_mount_of_version_1_stays_one_for_commands_and_files(here: Mount, tmp_
     [
         ("old/a", 307, {}, "redirects to another address"),
         ("old/a", 200, None, "is not Vault"),
-        ("old/a", 404, {}, "old/a: there: there is no old/a"),
+        ("old/a", 404, {}, "old/a: the source refused: old/a was not found"),
         ("old/a", 403, {"errors": ["denied"]}, "secrets: 1 imported, 1 failed\nnothing was written"),
         ("old/a/?list=true", 403, {"errors": ["denied"]}, "old/a/: cannot be listed: denied"),
         ("sys/internal/ui/mounts/old", 200, {"data": {"path": "o/"}}, "old is not a mount in the source"),
