@@ -61,5 +61,5 @@ def test_only_the_tables_paths_and_verbs_are_answered():
     for path in ("keys/a/b", "key", "mounts", ""):
         with pytest.raises(errors.NotFound):
             answer("read", path)
-    with pytest.raises(errors.NotSupported, match="has read, update"):
+    with pytest.raises(errors.NotSupported, match="supports read, update"):
         answer("delete", "keys/a")

@@ -196,7 +196,9 @@ def test_settings_are_shown_and_retention_follows_them(desk: Desk) -> None:
 def test_mistakes_are_refused_with_the_next_step(desk: Desk) -> None:
     assert b"aspen topic create" in desk.run("publish other x", code=1)
     assert b"letters, digits" in desk.run("create a/b", code=1)
-    assert b"line 3: no '='" in desk.run("publish t --key-separator =", stdin=b"a=1\n\nb\n", code=1)
+    assert b"line 3: missing the key separator '='" in desk.run(
+        "publish t --key-separator =", stdin=b"a=1\n\nb\n", code=1
+    )
     assert b"7d" in desk.run("set t --max-age 7", code=2)
     assert b"--group" in desk.run("consume t --exec cat", code=2)
 

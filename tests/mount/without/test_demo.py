@@ -133,7 +133,8 @@ def test_the_first_example_of_the_readme_prints_what_it_shows():
             paste(enter, "aspen --state-dir state/a leader transfer app-1")
         shown = paste(enter, "exec 2>&1", *commands, shell="bash")
         assert re.fullmatch(pattern("".join(outputs)), shown), shown
-        assert "unreachable: app-1" in paste(enter, "cat b/cluster/health")
+        # The read can be answered before the killed daemon's connections have closed.
+        assert wait_for(lambda: "unreachable: app-1" in paste(enter, "cat b/cluster/health"))
 
 
 def test_the_samples_go_through_no_proxy():

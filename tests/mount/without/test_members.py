@@ -71,7 +71,7 @@ def test_etcdctl_and_git_write_on_one_member_and_read_on_another(members):
     assert a.aspen("forge", "create", "app") == b"aspen://app\n"
     a.sh(f"git init -qb main; {COMMIT} first; git push -q aspen://app main")
     assert b.sh("git clone -q aspen://app; git -C app log --format=%s") == "first\n"
-    assert "this member has none" in a.refused("forge", "import", str(a.mountpoint), "copy")
+    assert "this member has no mount" in a.refused("forge", "import", str(a.mountpoint), "copy")
 
 
 def test_secrets_and_pages_are_served_and_stay_open_through_a_restart(members, token):

@@ -122,7 +122,7 @@ async def test_a_renamed_repository_and_a_forgotten_inode_are_stale(team: Team, 
     with pytest.raises(errors.Stale, match="renamed"):
         await paths.tree.lookup(ino, b"HEAD")
     paths.tree.forgotten(ino)
-    with pytest.raises(errors.Stale, match="forgotten"):
+    with pytest.raises(errors.Stale, match="no longer known"):
         await paths.tree.getattr(ino)
 
 
@@ -251,7 +251,7 @@ async def test_no_text_is_committed_after_a_refused_write(team: Team, tmp_path: 
         with pytest.raises(errors.TooLarge):
             await file.write(await file.write(0, b"beginning"), b"x" * (2 << 20))
         await file.release()
-    with pytest.raises(errors.NotPermitted, match="write it again"):
+    with pytest.raises(errors.NotPermitted, match="write the file again"):
         await paths.rename(DRAFT, BODY)
     assert team.tracker.body(1) == "good"
 

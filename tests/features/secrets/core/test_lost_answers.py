@@ -44,7 +44,11 @@ async def test_a_rekey_that_reports_failure_leaves_the_former_shares(fault: str)
     first: Any = await Secrets().init(2, 2)
     store = failing(first.store, 0, fault)
     node = await opened_by(store, first.shares)
-    with pytest.raises(Killed) if fault == "killed" else pytest.raises(errors.NoQuorum, match="still unseal the secrets"):
+    with (
+        pytest.raises(Killed)
+        if fault == "killed"
+        else pytest.raises(errors.NoQuorum, match="still unseal the secrets")
+    ):
         await rekey(node, first.shares, 3)
     await store.deliver()
     await SecretsMaintenance(node.core).take_turn()
