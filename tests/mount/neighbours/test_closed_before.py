@@ -28,8 +28,8 @@ file = os.open(sys.argv[1], os.O_WRONLY | os.O_TRUNC)
 os.write(file, b"new")
 socket.send_fds(socket.socket(fileno=os.dup(1)), [b"."], [file])
 """
-# Most kernels close the file after execve(2) has dropped the program, and the daemon then stores nothing. Some
-# builds of Linux 7.3 close it before that, which is an ordinary last close.
+# Most kernels close the file after execve(2) has dropped the program, and the daemon then stores nothing.
+# Some builds of Linux 7.3 close it before that, which is an ordinary last close.
 BY_EXECVE = "by execve"
 UNRECOGNISED_CLOSES = {
     BY_EXECVE: "os.execv('/bin/true', ['true'])",
