@@ -27,6 +27,7 @@ from tools.harness.sources import release_or_checkout
 
 QUICK = "--only key-writers,token-readers --rounds 1 --seconds 1"
 _WARM_UP_S = 1.0  # for which a neighbour works before anything is measured
+_LONE_WARM_UP_S = 5.5  # a caller counts as alone five seconds after the benchmark's own last request
 _LAST_ANSWERS_S = 5.0
 _SETTLING_S_MAX = 15.0
 _IDLE_CPU_SHARE = 0.15  # of one core, for all members of a cluster
@@ -59,7 +60,7 @@ def measure(lab: Lab, load: Load, seconds: float, rate: float) -> Measurement:
         for _ in load.steps(lab, thread):
             steps_done[thread] += 1
 
-    begin_s = time.monotonic() + _WARM_UP_S
+    begin_s = time.monotonic() + (_WARM_UP_S if rate else _LONE_WARM_UP_S)
     end_s = begin_s + seconds
     runs = {name: ProbeRun(lab, probe, rate, begin_s, end_s) for name, probe in PROBES.items() if rate}
     with ExitStack() as probing:
