@@ -173,6 +173,7 @@ class Command(NamedTuple):
       caller lacks the result.
     - `audited`: it is an act of administration, so the calls of `handler` are recorded. `for_users` must
       record its own.
+    - `periodic`: an internal process calls it on a timer, so it makes no busy caller give way.
 
     The handler returns the result, any value that msgpack carries. An AspenError that it raises goes to the
     client; any other exception is logged as a bug.
@@ -189,3 +190,4 @@ class Command(NamedTuple):
     slow: PerCall = False
     drained: bool = False
     audited: PerCall = False
+    periodic: bool = False

@@ -447,7 +447,9 @@ class _TimedRequests:
 
     def begin(self, request: protocol.ControlRequest) -> None:
         command = self._commands.get(request.method)
-        if (shares := self._entrances.shares) is not None:  # also for the requests of etcd's API
+        shares = self._entrances.shares
+        is_periodic = command is not None and command.periodic
+        if shares is not None and not is_periodic:  # also for the requests of etcd's API
             shares.note_request(self._requester)
         if command is None or not command.internal:
             key = ("control", request.method if command else "other", "")

@@ -171,6 +171,18 @@ def test_a_busy_client_mount_waits_in_that_tree_alone(member):
     assert member.sh("cat files/second") == "2\n"
 
 
+def test_a_busy_user_is_alone_beside_the_idle_process_of_etcds_api():
+    company_s = 2  # that process asks the daemon each second
+    with Cluster(1, network=Loopback(1), options=f"etcd=127.0.0.1:{free_port()}") as cluster:
+        node = cluster[1]
+        node.extra = {"PYTHONPATH": f"{HERE / 'never_idle'}:{HERE.parents[2]}", "COMPANY_S": str(company_s)}
+        cluster.start()
+        pause(company_s + 1)
+        script = "echo 1 > first; echo 2 > second"
+        with running("sh", "-c", script, cwd=node.mountpoint / "kv", uid=0) as writer:
+            assert writer.wait(DEADLINE_S) == 0
+
+
 def test_more_writers_than_workers_all_make_progress(own_mount):
     count = 300
     uid = next(_uids)

@@ -45,7 +45,7 @@ def etcd_commands(resources: Resources, writers: EtcdWriters | None = None) -> d
         "etcd.revoke": Command(methods.revoke, small=True),
         "etcd.lease": Command(methods.lease),
         "etcd.urls": Command(methods.urls, small=True),
-        "etcd.view": Command(methods.view, small=True),
+        "etcd.view": Command(methods.view, small=True, periodic=True),
         "etcd.timings": Command(methods.timings, small=True),
         "etcd.calls": Command(methods.calls, small=True),
     }
