@@ -10,8 +10,8 @@ directories for later runs. Then the nodes take turns.
 Times are the daemon's CPU time, which a busy machine disturbs little. The exception is the longest step of
 the event loop, which means something only on an idle machine. Each timed overwrite is that file's first in
 its minute, which is the dearest, and the time includes that minute's moment and the expiry of the oldest.
-A point is requested by a command, so its time includes the listing of the bucket, which the schedule does
-once a day.
+The restore points are those of the schedule, so their time includes some seconds of a daemon at rest. A
+requested one also lists the bucket, which the schedule does once a day.
 """
 
 import argparse
@@ -35,6 +35,7 @@ from tools.harness.sources import release_or_checkout
 
 QUICK = "--minutes 10 --gb 0.02 --rounds 1 --count 5 --against ."
 WEEK, WITHOUT = "this checkout", "the other release"
+POINT_EVERY_S = 6
 COMMAND_S = 600
 Record = Callable[[str, dict[str, float]], None]
 
@@ -153,15 +154,21 @@ def measure_backups(sides: dict[str, Side], arguments: argparse.Namespace, recor
         with site.measured(row := {}):
             site.run("backup", "continuous", f"s3://{BUCKET}/backups", "--encrypt-to", recipient)
         record(name, {"first point, kB": row["stored kB"]})
+        with site.measured(row := {}):
+            site.run("backup", "continuous", "--run")
+        record(name, {"requested point, s": row["CPU s of the daemon"]})
+        site.run("backup", "continuous", "--every", f"{POINT_EVERY_S}s")
     for number, name in interleaved(sides, arguments.rounds):
         side = sides[name]
         side.node.extend()
         side.data.reseed(number)
+        with sites[name].measured({}):  # the changes then lie between two runs
+            sites[name].wait_for_point()
         for minute in range(5):
             side.data.change_in(minute)
             side.end_minute()
         with sites[name].measured(row := {}):
-            sites[name].run("backup", "continuous", "--run")
+            sites[name].wait_for_point()
         record(name, {"point after five minutes, kB": row["stored kB"]})
         record(name, {"point after five minutes, s": row["CPU s of the daemon"]})
     for site in sites.values():
