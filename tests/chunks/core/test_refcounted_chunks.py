@@ -5,6 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from aspenfs import errors
+from aspenfs.chunks.core.collector import ChunkCollector
 from tests.support.files.volumes import Setup
 from tests.support.trio_loop import in_trio
 
@@ -37,3 +38,16 @@ def test_a_tree_of_the_release_reaches_chunks_through_the_volume_with_warnings()
         assert volume.replicas is volume.chunks.replicas
     assert [warning.filename for warning in warned] == [__file__] * 3
     assert digest in volume.chunks.garbage.candidates
+
+
+@in_trio
+async def test_a_chunk_that_no_transaction_names_yet_is_collected_only_after_its_release() -> None:
+    chunks = Setup().volume.chunks
+    collector = ChunkCollector(chunks)
+    chunks.release([chunks.put(b"same")])  # an abandoned write makes it a candidate
+    digest = chunks.put(b"same")
+    await collector.collect()
+    assert chunks.local.has(digest)
+    chunks.release([digest])
+    await collector.collect()
+    assert not chunks.local.has(digest)

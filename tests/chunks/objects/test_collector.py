@@ -8,6 +8,7 @@ from aspenfs.chunks.bucket.port import ListedObject
 from aspenfs.chunks.local.format import digest_of
 from aspenfs.chunks.objects import orphan_objects, rows
 from aspenfs.chunks.objects.tier import SWEEP_S
+from aspenfs.cluster_time import Verdict
 from tests.chunks.objects.sites import CACHE_BYTES, chunks, later, site, virtual
 from tests.support.cluster.chunk_cluster import TrioClock, chunk
 from tests.support.waiting import until
@@ -79,6 +80,23 @@ async def test_an_empty_object_is_kept_for_earlier_backups_only():
             await later()
         assert s.names()
         await s.change(keep_until_ns=1 << 62)
+        await later(SWEEP_S)
+        await later()
+        assert not s.names()
+
+
+@virtual
+async def test_an_object_that_a_backup_may_need_stays_while_the_clocks_have_no_majority(monkeypatch):
+    async with site() as s:
+        await s.store(f=[chunk(1)])
+        await s.change(keep_until_ns=TrioClock().time_ns())
+        with monkeypatch.context() as patch:
+            undecided = Verdict(None, None, TrioClock().time_ns(), is_confirmed=False)
+            patch.setattr("aspenfs.chunks.objects.collector.verdict_of", lambda clock: undecided)
+            await s.remove(b"f")
+            for _ in range(4):
+                await later()
+            assert s.names()
         await later(SWEEP_S)
         await later()
         assert not s.names()

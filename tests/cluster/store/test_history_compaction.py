@@ -240,6 +240,15 @@ def test_the_history_outgrows_its_minimum_only_at_level_10_and_within_its_bound(
     trio.run(main)
 
 
+def test_a_disk_with_room_keeps_the_whole_minimum_of_history(long_history, monkeypatch) -> None:
+    async def main() -> None:
+        await long_history.write(300)
+        assert 2 <= await long_history.size_after_turn() < 2.02
+
+    monkeypatch.setattr(history_compaction, "HISTORY_BYTES_MAX", 2 * MIB)
+    trio.run(main)
+
+
 def test_a_node_alone_raises_its_level_instead_of_losing_the_week(long_history) -> None:
     async def main() -> None:
         await long_history.write(300)

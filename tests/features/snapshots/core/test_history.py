@@ -168,6 +168,24 @@ async def test_a_lost_version_leaves_the_extents_that_other_moments_need(site):
     assert site.having(DUMP, offset=1) == [1, 2, 3]
 
 
+@in_trio
+async def test_a_lost_version_leaves_the_extents_of_a_moment_that_is_taken_during_the_cut(site):
+    async def take_and_overwrite():
+        del site.exempt
+        await site.take()
+        await site.write(DUMP, 1, offset=1)
+        return set()
+
+    await site.rewrite(1, {DOCUMENT: 1000})
+    await site.write(DUMP, 1, offset=1)
+    await site.rewrite(1, {DOCUMENT: 1, DUMP: 500})
+    await site.write(DUMP, 1)
+    site.exempt = take_and_overwrite  # a cut asks for it after its survey
+    await site.space.enforce()
+    assert site.having(DUMP) == [2]
+    assert 2 in site.having(DUMP, offset=1)
+
+
 @pytest.mark.parametrize("holder", ["a live file", "a snapshot"])
 @in_trio
 async def test_bytes_that_something_else_holds_do_not_count(site, holder):
@@ -205,6 +223,31 @@ async def test_a_lagging_member_learns_of_a_pause_before_it_cuts(site, monkeypat
     await site.store.txn([], [delete(PRUNING_PAUSED_KEY)])
     await site.space.enforce()
     assert len(site.having(DUMP)) == 3
+
+
+@in_trio
+async def test_a_pause_that_begins_during_a_cut_prevents_its_next_round(site):
+    async def grow_and_pause():
+        del site.exempt
+        await site.rewrite(1, {DUMP: 200})  # so this round falls short
+        await site.pause()
+        return set()
+
+    await site.rewrite(5, {DUMP: 200})
+    site.exempt = grow_and_pause  # a cut asks for it after its survey
+    await site.space.enforce()
+    assert len(site.having(DUMP)) == 4
+
+
+@in_trio
+async def test_a_small_history_stays_on_a_short_disk_and_gives_way_on_a_full_one(site):
+    await site.rewrite(5, {DUMP: 20})
+    site.disk = SHORT
+    await site.space.enforce()
+    assert site.having(DUMP) == [0, 1, 2, 3, 4]
+    site.disk = FULL
+    await site.space.enforce()
+    assert site.having(DUMP) == [4]
 
 
 @in_trio
