@@ -7,10 +7,12 @@ import pytest
 import trio
 
 from aspenfs import errors
-from aspenfs.access.core.decision import Listed, decide
+from aspenfs.access.core.decision import Listed, Subject, decide
 from aspenfs.access.core.identity.names import UNIX
 from aspenfs.access.core.policies import denials
-from aspenfs.access.core.request import SecretsOperation
+from aspenfs.access.core.policies.policy import Acl, AclPolicy
+from aspenfs.access.core.policies.rules import CAPABILITIES, AclRule
+from aspenfs.access.core.request import CallerIdentity, SecretsOperation
 from aspenfs.features.forge.core.policy import RepositorySettings
 from aspenfs.features.kv.service.user_rpc import shows_event
 from aspenfs.features.kv.tree.rights import UserAccess
@@ -57,6 +59,17 @@ def test_disabled_comes_before_deny_and_deny_before_the_list():
         assert not decide(await at.core.user_subject(UID, GID), UPDATE, "forge/w").is_allowed
 
     trio.run(main)
+
+
+def test_a_rule_with_conditions_allows_nothing_where_they_cannot_be_checked():
+    rules = [
+        AclRule(path="keys/plain", allows=CAPABILITIES["update"]),
+        AclRule(path="keys/limited", allows=CAPABILITIES["update"], denied={"owner": []}),
+    ]
+    subject = Subject(CallerIdentity(name="ann"), Acl([AclPolicy("rules", rules)]))
+    assert decide(subject, UPDATE, "keys/limited").is_allowed
+    assert not decide(subject, UPDATE, "keys/limited", is_free=True).is_allowed
+    assert decide(subject, UPDATE, "keys/plain", is_free=True).is_allowed
 
 
 def test_a_deny_takes_every_role_of_a_repository_but_none_from_root():
