@@ -290,7 +290,7 @@ class Mishaps:
         self.box.sh(
             "cd /mnt/b/kv/web; install -m 600 nginx.conf notes; sed -i.bak s/^events/event/ nginx.conf"
         )
-        self.box.sh("until journalctl --unit=web | grep -q 'check has failed'; do sleep 1; done")
+        self.box.sh("until journalctl --unit=web | grep -q 'check command failed'; do sleep 1; done")
         for unit in ("db", "script"):
             self.expect(unit, "has lost all its fields")
         self.store("db", "two")
