@@ -150,7 +150,7 @@ def _programs(world: World, rng: random.Random, host: ClientHost, node: Node) ->
     by the events that the body has listed.
     """
     world.explain(*ABSENT, r"\blost\b", r"in the memory of", r"the member reports")
-    world.explain(r"may not have been stored: secrets/")  # its writer gets EIO, which is judged below
+    world.explain(f"{takeovers.NOT_STORED}: secrets/")  # its writer gets EIO, which is judged below
     takeovers.prepare(world, node)
     events: list[Event] = []
     with contextlib.ExitStack() as stack:
@@ -171,9 +171,8 @@ def _programs(world: World, rng: random.Random, host: ClientHost, node: Node) ->
                     taken = node.sh(f"flock -n {path} echo {path}", check=False)
                     world.expect(f"locks that {host} has lost in silence", taken, "")
             elif any(map(_may_cost_locks, events)):
-                world.explain(
-                    r"may not have been stored: kv/ .*LockLost"
-                )  # the drafts that those locks may guard
+                # These are the drafts that those locks may guard.
+                world.explain(f"{takeovers.NOT_STORED}: kv/ .*LockLost")
             else:
                 world.report(f"{host} has lost locks too soon after: {events[0].column}")
         findings: Counter[str] = Counter()

@@ -30,6 +30,7 @@ CRASHES: Final = "crashes"
 # After a longer pause a node of a cluster may have lost its session, and with it locks and unlinked files.
 SESSION_S: Final = (SESSION_TTL_MS - SESSION_KEEPALIVE_MS) / 1000
 DYING_S: Final = 0.1  # in which a killed daemon may still read a request
+NOT_STORED: Final = r"may not (have been|be) stored"  # releases up to 0.9.0 log the latter
 _NEED_SESSION: Final = ("holder", "contender", "unlinked")
 
 
@@ -191,7 +192,7 @@ def _programs(world: World, rng: random.Random, node: Node) -> Iterator[list[Fau
         r"in the memory of the previous daemon|lost when the daemon restarted",
         r"has not stored yet is lost|unsaved data of an open file was lost",
     )
-    world.explain(r"may not have been stored: (secrets|forge|cluster)/")
+    world.explain(f"{NOT_STORED}: (secrets|forge|cluster)/")
     prepare(world, node)
     defers = [] if len(world.nodes) == 1 else [APPEND, WRITE] + [NAME] * node.is_nowsync
     faults: list[Fault] = []
