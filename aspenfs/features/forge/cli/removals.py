@@ -12,7 +12,7 @@ from aspenfs.stored.undo_commands import shell_word
 
 def print_policy_removals(before: Mapping[str, Any], after: Mapping[str, Any]) -> None:
     """Prints who has lost a role, or their place in a rule. The arguments have the fields of a policy."""
-    print_removals(_roles(before), _roles(after))
+    print_removals(roles_of(before), roles_of(after))
     # A rule that is gone, or names nobody any more, has shut no writer out.
     remaining = _rule_lists(after)
     former = {title: names for title, names in _rule_lists(before).items() if remaining.get(title)}
@@ -62,7 +62,7 @@ def _as_json(rule: Mapping[str, Any]) -> str:
     return json.dumps({field: value for field, value in rule.items() if value})
 
 
-def _roles(policy: Mapping[str, Any]) -> dict[str, list[str]]:
+def roles_of(policy: Mapping[str, Any]) -> dict[str, list[str]]:
     return {
         role: policy.get(role, []) for role in ("readers", "contributors", "writers", "reporters", "admins")
     }
