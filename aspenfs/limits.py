@@ -306,6 +306,10 @@ LISTING_NAMES_MAX = 262_144  # sorted names cached for readdir, of all directori
 LISTING_STRETCH_NAMES_MAX = 131_072  # names cached by one pass over a directory; a larger one needs several
 LISTING_STEP_NAMES = 256  # names that such a pass handles before it yields to other tasks: 1 to 8 ms
 
+# --- the forge ---
+
+GIT_OUTPUT_BYTES_MAX = 16 * MIB  # of a diff or blame, which the daemon holds in memory
+
 # --- quotas and the trash ---
 QUOTA_AHEAD_SHARE = 16  # a node's uncommitted growth, invisible to other nodes, is at most 1/N of a quota
 QUOTA_AHEAD_BYTES = 16 * MIB  # and no more than this

@@ -59,7 +59,9 @@ class Size(click.ParamType[int]):
         if match is None or match[2] not in _UNITS_BYTES:
             self.fail(f"{value!r} is not a size like 4096, 500M or 2GiB", param, ctx)
         if (amount := int(match[1]) * _UNITS_BYTES[match[2]]) > _AMOUNT_MAX:
-            self.fail(f"{value!r} is too large; 0 stands for no limit", param, ctx)
+            self.fail(
+                f"{value!r} is too large: the limit is {_AMOUNT_MAX} bytes; 0 stands for no limit", param, ctx
+            )
         return amount
 
 

@@ -99,7 +99,11 @@ class HttpServer:
         if len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX:
             await listeners.open("http.sock", partial(nursery.start, self.serve_unix, path))
         else:  # one byte too long, although ctl.sock fits
-            log.warning("http: cannot create %s, because its path is too long", path)
+            log.warning(
+                "http: cannot create %s, because its path is too long (limit %d bytes)",
+                path,
+                SOCKET_PATH_BYTES_MAX,
+            )
         if where is not None:
             await listeners.open("http", listen)
 

@@ -45,6 +45,8 @@ def answering(method: str = "none", items: Any = (), result: Any = None, store: 
         ("hook list", ("hook.list", [], [HOOK | {"no_standbys": {"n2": "sealed"}}]), 0, "on n2: sealed"),
         ("ticket revoke ab --json", ("ticket.revoke", [], {"id": "abcd"}), 0, '"abcd"}'),
         ("patch diff r 1", ("tracker.diff", [b"half"], {"cut": True}), REFUSED, "refs/patches/1/head"),
+        ("patch diff r 1", ("tracker.diff", [b"half"], {"cut": True}), REFUSED, "limit is 16777216 bytes"),
+        ("quota set files/a --bytes 9999999T", (), USAGE, "the limit is 4611686018427387903 bytes"),
         ("topic lag t", ("topic.groups", [{"group": "g", "partitions": [], "redriven": 2}]), 0, "left: 2"),
         ("quota list", ("quota.list", [], {"counting": True}), 0, "its usage may be higher"),
         ("secrets get a", ("secrets.request", [], {"errors": ["one", "two"]}), REFUSED, "one; two"),

@@ -42,7 +42,7 @@ async def test_a_path_too_long_for_the_socket_does_not_stop_the_mount(
 ) -> None:
     async with trio.open_nursery() as nursery:
         await HttpServer(list).start(nursery, str(tmp_path / ("a" * 108)), None, None, None)
-    assert "path is too long" in caplog.text
+    assert "path is too long (limit 107 bytes)" in caplog.text
 
 
 def test_a_directory_is_no_certificate(tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ from aspenfs.crypto.age.stream_reader import ByteStreamReader
 FILE_KEY_BYTES: Final = 16
 WRAPPED_BYTES: Final = FILE_KEY_BYTES + 16  # with the tag of ChaCha20-Poly1305
 HEADER_BYTES_MAX: Final = 1 << 20  # some 600 post-quantum recipients, or 10,000 others
+_TOO_LONG: Final = f"the header is too long: the limit is {HEADER_BYTES_MAX} bytes"
 INTRO: Final = b"age-encryption.org/"
 _VERSION: Final = INTRO + b"v1\n"
 _COLUMNS: Final = 64
@@ -112,20 +113,17 @@ def _read_stanza(source: ByteStreamReader, limit: int) -> tuple[Stanza, bytes]:
     """Parses one stanza of at most `limit` bytes. Returns it and its raw lines, which the MAC covers."""
     first = source.line(limit)
     if not _ARGUMENTS.fullmatch(first):
-        raise malformed(
-            "the header is too long"
-            if len(first) == limit
-            else "a recipient stanza has a malformed first line"
-        )
+        raise malformed(_TOO_LONG if len(first) == limit else "a recipient stanza has a malformed first line")
     lines = [first]
     while True:
         line = source.line(_COLUMNS + 1)
         limit -= len(line)
         if not _BODY.fullmatch(line) or limit < len(first):
             raise malformed(
-                "the header is too long"
+                _TOO_LONG
                 if limit < len(first)
-                else "a line of a recipient stanza is too long, or is not base64"
+                else f"a line of a recipient stanza is too long (limit {_COLUMNS} characters), "
+                "or is not base64"
             )
         lines.append(line)
         if len(line) <= _COLUMNS:  # a line that is not full ends the body

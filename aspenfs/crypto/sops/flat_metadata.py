@@ -37,7 +37,9 @@ def unflatten(flat: Mapping[str, str]) -> dict[str, Any]:
     for name, value in flat.items():
         first, *rest = _PARTS.split(name)
         if len(rest) > _LEVELS_MAX * 2:
-            raise errors.InvalidArgument(f"sops: {name[:80]}: the metadata is nested too deeply")
+            raise errors.InvalidArgument(
+                f"sops: {name[:80]}: the metadata is nested too deeply: the limit is {_LEVELS_MAX} levels"
+            )
         steps: list[Any] = [first]
         # `rest` alternates between a kind, "map" or "list", and its key or index.
         for kind, part in zip(rest[::2], rest[1::2], strict=True):

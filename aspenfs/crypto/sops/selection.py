@@ -94,4 +94,6 @@ def matches(rule: str, pattern: str, text: str) -> bool:
     try:
         return _compiled(rule, pattern).search(text, timeout=_MATCH_S) is not None
     except TimeoutError:
-        raise errors.InvalidArgument(f"{rule}: the regular expression takes too long to match") from None
+        raise errors.InvalidArgument(
+            f"{rule}: the regular expression takes too long to match (limit {_MATCH_S * 1000:.0f} ms)"
+        ) from None

@@ -155,7 +155,11 @@ def _expansions(text: str, found: Sequence[Event]) -> Iterator[TextEdit]:
                 total += size
                 if total > SLOTS_MAX or chars > TEXT_CHARS_MAX or len(stack) + depth > DEPTH_MAX:
                     raise line_error(
-                        text, at, "the document's aliases expand to too many values, levels or characters"
+                        text,
+                        at,
+                        "the document's aliases expand to too many values, levels or characters: "
+                        f"the limits are {SLOTS_MAX:,} values, {DEPTH_MAX} levels "
+                        f"and {TEXT_CHARS_MAX:,} characters",
                     )
                 expanded = scalars.below(value, stack[-1].column, isinstance(stack[-1].data, list))
                 chars += len(expanded)

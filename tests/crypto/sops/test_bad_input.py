@@ -143,7 +143,7 @@ def test_what_would_take_all_time_or_memory_is_refused(name: str, monkeypatch: p
 def test_an_alias_bomb_is_refused_in_little_memory() -> None:
     tracemalloc.start()
     try:
-        with pytest.raises(errors.InvalidArgument, match="too many values"):
+        with pytest.raises(errors.InvalidArgument, match=r"too many values.*the limits are [\d,]+ values"):
             formats.read_plain("yaml", BOMB.encode())
         assert tracemalloc.get_traced_memory()[1] < 20 << 20
     finally:
@@ -179,7 +179,7 @@ def test_many_comments_take_little_memory() -> None:
 
 def test_an_expression_that_never_ends_is_refused() -> None:
     with pytest.raises(
-        errors.InvalidArgument, match="encrypted_regex: the regular expression takes too long"
+        errors.InvalidArgument, match=r"encrypted_regex: the regular expression takes too long.*limit 50 ms"
     ):
         sealed(f"{'a' * 60}: 1\n", encrypted_regex="^(a|a)*$b|(a*)*c")
 

@@ -88,7 +88,7 @@ def test_damaged_metadata_is_named(change: Any, cause: str) -> None:
     [
         ("mac__map_a", "contradicts"),
         ("age__map_a", "both a list and a mapping"),
-        ("a" + "__map_a" * 11, "nested too deeply"),
+        ("a" + "__map_a" * 11, "nested too deeply: the limit is 10 levels"),
     ],
 )
 def test_damaged_flat_metadata_is_named(name: str, cause: str) -> None:

@@ -93,7 +93,7 @@ async def test_a_change_that_is_always_overtaken_gives_up(team: Team) -> None:
     ("limit_name", "cause"),
     [
         ("refs.ancestry.WALKED_COMMITS_MAX", "push them in steps"),
-        ("refs.update.TXN_OPS_MAX", "push fewer"),
+        ("refs.update.TXN_OPS_MAX", r"\(limit 1 operations.*push fewer"),
         ("tracker.patch_push.REVISIONS_MAX", "close it and push again"),
     ],
 )

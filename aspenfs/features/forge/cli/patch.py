@@ -22,6 +22,7 @@ from aspenfs.features.forge.cli.client import (
 )
 from aspenfs.features.forge.cli.current_branch import current_branch
 from aspenfs.features.forge.cli.issue import COMMON, patch_facts
+from aspenfs.limits import GIT_OUTPUT_BYTES_MAX
 from aspenfs.text import json_bytes
 
 _head = click.option("--head", metavar="COMMIT", help="Do nothing unless this is still the patch's head.")
@@ -141,7 +142,7 @@ def diff(asking: TrackerClient, number: int, revision: int | None, since: int | 
     result, parts = asking.ask("diff", wait_s=GIT_S, number=number, revision=revision, since=since)
     if result["cut"]:
         raise Failure(
-            "the diff is too large",
+            f"the diff is too large: the limit is {GIT_OUTPUT_BYTES_MAX} bytes",
             advice=f"fetch the patch with `git fetch origin refs/patches/{number}/head`",
         )
     if asking.as_json:

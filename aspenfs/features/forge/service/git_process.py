@@ -35,6 +35,7 @@ class ConcurrencyLimit:
 
     def __init__(self, total: int, work: str) -> None:
         self._free = trio.Semaphore(total)
+        self._total = total
         self._work = work
 
     @asynccontextmanager
@@ -45,7 +46,8 @@ class ConcurrencyLimit:
             await self._free.acquire()
         if time_limit.cancelled_caught:
             raise errors.Overloaded(
-                f"this host is running too many {self._work}: try again, or use another host"
+                f"this host is running too many {self._work} (limit {self._total}): "
+                "try again, or use another host"
             )
         try:
             yield

@@ -12,7 +12,7 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.forge.core.git_runner import GitCommand
-from aspenfs.features.forge.core.history import Commit, GitHistory, header, parse_commit
+from aspenfs.features.forge.core.history import OUTPUT_BYTES_MAX, Commit, GitHistory, header, parse_commit
 from aspenfs.features.forge.core.lfs.pointers import Pointer
 from aspenfs.features.forge.core.ports import Principal
 from aspenfs.features.forge.core.refs.ancestry import is_ancestor
@@ -70,7 +70,9 @@ class GitMerger:
                 sides.old, sides.new, context=0, merge=sides.merge
             )
         if output.cut:
-            raise errors.TooLarge("the patch's diff is too large to compare")
+            raise errors.TooLarge(
+                f"the patch's diff is too large to compare: the limit is {OUTPUT_BYTES_MAX} bytes"
+            )
         return output.stdout
 
     async def check_whole(self, repository: Repository, tip: str, head: str) -> None:

@@ -21,7 +21,10 @@ from aspenfs.limits import MIB
 IDLE_S: Final = 600  # then the host gets its memory back
 MEMORY_BYTES_MAX: Final = 1024 * MIB
 PAGE_BYTES_MAX: Final = 32 * MIB  # the daemon holds a page until its client has read it
-_TOO_LARGE: Final = b"<!doctype html><p>This page is too large to show. Read it in the mount, or in a clone."
+_TOO_LARGE: Final = (
+    f"<!doctype html><p>This page is too large to show (limit {PAGE_BYTES_MAX // MIB} MiB). "
+    "Read it in the mount, or in a clone."
+).encode()
 _HEAD: Final = struct.Struct(">?I")  # of an answer: whether it has succeeded, and the bytes that follow
 
 

@@ -2,11 +2,13 @@
 
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
 
 from aspenfs import errors
+from aspenfs.features.forge.core.history import GitHistory
 from aspenfs.features.forge.core.refs.connectivity import ProvenIds
 from aspenfs.features.forge.service.host import GitHost
 from aspenfs.features.forge.service.merge import GitMerger
@@ -115,3 +117,15 @@ async def test_a_patch_with_a_hole_in_its_history_is_not_merged(tmp_path: Path, 
         await team.push(MAIN, await team.commit(team.first))
     with pytest.raises(errors.InvalidArgument, match="lacks objects"):
         await team.tracker.merge(1, BOB)
+
+
+def test_a_diff_that_is_too_large_to_compare_names_the_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def work(team: Team) -> None:
+        head = await team.propose()
+        monkeypatch.setattr(GitHistory, "diff", AsyncMock(return_value=Mock(cut=True)))
+        with pytest.raises(errors.TooLarge, match="the limit is 16777216 bytes"):
+            await team.forge._merger.diff(team.repository, team.first, head)
+
+    after(tmp_path, work, "branch")

@@ -188,7 +188,7 @@ async def test_a_full_queue_refuses() -> None:
         for _ in range(1 + WAITING_MAX):
             nursery.start_soon(stay)
         await trio.testing.wait_all_tasks_blocked()
-        with pytest.raises(errors.Overloaded, match="too many clones"), trio.fail_after(20):
+        with pytest.raises(errors.Overloaded, match=r"too many clones \(limit 1\)"), trio.fail_after(20):
             await stay()
         nursery.cancel_scope.cancel()
 

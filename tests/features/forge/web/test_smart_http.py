@@ -37,6 +37,10 @@ def raising(failure: Any) -> Any:
     return fail
 
 
+async def cut_output(*arguments: Any, **options: Any) -> Any:
+    return SimpleNamespace(cut=True)
+
+
 @pytest.mark.parametrize(
     ("address", "body", "changed", "code", "printed"),
     [
@@ -51,6 +55,10 @@ def raising(failure: Any) -> Any:
          {"features.forge.web.pages.files.SHOWN_LINES_MAX": 1}, 200, "'content': None"),
         ("/forge/r/-/blame/main/f", None,
          {"features.forge.core.history.OUTPUT_BYTES_MAX": 1}, 413, "too large to blame"),
+        ("/forge/r/-/blame/main/f", None,
+         {"features.forge.core.history.GitHistory._blame": cut_output}, 413, "(limit 16777216 bytes"),
+        ("/forge/r/-/patches/1/changes?raw=1", None,
+         {"features.forge.core.history.GitHistory.diff": cut_output}, 413, "(limit 16777216 bytes)"),
         ("/forge/r/-/patches/1", b"body=long", {"features.site.web.site.FORM_BYTES_MAX": 1}, 413, "shorten"),
         ("/forge/r/-/patches/1/changes", None,
          {"features.forge.core.history.GitHistory.diff": raising(errors.NotSupported("no git"))},

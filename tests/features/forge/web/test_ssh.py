@@ -242,7 +242,8 @@ async def test_a_session_gets_only_what_its_key_allows_now(team, tmp_path, monke
         )
         assert await push.receive_some()
         assert await fetch.receive_some()
-        assert "too many SSH sessions" in await host.ask("git-receive-pack r")
+        refusal = await host.ask("git-receive-pack r")
+        assert "too many SSH sessions (limit 2 for each person, " in refusal
         await host.write("identity/entity/name/ann", disabled=True)
         assert "disabled" in await rest(fetch, pkt_line.line(b"command=ls-refs") + pkt_line.FLUSH)
         await host.write("identity/entity/name/ann", disabled=False)

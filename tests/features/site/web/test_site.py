@@ -94,7 +94,7 @@ def test_a_page_that_is_too_large_is_replaced_by_advice(
     (tmp_path / "large/templates/page").write_text("{{ 'x' * size }}")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
     page = trio.run(RendererPool(["large"]).render, "page", {"size": PAGE_BYTES_MAX + 1})
-    assert b"too large to show" in page[:200]
+    assert b"too large to show (limit 32 MiB)" in page[:200]
 
 
 def test_a_visitor_does_not_wait_for_ever_for_a_renderer(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -498,7 +498,8 @@ class _Attempt:
         compares += self._refs_same if fits else [self._all_refs_same]
         if max(len(compares), len(operations)) > TXN_OPS_MAX:
             raise errors.TxnTooLarge(
-                "too many refs with patches or checks to change atomically: push fewer refs"
+                "too many refs with patches or checks to change atomically "
+                f"(limit {TXN_OPS_MAX} operations in a transaction): push fewer refs"
             )
         return TxnBuilder(compares, operations)
 

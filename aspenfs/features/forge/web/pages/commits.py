@@ -7,7 +7,7 @@ import trio
 from starlette.responses import PlainTextResponse, Response
 
 from aspenfs import errors
-from aspenfs.features.forge.core.history import Rebase
+from aspenfs.features.forge.core.history import OUTPUT_BYTES_MAX, Rebase
 from aspenfs.features.forge.core.names import HEADS, TAGS
 from aspenfs.features.forge.core.refs.tags import highest_tags, newest_tags, tags_of
 from aspenfs.features.forge.core.trial_merge import TrialMerge
@@ -141,7 +141,10 @@ async def raw_diff(
     """Returns a diff as plain text for `git apply`. Raises TooLarge instead of truncating it."""
     output = await place.history.diff(old, new, binary=True, rebase=rebase, merge=merge)
     if output.cut:
-        raise errors.TooLarge("this diff is too large to download: clone the repository, and use git diff")
+        raise errors.TooLarge(
+            f"this diff is too large to download (limit {OUTPUT_BYTES_MAX} bytes): "
+            "clone the repository, and use git diff"
+        )
     return PlainTextResponse(output.stdout, headers=INERT)
 
 

@@ -143,10 +143,12 @@ class SshCommands:
     @contextmanager
     def _counted(self, person: str) -> Iterator[None]:
         sessions = self._sessions
-        if sessions.total() >= self._sessions_max or sessions[person] >= min(
-            PERSON_SESSIONS_MAX, self._sessions_max // 2
-        ):
-            raise errors.Overloaded("this host has too many SSH sessions: try again, or use another host")
+        person_max = min(PERSON_SESSIONS_MAX, self._sessions_max // 2)
+        if sessions.total() >= self._sessions_max or sessions[person] >= person_max:
+            raise errors.Overloaded(
+                f"this host has too many SSH sessions (limit {person_max} for each person, "
+                f"{self._sessions_max} in all): try again, or use another host"
+            )
         sessions[person] += 1
         try:
             yield

@@ -121,3 +121,13 @@ async def test_a_broken_branch_is_named_and_can_be_replaced(tmp_path):
     await hosted.push("main", commit_of(b"anew"))
     await hosted.gc(0, force=True)
     await hosted.fsck()
+
+
+@in_trio
+async def test_a_tree_that_is_too_large_is_refused_with_the_limit(tmp_path, monkeypatch):
+    monkeypatch.setattr(connectivity, "TREE_BYTES_MAX", 10)
+    hosted, (commits, objects) = await Hosted(tmp_path).create(), chain(range(1), [])
+    hosted.repository.prover = None
+    await hosted.take(pack_of(*objects))
+    with pytest.raises(errors.TooLarge, match="limit 10 bytes"):
+        await hosted.point("main", commits[-1])
