@@ -115,6 +115,16 @@ def test_the_steps_of_an_open_file_do_not_make_a_key_busy(log):
     assert values(log, b"k/a") == [b"19", b"good"]
 
 
+def test_a_few_new_values_do_not_make_a_key_busy(log):
+    log.txn(put(b"k/a", b"good"))
+    log.txn(put(b"k/a", b"bad"))
+    busy, revision = BusyKeys(), log.index + 1
+    for value in (b"worse", b"worst"):
+        busy.observe(log.index + 1, log.txn(put(b"k/a", value)).events, None)
+    repeat(log, SPARE, revision, 64 * MIB, 100, 0, busy.since(revision))
+    assert values(log, b"k/a") == [b"worst", b"worse", b"bad", b"good"]
+
+
 def test_large_and_leased_values_push_out_only_each_other(log):
     for number in range(30):
         log.txn(

@@ -181,6 +181,12 @@ def test_a_template_is_the_entity_and_never_more_than_its_name() -> None:
         assert acl(text, entity=entity).capabilities("home/ann/x/y") == ["deny"]
 
 
+def test_a_name_with_a_star_makes_no_pattern_of_a_template_at_the_end() -> None:
+    text = rule("home/{{identity.entity.name}}", "read")
+    assert acl(text, entity="ann").allows(SecretsOperation.READ, "home/ann")
+    assert not acl(text, entity="a*").allows(SecretsOperation.READ, "home/ann")
+
+
 def test_the_older_words_are_understood() -> None:
     assert acl('path "a" { policy = "write" }').capabilities("a") == [
         "create",
@@ -289,6 +295,12 @@ def test_a_list_is_allowed_if_each_of_its_items_is(values: str, refused: list, p
     assert [
         value for value in refused + passed if rights.allows(SecretsOperation.UPDATE, "a", {"n": value})
     ] == passed
+
+
+def test_a_denied_parameter_without_values_is_denied_with_any() -> None:
+    rights = limited("denied_parameters", "[]")
+    assert not rights.allows(SecretsOperation.UPDATE, "a", {"n": "anything"})
+    assert rights.allows(SecretsOperation.UPDATE, "a", {"other": "anything"})
 
 
 def test_an_empty_value_does_not_stand_in_for_a_required_one() -> None:

@@ -7,7 +7,7 @@ import pytest
 from aspenfs import errors
 from aspenfs.features.forge.core import policy_file
 from aspenfs.features.forge.core.policy import RepositorySettings, change_settings
-from aspenfs.features.forge.core.ports import ROOT_USER
+from aspenfs.features.forge.core.ports import ANONYMOUS, NO_UID, ROOT_USER, Principal
 from tests.support.forge.teams import ADMIN, ANN, BOB, CI, CY, FOR_MAIN, MAIN, READER, Team, in_team
 
 ROLES = 'readers = ["*"]\nwriters = ["ann"]\nadmins = ["admin"]\n'
@@ -16,6 +16,15 @@ RULE = f'{ROLES}[[rules]]\nrefs = "refs/heads/main"\n'
 
 def read(text: str) -> RepositorySettings:
     return change_settings(RepositorySettings("r"), policy_file.parse(text))
+
+
+def test_only_a_reader_with_a_name_may_comment() -> None:
+    public = RepositorySettings("r", readers=(ANONYMOUS,))
+    private = RepositorySettings("r", readers=("ann",))
+    assert public.may_comment(BOB)
+    assert not public.may_comment(Principal(NO_UID, frozenset({ANONYMOUS})))
+    assert private.may_comment(ANN)
+    assert not private.may_comment(BOB)
 
 
 def test_a_policy_survives_its_file() -> None:
