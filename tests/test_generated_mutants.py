@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tools.mutation import survivors
 from tools.mutation.campaign import GUARDS
 from tools.mutation.faults import add_switches
 
@@ -117,6 +118,13 @@ def test_a_run_finds_the_survivors_and_a_hanging_test_leaves_nothing_behind(proj
         "missed  product.py:6  `number > 0` becomes `number >= 0`  (tests that pass with it: 1)",
         "unreached  product.py:11",
         "product.py: 11 generated, 4 caught, 4 missed, 3 unreached, 0 untried",
+        "new survivor  product.py:2  `age > 7` becomes `age >= 7`",
+        "new survivor  product.py:2  `is_pinned` is always false",
+        "new survivor  product.py:6  `number > 0` is always false",
+        "new survivor  product.py:6  `number > 0` becomes `number >= 0`",
+        "new survivor  product.py:11  `name == 'root'` is negated",
+        "new survivor  product.py:11  `name == 'root'` is always true",
+        "new survivor  product.py:11  `name == 'root'` is always false",
     ]
     assert code == 1
     leftovers = (project.parent / "leftovers").read_text().splitlines()
@@ -129,11 +137,25 @@ def test_a_run_finds_the_survivors_and_a_hanging_test_leaves_nothing_behind(proj
 def test_a_seed_repeats_its_sample_and_the_time_limit_is_no_failure(project):
     sample = "product.py:2", "--sample", "3", "--seed", "1"
     _, lines = generate(project, *sample)
-    assert lines[-1].startswith("product.py: 3 generated")
+    assert any(line.startswith("product.py: 3 generated") for line in lines)
     _, again = generate(project, *sample)
     assert [line.split("  ")[:3] for line in again] == [line.split("  ")[:3] for line in lines]
     code, lines = generate(project, *sample, "--minutes", "1e-9")
     assert (code, lines[-1]) == (0, "product.py: 3 generated, 0 caught, 0 missed, 0 unreached, 3 untried")
+
+
+def test_only_a_survivor_that_is_not_recorded_fails_a_run(project):
+    untried = "product.py  untested  `name == 'root'` is negated"
+    caught = "product.py  is_expired  `age > 7` is negated"
+    gone = "product.py  is_expired  `age > 6` is negated"
+    (project / survivors.SURVIVORS).write_text(f"{untried}\n{caught}\n{gone}\n")
+    assert generate(project, "product.py:2", "--only", "age", "--record")[0] == 0
+    assert survivors.read(project) == {untried, "product.py  is_expired  `age > 7` becomes `age >= 7`"}
+    code, lines = generate(project, "product.py:2")
+    assert code == 1
+    assert [line for line in lines if line.startswith("new survivor")] == [
+        "new survivor  product.py:2  `is_pinned` is always false"
+    ]
 
 
 def test_a_path_outside_the_copy_is_refused(project):

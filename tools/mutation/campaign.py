@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 
 import pytest
 
+from tools.mutation import survivors
 from tools.mutation.faults import SWITCH_MODULE, Fault, add_switches
 from tools.mutation.forks import Forks, Outcome, OutOfTime, Result
 
@@ -41,8 +42,8 @@ class Target(NamedTuple):
     test_files: list[str]
 
 
-def run(options: argparse.Namespace, root: Path, scratch: Path) -> int:
-    """Tries the faults in `root`, which is a copy of the project, and returns the exit code."""
+def run(options: argparse.Namespace, project: Path, root: Path, scratch: Path) -> int:
+    """Tries the faults in `root`, which is a copy of `project`, and returns the exit code."""
     deadline_s = time.monotonic() + 60 * options.minutes
     with chdir(root):
         targets = _prepare_targets(options)
@@ -56,7 +57,14 @@ def run(options: argparse.Namespace, root: Path, scratch: Path) -> int:
     campaign.print_summary()
     if code != pytest.ExitCode.OK:
         return 2
-    return int(any(verdict != CAUGHT for verdict in campaign.verdicts.values()))
+    survived = [fault for fault, verdict in campaign.verdicts.items() if verdict != CAUGHT]
+    if options.record:
+        survivors.record(project, campaign.verdicts, survived)
+    known = survivors.read(project)
+    new = [fault for fault in survived if survivors.entry_of(fault) not in known]
+    for fault in new:
+        print(f"new survivor  {fault.file}:{fault.line}  {fault.change}")
+    return int(bool(new))
 
 
 def _prepare_targets(options: argparse.Namespace) -> list[Target]:

@@ -23,6 +23,7 @@ class Fault(NamedTuple):
     number: int
     file: str
     line: int
+    function: str  # with those around it, as in `outer.inner`
     change: str
 
 
@@ -60,16 +61,16 @@ class _Rewriter(ast.NodeTransformer):
     def __init__(self, file: str, first_number: int) -> None:
         self._file = file
         self._first_number = first_number
-        self._function_depth = 0
+        self._functions: list[str] = []  # around the visited node, the outermost first
         self.faults: list[Fault] = []
 
     def visit(self, node: ast.AST) -> ast.AST:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
-            self._function_depth += 1
+            self._functions.append("lambda" if isinstance(node, ast.Lambda) else node.name)
             self.generic_visit(node)
-            self._function_depth -= 1
+            self._functions.pop()
             return node
-        if not self._function_depth:
+        if not self._functions:
             return self.generic_visit(node)
         match node:
             case ast.Assert():
@@ -124,5 +125,5 @@ class _Rewriter(ast.NodeTransformer):
 
     def _add(self, node: ast.expr, change: str) -> int:
         number = self._first_number + len(self.faults)
-        self.faults.append(Fault(number, self._file, node.lineno, change))
+        self.faults.append(Fault(number, self._file, node.lineno, ".".join(self._functions), change))
         return number
