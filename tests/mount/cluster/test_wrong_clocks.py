@@ -177,7 +177,8 @@ def test_without_an_agreeing_majority_deletions_wait_and_revocations_do_not():
         assert "removed" in right.sh("aspen trash list")
         set_clock(wrong, 0)
         assert wait_for(lambda: "removed" not in right.sh("aspen trash list --json"))
-        assert "expiry_waiting" not in conditions(right)
+        # The member that deletes knows of its own correction first, and the other one at its next comparison.
+        assert wait_for(lambda: "expiry_waiting" not in conditions(right))
 
 
 def sign_in_the_future(cluster):
