@@ -158,6 +158,11 @@ def test_only_a_survivor_that_is_not_recorded_fails_a_run(project):
     ]
 
 
+def test_equal_conditions_of_one_function_have_entries_of_their_own():
+    _, faults = add_switches("a.py", "def function():\n    if a: pass\n    if a: pass", 1)
+    assert len(set(map(survivors.entry_of, faults))) == len(faults) == 6
+
+
 def test_a_path_outside_the_copy_is_refused(project):
     code, (message,) = generate(project, str(project / "product.py"))
     assert code == 1

@@ -10,6 +10,7 @@ Assertions get no faults, and neither does code outside functions, which has run
 import ast
 import copy
 import re
+from collections import Counter
 from typing import Final, NamedTuple
 
 SWITCH_MODULE: Final = "_mutant_switch"
@@ -25,6 +26,7 @@ class Fault(NamedTuple):
     line: int
     function: str  # with those around it, as in `outer.inner`
     change: str
+    occurrence: int  # of that change in that function, from 1
 
 
 def add_switches(file: str, source: str, first_number: int) -> tuple[str, list[Fault]]:
@@ -62,6 +64,7 @@ class _Rewriter(ast.NodeTransformer):
         self._file = file
         self._first_number = first_number
         self._functions: list[str] = []  # around the visited node, the outermost first
+        self._occurrences = Counter[tuple[str, str]]()  # by function and change, so far
         self.faults: list[Fault] = []
 
     def visit(self, node: ast.AST) -> ast.AST:
@@ -125,5 +128,8 @@ class _Rewriter(ast.NodeTransformer):
 
     def _add(self, node: ast.expr, change: str) -> int:
         number = self._first_number + len(self.faults)
-        self.faults.append(Fault(number, self._file, node.lineno, ".".join(self._functions), change))
+        function = ".".join(self._functions)
+        self._occurrences[function, change] += 1
+        occurrence = self._occurrences[function, change]
+        self.faults.append(Fault(number, self._file, node.lineno, function, change, occurrence))
         return number

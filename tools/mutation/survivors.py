@@ -18,7 +18,8 @@ _HEADER: Final = """\
 
 
 def entry_of(fault: Fault) -> str:
-    return _SEPARATOR.join((fault.file, fault.function, fault.change))
+    entry = _SEPARATOR.join((fault.file, fault.function, fault.change))
+    return entry if fault.occurrence == 1 else f"{entry} ({fault.occurrence})"
 
 
 def read(project: Path) -> set[str]:
