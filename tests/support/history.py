@@ -26,6 +26,7 @@ COMMITS: Final = {
     "0.7.0": "cb9e7b6521625426f67e18b73ea2987d045702fd",
     "0.8.0": "9560ed64ed4b5b169e84f325f24e249cf80ec5cc",
     "0.9.0": "205510e27fb175e01f150a5295476d7eaf39c6fd",
+    "0.10.0": "fccceae39edf278c21fa94966af448135a0d7573",
 }
 # With the directory named, git neither takes a repository above an archive nor refuses root a user's clone.
 _GIT: Final = ("git", f"--git-dir={ROOT / '.git'}")
