@@ -42,7 +42,8 @@ SIXTH = "ef9b8d2"
 SEVENTH = "cb9e7b6"
 EIGHTH = "9560ed6"
 NINTH = "205510e"
-COMMITS = [SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH]
+TENTH = "fccceae"
+COMMITS = [SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH]
 # The stored tokens, certificates and trash begin to expire after nine years.
 IS_UNEXPIRED = time.gmtime().tm_year < 2035
 LISTINGS = {
@@ -519,15 +520,37 @@ def check_what_level_9_stores(node: FrozenNode, *, is_restored: bool) -> None:
         assert [stat.S_IMODE(path.stat().st_mode) for path in (folder, folder / "port")] == [0o750, 0o640]
 
 
+def check_what_level_11_stores(node: FrozenNode) -> None:
+    def has_former_contents(name: str, contents: bytes) -> bool:
+        (history,) = node.listing(f"files history {node.mountpoint}/files/drafts/{name}")
+        former = [version for version in history["versions"] if version["state"] != "current"]
+        return any(Path(version["path"]).read_bytes() == contents for version in former)
+
+    drafts = {"report.txt": b"first draft\n", "table.bin": bytes(range(256)) * 4096}
+    jobs = node.listing("topic jobs invoices billing")
+    fields = ("job", "key", "attempts", "reason", "behind")
+    pasted = node.aspen("kv", "history", "written/pasted", check=False)
+    node.check(
+        {
+            "the history of files has the drafts": [has_former_contents(*draft) for draft in drafts.items()],
+            "waiting jobs": [[job[field] for field in fields] for job in jobs],
+            "a forgotten value is gone": b"gone" in pasted and b"a password" not in pasted,
+        }
+    )
+
+
 @pytest.mark.parametrize(
     ("commit", "source"),
     cases(
-        (NINTH, "state"),
-        (NINTH, "encrypted_backup"),
-        (NINTH, "points"),
+        (TENTH, "state"),
+        (TENTH, "encrypted_backup"),
+        (TENTH, "points"),
         (THIRD, "state"),
         (SECOND, "state"),
         long=[
+            (NINTH, "state"),
+            (NINTH, "encrypted_backup"),
+            (NINTH, "points"),
             (EIGHTH, "state"),
             (SEVENTH, "state"),
             (SIXTH, "state"),
@@ -566,6 +589,8 @@ def test_what_a_release_has_stored_opens_whole(commit: str, source: str) -> None
             check_what_level_9_stores(node, is_restored=source != "state")
         if node.is_at_least(NINTH):
             node.check({"the retention of keys": node.listing("kv retention")[0]["retention_s"]})
+        if node.is_at_least(TENTH):
+            check_what_level_11_stores(node)
         check_work_goes_on(node)
         if commit != SECOND and IS_UNEXPIRED and source == "state":
             check_rights_follow_their_owners(node)
@@ -574,11 +599,12 @@ def test_what_a_release_has_stored_opens_whole(commit: str, source: str) -> None
 
 
 def test_the_released_metrics_paths_and_json_fields_are_there() -> None:
-    """The rest of `surface-0.9.0.txt` needs no mount (`tests/test_surface.py`)."""
-    with closing(FrozenNode(NINTH)) as node:
+    """The rest of `surface-0.10.0.txt` needs no mount (`tests/test_surface.py`)."""
+    with closing(FrozenNode(TENTH)) as node:
         node.open_state()
         file = node.mountpoint / "cluster/metrics"
         assert wait_for(lambda: "_hook_active" in file.read_text())  # hooks are loaded after the mount
+        assert wait_for(lambda: "_history_bytes" in file.read_text())  # and the history is measured
         metrics = re.findall(r"# TYPE (.*)", file.read_text())
         missing = set(releases.surface("metric")) - set(metrics)
         assert [one for one in missing if not re.search("object store|_clock_", one)] == []  # it has no peers

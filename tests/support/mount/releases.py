@@ -54,6 +54,7 @@ SIXTH: Final = functools.partial(Release, "0.6.0")
 SEVENTH: Final = functools.partial(Release, "0.7.0")
 EIGHTH: Final = functools.partial(Release, "0.8.0")
 NINTH: Final = functools.partial(Release, "0.9.0")
+TENTH: Final = functools.partial(Release, "0.10.0")
 # The releases that have a keeper and clients, by name, with the newest last.
 RECENT: Final = {
     "0.3.0": THIRD,
@@ -63,6 +64,7 @@ RECENT: Final = {
     "0.7.0": SEVENTH,
     "0.8.0": EIGHTH,
     "0.9.0": NINTH,
+    "0.10.0": TENTH,
 }
 
 
@@ -87,7 +89,7 @@ def unpack_state(directory: Path, commit: str = "61cef80") -> None:
 
 
 def surface(kind: str) -> list[str]:
-    """Returns the items of one kind, such as `option`, that release 0.9.0 offers to scripts."""
-    items = re.findall(rf"(?m)^{kind} +(.*)", (COMPAT / "surface-0.9.0.txt").read_text())
+    """Returns the items of one kind, such as `option`, that release 0.10.0 offers to scripts."""
+    items = re.findall(rf"(?m)^{kind} +(.*)", (COMPAT / "surface-0.10.0.txt").read_text())
     assert items
     return items
