@@ -8,6 +8,7 @@ Format: u32 version 2, then entries of tag u16, permissions u16, id u32 (linux/p
 """
 
 import struct
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from aspenfs.errors import InvalidArgument
@@ -87,6 +88,16 @@ def with_mode(acl: Acl, mode: int) -> Acl:
     """Returns the ACL as it is after chmod(2) to `mode`."""
     bits = {USER_OBJ: mode >> 6 & 7, _group_class(acl): mode >> 3 & 7, OTHER: mode & 7}
     return [entry._replace(permissions=bits.get(entry.tag, entry.permissions)) for entry in acl]
+
+
+def with_ids(acl: Acl, new_uid: Callable[[int], int], new_gid: Callable[[int], int]) -> Acl:
+    """Returns the ACL with other ids for its named users and groups, in the order that Linux requires."""
+    new_ids = {USER: new_uid, GROUP: new_gid}
+    entries = []
+    for entry in acl:
+        is_named = entry.tag in new_ids
+        entries.append(entry._replace(id=new_ids[entry.tag](entry.id)) if is_named else entry)
+    return sorted(entries, key=lambda entry: (entry.tag, entry.id))
 
 
 def inherited(default: Acl, mode: int) -> tuple[Acl, int]:

@@ -12,6 +12,7 @@ from contextlib import closing
 import pytest
 
 from aspenfs.vfs import acl
+from tests.support.mount import releases
 from tests.support.mount.clients import ClientHost, make_export, open_secrets
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.places import ext4_directory
@@ -119,7 +120,55 @@ def test_trusted_users_have_the_permissions_of_a_local_disk(member: Node, host: 
     assert "not permitted" in run(host, ANN, "chmod g+s files/work/a/b/plain")
 
 
-def test_a_copy_without_its_acl_is_open_to_nobody_new(member: Node, host: ClientHost) -> None:
+EDITING = """
+umask 022; sed -i s/1/2/ pay; cp -p pay copy; cp pay plain; setfacl -b copy; cp -p pay ../outside
+setfacl -m u:$UID:r,g:$(id -g):r plain; echo a > f; mkdir d; mkfifo fifo; cp -a d e; cd ..; echo a > masked
+"""
+
+
+def test_a_default_client_leaves_the_same_acls_and_groups_as_the_member(
+    member: Node, host: ClientHost
+) -> None:
+    """The client's user has the number of a colleague, and its group that of the team."""
+    for side in "member", "client":
+        member.sh(f"""install -d -o {ANN} files/edit/{side}; cd files/edit/{side}
+            install -d -o {ANN} -g {TEAM} -m 2770 team; setfacl -m d:g:{EVE}:rwx team; cd team
+            echo 1 > pay; chown {ANN} pay; setfacl --set u::rw,u:{BOB}:r,g::r,g:{TEAM}:rw,o::- pay""")
+    host.options = f"uid={BOB},gid={TEAM}"
+    host.attach(make_export(member, "edit", "files/edit", "--user", f"{ANN}:{ANN}"))
+    for node, side, ids in (member, "member", (ANN, ANN)), (host, "client", (BOB, TEAM)):
+        script = shlex.quote(f"set -e; cd files/edit/{side}/team; {EDITING}")
+        node.sh(f"setpriv --reuid {ids[0]} --regid {ids[1]} --clear-groups bash -c {script}")
+    listing = "getfacl -n $(find . -mindepth 1 | sort)"
+    expected = member.sh(f"cd files/edit/member; {listing}")
+    assert f"# file: team/pay\n# owner: {ANN}\n# group: {TEAM}\nuser::rw-\nuser:{BOB}:r--" in expected
+    assert member.sh(f"cd files/edit/client; {listing}") == expected
+    assert "not supported" in run(host, BOB, f"setfacl -m d:u:{EVE}:r files/edit/client/team/d")
+
+
+def test_root_keeps_the_group_of_what_it_edits_and_gives_no_other(member: Node, host: ClientHost) -> None:
+    for place in "files/conf", "kv/conf":
+        member.sh(f"""install -d -o {ANN} {place}; cd {place}; echo 1 | tee team root foreign
+            chown {ANN}:{TEAM} team; chown {ANN}:0 root; chown {EVE}:{EVE} foreign; chmod 644 *""")
+    host.attach(make_export(member, "conf", "files/conf", "kv/conf", "--user", f"{ANN}:{ANN}"))
+    for place in "files/conf", "kv/conf":
+        host.sh(f"cd {place}; sed -i s/1/2/ team root; cp -p team copy")
+        assert member.sh(f"cd {place}; stat -c %g team copy root").split() == [str(TEAM), str(TEAM), "0"]
+        assert "not permitted" in run(host, 0, f"cd {place}; chgrp {EVE} copy < foreign")
+
+
+def test_an_acl_lets_a_user_in_and_files_without_one_cost_no_call(member: Node, host: ClientHost) -> None:
+    member.sh(
+        f"mkdir files/many; cd files/many; touch $(seq 200); echo a > f; chmod 600 f; setfacl -m u:{ANN}:rw f"
+    )
+    host.attach(make_export(member, "many", "files/many", "--user", f"{ANN}:{ANN}"))
+    calls_before = host.figure("calls_total")
+    host.sh("getfacl files/many/[0-9]*")
+    assert host.figure("calls_total") - calls_before < 200
+    assert run(host, 0, "echo b >> files/many/f; getfacl -cn files/many/f").startswith("user::rw- user:0:rw-")
+
+
+def test_an_older_mount_copies_without_an_acl_and_lets_nobody_new_in(member: Node, host: ClientHost) -> None:
     acls = {
         "named": f"u:{EVE}:rw,g::-,o::-",
         "denied": f"u:{BOB}:-,g::r,o::r",
@@ -128,7 +177,14 @@ def test_a_copy_without_its_acl_is_open_to_nobody_new(member: Node, host: Client
     member.sh(f"install -d -o {ANN} -g {TEAM} files/plain")
     for name, entries in acls.items():
         member.sh(f"cd files/plain; echo 1 > {name}; chown {ANN}:{TEAM} {name}; setfacl -m {entries} {name}")
-    host.attach(make_export(member, "plain", "files/plain", "--user", f"{ANN}:{TEAM}", "--older-snapshots"))
+    line = make_export(member, "plain", "files/plain", "--user", f"{ANN}:{TEAM}", "--older-snapshots")
+    host.attach(line).stop()
+    with closing(releases.TENTH()) as release:
+        release.used_by(host)
+        host.start()
+        assert run(host, 0, "stat -c %a files/plain/named") == "600"
+        releases.upgrade(host)
+        host.restart()  # its kernel stays without ACLs
     member.aspen("snapshot", "create", "acls")
     host.sh("cp -p .snapshots/acls/files/plain/named files/plain/restored; cd files/plain; sed -i s/1/2/ *")
     assert member.sh("cd files/plain; stat -c %a named restored denied wider").split() == [
