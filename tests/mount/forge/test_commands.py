@@ -3,6 +3,7 @@
 import itertools
 import json
 import os
+import re
 import subprocess
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from tests.support.forge.gitea_answers import CREATED_NS, TOKEN, FakeGitea, at, 
 from tests.support.forge.gits import PLAIN, commit, git, make, refused, run
 from tests.support.mount.forking import forked
 from tests.support.mount.mounting import BIN, Mount
+from tests.support.mount.users import acting_as
 from tests.support.waiting import DEADLINE_S
 
 _numbers = itertools.count(1)
@@ -31,6 +33,13 @@ def says_no(mount: Mount, *arguments: str) -> str:
     )
     assert done.returncode == 1, done
     return done.stderr.decode()
+
+
+def sh(mount: Mount, script: str) -> str:
+    environment = {**os.environ, **mount.environment, "PATH": f"{BIN}:{os.environ['PATH']}"}
+    return subprocess.check_output(
+        ["bash", "-ec", script], cwd=mount.mountpoint, env=environment, text=True, timeout=DEADLINE_S
+    )
 
 
 def test_ssh_is_refused_for_an_account_that_is_privileged_or_cannot_log_in(mount: Mount) -> None:
@@ -88,6 +97,28 @@ def test_import_brings_branches_tags_and_ids(mount: Mount) -> None:
     assert git(path, "symbolic-ref", "HEAD") == "refs/heads/side/way"
     assert "could not fetch" in says_no(mount, "forge", "import", "/nonexistent", "nothing")
     assert "there is no repository" in says_no(mount, "forge", "show", "nothing")
+
+
+@pytest.mark.parametrize("line", ["import {source} {name}", "mirror {name} {source}"])
+def test_a_copy_is_private_until_the_printed_command_opens_it(mount: Mount, tmp_path: Path, line) -> None:
+    name = f"copy{next(_numbers)}"
+    printed = sh(mount, f"aspen forge {line.format(source=make(tmp_path / 'source'), name=name)} 2>&1")
+    branch = mount.mountpoint / f"forge/{name}/branches/main"
+    with acting_as(BOB), pytest.raises((PermissionError, FileNotFoundError)):
+        os.listdir(branch)
+    sh(mount, re.search("`(.*)` opens", printed)[1])
+    with acting_as(BOB):
+        assert os.listdir(branch)
+
+
+@pytest.mark.parametrize("saving", ["> forge/$N/policy.toml", "| aspen forge policy $N -"])
+def test_a_policy_with_one_list_takes_effect_and_a_typo_fails(mount: Mount, saving) -> None:
+    name = f"partial{next(_numbers)}"
+    sh(mount, f"aspen forge create {name} --writer ann; aspen forge set {name} --protect main")
+    assert sh(mount, f"""N={name}; echo 'reader = ["root"]' {saving} || echo refused""") == "refused\n"
+    sh(mount, f"""N={name}; echo 'readers = ["root"]' {saving}""")
+    shown = json.loads(mount.aspen("forge", "show", name, "--json"))
+    assert (shown["readers"], shown["writers"], len(shown["rules"])) == (["root"], ["ann"], 1)
 
 
 def test_an_import_names_what_it_leaves_behind(mount: Mount, tmp_path: Path) -> None:

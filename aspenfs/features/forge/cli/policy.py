@@ -27,6 +27,7 @@ Try:
 def policy(asking: TrackerClient, file: IO[bytes] | None) -> None:
     """Print the policy of REPO as TOML, or replace it by FILE (- is stdin).
 
+    A FILE that lacks readers, writers or admins changes only what it names, and keeps the present rules.
     A rule has refs (a pattern), and any of: who, fast_forward, approvals, reviewers, checks.
     """
     text = None if file is None else read_text(file)

@@ -1,6 +1,7 @@
 """The policy file, and rules that hold at the moment at which a ref changes."""
 
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 
 import pytest
 
@@ -37,9 +38,18 @@ def test_a_policy_survives_its_file() -> None:
         assert read(policy_file.render(one)) == one
 
 
+def test_a_text_that_lacks_a_list_changes_only_what_it_names_and_keeps_the_rules() -> None:
+    rule = '[[rules]]\nrefs = "refs/{}/*"\nfast_forward = true\n'
+    before = read(f'{ROLES}reporters = ["ci"]\n{rule.format("heads")}')
+    after = change_settings(before, policy_file.parse(f'readers = ["root"]\n{rule.format("tags")}'))
+    assert [rule.refs for rule in after.rules] == ["refs/heads/*", "refs/tags/*"]
+    assert after == replace(before, readers=("root",), rules=after.rules)
+    assert change_settings(before, policy_file.parse(ROLES)) == read(ROLES)
+
+
 def test_a_wrong_policy_is_refused_by_line_or_field() -> None:
     for text, where in (
-        ("", "readers: must be set"),
+        ("# no list", "the file is empty"),
         (f"{ROLES}reporters = ci", "line 4"),
         (f"{ROLES}fsck = 1", "'fsck'"),
         (f'{ROLES}reporters = "ci"', "reporters: "),
