@@ -10,7 +10,7 @@ class into a status and the text into Vault's error body:
 Where Vault reports an error with another status, or with data, the engine returns such a response instead.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, Final, Protocol, runtime_checkable
@@ -149,13 +149,15 @@ class SecretsRequest:
 
     `path` is relative to the engine's mount and has no '/' at its ends, except that a LIST may end with one.
     `data` is the JSON body, or the query if there is no body. A body that is not JSON, such as an OCSP
-    request, is `{"body": bytes}`.
+    request, is `{"body": bytes}`. `may_read` returns whether the caller of a read may also read another path
+    of the same mount.
     """
 
     operation: SecretsOperation
     path: str
     data: JSON = field(default_factory=dict)
     caller: CallerIdentity = ROOT
+    may_read: Callable[[str], bool] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

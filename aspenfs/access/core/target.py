@@ -5,6 +5,7 @@ need no token, or need `sudo`. An unknown path fails only in `handle`, after the
 unauthorized caller does not learn whether anything is mounted there.
 """
 
+from collections.abc import Callable
 from dataclasses import replace
 
 from aspenfs import errors
@@ -131,13 +132,26 @@ class RequestTarget:
             return replace(response, warnings=[*response.warnings, *warnings])
         return response
 
+    async def read(self, data: JSON, subject: Subject) -> SecretsResponse:
+        """Passes a read to `handle`, and lets the engine check the caller's right to its other paths."""
+
+        def may_read(path: str) -> bool:
+            return decide(subject, SecretsOperation.READ, f"{self.mount.path}/{path}").is_allowed
+
+        return await self.handle(SecretsOperation.READ, data, subject.identity, may_read=may_read)
+
     async def handle(
-        self, operation: SecretsOperation, data: JSON, caller: CallerIdentity, handler: Handler | None = None
+        self,
+        operation: SecretsOperation,
+        data: JSON,
+        caller: CallerIdentity,
+        handler: Handler | None = None,
+        may_read: Callable[[str], bool] | None = None,
     ) -> SecretsResponse:
         """Passes a request that has passed the policy check to its engine. Raises NotFound for an unknown
         path. `handler` takes the engine's place for a route of the table.
         """
-        request = SecretsRequest(operation, self._below, data, caller)
+        request = SecretsRequest(operation, self._below, data, caller, may_read)
         if self._engine is None:
             raise errors.NotFound(
                 f"no handler for route {self._path[:200]!r}: nothing is mounted there"

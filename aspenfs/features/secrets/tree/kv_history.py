@@ -82,6 +82,7 @@ class VersionsView(_HistoryView):
             if version is not None and version.is_readable(self.versions.clock.time_ns()):
                 data = f"{self.mount}/data/{secret}"
                 reads = who.may(SecretsOperation.READ, data, {"version": int(number)})
+                reads = reads and not await self._is_withheld(who, secret, int(number))
                 deletes = who.may(SecretsOperation.UPDATE, f"{self.mount}/delete/{secret}")
                 if not (reads or deletes or who.may(SecretsOperation.LIST, self.listed_at(secret))):
                     raise who.hide(data)
@@ -90,6 +91,12 @@ class VersionsView(_HistoryView):
         if self.is_directory(path) or await self.versions.metadata(path) is not None:
             return self.directory(who, path)
         raise errors.NotFound(path)
+
+    async def _is_withheld(self, who: Authorizer, secret: str, number: int) -> bool:
+        def may_read(name: str) -> bool:
+            return who.may(SecretsOperation.READ, f"{self.mount}/data/{name}")
+
+        return await self.versions.is_withheld(secret, number, may_read)
 
     async def names(self, who: Authorizer, path: str) -> NamePager:
         who.require(SecretsOperation.LIST, self.listed_at(path))

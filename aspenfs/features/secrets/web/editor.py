@@ -133,7 +133,7 @@ class EditorPage:
         place = self._place
         version = number({"seen": self._seen.partition(".")[0]}, "seen", 0)
         former = await place.versions.read(place.name, version)
-        is_known = mark_of(former) == self._seen and place.may(SecretsOperation.READ)
+        is_known = mark_of(former) == self._seen and await place.may_read_version(version)
         return fields_of(former) if is_known else {}
 
     async def _merged(self, changes: FieldChanges, shown: JSON, newest: JSON) -> JSON:

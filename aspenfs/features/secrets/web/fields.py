@@ -29,11 +29,12 @@ class FieldsPage:
         self._place = place
         self._number = number(visit.query, "version", 0) if place.has_versions else 0
         self._asked = {"version": self._number} if self._number else {}
-        self._may_read = place.may(SecretsOperation.READ, data=self._asked)
+        self._may_read = False
         self._found: SecretVersion | None = None
 
     async def answer(self) -> WebPage | Response:
         self._found = await self._place.look(self._number)
+        self._may_read = await self._place.may_read_version(self._number)
         try:
             if self._visit.is_post:
                 return await self._act()

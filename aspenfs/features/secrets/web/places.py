@@ -63,6 +63,16 @@ class SecretPlace:
     def may(self, operation: SecretsOperation, kind: str = "data", data: JSON | None = None) -> bool:
         return self.who.may(operation, self.path(self.name, kind), data)
 
+    async def may_read_version(self, number: int) -> bool:
+        """Whether the visitor may read a version, or for 0 the newest one."""
+
+        def may_read(name: str) -> bool:
+            return self.who.may(SecretsOperation.READ, self.path(name))
+
+        if not self.may(SecretsOperation.READ, data={"version": number} if number else {}):
+            return False
+        return not await self.versions.is_withheld(self.name, number, may_read)
+
     async def request(self, operation: SecretsOperation, kind: str, /, **data: Any) -> Any:
         return (await self.who.request(operation, self.path(self.name, kind), data)).data
 

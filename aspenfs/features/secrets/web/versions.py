@@ -44,9 +44,6 @@ async def _roll_back(visit: Visit, place: SecretPlace) -> str:
 
 
 async def _page(visit: Visit, place: SecretPlace) -> WebPage:
-    def may_read(version: int) -> bool:
-        return place.may(SecretsOperation.READ, data={"version": version})
-
     try:
         metadata = await place.request(SecretsOperation.READ, "metadata")
     except errors.NotFound:
@@ -58,12 +55,12 @@ async def _page(visit: Visit, place: SecretPlace) -> WebPage:
             continue
         older = (
             await place.versions.read(place.name, version - 1)
-            if version > 1 and may_read(version - 1)
+            if version > 1 and await place.may_read_version(version - 1)
             else None
         )
         before = older.value if older else None
         changes = None
-        if stored.value and may_read(version) and (before or version == 1):
+        if stored.value and await place.may_read_version(version) and (before or version == 1):
             changes = await trio.to_thread.run_sync(_changes, before, stored.value)
         state = "destroyed" if stored.version.destroyed else "" if stored.value else "deleted"
         writer, deleter = (

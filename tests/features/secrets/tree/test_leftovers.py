@@ -1,5 +1,6 @@
 """What a rename leaves under the old name, and the deleted names that `aspen check` lists."""
 
+import itertools
 from types import SimpleNamespace
 
 import pytest
@@ -46,6 +47,19 @@ def test_older_versions_and_settings_stay_and_the_newest_moves() -> None:
                 await root.read(f"secret/{name}")
         assert [await restored(root, name) for name in ("a", "set", "noted")] == [[b"1"], [], []]
         assert await restored(root, "b") == [b"2", b"3", b"4"]
+
+    as_root(main)
+
+
+@pytest.mark.parametrize("names", ["db db~", "db away db"], ids=["backup", "moved back"])
+def test_earlier_versions_keep_their_readers_if_the_secret_has_not_left(names) -> None:
+    async def main(root: User) -> None:
+        reader = await root.other({"secret/data/db": "read", "secret/metadata/db/*": "list"})
+        for value in (b"1", b"2"):
+            await root.write("secret/db", value)
+        for old, new in itertools.pairwise(names.split()):
+            await root.rename(f"secret/{old}", f"secret/{new}")
+        assert await reader.read(".versions/secret/db/1") == b"1"
 
     as_root(main)
 

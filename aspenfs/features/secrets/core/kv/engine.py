@@ -106,6 +106,8 @@ class KvEngine(FolderEngine):
         kind, _, path = request.path.partition("/")
         if kind == "metadata" and operation is SecretsOperation.LIST:
             return self.versions.listed(path, data)
+        if kind in ("data", "subkeys") and operation is SecretsOperation.READ:
+            await self._check_not_moved(path, request)
         match kind, operation:
             case "data", SecretsOperation.READ:
                 return await self._read(path, fields.integer(data, "version"))
@@ -159,6 +161,18 @@ class KvEngine(FolderEngine):
             return SecretsResponse(data=_show_settings(settings))
         await self.versions.configure(_settings(data, settings))
         return DONE
+
+    async def _check_not_moved(self, path: str, request: SecretsRequest) -> None:
+        """Raises AccessDenied for a version from before a move to a name that the caller may not read."""
+        number = fields.integer(request.data, "version")
+        may_read = request.may_read
+        if not number or may_read is None:  # the newest version, or a read by the daemon itself
+            return
+        if await self.versions.is_withheld(path, number, lambda name: may_read(f"data/{name}")):
+            raise errors.AccessDenied(
+                f"permission denied: the secret was moved after version {number}, "
+                "which therefore also needs the right to read it under its new name"
+            )
 
     async def _read(self, path: str, number: int) -> SecretsResponse:
         version = await self.versions.read(path, number)
