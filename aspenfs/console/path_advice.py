@@ -1,7 +1,8 @@
 """Suggests what the user may have meant by a path that a command took literally.
 
 For example, a key may be spelled with the mountpoint before it. The advice comes when the command finds
-nothing, when it has created something under that name, or at once for a search.
+nothing, when it has created something under that name, or at once for a search. A new key that
+is spelled with a mountpoint is refused, since it would escape the protection of the place that was meant.
 """
 
 from collections.abc import Iterator, Sequence
@@ -28,7 +29,7 @@ _TREES: Final = {
 
 @contextmanager
 def advising(context: click.Context, paths: Sequence[tuple[PathType, str]]) -> Iterator[None]:
-    """Adds advice about `paths` to the command in the block, without changing its effect or its stdout."""
+    """Adds advice about `paths` to the command in the block, without changing its stdout."""
     hints = []
     warnings = []
     for kind, name in paths:
@@ -41,6 +42,8 @@ def advising(context: click.Context, paths: Sequence[tuple[PathType, str]]) -> I
             _say(f"note: {name} is taken literally; {_hint(kind, meant)}")
             continue
         hints.append((meant.name, _hint(kind, meant)))
+        if kind.use is Use.CREATE and kind.tree == "kv" and name.startswith("/"):
+            raise _refusal(name, meant)
         if kind.use is Use.CREATE:
             warnings.append(_warning(kind.tree, name, meant))
     try:
@@ -87,6 +90,20 @@ def _hint(kind: PathType, meant: Place) -> str:
     return f"for a {noun}, use `aspen {lists if is_folder else shows} {name}`"
 
 
+def _refusal(name: str, meant: Place) -> Failure:
+    if meant.tree == "kv":
+        advice = f"for that key, run `aspen kv put {quote(meant.name)} VALUE`"
+    elif meant.tree == "secrets":
+        advice = f"for that secret, run `aspen secrets put {quote(meant.name)} NAME=VALUE`"
+    else:
+        advice = "write that file with the shell"
+    return Failure(
+        _printable(f"{name} was not stored: it is a path in a mount, and not the name of a key"),
+        advice=_printable(f"{advice}; for a key with exactly this name, use `aspen kv put --key-base64`"),
+        name="InvalidArgument",
+    )
+
+
 def _warning(tree: str, name: str, meant: Place) -> list[str]:
     """Returns the warning that `name` was created where `meant` is likely, with the commands to fix that."""
     wrong = quote(name)
@@ -94,19 +111,6 @@ def _warning(tree: str, name: str, meant: Place) -> list[str]:
     noun, _, _ = _TREES[tree]
     heading = f"warning: the {noun} {wrong} is taken literally. If you meant {right}:"
     match tree, meant.tree:
-        case "kv", "secrets":
-            return [
-                f"warning: the key {wrong} is not encrypted, and others may read it. If you meant a secret:",
-                f"store it with `aspen secrets put {right} NAME=VALUE`",
-                f"remove the key with `aspen kv delete {wrong}`",
-                f"erase its values, as root on a member, with `aspen kv forget {wrong}`",
-            ]
-        case "kv", "kv":
-            return [
-                heading,
-                f"run `aspen kv put {right} VALUE` and `aspen kv delete {wrong}`",
-                "keys are not encrypted, so store passwords as secrets",
-            ]
         case "secrets", "secrets":
             return [
                 heading,
@@ -114,4 +118,4 @@ def _warning(tree: str, name: str, meant: Place) -> list[str]:
             ]
         case "forge", "forge":
             return [heading, f"run `aspen forge rename {wrong} {right}`"]
-    return []  # nobody tries to make a topic with `kv put`, so topics/a is an ordinary key
+    return []

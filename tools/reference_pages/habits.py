@@ -38,8 +38,8 @@ def blocks() -> Iterator[str]:
 
         Inside a clone, you can leave out the repository if `origin` is in the cluster that you address.
         Destructive commands always need it. You can also paste a repository's path or URL, and a secret's
-        file. Keys are always taken literally, so `aspen kv put kv/a 1` creates the key `kv/a`, and warns with
-        the commands that put it right. You can read a secret as `secrets/secret/db` too. To change it by that
+        file. Keys are always taken literally, so `aspen kv put kv/a 1` is [refused](kv.md#new-keys) unless
+        the folder `kv/kv/` exists. You can read a secret as `secrets/secret/db` too. To change it by that
         spelling, you need the right to see all engines.""")
     for program in HABITS:
         yield table((f"from {program}", "here"), map(_row, _habits_of(program)))

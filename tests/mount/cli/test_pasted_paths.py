@@ -11,6 +11,7 @@ from tools.harness.fixtures import Loopback
 
 pytestmark = pytest.mark.mount
 SMALL_LOG = True
+BY_LOGIN = "ASPEN_STATE_DIR=/nonexistent ASPEN_ADDRESS=$URL"
 
 
 @pytest.fixture(scope="module")
@@ -80,8 +81,6 @@ def test_a_spelling_works_or_gets_its_likely_meaning(sh, line, code, text):
 @pytest.mark.parametrize(
     ("line", "wrong", "right"),
     [
-        ("kv put secret/a pw=1", "kv get secret/a", "secrets get secret/a"),
-        ("kv put 'kv/b c' 1", "kv get 'kv/b c'", "kv get 'b c'"),
         ("secrets put secret/data/c pw=1", "secrets get secret/data/c", "secrets get secret/c"),
         ("forge create forge/d", "forge list | grep forge/d", "forge show d"),
     ],
@@ -93,9 +92,30 @@ def test_a_creation_in_the_wrong_tree_holds_and_prints_what_puts_it_right(sh, li
     sh(f"aspen {wrong}", 1)
 
 
-def test_a_key_that_is_in_use_gets_no_second_warning(sh):
-    assert "warning" in sh("echo then put keys/ssh 1 | aspen kv txn")
-    assert sh("aspen kv put keys/ssh 2 && aspen kv ls keys/") == "keys/ssh\n"
+@pytest.mark.parametrize(
+    ("line", "meant"),
+    [
+        ("aspen kv put secret/a pw=1", "secrets put secret/a"),
+        ("aspen kv cas secrets/secret/a --absent pw=1", "secrets put secret/a"),
+        ("echo then append secret/a pw=1 | aspen kv txn", "secrets put secret/a"),
+        ("aspen kv put $M/secrets/secret/a pw=1", "secrets put secret/a"),
+        ("aspen kv put 'kv/b c' 1", "kv put 'b c'"),
+        ("aspen kv put $M/kv/b 1", "kv put b"),
+        (
+            "aspen secrets allow ann keys/ --write; BY_LOGIN aspen kv put secret/a pw=1",
+            "secrets put secret/a",
+        ),
+    ],
+)
+def test_a_key_that_is_probably_a_mistake_is_refused_with_the_command_that_was_meant(sh, line, meant):
+    before = sh("aspen kv ls")
+    assert f"`aspen {meant} " in sh(line.replace("BY_LOGIN", BY_LOGIN), 1)
+    assert sh("aspen kv ls") == before
+
+
+def test_such_a_key_is_stored_once_its_folder_exists(sh):
+    (mkdir,) = re.findall("`(mkdir .*?)`", sh("aspen kv put keys/ssh 1", 1))
+    assert sh(f"cd $M; {mkdir} && aspen kv put keys/ssh 2 && aspen kv ls keys/") == "keys/ssh\n"
 
 
 def test_a_hidden_engine_is_not_revealed_and_no_change_of_it_goes_elsewhere(sh):

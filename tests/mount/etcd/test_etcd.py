@@ -441,12 +441,13 @@ def test_with_a_certificate_policies_decide(etcd):
     mount = etcd.mount
     lease = etcd("lease/grant", TTL=600)["ID"]
     etcd.put("other", lease=lease)
+    etcd.put("app/older")
     make(mount.base / "a", "localhost")
     mount.aspen("secrets", "init")
     mount.aspen("secrets", "policy", "put", "app", "-", stdin=POLICY.encode())
     mount.aspen("secrets", "write", "sys/auth/userpass", "type=userpass")
     mount.aspen("secrets", "write", "auth/userpass/users/ann", "password=word", "token_policies=app")
-    mount.restart("-o", f"etcd_cert={mount.base}/a.crt,etcd_key={mount.base}/a.key,etcd_mode=private")
+    mount.restart("-o", f"etcd_cert={mount.base}/a.crt,etcd_key={mount.base}/a.key")
     where = etcd.where.replace("127.0.0.1", "localhost")
     context = ssl.create_default_context(cafile=mount.base / "a.crt")
     etcd.connect = partial(http.client.HTTPSConnection, where, timeout=30, context=context)
@@ -454,8 +455,16 @@ def test_with_a_certificate_policies_decide(etcd):
 
     assert etcd("kv/range", key="app/a")["message"] == "etcdserver: user name is empty"
     assert etcd.ctl("--user=ann:word", "put", "app/private", "1") == "OK\n"
-    assert (etcd.kv / "app/private").stat().st_mode == 0o100600
-    mount.aspen("kv", "delete", "app/private")
+    assert etcd.ctl("--user=ann:word", "put", "app/older", "1") == "OK\n"
+    assert [(etcd.kv / "app" / name).stat().st_mode & 0o777 for name in ("private", "older")] == [
+        0o600,
+        0o644,
+    ]
+    for option, name, mode in [("private", "older", 0o600), ("keep", "public", 0o644)]:
+        mount.restart("-o", f"etcd_mode={option}")
+        assert etcd.ctl("--user=ann:word", "put", f"app/{name}", "1") == "OK\n"
+        assert (etcd.kv / "app" / name).stat().st_mode & 0o777 == mode
+    mount.aspen("kv", "delete", "app/private", "app/older", "app/public")
     assert etcd("kv/range", key="app/a", headers={"Authorization": "wrong"})["code"] == 16
     assert "authentication failed" in etcd.ctl("--user=ann:wrong", "get", "app/a")
     assert etcd.ctl("--user=ann:word", "put", "app/a", "1") == "OK\n"

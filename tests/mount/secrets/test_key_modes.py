@@ -1,4 +1,4 @@
-"""The modes that keys get in kv/ when programs write them through secrets/keys/."""
+"""The modes that keys get in kv/ when commands write them, or programs through secrets/keys/."""
 
 import itertools
 import os
@@ -9,6 +9,7 @@ import pytest
 from aspenfs.client.connection import ControlClient
 from tests.support.mount.clients import open_secrets
 from tests.support.mount.clusters import Cluster
+from tests.support.mount.users import aspen_as
 from tests.support.waiting import DEADLINE_S
 from tools.harness.fixtures import Loopback
 
@@ -81,9 +82,42 @@ def test_only_the_creator_changes_the_mode_and_lets_nobody_write(folder):
 
 
 def test_a_rename_can_close_a_key_of_its_creator_and_opens_none(folder):
-    assert not folder.sh("echo one > own; echo one > $KV/older")
-    script = "for name in own older; do echo two > new; mv new $name; done; stat -c %a $KV/{own,older}"
-    assert folder.sh(f"umask 77; {script}") == folder.sh(script) == ["600", "644"]
+    script = "echo two > new; mv new own; stat -c %a $KV/own"
+    assert folder.sh(f"echo one > own; umask 77; {script}") == folder.sh(script) == ["600"]
+
+
+@pytest.mark.parametrize("script", ["chmod 600 a", "cp -p private a", "mv private a", "chmod 700 ."])
+def test_closing_what_somebody_else_has_made_fails_and_publishes_nothing(folder, script):
+    assert not folder.sh("echo one > a", BOB)
+    assert "permitted" in folder.sh(f"(umask 77; echo two > private); {script}", ANN)
+    assert folder.sh("cat $KV/a", BOB) == ["one"]
+
+
+@pytest.mark.parametrize("making", ["mkdir -m 700 d", "mkdir d; chmod go= d", "(umask 77; mkdir d)"])
+def test_a_private_directory_is_private_in_kv_until_its_creator_opens_or_removes_it(folder, making):
+    assert not folder.sh(f"{making}; echo one > d/a", ANN)
+    assert "denied" in folder.sh("chmod 755 d; cat $KV/d/a", BOB)
+    assert folder.sh("chmod 755 d; cat $KV/d/a", ANN) == ["one"]
+    assert folder.sh("echo > other; rm -r d; ls $KV", ANN) == ["other"]
+
+
+@pytest.mark.parametrize("mode", ["700", "755"])
+@pytest.mark.parametrize("program", ["cp -a", "rsync -a"])
+def test_a_copy_has_the_mode_of_its_directory(folder, tmp_path, program, mode):
+    script = f"mkdir -m {mode} {tmp_path}/d; echo one > {tmp_path}/d/a; {program} {tmp_path}/d .; cp -a d e"
+    assert folder.sh(f"{script}; stat -c %a $KV/d $KV/e") == [mode, mode]
+
+
+@pytest.mark.parametrize("uid", [0, ANN])
+def test_a_command_gives_only_a_new_key_its_umask(member, folder, uid):
+    assert not folder.sh("mkdir -m 777 -p $KV")
+    script = f"""aspen() {{ ASPEN_STATE_DIR={member.state} {" ".join(aspen_as(uid))} "$@"; }}
+        aspen kv put {folder.name}/older 1
+        umask 27; aspen kv put {folder.name}/older 2; aspen kv put {folder.name}/put 1
+        umask 77; aspen kv cas {folder.name}/cas --absent 1
+        echo then append {folder.name}/txn 1 | aspen kv txn > /dev/null
+        stat -c %a $KV/{{older,put,cas,txn}}"""
+    assert folder.sh(script) == ["644", "640", "600", "600"]
 
 
 @pytest.mark.parametrize("flags", [os.O_TRUNC, os.O_EXCL])

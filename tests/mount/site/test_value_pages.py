@@ -366,6 +366,27 @@ def test_any_key_can_be_found_and_downloaded(team):
         assert answer.headers["content-disposition"].startswith("attachment")
 
 
+def test_neither_a_page_nor_the_api_shows_a_version_from_before_a_move(team):
+    reader = team.person({f"secret/{kind}/left": "read" for kind in ("data", "metadata", "subkeys")})
+    for host in ("db1", "db2"):
+        team.write("secret/data/left", data={"host": host, "hiddenfield": "hunter2"})
+    top = team.mount.mountpoint / "secrets/secret"
+    (top / "left").rename(top / "elsewhere")
+    for query in ("version=1", "tab=versions"):
+        assert "hiddenfield" in team.admin.get(f"/secrets/secret/left?{query}").text()
+        assert "hiddenfield" not in reader.get(f"/secrets/secret/left?{query}").text()
+    for kind in ("data", "subkeys"):
+        address = f"/v1/secret/{kind}/left?version=1"
+        assert reader.request("GET", address, headers={"x-vault-token": reader.token}).status == 403
+
+
+def test_a_new_key_below_secret_is_refused_and_its_text_is_kept(team):
+    page = team.admin.submit(team.admin.get("/keys/secret/db?tab=edit"), "Save", 400, body="hunter2")
+    assert "aspen secrets put secret/db" in page.text()
+    assert page.text("textarea").strip() == "hunter2"
+    assert not (team.mount.mountpoint / "kv/secret").exists()
+
+
 def test_a_symbolic_link_does_not_pass_for_a_value(team):
     (team.mount.mountpoint / "kv/current").symlink_to("blue")
     team.write("keys/blue", value="1")

@@ -354,7 +354,9 @@ def test_a_daemon_that_crashes_after_the_installation_has_a_successor_of_the_new
 
 
 @long_only
-@pytest.mark.parametrize("release", ["0.10.0", "0.9.0", "0.8.0", "0.7.0", "0.6.0", "0.5.0", "0.4.0"], indirect=True)
+@pytest.mark.parametrize(
+    "release", ["0.10.0", "0.9.0", "0.8.0", "0.7.0", "0.6.0", "0.5.0", "0.4.0"], indirect=True
+)
 def test_the_old_release_takes_the_mount_back_from_a_successor_that_fails(release):
     """So a successor must leave the ledger in a form that the old release can read."""
     with member_and_client(Loopback) as (cluster, client), socket.create_server(("127.0.0.1", 0)) as taken:

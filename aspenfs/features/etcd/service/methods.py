@@ -26,14 +26,14 @@ from aspenfs.state_machine.store import REVISION
 from aspenfs.state_machine.swap_files import is_swap_file
 from aspenfs.state_machine.types import Event, Record
 
+_PRIVATE: Final = 0o600
 _STEP_KEYS: Final = 128  # that a range reads before other tasks run
 _FAST_BYTES_MAX: Final = 4_096  # of a value on the fast path, whose answers must be small
 
 
 def etcd_commands(resources: Resources, writers: EtcdWriters | None = None) -> dict[str, Command]:
     methods = _Methods(resources, writers or EtcdWriters())
-    mode = 0o600 if resources.options.get("etcd_mode") == "private" else None
-    txn = kv_commands(resources.store, resources.clock, mode)["kv.txn"]
+    txn = _txn_command(resources)
     return {
         "etcd.range": Command(methods.range, fast_path=methods.get_at_once, fast_path_keeps_order=True),
         "etcd.txn": Command(txn.handler, fast_path=txn.fast_path, fast_path_keeps_order=True),
@@ -49,6 +49,19 @@ def etcd_commands(resources: Resources, writers: EtcdWriters | None = None) -> d
         "etcd.timings": Command(methods.timings, small=True),
         "etcd.calls": Command(methods.calls, small=True),
     }
+
+
+def _txn_command(resources: Resources) -> Command:
+    """Returns `kv.txn` with the modes that the options give to keys."""
+    chosen = resources.options.get("etcd_mode")
+    has_logins = bool(resources.options.get("etcd_cert"))
+    if chosen == "private":
+        commands = kv_commands(resources.store, resources.clock, mode=_PRIVATE)
+    elif has_logins and chosen != "keep":
+        commands = kv_commands(resources.store, resources.clock, new_mode=_PRIVATE)
+    else:
+        commands = kv_commands(resources.store, resources.clock)
+    return commands["kv.txn"]
 
 
 def _row(key: bytes, record: Record | None) -> list[Any]:

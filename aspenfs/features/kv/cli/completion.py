@@ -19,8 +19,7 @@ class KeyParam(PathType):
     tree = "kv"
 
     def is_meant(self, context: click.Context, name: str) -> bool:
-        may_be_password = self.use is Use.CREATE and name.startswith("secret/")  # so each write warns
-        if may_be_password or not context.obj.means_node:  # by a login, each look would be audited
+        if not context.obj.means_node:  # by a login, each look would be audited
             return False
         key = os.fsencode(name)
         end = prefix_end(key) if self.use is Use.SEARCH else key + b"\0"

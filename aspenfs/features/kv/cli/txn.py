@@ -25,6 +25,7 @@ from aspenfs.console.path_types import Use
 from aspenfs.control.key_record import record_json
 from aspenfs.features.kv.cli.completion import KeyParam
 from aspenfs.features.kv.cli.txn_parser import Body, parse
+from aspenfs.features.kv.cli.writes import run_txn
 from aspenfs.host import user_files
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX
 
@@ -78,11 +79,11 @@ def txn(settings: GlobalOptions, file: str | None, as_json: bool) -> None:
         if not then and not else_:
             raise click.UsageError(f'{file or "stdin"}: nothing to do: no "then" and no "else"')
         written = dict.fromkeys(
-            os.fsdecode(clause["key"]) for clause in (*then, *else_) if clause["op"] == "put"
+            os.fsdecode(clause["key"]) for clause in (*then, *else_) if clause["op"] in ("put", "append")
         )
         paths = [(KeyParam(Use.CREATE), key) for key in written]
         with with_advice(click.get_current_context(), paths), settings.client() as client:
-            result = txn_result(client.txn(compares, then, else_))
+            result = txn_result(run_txn(client, compares, then, else_))
         _show(result, then if result.succeeded else else_, as_json)
         flush()
     if not result.succeeded:

@@ -24,7 +24,7 @@ from aspenfs.control.command import (
 )
 from aspenfs.control.key_record import WIRE_SIZE, WireRecord, wire_record
 from aspenfs.control.protocol import NUMBER_MAX
-from aspenfs.features.kv.tree.attributes import stamp
+from aspenfs.features.kv.tree.attributes import FILE_MODE, stamp
 from aspenfs.limits import (
     CONTROL_DELETE_KEYS,
     CONTROL_PAGE_BYTES,
@@ -38,10 +38,11 @@ from aspenfs.seams import Clock
 from aspenfs.state_machine import types
 from aspenfs.state_machine.history import check_value
 from aspenfs.state_machine.keys import KEYS
-from aspenfs.state_machine.levels import LARGE_TXNS
+from aspenfs.state_machine.levels import LARGE_TXNS, NEW_KEY_MODES
+from aspenfs.state_machine.new_modes import NEW_MODE, with_new_mode_applied
 from aspenfs.state_machine.store import REVISION, Dedup, Store
 from aspenfs.state_machine.symlinks import MODE, as_regular_file
-from aspenfs.state_machine.types import Compare, Event, Operation, Record, TxnResult
+from aspenfs.state_machine.types import Attributes, Compare, Event, Operation, Record, TxnResult
 
 CONTROL_DELETE_BYTES = 4 * MIB  # of values, after which a step of a deletion ends: history copies them
 KEYS_END = types.prefix_end(KEYS)
@@ -65,9 +66,13 @@ def _spans_several_keys(params: Mapping[str, object]) -> bool:
     return not is_one_key
 
 
-def kv_commands(store: Store, clock: Clock, mode: int | None = None) -> dict[str, Command]:
-    """Returns the methods. With `mode`, each key that they write gets these permission bits."""
-    keys = KeyMethods(store, clock, mode)
+def kv_commands(
+    store: Store, clock: Clock, mode: int | None = None, new_mode: int = FILE_MODE
+) -> dict[str, Command]:
+    """Returns the methods. With `mode`, each key that they write gets these permission bits. `new_mode` is
+    only for the keys that they create.
+    """
+    keys = KeyMethods(store, clock, mode, new_mode)
     leases = _Leases(store)
     return {
         "kv.range": Command(keys.range, slow=_spans_several_keys),
@@ -97,6 +102,11 @@ def int_param(params: Mapping[str, Any], name: str, default: int | None = None) 
     if not 0 <= value <= NUMBER_MAX:
         raise errors.InvalidArgument(f"{name} must be 0 to {NUMBER_MAX}, not {value}")
     return value
+
+
+def umask_of(params: Mapping[str, Any]) -> int:
+    """Returns the permission bits that a transaction withholds from the keys that it creates."""
+    return int_param(params, "umask", 0)
 
 
 def _key(params: Mapping[str, Any]) -> bytes:
@@ -220,9 +230,12 @@ def pages(found: Iterable[StoredKey], *, keys_only: bool = False) -> Iterator[li
 class KeyMethods:
     """The methods `kv.*`, without any check of rights. `user_rpc.py` wraps them for other users."""
 
-    def __init__(self, store: Store, clock: Clock, mode: int | None = None) -> None:
+    def __init__(
+        self, store: Store, clock: Clock, mode: int | None = None, new_mode: int = FILE_MODE
+    ) -> None:
         self._store = store
         self._clock = clock
+        self._new_mode = new_mode
         self._forced_mode = {} if mode is None else {MODE: mode}
 
     async def range(self, call: Call) -> Any:
@@ -284,7 +297,7 @@ class KeyMethods:
 
         A response is the {count} of records found or keys deleted, or nil.
         """
-        compares, then, else_ = self.transaction(call.params)
+        compares, then, else_ = self.transaction(call.params, umask_of(call.params))
         # The store keeps a write's result for a retry. A read can simply run again, and may be large.
         is_remembered = any(operation[0] not in _READS for operation in chain(then, else_))
         dedup = dedup_of(call.params, call.client) if is_remembered else None
@@ -348,7 +361,7 @@ class KeyMethods:
         if not isinstance(store, NodeStore) or store.alone:
             return False
         try:
-            compares, then, else_ = self.transaction(params)
+            compares, then, else_ = self.transaction(params, umask_of(params))
             if compares and _lacks_level(store, compares):
                 return False
             for operation in then + else_:
@@ -359,15 +372,16 @@ class KeyMethods:
             return False
 
     def transaction(
-        self, params: Mapping[str, Any]
+        self, params: Mapping[str, Any], umask: int = 0
     ) -> tuple[list[Compare], list[Operation], list[Operation]]:
         """Parses a request into the store's compares and the two branches. Raises InvalidArgument."""
         compares = _several(params, "compares", _compare)
         then = _several(params, "then", _operation)
         else_ = _several(params, "else", _operation)
-        return compares, self._stamped(then), else_ and self._stamped(else_)
+        new_mode = self._new_mode & ~umask
+        return compares, self._stamped(then, new_mode), else_ and self._stamped(else_, new_mode)
 
-    def _stamped(self, operations: Sequence[Operation]) -> list[Operation]:
+    def _stamped(self, operations: Sequence[Operation], new_mode: int) -> list[Operation]:
         """Returns the operations with the current time added as the mtime that kv/ shows.
 
         A key keeps the mode and owner that it has in a mount, so a `put` becomes an `update`.
@@ -377,12 +391,23 @@ class KeyMethods:
         for operation in operations:
             if operation[0] == types.PUT:
                 _, key, value, lease, _ = operation
-                operation = types.update(key, value, lease, as_regular_file(self._store, key) | changes)
+                operation = types.update(key, value, lease, self._attributes(key, changes, new_mode))
             elif operation[0] == types.MERGE:
-                edit = types.set_attributes(as_regular_file(self._store, operation[1]) | changes)
-                operation = types.merge(operation[1], *operation[2], edit)
+                _, key, edits = operation
+                edit = types.set_attributes(self._attributes(key, changes, new_mode))
+                operation = types.merge(key, *edits, edit)
             stamped.append(operation)
         return stamped
+
+    def _attributes(self, key: bytes, changes: Attributes, new_mode: int) -> Attributes:
+        """Returns all changes of attributes that go with a write of `key`."""
+        attributes = {**as_regular_file(self._store, key), **changes}
+        if new_mode == FILE_MODE:  # a key without a mode has this one
+            return attributes
+        attributes[NEW_MODE] = new_mode
+        if self._store.level < NEW_KEY_MODES:  # older members would not evaluate it, so this node decides
+            return with_new_mode_applied(attributes, is_new=self._store.get(key) is None)
+        return attributes
 
     async def delete_range(self, call: Call) -> Any:
         """Deletes the first keys of a range in one transaction. Returns {revision, deleted, more, next}.

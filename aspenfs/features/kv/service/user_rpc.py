@@ -200,7 +200,7 @@ class _UserKeys:
         while retry.attempt():
             await store.barrier(REVISION)
             await call.wait_room()
-            checked = UserTransaction(self._rights, call.user)
+            checked = UserTransaction(self._rights, call.user, rpc.umask_of(call.params))
             holds = checked.holds(compares)
             checked_else = checked.branch(else_)
             checked_then = checked.branch(then)

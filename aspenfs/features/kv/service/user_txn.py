@@ -29,10 +29,11 @@ _NO_RANGES: Final = "only root and the daemon's user can use a range in a transa
 class UserTransaction:
     """Checks the parts of one transaction, and collects their guards. It must not be used across an await."""
 
-    def __init__(self, rights: KeyRights, user: LocalUser) -> None:
+    def __init__(self, rights: KeyRights, user: LocalUser, umask: int = 0) -> None:
         self._space = rights.space
         self._store = rights.space.store
         self._user = user
+        self._new_mode = FILE_MODE & ~umask
         self._access = UserAccess(rights, user)
         self.guards: dict[Compare, None] = {}  # an ordered set
         self._read_bytes = self._levels = 0
@@ -125,4 +126,4 @@ class UserTransaction:
             owner = space.owner(parent, DIRECTORY_MODE, caller, directory=True)
             markers[prefix] = types.put(MARKERS + prefix, b"", 0, owner)
         self.guards |= dict.fromkeys(no_directory(missing[-1] if missing else None))
-        return space.owner(parent, FILE_MODE, caller)
+        return space.owner(parent, self._new_mode, caller)

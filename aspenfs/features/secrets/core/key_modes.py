@@ -1,9 +1,9 @@
-"""Decides which mode a key has in kv/ when it is written through secrets/keys/.
+"""Decides which mode a key or directory has in kv/ when it is written through secrets/keys/.
 
 After `cp -p tls.key secrets/keys/`, the key has the file's mode 0600. It belongs to the daemon's user and not
 to its creator, who would otherwise keep it in kv/ after losing the policy. For the same reason no mode lets
 the group or others write. The creator is only noted, as the user whose chmod(2) counts. A policy that allows
-writing a key does not allow changing who else reads it.
+writing a key does not allow changing who else reads it. So a request to close somebody else's key fails.
 """
 
 from typing import Final
@@ -13,12 +13,24 @@ from aspenfs.state_machine.types import Attributes, Record
 
 CREATOR: Final = "creator"  # the attribute with the uid
 DEFAULT_MODE: Final = 0o644  # of a key without a mode
+DIRECTORY_MODE: Final = 0o755  # of a directory without a mode
 ALLOWED_BITS: Final = 0o755
 
 
 def mode_of(attributes: Attributes) -> int:
     mode = attributes.get(MODE)
     return mode if isinstance(mode, int) else DEFAULT_MODE
+
+
+def directory_mode_of(marker: Record | None) -> int:
+    mode = marker.attributes.get(MODE) if marker else None
+    return mode if isinstance(mode, int) else DIRECTORY_MODE
+
+
+def closes(wanted: int, present: int, *, is_directory: bool = False) -> bool:
+    """Whether the mode `wanted` shuts out the group or the others, whom `present` admits."""
+    admitting_bits = 0o055 if is_directory else 0o044
+    return bool(present & ~wanted & admitting_bits)
 
 
 def created_by(uid: int | None, mode: int) -> Attributes:

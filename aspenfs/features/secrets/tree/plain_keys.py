@@ -6,7 +6,6 @@ kv/. `core/key_modes.py` has the rules for that. A *path* is a file's name here,
 """
 
 import os
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -20,6 +19,7 @@ from aspenfs.features.secrets.core import key_modes
 from aspenfs.features.secrets.core.kv.directories import StoredDirectories
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue, Source
 from aspenfs.features.secrets.core.plain_keys import PlainKeys
+from aspenfs.features.secrets.tree import key_folders
 from aspenfs.features.secrets.tree.empty_directories import stores_directories
 from aspenfs.features.secrets.tree.engine_view import (
     VALUE_NAME,
@@ -67,18 +67,12 @@ _PLAIN: Final = frozenset(
         LEAVES,
     }
 )
+_NOT_THE_CREATOR: Final = "only its creator can close a key here: change its mode in kv/ first"
 
 
 class PlainKeysView(EngineView, WrittenView):
-    def __init__(
-        self,
-        place: ViewContext,
-        is_guarded: Callable[[bytes], bool] = lambda _: False,
-        is_public: Callable[[bytes], bool] = lambda _: True,
-    ) -> None:
-        """`is_guarded` and `is_public` take the prefix of a directory in kv/."""
-        self._is_guarded = is_guarded
-        self._is_public = is_public
+    def __init__(self, place: ViewContext, folders: key_folders.FolderModes) -> None:
+        self._folders = folders
         # For each uid, the process that last renamed a key whose mode this view hides, and that key's old
         # name. The entry goes when that process stores the name again; `store` explains why.
         self._vacated: dict[int | None, tuple[int | None, str]] = {}
@@ -133,7 +127,8 @@ class PlainKeysView(EngineView, WrittenView):
         if prefix is not None and (is_directory(self.keys, prefix) or self._is_emptied(path)):
             if path and not who.may_reach(self._listing_path(prefix)[:-1]):
                 raise errors.NotFound(path)
-            return folder(who, self._listing_path(prefix), self._listing_path(prefix))
+            found = folder(who, self._listing_path(prefix), self._listing_path(prefix))
+            return found._replace(mode=found.mode | key_folders.shown_bits(self._folders, prefix))
         if raw is None:
             raise errors.NotFound(path)
         key = as_text(raw)
@@ -160,7 +155,7 @@ class PlainKeysView(EngineView, WrittenView):
         An editor that saves a new file gives it the mode that it has seen here. If that were always 0600, a
         save would close the key to its readers in kv/. Below `aspen secrets guard` it has no such readers.
         """
-        if self._is_guarded(_directory_of(key)) or self._hides_mode(key, record):
+        if self._folders.is_guarded(_directory_of(key)) or self._hides_mode(key, record):
             return 0
         return key_modes.mode_of(record.attributes) & 0o155  # the x bits, and r for the group and others
 
@@ -172,7 +167,7 @@ class PlainKeysView(EngineView, WrittenView):
         if key_modes.may_change(0, record):
             return False
         all_may_read = key_modes.mode_of(record.attributes) & 0o044 == 0o044
-        return not (all_may_read and self._is_public(_directory_of(key)))
+        return not (all_may_read and self._folders.is_public(_directory_of(key)))
 
     async def value_name(self, path: str) -> str:
         return key_of(path)
@@ -275,8 +270,15 @@ class PlainKeysView(EngineView, WrittenView):
         return await self._writer(who, key, flags, None, mode=mode)
 
     async def chmod(self, who: Authorizer, path: str, mode: int) -> None:
-        """Sets the mode of a key that this user has created, or is creating. Any other key keeps its own."""
-        if (raw := target_of(path).key) is None or self._has_below(path):
+        """Sets the mode of a key or directory that this user has created, or is creating.
+
+        Any other keeps its own. Raises NotPermitted if that would leave it more open in kv/ than `mode`.
+        """
+        raw, prefix = target_of(path)
+        if prefix is not None and (self._has_below(path) or self._is_emptied(path)):
+            has_made_it = await self._has_made(who, path)
+            return await key_folders.set_mode(self._folders, who, prefix, mode, has_made_it=has_made_it)
+        if raw is None:
             return
         key = as_text(raw)
         async with self._writers.changing(self.mount, key):
@@ -287,9 +289,31 @@ class PlainKeysView(EngineView, WrittenView):
                 with suppress(errors.Conflict):
                     return await self._store_mode(who, key, mode & key_modes.ALLOWED_BITS)
 
+    async def _has_made(self, who: Authorizer, path: str) -> bool:
+        """Whether this user has made a directory by mkdir(2) here. Root counts as the maker of all those."""
+        if not self._is_stored(path):
+            return False
+        return who.identity.uid == 0 or await self._stored.is_made_by(_row_path(path), who.identity)
+
+    def _stays_more_open(self, uid: int | None, key: str, record: Record, mode: int) -> bool:
+        """Whether a key has readers in kv/ that `mode` would shut out, and this user cannot change that."""
+        if key_modes.may_change(uid, record) or self._folders.is_guarded(_directory_of(as_bytes(key))):
+            return False
+        return key_modes.closes(mode, key_modes.mode_of(record.attributes))
+
     async def _store_mode(self, who: Authorizer, key: str, mode: int) -> None:
         record = self.keys.get(key)
-        if record is None or not key_modes.may_change(who.identity.uid, record):
+        if record is None:
+            return
+        if self._stays_more_open(who.identity.uid, key, record, mode):
+            refusal = errors.NotPermitted(_NOT_THE_CREATOR)
+            # `cp -p` has written the private content by now, and its close would publish it. If the mode is
+            # hidden, this may instead be an editor that repeats the 0600 which it has seen.
+            if not self._hides_mode(as_bytes(key), record):
+                for writer in self._writers.of(self.mount, key, who):
+                    writer.buffer.refuse(refusal)
+            raise refusal
+        if not key_modes.may_change(who.identity.uid, record):
             return
         before = key_modes.mode_of(record.attributes)
         if record.value and not self.may_read(who, key):
@@ -353,6 +377,12 @@ class PlainKeysView(EngineView, WrittenView):
             if replaced is None:
                 return {**new, **swap_mark(as_bytes(name))}
             if source is not None:
+                # Where the mode is hidden, an editor asks for the 0600 that it has seen.
+                is_shown = not self._hides_mode(as_bytes(name), replaced)
+                if is_shown and self._stays_more_open(
+                    who.identity.uid, name, replaced, key_modes.mode_of(new)
+                ):
+                    raise errors.NotPermitted(_NOT_THE_CREATOR)
                 return key_modes.after_rename(who.identity.uid, new, replaced)
             # Unlike a request of the API, the editor's own write leaves its swap file marked.
             return swap_mark(as_bytes(name)) if SWAP in replaced.attributes else {}
@@ -391,25 +421,31 @@ class PlainKeysView(EngineView, WrittenView):
             self._directories.note_deleted(path, self._stays)
             self._writers.removed(self.mount, key_of(path))
 
-    async def make_directory(self, who: Authorizer, path: str) -> None:
-        """Makes a directory. It is stored like those of secrets, so kv/ shows it only while it has a key."""
+    async def make_directory(self, who: Authorizer, path: str, mode: int = key_modes.DIRECTORY_MODE) -> None:
+        """Makes a directory. It is stored like those of secrets, so kv/ shows it only while it has a key, or
+        if `mode` closes it.
+        """
         if (prefix := target_of(path).directory) is None:
             raise errors.InvalidArgument(f"{path} can only be a key, not a directory")
         policy_path = self._listing_path(prefix)[:-1]
         if not who.may_create_below(policy_path):
             who.require(SecretsOperation.CREATE, ExactPath(policy_path))
         with who.record(SecretsOperation.CREATE, self._listing_path(prefix)):
-            if self._core is None or not await stores_directories(self._core.store):
-                return self._directories.make(path)
+            is_stored = self._core is not None and await stores_directories(self._core.store)
             if self._stays(path) or await self.exists(as_text(prefix[:-1])):
                 raise errors.AlreadyExists(path)
+            await key_folders.set_mode(self._folders, who, prefix, mode, has_made_it=True)
+            if not is_stored:
+                return self._directories.make(path)
             await self._stored.make(_row_path(path), who.identity)
 
     async def remove_directory(self, who: Authorizer, path: str) -> None:
-        listing = self._listing_path(target_of(path).directory or b"")
+        prefix = target_of(path).directory or b""
+        listing = self._listing_path(prefix)
         who.require(SecretsOperation.DELETE, listing)
         if self._has_below(path) or self._emptied_in(path):
             raise errors.DirectoryNotEmpty(path)
+        await key_folders.remove_marker(self._folders, prefix)
         if self._is_stored(path):
             with who.record(SecretsOperation.DELETE, listing):
                 await self._stored.remove(_row_path(path))

@@ -20,7 +20,16 @@ from aspenfs.access.core.writers import token_writer
 from aspenfs.access.web.token_api import ApiExchange, check_fields, encode
 from aspenfs.control.key_record import describe_key, login_record
 from aspenfs.errors import Reason
-from aspenfs.features.kv.api import UNREADABLE, Gate, KeyRollback, KVTree, Report, no_gate, value_at
+from aspenfs.features.kv.api import (
+    UNREADABLE,
+    Gate,
+    KeyRollback,
+    KVTree,
+    Report,
+    check_name,
+    no_gate,
+    value_at,
+)
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue
 from aspenfs.features.secrets.core.plain_keys import PlainKeys
 from aspenfs.features.secrets.tree.key_names import as_bytes, as_text
@@ -101,6 +110,7 @@ class _KeyRequest:
         path = self._path(self._key)
         data = SecretValue(RAW, fields.decoded(self._given, "value")).fields()
         self._who.require(_READ, path)
+        check_name(self._tree.space, self._key)
         response = await self._who.request(SecretsOperation.UPDATE, path, data)
         return {"revision": response.version}
 

@@ -13,7 +13,7 @@ from starlette.responses import Response
 from aspenfs import errors
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.control.key_record import describe_key
-from aspenfs.features.kv.api import KeyRollback, KVTree, all_values, no_gate
+from aspenfs.features.kv.api import KeyRollback, KVTree, all_values, check_name, no_gate
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue
 from aspenfs.features.secrets.tree.key_names import as_bytes
 from aspenfs.features.secrets.web.addresses import address_of
@@ -121,6 +121,7 @@ class KeyPage:
         )
         if now and value == now.value:
             return "same"
+        check_name(self._tree.space, as_bytes(self._name))
         await self._who.request(
             SecretsOperation.UPDATE, self._path, SecretValue(RAW, value).fields().only_at(revision)
         )

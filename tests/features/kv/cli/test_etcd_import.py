@@ -133,9 +133,9 @@ def test_an_etcd_that_always_compacts_leaves_nothing_here(shell, etcd):
 
 
 def test_a_key_that_is_written_here_meanwhile_stays(shell, etcd, monkeypatch):
-    def rival_first(client, *arguments):
+    def rival_first(client, *arguments, **options):
         txn(client, [], [{"op": "put", "key": b"b", "value": b"rival"}])
-        return txn(client, *arguments)
+        return txn(client, *arguments, **options)
 
     txn = ControlClient.txn
     monkeypatch.setattr(ControlClient, "txn", rival_first)
@@ -145,8 +145,8 @@ def test_a_key_that_is_written_here_meanwhile_stays(shell, etcd, monkeypatch):
 
 
 def test_the_copy_is_read_back_and_what_stays_behind_is_named(shell, etcd, monkeypatch):
-    def rival_last(client, *arguments):
-        answer = txn(client, *arguments)
+    def rival_last(client, *arguments, **options):
+        answer = txn(client, *arguments, **options)
         txn(client, [], [{"op": "put", "key": b"b", "value": b"rival"}])
         etcd.history.append({})
         return answer
@@ -157,7 +157,7 @@ def test_the_copy_is_read_back_and_what_stays_behind_is_named(shell, etcd, monke
     etcd.leased, etcd.password = {b"a"}, "secret"
     options = "--leased=permanent", "--user=ann", "--password-file=-"
     said = shell("kv", "import", etcd.address, *options, stdin=b"secret", code=1).output
-    for text in ("differs  b", "1 of 2 keys are equal", "leases of keys (1)", "revision 3 now", "can read"):
+    for text in ("differs  b", "1 of 2 keys are equal", "leases of keys (1)", "revision 3 now", "mode 0600"):
         assert text in said
 
 
@@ -187,6 +187,7 @@ def test_a_user_logs_in_again_when_the_token_expires(shell, etcd):
         in shell("kv", "import", etcd.address, "--user", "ann:se cret", code=2).stderr
     )
     assert imported(shell, etcd, *login, stdin=b"se cret\n") == {"imported": 300}
+    assert {record.attributes["mode"] for _, record in shell.daemon.store.scan(b"k/", b"k0")} == {0o600}
 
 
 def test_a_failed_connection_is_reported_in_plain_words(shell, etcd, monkeypatch):

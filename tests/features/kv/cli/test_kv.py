@@ -90,7 +90,6 @@ def test_a_path_in_place_of_a_key_is_pointed_out(shell: Shell) -> None:
         ("ap", "`aspen kv ls PREFIX`"),
     ]:
         assert advice in shell("kv", "get", typed, code=MISSING).stderr
-    assert "`aspen kv put app/a VALUE" in shell("kv", "put", "kv/app/a", "v").stderr
     assert not shell("kv", "put", "/registry/kv/app/a", "v").stderr
 
 

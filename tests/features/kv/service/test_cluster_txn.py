@@ -100,3 +100,20 @@ async def test_a_transaction_that_must_wait_for_room_gets_a_task(tmp_path, monke
             await client.send(txn(1, append(b"x")))
             assert (store.consensus.replica.proposed_bytes, store.get(b"k/a")) == (0, None)
         assert (await client.receive())["result"]["succeeded"]
+
+
+@in_trio
+async def test_the_umask_counts_for_a_key_that_is_new_when_the_write_is_evaluated(tmp_path):
+    put = {"op": "put", "key": b"a", "value": b""}
+    async with at_follower(tmp_path) as (_, store, client):
+
+        async def mode_after(*requests):
+            await client.send(*requests)
+            for _ in requests:
+                assert "result" in await client.receive()
+            return store.get(b"k/a").attributes.get("mode")
+
+        # Both are parsed before either is applied.
+        assert await mode_after(txn(1, put), txn(2, put, umask=0o077)) is None
+        assert await mode_after(txn(3, {"op": "delete", "key": b"a"}), txn(4, put, umask=0o077)) == 0o600
+        assert "new_mode" not in store.get(b"k/a").attributes

@@ -10,6 +10,9 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from aspenfs import errors
+from aspenfs.features.kv.tree.folder_modes import FolderModes
+from aspenfs.features.kv.tree.key_space import KeySpace
+from aspenfs.features.kv.tree.rights import KeyRights
 from aspenfs.features.secrets.tree.kv import KvSecretsView
 from aspenfs.features.secrets.tree.kv_environment import EnvironmentView
 from aspenfs.features.secrets.tree.kv_history import MetadataView, VersionsView
@@ -18,17 +21,24 @@ from aspenfs.features.secrets.tree.plain_keys import PlainKeysView
 from aspenfs.features.secrets.tree.ssh import SshView
 from aspenfs.features.secrets.tree.transit import TransitView
 from aspenfs.features.secrets.tree.tree import SecretsTree
+from aspenfs.host.local_user import MountView
 from aspenfs.vfs.tree import Attr, OpenFile, SetAttr, Usage
 from aspenfs.vfs.values.files import DraftFile
 from tests.support.secrets.cores import Secrets
 from tests.support.secrets.engines import run
+
+
+def _keys_view(place):
+    space = KeySpace(place.core.store, place.clock, 0, 0)
+    return PlainKeysView(place, FolderModes(KeyRights(space, MountView())))
+
 
 AREAS = {
     ("", "kv"): KvSecretsView,
     ("", "transit"): TransitView,
     ("", "pki"): PkiView,
     ("", "ssh"): SshView,
-    ("", "keys"): PlainKeysView,
+    ("", "keys"): _keys_view,
     ("", "kv-v1"): KvSecretsView,
     (".versions", "kv"): VersionsView,
     (".metadata", "kv"): MetadataView,
@@ -98,7 +108,7 @@ class User:
         return await self.tree.setattr((await self.stat(path)).ino, wanted, self)
 
     async def mkdir(self, path: str) -> None:
-        await self.tree.mkdir(*await self._entry(path), 0o700, self)
+        await self.tree.mkdir(*await self._entry(path), 0o755, self)
 
     async def rmdir(self, path: str) -> None:
         await self.tree.rmdir_by(*await self._entry(path), self)

@@ -23,6 +23,7 @@ from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_REFUSED, Failure, escape_bytes, failures, print_json
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.features.kv.cli.etcd_import.source import SourceCompacted, SourceEtcd, SourceKey
+from aspenfs.host import user_files
 from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
 from aspenfs.outgoing.tls import client_context
 from aspenfs.state_machine.types import prefix_end
@@ -40,10 +41,16 @@ class _Write(NamedTuple):
 
 
 class KeyImport:
-    """One run of the import. `counts` has the keys by outcome, and `notes` names each that was not copied."""
+    """One run of the import. `counts` has the keys by outcome, and `notes` names each that was not copied.
 
-    def __init__(self, client: ControlClient, *, overwrite: bool, leased: str | None, dry_run: bool) -> None:
+    New keys get the mode 0644 less `umask`.
+    """
+
+    def __init__(
+        self, client: ControlClient, *, overwrite: bool, leased: str | None, dry_run: bool, umask: int = 0
+    ) -> None:
         self._client = client
+        self._umask = umask
         self._overwrite = overwrite
         self._leased = leased
         self._dry_run = dry_run
@@ -153,7 +160,7 @@ class KeyImport:
         compares = [If.mod_revision(key, "=", revision) for key, _, revision in batch]
         puts = [Op.put(key, value) for key, value, _ in batch]
         try:
-            if self._dry_run or self._client.txn(compares, puts).result["succeeded"]:
+            if self._dry_run or self._client.txn(compares, puts, umask=self._umask).result["succeeded"]:
                 self.counts.update("replaced" if write.mod_revision else "imported" for write in batch)
                 return
             outcome = "differs"
@@ -277,17 +284,21 @@ def import_(
 
     Nothing is changed there, and nothing is deleted here. It can be interrupted and repeated: keys that are
     equal are not written again. Each key that is not copied is named. Exit code 1 if one differs or failed.
+
+    With --user or --cert, new keys get the mode 0600. Otherwise they get 0644 less your umask.
     """
+    has_logins = bool(user or cert)
+    umask = 0o077 if has_logins else user_files.umask()
     with failures(), settings.client() as client:
         client.get(b"\0")  # a node that does not answer is reported before the long read
-        run = KeyImport(client, overwrite=overwrite, leased=leased, dry_run=dry_run)
+        run = KeyImport(client, overwrite=overwrite, leased=leased, dry_run=dry_run, umask=umask)
         source = SourceEtcd(address, _tls(ca, cert, key), _login(user, password_file))
         with closing(source), ProgressReporter(quiet=as_json) as reporter:
             revision = run.run(source, os.fsencode(prefix), reporter)
-    if user or cert:
+    if has_logins:
         run.left_behind.append(
-            "etcd's users and rights: every local user can read these keys unless their directory is closed; "
-            "see `aspen access who kv/KEY`"
+            "etcd's users and rights: new keys have the mode 0600; "
+            "admit readers with `aspen secrets allow NAME keys/PREFIX/`, or with chmod in kv/"
         )
     counts = {outcome: run.counts[outcome] for outcome in OUTCOMES}
     if as_json:

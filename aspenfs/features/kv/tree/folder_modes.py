@@ -1,0 +1,34 @@
+"""Reads and changes the modes of directories of kv/ by their prefixes, for secrets/keys/."""
+
+from aspenfs import errors
+from aspenfs.features.kv.tree.attributes import CTIME, MTIME
+from aspenfs.features.kv.tree.key_space import MARKERS
+from aspenfs.features.kv.tree.mode_age import new_mode
+from aspenfs.features.kv.tree.namespace import removing
+from aspenfs.features.kv.tree.rights import KeyRights
+from aspenfs.state_machine.types import EQUAL, Attributes, Record, compare_mod_revision, delete, update
+
+
+class FolderModes:
+    def __init__(self, rights: KeyRights) -> None:
+        self._space = rights.space
+        self._store = rights.space.store
+        self.marker = rights.space.marker
+        self.is_guarded = rights.is_guarded
+        self.is_public = rights.is_public
+
+    async def change(self, prefix: bytes, seen: Record | None, attributes: Attributes) -> None:
+        """Merges attributes into a directory's marker. Raises Conflict unless that is still `seen`."""
+        revision = seen.mod_revision if seen else 0
+        now_ns = self._space.clock.time_ns()
+        changes = {**attributes, CTIME if seen else MTIME: now_ns, **new_mode(revision, now_ns)}
+        unchanged = compare_mod_revision(MARKERS + prefix, EQUAL, revision)
+        result = await self._store.txn([unchanged], [update(MARKERS + prefix, b"", 0, changes)])
+        await self._store.committed(result.revision)
+        if not result.succeeded:
+            raise errors.Conflict("the directory has changed")
+
+    async def remove_if_empty(self, prefix: bytes) -> None:
+        compares, operations = removing(self._space, prefix)
+        result = await self._store.txn(compares, [*operations, delete(MARKERS + prefix)])
+        await self._store.committed(result.revision)
