@@ -1,10 +1,12 @@
 """The method `kv.guard`, which closes a directory of kv/ to all but the daemon's user, or opens it."""
 
+import os
 import stat
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+from aspenfs import errors
 from aspenfs.access.core.guard import KeyDirectories, guarded_prefix, shown_path, still_closed, still_open
 from aspenfs.access.service.rights.open_ports import open_ports
 from aspenfs.control.command import Call
@@ -16,9 +18,10 @@ from aspenfs.host.local_user import Ownership
 from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.snapshots import NAMED
 from aspenfs.state_machine.types import NO_ATTRIBUTES, prefix_end, update
+from aspenfs.vfs.spellings import likely_meaning
 
 
-async def guard(space: KeySpace, call: Call) -> Mapping[str, Any]:
+async def guard(space: KeySpace, status: Callable[[], Mapping[str, Any]], call: Call) -> Mapping[str, Any]:
     """Closes the directory `prefix`, or with `remove` opens it. Returns its `path` in a mount, and `warnings`
     about what its mode does not decide.
     """
@@ -32,6 +35,13 @@ async def guard(space: KeySpace, call: Call) -> Mapping[str, Any]:
         bool(store.range(NAMED, prefix_end(NAMED), limit=1)),
     )
     prefix = guarded_prefix(keys, param(call.params, "prefix", bytes))
+    meant = likely_meaning("kv", os.fsdecode(prefix), [status()["mountpoint"]])
+    if meant is not None and meant.tree == "kv" and not space.is_stored(prefix):
+        # A pasted path such as kv/app/ would close a new directory, and leave app/ open.
+        raise errors.InvalidArgument(
+            f"there is no directory {shown_path(prefix)}, so nothing was changed: "
+            "give the beginning of the keys, or create that directory first"
+        )
     warnings = list((still_closed if opens else still_open)(keys, prefix))
     warnings += [] if opens else open_ports(store)
     changes: dict[str, int | bytes | str]
