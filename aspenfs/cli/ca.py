@@ -4,6 +4,7 @@ from typing import Any
 
 import click
 
+from aspenfs.cli import stored_lines
 from aspenfs.console.amounts import Duration
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, failures, local_time, print_json, utc
@@ -23,8 +24,9 @@ def ca() -> None:
     epilog=f"""\b
 Do so when a voter's disk may have been read by others, or its key is old. Run it on a voter. It may be
 interrupted at any point and run again: it resumes where it stopped.
-Earlier tickets become invalid. Connected clients learn the new CA. Other clients
-need a new line, unless they connect within --overlap. Do not use --overlap after a theft.
+Earlier tickets become invalid. Mounts learn the new CA if they are connected, or connect within
+--overlap. A client's line that is stored elsewhere, as in a CI system, must be replaced.
+Do not use --overlap after a theft.
 
 {EXIT_CODES_HELP}"""
 )
@@ -43,6 +45,7 @@ def rotate(settings: GlobalOptions, overlap_s: int | None, as_json: bool) -> Non
     so remove a lost one with `aspen member remove`.
     """
     with failures(), settings.client() as client:
+        replacements = stored_lines.replacements(client)
         client.timeout_s = max(client.timeout_s, _PATIENCE_S)
         params: dict[str, Any] = {"overlap_s": overlap_s} if overlap_s else {}
         method = "ca.overlap" if overlap_s else "ca.rotate"
@@ -51,8 +54,9 @@ def rotate(settings: GlobalOptions, overlap_s: int | None, as_json: bool) -> Non
         print_json({"expires": utc(result["expires_ns"])})
     else:
         click.echo(f"this node's certificate is good until {local_time(result['expires_ns'], zone=True)}")
-        which = "do not connect within the overlap" if overlap_s else "are not connected now"
-        click.echo(f"note: clients that {which} need a new line: aspen client rotate NAME", err=True)
+    absent = "does not connect within the overlap" if overlap_s else "is not connected now"
+    outdated = f"each line that is stored elsewhere, as in a CI system, and that of a mount which {absent},"
+    stored_lines.print_note(outdated, replacements)
 
 
 def _ignore(line: object) -> None:

@@ -41,9 +41,14 @@ def if_missing(reason: str = "") -> Callable[[_Command], _Command]:
     return decorate
 
 
+def may_exist() -> bool:
+    """Whether the running command was given --if-missing."""
+    return bool(click.get_current_context().meta.get(_GIVEN))
+
+
 def skip_if(exists: Callable[[], object], text: str) -> None:
     """Ends a command that was given --if-missing, if its result `exists`."""
-    if click.get_current_context().meta.get(_GIVEN) and exists():
+    if may_exist() and exists():
         _end_unchanged(text)
 
 

@@ -23,6 +23,7 @@ from tests.support.mount.mounting import BIN, alive
 from tests.support.mount.networks import free_port
 from tests.support.mount.smart_http import Server
 from tests.support.secrets.issuer import GITHUB, Issuer
+from tests.support.secrets.people import rule
 from tests.support.waiting import DEADLINE_S, wait_for
 from tools.harness.fixtures import Loopback
 
@@ -198,6 +199,47 @@ def test_a_login_without_the_right_to_the_export_leaves_no_token_and_no_file(ser
     assert "needs the policy export-work" in said
     assert not tokens(server, "approle")
     assert not os.path.exists(host.credentials_file)
+
+
+def test_a_job_does_not_get_the_mount_of_the_job_before_it(server, host):
+    attach = "attach", str(host.mountpoint), "--file", host.credentials_file, "-o", f"state_dir={host.state}"
+    proof = host.base / "proof"
+    proof.write_text(approle(server, "jobs", token_policies=["export-work"]))
+    host.extra["PROOF"] = proof.read_text()
+    login = *line(server), "--method", "approle", "--role", "jobs"
+    by_file, by_variable = (*login, "--proof-file", str(proof)), (*login, "--proof-env", "PROOF")
+    unmount = f"`umount {host.mountpoint}`"
+
+    host.attach("", *by_file)
+    saved = Path(host.credentials_file).read_bytes()
+    assert unmount in host.refused(*attach, *by_file)
+    assert unmount in host.refused(*attach, *login, "--if-missing", stdin=b"another secret ID")
+    assert json.loads(host.aspen(*attach, *by_file, "--if-missing", "--json")) == {"changed": False}
+    assert Path(host.credentials_file).read_bytes() == saved
+    host.stop()
+    host.attach("", *by_variable)
+    assert unmount in host.refused(*attach, *by_variable, "--if-missing")
+    host.stop()
+
+
+def test_a_wildcard_admits_read_only_unless_it_has_update(server, host):
+    def allow(*capabilities: str) -> None:
+        server.write("sys/policies/acl/inventory", policy=rule("*", *capabilities))
+
+    def write() -> str:
+        return host.sh("touch files/work/counted 2>&1", check=False)
+
+    allow("read", "list")
+    proof = approle(server, "inventory", token_policies=["inventory"])
+    host.attach(proof, *line(server), "--method", "approle", "--role", "inventory")
+    assert "Read-only" in write()
+    allow("read", "update")
+    assert wait_for(lambda: write() == "", DEADLINE_S)
+    allow("read")
+    assert wait_for(lambda: "Read-only" in write(), DEADLINE_S)
+    answer = server.call("access.check", name="approle:inventory", action="write", path="exports/work")
+    assert not answer["allowed"]
+    host.stop()
 
 
 def test_a_person_logs_in_for_secrets_and_for_git(server, host):

@@ -86,6 +86,32 @@ def test_an_export_acts_as_root_only_on_request_or_for_paths_of_root(member: Nod
     assert user(*wider, "--user", "root") == user(*wider) == (0, 0)
 
 
+def test_a_replacement_makes_a_path_writable_only_on_request(member: Node) -> None:
+    def writable(*arguments: str) -> list[str]:
+        made = json.loads(member.aspen("export", "create", "web", *arguments, "--json"))["export"]
+        return [path["path"] for path in made["paths"] if not path["read_only"]]
+
+    member.sh("mkdir -p files/site/pages files/assets files/logs files/cache")
+    assert writable("files/site/pages", "--read-only") == []
+    assert writable("files/site/pages", "files/assets", "--replace") == []
+    assert writable("files/site/pages", "files/logs:rw", "--replace") == ["files/logs"]
+    assert writable("./files//site/", "files/logs", "files/cache", "--replace") == [
+        "files/logs",
+        "files/cache",
+    ]
+    assert writable(f"{member.mountpoint}/files/site/pages", "files/logs", "--replace") == ["files/logs"]
+
+
+def test_a_line_does_not_adopt_the_mount_of_another_client(member: Node, host: ClientHost) -> None:
+    second = add_client(member, "all", "second")
+    left_over = host.base / "second.client"
+    left_over.write_text(second)
+    host.attach(add_client(member, "all", "first"))
+    attach = "attach", str(host.mountpoint), "--file", str(left_over), "-o", f"state_dir={host.state}"
+    assert f"`umount {host.mountpoint}`" in host.refused(*attach, stdin=second.encode())
+    assert "run it on a member" in host.refused("export", "list")
+
+
 def test_an_export_that_cannot_work_is_refused_with_the_next_step(member: Node) -> None:
     member.sh("mkdir files/there; ln -s there files/link")
     for arguments, advice in {

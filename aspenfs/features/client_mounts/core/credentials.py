@@ -6,6 +6,7 @@ in. How it does so is never a part of the word, since a pasted word must not nam
 """
 
 import hashlib
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 import msgpack
@@ -52,6 +53,29 @@ class ClientCredentials(NamedTuple):
 
     def encode(self) -> str:
         return pasted_text.encode(PREFIX, msgpack.packb(self[:_WORD_FIELDS]))
+
+    def is_same_client(self, other: "ClientCredentials") -> bool:
+        return (self.cluster, self.export, self.client) == (other.cluster, other.export, other.client)
+
+    def with_contact(self, addresses: Iterable[str], authorities: Iterable[bytes]) -> "ClientCredentials":
+        """Returns the credentials with the addresses and the certificates of CAs that a member has sent."""
+        learned = self._replace(fingerprints=tuple(map(fingerprint, authorities)))
+        return learned if self.is_pinned else learned._replace(addresses=tuple(sorted(set(addresses))))
+
+    def outdated_by(self, current: "ClientCredentials") -> str:
+        """Returns why this line may soon find no member, or "". `current` is its `with_contact`."""
+        if set(self.fingerprints).isdisjoint(current.fingerprints):
+            return "the cluster's CA was rotated"
+        is_sample = len(current.addresses) >= ADDRESSES_MAX  # a large cluster sends only some addresses
+        gone = [address for address in self.addresses if address not in current.addresses]
+        return f"no member has the address {gone[0]} any more" if gone and not is_sample else ""
+
+    @property
+    def renewal_command(self) -> str:
+        """The command that prints a new line for this client."""
+        if self.client:
+            return f"aspen client rotate {self.client} --overlap 7d"
+        return f"aspen export line {self.export}"
 
 
 def fingerprint(certificate: bytes) -> bytes:

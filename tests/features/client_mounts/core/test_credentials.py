@@ -6,7 +6,7 @@ import msgpack
 import pytest
 
 from aspenfs import errors
-from aspenfs.features.client_mounts.core.credentials import PREFIX, ClientCredentials, decode
+from aspenfs.features.client_mounts.core.credentials import PREFIX, ClientCredentials, decode, fingerprint
 from aspenfs.host import pasted_text
 
 MADE = ClientCredentials("demo", "builds", "ci-1", "hvs.token", ("a:1", "[::1]:2"), (bytes(range(32)),), True)
@@ -22,6 +22,15 @@ COPIES = {
     "wrapped": "\r\n".join(WRAPPED).encode(),
     "quoted in a mail": "".join(f"> {line}\n" for line in WRAPPED).encode(),
 }
+
+
+def test_a_line_is_outdated_by_a_removed_member_but_not_by_a_new_one() -> None:
+    line = MADE._replace(fingerprints=(fingerprint(b"CA"),), is_pinned=False)
+    assert not line.outdated_by(line.with_contact([*line.addresses, "c:3"], [b"CA", b"next CA"]))
+    assert "a:1" in line.outdated_by(line.with_contact(["[::1]:2", "c:3"], [b"CA"]))
+    assert not line.outdated_by(line.with_contact((f"many:{port}" for port in range(16)), [b"CA"]))
+    pinned = line._replace(is_pinned=True)  # its addresses may be those of a NAT
+    assert not pinned.outdated_by(pinned.with_contact(["c:3"], [b"CA"]))
 
 
 @pytest.mark.parametrize("way", COPIES)
