@@ -78,6 +78,8 @@ class CertificateHost(Protocol):
 
     def is_voter(self, node: int) -> bool: ...
 
+    def name_of(self, node: int) -> str: ...
+
 
 class AuthorityRow(NamedTuple):
     """The row `c/authority`: the CAs that the cluster trusts, which are two during a rotation."""
@@ -524,10 +526,15 @@ class CertificateManager:
             missing = []
             for node, member in sorted(self._cluster.table().items()):
                 if member.state != "removed" and not await self._fulfils(node, condition):
-                    missing.append(str(node))
+                    missing.append(node)
             if not missing:
                 return
-            line = f"waiting for node {', '.join(missing)} {what}"
+            line = f"waiting for {', '.join(map(self._cluster.name_of, missing))} {what}"
+            for node in sorted({*missing} - {self._network.node_id, *self._network.connected()}):
+                name = self._cluster.name_of(node)
+                line += (
+                    f"; {name} is unreachable: start it, or if it is lost, run `aspen member remove {name}`"
+                )
             if line != last_line:
                 progress(line)
                 last_line = line

@@ -71,6 +71,9 @@ class Cluster:
             found[int.from_bytes(key[len(PREFIX) :], "big")] = Row(*fields)
         return found
 
+    def name_of(self, node: int) -> str:
+        return f"n{node}"
+
     def is_voter(self, node: int) -> bool:
         return node in self.voters
 

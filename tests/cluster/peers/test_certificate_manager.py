@@ -282,7 +282,8 @@ async def test_a_rotation_waits_for_a_member_that_is_away_and_goes_on(tmp_path: 
         lines: list[str] = []
         async with trio.open_nursery() as nursery:
             nursery.start_soon(first.certificates.rotate, lines.append)
-            await until(lambda: f"waiting for node {second.id} to trust the new CA" in lines)
+            await until(lambda: any(f"`aspen member remove n{second.id}`" in line for line in lines))
+            assert f"n{second.id} to trust the new CA; " in lines[-1]
             await trio_pause(0.5)
             nursery.cancel_scope.cancel()
         found = read_row(running.cluster.store)
@@ -412,7 +413,7 @@ async def test_a_rotation_that_another_overtakes_gives_way_and_is_resumed_with_t
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(overtaken)
-            await until(lambda: "waiting for node 2 to trust the new CA" in lines)
+            await until(lambda: any("waiting for n2 to trust the new CA" in line for line in lines))
             both = tuple(first.certificates.bundle)
             new = ca.fingerprint(both[-1])
             await cluster.store.txn([], [put(ROW_KEY, AuthorityRow(both, new).pack())])
