@@ -9,6 +9,7 @@ The Debian package holds the same links and files, in Debian's places (`tools/de
 import hashlib
 import os
 import shlex
+import shutil
 import stat
 import sys
 from contextlib import suppress
@@ -23,7 +24,7 @@ from aspenfs.cli.completion import completion_script
 from aspenfs.cli.manual_page import manual_page
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures
 from aspenfs.console.properties import Property, declare
-from aspenfs.host import installed, systemd
+from aspenfs.host import installed, mountpoint, systemd
 
 SYSTEM_FILES: Final = Path(aspenfs.__file__).with_name("system")
 _MARK: Final = "installed by aspen install-system, sha256 "
@@ -39,6 +40,9 @@ LINKS: Final = {
 
 
 UNIT: Final = "usr/local/lib/systemd/system/aspenfs@.service"
+# A running instance whose file has gone is killed by its watchdog. So a removal leaves this copy, which lasts
+# until the next boot or installation.
+LEFT_UNIT: Final = "run/systemd/system/aspenfs@.service"
 GENERATOR: Final = "usr/local/lib/systemd/system-generators/aspenfs-generator"
 ALERTS: Final = "usr/local/share/aspenfs/alerts.yml"
 NEEDRESTART: Final = "etc/needrestart/conf.d/aspenfs-local.conf"
@@ -195,6 +199,7 @@ def _install(root: Path) -> None:
         )
     obstacles = [_link(root / place, installed.program(name)) for place, name in LINKS.items()]
     obstacles += [_write(root / copy.path, copy) for copy in copies()]
+    (root / LEFT_UNIT).unlink(missing_ok=True)
     (root / CONFIGURATION).mkdir(mode=0o755, parents=True, exist_ok=True)
     updatedb.exclude_mounts(root)
     _warn_if_closed()
@@ -326,6 +331,8 @@ def _remove(root: Path) -> None:
             f"{helper} belongs to another installation, {other}: nothing was removed",
             advice=f"{other.with_name('aspen')} install-system --remove",
         )
+    if systemd.is_running(root) and (root / UNIT).exists():
+        shutil.copyfile(root / UNIT, root / LEFT_UNIT)
     for place, name in LINKS.items():
         path = root / place
         if path.is_symlink() and path.readlink() == installed.program(name):
@@ -340,6 +347,8 @@ def _remove(root: Path) -> None:
             else:
                 click.echo(f"left {path}: it was edited, or is not of this command")
     updatedb.exclude_mounts(root, undo=True)
+    for mounted in mountpoint.unprotect_all() if root == Path("/") else ():
+        click.echo(f"{mounted} is still mounted; after unmounting it, run: chattr -i {shlex.quote(mounted)}")
     with suppress(OSError):  # it stays unless it is empty
         (root / CONFIGURATION).rmdir()
 

@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from aspenfs.cli.install_system import remove_local_files
+from aspenfs.cli.install_system import LEFT_UNIT, remove_local_files
 from aspenfs.host import installed, systemd
 
 RESTART_S: Final = 900.0  # longer than `aspen restart` waits by itself; dpkg must not wait for ever
@@ -133,6 +133,7 @@ def main() -> int:
     except OSError as error:  # /usr/local may be read-only
         _say(f"files in /usr/local may hide this package: {error}")
     if systemd.is_running():
+        Path("/", LEFT_UNIT).unlink(missing_ok=True)
         subprocess.call(["systemctl", "daemon-reload"])
     return 0 if restart_mounts(list(node_processes()), [str(installed.program("aspen"))]) else 1
 

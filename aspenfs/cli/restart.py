@@ -13,7 +13,15 @@ from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures, print_json
 from aspenfs.console.properties import Property, declare
 from aspenfs.daemon.keeper_messages import Message
-from aspenfs.daemon.mount_options import FORGET, MountOptions, changed_words, join_options, parse_mount
+from aspenfs.daemon.mount_options import (
+    FORGET,
+    MountOptions,
+    changed_words,
+    join_options,
+    parse_mount,
+    remembered_name,
+    split_options,
+)
 from aspenfs.daemon.state_lock import holder_pid
 from aspenfs.host import installed
 from aspenfs.host.paths import StateDirectory
@@ -73,10 +81,11 @@ def _restart_and_report(directory: StateDirectory, option_lists: tuple[str, ...]
     )
     for warning in warnings:
         click.echo(f"warning: {warning}", err=True)
-    if option_lists and options.unit:
-        click.echo(f"note: {options.unit} starts and reloads with the options in /etc/aspenfs", err=True)
-    elif option_lists and FORGET in options.words:
+    is_all_remembered = all(map(remembered_name, split_options(option_lists)))
+    if option_lists and FORGET in options.words:
         click.echo(f"note: a start with {FORGET} has only the options of its command line", err=True)
+    elif options.unit and not is_all_remembered:
+        click.echo(f"note: {options.unit} starts and reloads with the options in /etc/aspenfs", err=True)
 
 
 def replace_daemon(directory: StateDirectory, option_lists: Sequence[str]) -> tuple[MountOptions, Message]:

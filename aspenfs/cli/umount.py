@@ -5,6 +5,8 @@ It unmounts and then waits for the daemon and its keeper to exit. Otherwise syst
 unmount the state's disk while the daemon is still committing changes and transferring leadership. For other
 mounts umount(8) may not look up the subtype, and then runs no helper.
 
+It also stops the mount unit that `system/aspenfs-generator` writes.
+
 The program is a symlink to `mount.aspen`, which dispatches on the name that it was called by.
 """
 
@@ -18,16 +20,22 @@ from typing import Final
 
 from aspenfs.cli.remount import running_options
 from aspenfs.daemon.state_lock import ENDING_S, NOTICING_S, holder_pid, is_serving
+from aspenfs.host import mountpoint, systemctl, systemd
 from aspenfs.host.paths import StateDirectory
 
 NAME: Final = "umount.fuse.aspen"
 _LOOK_S: Final = 0.02
+_JOBS_LOOK_S: Final = 0.1
+_USERS_S: Final = 600.0  # ends the wait for a unit that is ordered between the service and its mount unit
 
 
 def main(arguments: Sequence[str]) -> int:
     """Runs umount(8), waits for the daemon to exit, and returns umount's exit code. The first argument is the
     resolved mountpoint.
     """
+    is_for_mount_unit = systemd.MOUNT_UNIT_VARIABLE in os.environ
+    if is_for_mount_unit:
+        _wait_for_users_of_service(arguments[0])
     options = running_options(arguments[0]) if arguments and "-N" not in arguments else None
     directory = StateDirectory(Path(options.state_dir)) if options is not None else None
     pid = _last_pid(directory) if directory is not None else None
@@ -40,7 +48,21 @@ def main(arguments: Sequence[str]) -> int:
     code = subprocess.run(command, env=environment, check=False).returncode
     if code == 0 and directory is not None and pid is not None and "-l" not in arguments:
         wait_for_end(directory, pid)
+    if code == 0 and is_for_mount_unit:  # the mount may be older than the release that protects at the start
+        mountpoint.protect(arguments[0])
     return code
+
+
+def _wait_for_users_of_service(path: str) -> None:
+    """Waits until the stopping units with After=aspenfs@INSTANCE.service have stopped.
+
+    systemd orders them against the service alone, but the mount unit stops before the service does.
+    """
+    end_s = time.monotonic() + _USERS_S
+    with suppress(OSError):  # a systemd that does not answer must not keep the mount
+        users = systemctl.related(systemd.service(path), "Before") - {systemd.mount_unit(path)}
+        while users & systemctl.jobs("stop", "restart") and time.monotonic() < end_s:
+            time.sleep(_JOBS_LOOK_S)
 
 
 def _last_pid(directory: StateDirectory) -> int | None:

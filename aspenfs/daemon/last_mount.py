@@ -1,6 +1,7 @@
 """Reads and writes `mount.json` in the state directory, which records how the node was last mounted.
 
-    {"format": 1, "subtree": "/", "mountpoint": "/mnt/aspen", "options": ["acl", "ro"], "unit": ""}
+    {"format": 1, "subtree": "/", "mountpoint": "/mnt/aspen", "options": ["acl", "ro"], "unit": "",
+     "superseded": []}
 
 The daemon writes the file once its mount responds, so an option that makes a mount fail is never remembered.
 The next mount inherits the options that configure the node (`mount_options.REMEMBERED`). The mount commands
@@ -26,6 +27,9 @@ class LastMount(NamedTuple):
     mountpoint: str
     options: tuple[str, ...]  # as `MountOptions.words`
     unit: str  # of systemd, if one ran the daemon
+    # The words in fstab or INSTANCE.conf that mounts ignore (`boot_options.py`); None in the files of
+    # releases up to 0.10.0.
+    superseded: tuple[str, ...] | None = None
 
     @classmethod
     def of(cls, options: MountOptions) -> Self:
@@ -41,7 +45,7 @@ def read(directory: StateDirectory) -> LastMount | None:
     except OSError:
         return None
     with suppress(ValueError, RecursionError):
-        match json.loads(text):
+        match fields := json.loads(text):
             case {
                 "format": 1,
                 "subtree": str(subtree),
@@ -49,7 +53,9 @@ def read(directory: StateDirectory) -> LastMount | None:
                 "unit": str(unit),
                 "options": list(words),
             } if all(isinstance(word, str) for word in words):
-                return LastMount(subtree, mountpoint, tuple(words), unit)
+                listed = fields.get("superseded")
+                superseded = tuple(map(str, listed)) if isinstance(listed, list) else None
+                return LastMount(subtree, mountpoint, tuple(words), unit, superseded)
     raise errors.Corrupt(
         str(directory.last_mount),
         0,

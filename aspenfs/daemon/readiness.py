@@ -38,6 +38,7 @@ class ReadinessReport(TypedDict, total=False):
 class MountCallbacks(NamedTuple):
     """The callbacks by which a node reports the stages of its mount, in the order of the calls."""
 
+    waits_at_boot: Callable[[], bool]  # whether to mount only once the cluster answers (`boot.py`)
     mounted: Callable[[], None]  # the mount answers
     ready: Callable[[ReadinessReport], None]  # not called if the node is unmounted before it is ready
     unmounted: Callable[[], None]  # between the last request and the final clean-up

@@ -8,11 +8,14 @@ import os
 import shlex
 from collections.abc import Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
-from aspenfs.host import conditions, linux
-from aspenfs.host.mount_table import read_mounts
+from aspenfs.host import conditions, linux, systemd
+from aspenfs.host.mount_table import aspen_mounts, read_mounts
 
+# It has a symbolic link to each mountpoint that `protect` has changed. The package's postrm reads it too.
+PROTECTED: Final = Path("/var/lib/aspenfs-mountpoints")
 _NAMES_SHOWN: Final = 3
 _FS_IMMUTABLE_FL: Final = 0x10
 
@@ -39,6 +42,36 @@ def covered_files(path: str, names: Sequence[str]) -> list[conditions.Finding]:
     cause = f"{path} is not empty: the mount covers files that are only on this host ({', '.join(names)})"
     advice = f"unmount, run `mv -T {place} {aside} && mkdir {place}`, mount again, and copy in what you need"
     return [conditions.FILES_COVERED(cause, advice, subject=conditions.HOST)]
+
+
+def protect(path: str) -> None:
+    """Makes the mountpoint of a systemd unit immutable, as far as its file system allows that.
+
+    One with files is left alone: the daemon warns of those, and they must stay movable.
+    """
+    if first_names(path):
+        return
+    with suppress(OSError):
+        set_immutable(path, True)
+        PROTECTED.mkdir(mode=0o755, exist_ok=True)
+        (PROTECTED / systemd.instance(path)).symlink_to(path)
+
+
+def unprotect_all() -> list[str]:
+    """Undoes `protect`, and returns the mountpoints that stay immutable because they are mounted."""
+    mounted = {mount.mountpoint for mount in aspen_mounts()}
+    still_protected = []
+    for link in sorted(PROTECTED.glob("*")):
+        path = os.readlink(link)
+        if path in mounted:
+            still_protected.append(path)
+            continue
+        with suppress(FileNotFoundError):
+            set_immutable(path, False)
+        link.unlink()
+    with suppress(OSError):  # it is missing, or not empty
+        PROTECTED.rmdir()
+    return still_protected
 
 
 def set_immutable(path: str | os.PathLike[str], is_immutable: bool) -> None:

@@ -1,4 +1,4 @@
-"""Detects systemd, and reads and writes the variables in the INSTANCE.conf of its unit.
+"""Detects systemd, names the units of a mount, and reads and writes the variables in their INSTANCE.conf.
 
 `system/aspenfs-generator` reads them by the same rules. It is a shell script, because it runs before the disk
 with Python may be mounted.
@@ -7,10 +7,28 @@ with Python may be mounted.
 import os
 import re
 from pathlib import Path
+from typing import Final
+
+# The generated mount unit has its name in this variable, for the helpers of mount(8) and umount(8).
+MOUNT_UNIT_VARIABLE: Final = "ASPEN_MOUNT_UNIT"
 
 
 def is_running(root: Path = Path("/")) -> bool:
     return (root / "run/systemd/system").exists()
+
+
+def instance(mountpoint: str) -> str:
+    """Returns what `systemd-escape --path` prints, also on a host without systemd."""
+    path = os.fsencode(mountpoint.strip("/"))
+    return re.sub(rb"^\.|[^\w:./]", lambda match: b"\\x%02x" % match[0][0], path).decode().replace("/", "-")
+
+
+def service(mountpoint: str) -> str:
+    return f"aspenfs@{instance(mountpoint)}.service"
+
+
+def mount_unit(mountpoint: str) -> str:
+    return f"{instance(mountpoint)}.mount"
 
 
 def unit_states(configuration: Path) -> set[Path]:

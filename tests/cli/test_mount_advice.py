@@ -26,7 +26,7 @@ def fstab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """An empty one, on a host whose root asks and has the mount helper, and never ran `tools/up`."""
     find = last_mount.find
     monkeypatch.setattr(last_mount, "find", lambda directory: None if directory == USUAL else find(directory))
-    monkeypatch.setattr(mount_advice, "FSTAB", tmp_path / "fstab")
+    monkeypatch.setattr("aspenfs.host.fstab.FILE", tmp_path / "fstab")
     monkeypatch.setattr(mount_advice, "HELPER", Path("/bin/true"))
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     return tmp_path / "fstab"
@@ -76,7 +76,10 @@ def test_the_line_for_fstab_repeats_the_mount_and_waits_for_the_disk_of_the_stat
     directory = StateDirectory(tmp_path / "link")
     line = boot_advice(given(directory, f"create,{ALL}", "demo:/files")).partition("fstab: ")[2]
     spec, mountpoint, _, options, *_ = (field.replace("\\040", " ") for field in line.split())
-    assert parse_mount(spec, mountpoint, [options], environ={}, uid=0) == given(directory, ALL, "demo:/files")
+    last = given(directory, ALL, "demo:/files")
+    assert parse_mount(spec, mountpoint, [options], environ={}, uid=0, last_words=last.words) == last
+    assert "metrics=" not in options, "it would undo a later `aspen restart -o`"
+    assert "metrics=" in boot_advice(given(directory, f"forget_options,{ALL}"))
     for path in (directory.path, '"/srv/my disk/state"'):
         assert f"x-systemd.requires-mounts-for={path}" in options.split(",")
 

@@ -7,8 +7,8 @@ import pytest
 from click.testing import CliRunner
 
 from aspenfs.cli.aspen import aspen
-from aspenfs.cli.setup import unit
 from aspenfs.cli.ticket import warn_of_loopback_names
+from aspenfs.host import systemd
 
 
 @pytest.mark.parametrize(
@@ -49,7 +49,7 @@ def test_a_ticket_that_opens_the_secrets_cannot_last_long(tmp_path):
 
 
 def test_the_instance_is_escaped_as_by_systemd():
-    assert unit.instance("/.a/b-c d/é_1.x") == r"\x2ea-b\x2dc\x20d-\xc3\xa9_1.x"
+    assert systemd.instance("/.a/b-c d/é_1.x") == r"\x2ea-b\x2dc\x20d-\xc3\xa9_1.x"
 
 
 @pytest.mark.parametrize(

@@ -12,15 +12,16 @@ from aspenfs.cli import mount
 from aspenfs.cli.install_system import SYSTEM_FILES
 from aspenfs.daemon.process import exit_code
 from aspenfs.daemon.readiness import watchdog_s
+from aspenfs.host import mountpoint, systemd
 from tests.cli.inputs import Place
 
 UNIT = dict(re.findall(r"^(\w+)=(.*)", (SYSTEM_FILES / "aspenfs@.service").read_text(), re.MULTILINE))
 FINAL = [int(code) for code in UNIT["RestartPreventExitStatus"].split()]
 
 
-def arguments(mountpoint, **configuration):
+def arguments(where, **configuration):
     values = dict(pair.split("=") for pair in UNIT["Environment"].split()) | configuration
-    line = UNIT["ExecStart"].replace("%f", str(mountpoint)).replace("%n", "aspenfs@mnt.service")
+    line = UNIT["ExecStart"].replace("%f", str(where)).replace("%n", "aspenfs@mnt.service")
     return [re.sub(r"\$\{(\w+)\}", lambda found: values[found[1]], word) for word in line.split()[1:]]
 
 
@@ -83,3 +84,66 @@ def test_the_generator_makes_a_unit_wait_for_its_state(tmp_path, text, paths):
     assert re.findall('RequiresMountsFor="(.*)"', made) == paths
     (pattern,) = re.findall(r"EnvironmentFile=-([^\\\n]*)\n", made)
     assert glob.glob(pattern) == [str(file)]
+
+
+def generate(tmp_path, fstab=""):
+    """Runs the generator on a host that has enabled the unit for /mnt/a-b. Returns its three directories."""
+    early, normal, late, wants = (tmp_path / name for name in ("early", "normal", "late", "etc/x.wants"))
+    for folder in (early, normal, late, wants):
+        folder.mkdir(parents=True)
+    (wants / "aspenfs@mnt-a\\x2db.service").symlink_to("elsewhere")
+    (tmp_path / "fstab").write_text(fstab)
+    script = (
+        (SYSTEM_FILES / "aspenfs-generator").read_text().replace("/etc/systemd/system", str(wants.parent))
+    )
+    environ = {"PATH": os.environ["PATH"], "SYSTEMD_FSTAB": str(tmp_path / "fstab")}
+    subprocess.run(["sh", "-c", script, "sh", normal, early, late], env=environ, check=True)
+    return early, normal, late
+
+
+def test_an_enabled_instance_gets_a_mount_unit_that_follows_it(tmp_path):
+    *_, late = generate(tmp_path)
+    unit = dict(re.findall(r"(?m)^(\w+)=(.*)", (late / systemd.mount_unit("/mnt/a-b")).read_text()))
+    assert unit["Where"] == "/mnt/a-b"
+    assert unit["Requires"] == unit["After"] == systemd.service("/mnt/a-b")
+    assert unit["Environment"].startswith(f"{systemd.MOUNT_UNIT_VARIABLE}=")
+
+
+def test_a_bind_mount_is_no_local_file_system_even_without_netdev(tmp_path):
+    fstab = (
+        "demo /mnt/client/ aspen client=/x 0 0\r\n"
+        "#/mnt/a-b/files /srv/comment none bind\n"
+        "/mnt/a-bc /srv/other none bind\n"
+        "/mnt/a-b/files/x /srv/netdev none bind,_netdev 0 0\n"
+        "/mnt/client/files /srv/client none bind,ro 0 0\n"
+        "  /mnt/a-b/files/my\\040site /srv/my\\040site none bind"
+    )
+    early, _, late = generate(tmp_path, fstab)
+    rewritten = {"srv-client.mount", "srv-my\\x20site.mount"}
+    assert {file.name for file in early.glob("*.mount")} == rewritten
+    assert "Before=remote-fs.target" in (early / "srv-client.mount").read_text()
+    assert {file.name for file in (early / "local-fs.target.requires").iterdir()} == rewritten
+    assert {folder.stem for folder in late.glob("*.mount.d")} == {*rewritten, "srv-netdev.mount"}
+
+
+def test_the_mount_unit_fails_with_advice_if_the_service_has_lost_its_mount(place, monkeypatch, capsys):
+    monkeypatch.setenv(systemd.MOUNT_UNIT_VARIABLE, "mnt.mount")
+    assert mount.main(["aspenfs@mnt.service", str(place.mountpoint)]) == mount.ExitCode.MOUNT_FAILED
+    assert "systemctl restart" in capsys.readouterr().err
+
+
+@pytest.mark.needs("mounts")
+def test_only_an_empty_mountpoint_is_protected_and_that_can_be_undone(tmp_path, monkeypatch):
+    monkeypatch.setattr(mountpoint, "PROTECTED", tmp_path / "protected")
+    (empty := tmp_path / "empty").mkdir()
+    (tmp_path / "used/file").mkdir(parents=True)
+    try:
+        for path in (empty, empty, tmp_path / "used"):
+            mountpoint.protect(str(path))
+        (tmp_path / "used/file").rmdir()
+        with pytest.raises(PermissionError):
+            (empty / "stranded").touch()
+    finally:
+        assert mountpoint.unprotect_all() == []
+    empty.rmdir()
+    assert not mountpoint.PROTECTED.exists()

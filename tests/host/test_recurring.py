@@ -32,6 +32,7 @@ EXEMPT = {
         features/client_mounts/service/link:_expire_calls features/etcd/service/supervisor:follow_certificate
         cluster/peers/certificate_manager:_watch_row daemon/process:_ping_watchdog
         chunks/replication/replicator:_sync_streams backup/continuous/process:_listen
+        daemon/boot:_extend_timeout
     """,
     "it fails without a link, a quorum or disk space, which are conditions": """
         cluster/consensus/clock_watch:run cluster/consensus/replication_lag:run cluster/members/reports:run

@@ -37,7 +37,7 @@ from aspenfs.features.secrets.cli.access import read_recipient
 from aspenfs.features.setup.service import choices
 from aspenfs.features.setup.service.choices import Choices
 from aspenfs.features.setup.service.openers import KEY_END, node_of, opener_path
-from aspenfs.host import echo, identity, user_files
+from aspenfs.host import echo, identity, systemd, user_files
 from aspenfs.host.directory_lock import locked_directory
 from aspenfs.host.paths import StateDirectory
 
@@ -273,7 +273,20 @@ class HostSetup:
             self._call_secrets("update", path, recipient=recipient)
             for former in own_paths - {path}:
                 self._call_secrets("delete", former)
+        self._delete_keys_of_other_members(openers)
         return [f"unseal={file}"]
+
+    def _delete_keys_of_other_members(self, openers: Sequence[str]) -> None:
+        """Deletes each former key that is another member's present one, as on a clone of that member.
+
+        Removing this host would not revoke such a key. Other former keys stay for the older backups.
+        """
+        members = self._call("member.list")["members"]
+        other_nodes = {row["id"] for row in members if row["state"] != "removed"} - {self._node}
+        for opener in openers:
+            if node_of(opener) in other_nodes:
+                for key in self._host_files.glob(f"unseal.key.{opener[KEY_END]}.old"):
+                    identity.remove_file(key)
 
     def _arrange_backups(self, shared: dict[str, Any]) -> list[str]:
         """Returns the cluster's recipients of backups. Only a cluster that has none gets a new key."""
@@ -344,7 +357,7 @@ class HostSetup:
                 self._keep_quorum_for_restart()
                 _, report = replace_daemon(self._directory, changes)
                 readiness.print_warnings(report.get("warning", ""))
-            if self._chosen.has_unit and running.unit == unit.name(running.mountpoint):
+            if self._chosen.has_unit and running.unit == systemd.service(running.mountpoint):
                 unit.enable(running.mountpoint)
         if self._chosen.is_demoted:
             self._change_role("promote")

@@ -1,36 +1,25 @@
 """Moves a mounted node under its instance of `aspenfs@.service`."""
 
 import os
-import re
 import subprocess
 from pathlib import Path
 from typing import Final
 
 from aspenfs.cli import umount
 from aspenfs.cli.backup_timer import systemctl
-from aspenfs.cli.mount_advice import FSTAB, fstab_entries
 from aspenfs.console.output import Failure
+from aspenfs.daemon.boot_options import fstab_entries
 from aspenfs.daemon.mount_options import MountOptions, is_for_daemon, is_remembered, join_options
-from aspenfs.host import identity, systemd, user_files
+from aspenfs.host import fstab, identity, systemd, user_files
 from aspenfs.host.paths import ROOT_STATE_DIR, StateDirectory, credentials_directory
 
 _NO_UNIT_ADVICE: Final = "pass --no-unit to skip the systemd unit, and arrange the mount at boot yourself"
 
 
-def instance(mountpoint: str) -> str:
-    """Returns what `systemd-escape --path` prints, also on a host without systemd."""
-    path = os.fsencode(mountpoint.strip("/"))
-    return re.sub(rb"^\.|[^\w:./]", lambda match: b"\\x%02x" % match[0][0], path).decode().replace("/", "-")
-
-
-def name(mountpoint: str) -> str:
-    return f"aspenfs@{instance(mountpoint)}.service"
-
-
 def host_files(mountpoint: str) -> Path:
     """Returns the directory for the host's keys. A copy of the state directory must not include them."""
     chosen = os.environ.get("ASPEN_CONFIGURATION_DIR") or credentials_directory(os.environ, os.geteuid())
-    return Path(chosen, instance(mountpoint)).absolute()
+    return Path(chosen, systemd.instance(mountpoint)).absolute()
 
 
 def check(cluster: str, directory: StateDirectory) -> None:
@@ -42,23 +31,25 @@ def check(cluster: str, directory: StateDirectory) -> None:
     if not systemd.is_running():
         raise Failure("systemd is not running on this host", advice=_NO_UNIT_ADVICE)
     if any(fstab_entries(cluster, directory)):
-        raise Failure(f"{FSTAB} already mounts this node", advice=f"remove that line, or {_NO_UNIT_ADVICE}")
+        raise Failure(
+            f"{fstab.FILE} already mounts this node", advice=f"remove that line, or {_NO_UNIT_ADVICE}"
+        )
     systemctl("cat", "aspenfs@.service", advice="`aspen install-system` installs the unit")
 
 
 def is_enabled(mountpoint: str) -> bool:
     return not subprocess.run(
-        ["systemctl", "--quiet", "is-enabled", name(mountpoint)], check=False
+        ["systemctl", "--quiet", "is-enabled", systemd.service(mountpoint)], check=False
     ).returncode
 
 
 def start(mountpoint: str) -> None:
-    unit = name(mountpoint)
+    unit = systemd.service(mountpoint)
     systemctl("start", unit, advice=f"`journalctl --unit '{unit}'` has the cause; then repeat this command")
 
 
 def enable(mountpoint: str) -> None:
-    systemctl("enable", name(mountpoint))
+    systemctl("enable", systemd.service(mountpoint))
     user_files.sync(Path("/etc/systemd/system/multi-user.target.wants"))  # systemctl does not sync its link
 
 

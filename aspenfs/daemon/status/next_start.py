@@ -6,6 +6,7 @@ The secrets check their unseal file themselves (`access/service/keyholder/auto_u
 import glob
 import os
 import re
+import shlex
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -18,9 +19,9 @@ from aspenfs import errors
 from aspenfs.chunks.bucket import logins
 from aspenfs.chunks.bucket.port import BucketAddress
 from aspenfs.cluster.peers import addresses, settings
-from aspenfs.daemon import last_mount, start_files
-from aspenfs.daemon.mount_options import MountOptions, given_options
-from aspenfs.host import conditions, recurring, systemd
+from aspenfs.daemon import boot_options, last_mount, start_files
+from aspenfs.daemon.mount_options import MountOptions, join_options, parse_mount
+from aspenfs.host import conditions, installed, recurring, systemd
 from aspenfs.host.listeners import is_own_address
 from aspenfs.host.paths import ROOT_STATE_DIR, StateDirectory
 from aspenfs.web.certificate import ReloadingCertificate
@@ -32,15 +33,23 @@ _Finding = tuple[str, str]  # cause and advice
 
 
 class NextStart:
-    """`stores` returns the cluster's object stores. `root` is where /etc and /run are."""
+    """`stores` returns the cluster's object stores, and `level` its feature level. `root` is where systemd's
+    files are.
+    """
 
     def __init__(
-        self, options: MountOptions, stores: Callable[[], Sequence[BucketAddress]], root: Path = Path("/")
+        self,
+        options: MountOptions,
+        stores: Callable[[], Sequence[BucketAddress]],
+        level: Callable[[], int],
+        root: Path = Path("/"),
     ) -> None:
         self._options = options
         self._state = Path(options.state_dir)
         self._stores = stores
+        self._level = level
         self._root = root
+        self._ignored_options: list[_Finding] = []
         self._last: list[_Finding] = []
         self._confirmed: list[_Finding] = []
 
@@ -53,7 +62,14 @@ class NextStart:
         A finding counts when two looks in a row have it, since a renewal replaces one file after the other.
         """
         # These are generators, so their work is done in the thread.
-        checks = self._of_state(), self._of_listeners(), self._of_stores(self._stores()), self._of_boot()
+        checks = (
+            self._of_state(),
+            self._of_installation(self._level()),
+            self._of_listeners(),
+            self._of_stores(self._stores()),
+            self._of_boot_line(),
+            self._of_boot(),
+        )
         findings = await trio.to_thread.run_sync(
             lambda: [finding for check in checks for finding in check], abandon_on_cancel=True
         )
@@ -62,10 +78,14 @@ class NextStart:
         return LOOK_S if findings == self._confirmed else _SOON_S
 
     def warnings(self) -> list[conditions.Finding]:
-        return [
+        at_risk = [
             conditions.NEXT_START_AT_RISK(f"at the next start, {cause}", advice, subject=conditions.HOST)
             for cause, advice in self._confirmed
         ]
+        ignored = [
+            conditions.OPTION_IGNORED(*pair, subject=conditions.HOST) for pair in self._ignored_options
+        ]
+        return at_risk + ignored
 
     def figures(self) -> dict[str, int]:
         return {"next_start_failures": len(self._confirmed)}
@@ -84,6 +104,48 @@ class NextStart:
                 "the options would be lost: they are missing from mount.json",
                 "check its disk; then `aspen restart`",
             )
+
+    def _of_installation(self, level: int) -> Iterator[_Finding]:
+        highest_level = installed.highest_level()
+        if highest_level is not None and highest_level < level:
+            yield (
+                f"as at a boot, the node would not mount: its state has feature level {level}, but the "
+                f"installed release supports only level {highest_level}",
+                f"install release {installed.release()} or a newer one again",
+            )
+
+    def _of_boot_line(self) -> Iterator[_Finding]:
+        """Compares fstab or INSTANCE.conf with the remembered options. It also notes the ignored words."""
+        options = self._options
+        directory = StateDirectory(self._state)
+        last = last_mount.find(directory)
+        line = boot_options.find(options.name, directory, options.mountpoint)
+        if last is None or line is None:
+            self._ignored_options = []
+            return
+        ignored_options = []
+        for difference in boot_options.differences(last, line.words):
+            in_line = join_options(difference.in_line)
+            in_force = join_options(difference.in_force) or "no such option"
+            cause = f"{line.file} has {in_line}, but the node runs with {in_force}"
+            advice = f"delete it in that file, or adopt it with `aspen restart -o {shlex.quote(in_line)}`"
+            if difference.is_superseded:
+                ignored_options.append((f"{cause}, and keeps that at the next start", advice))
+            else:
+                yield f"an option would change: {cause}", advice
+        self._ignored_options = ignored_options
+        words = boot_options.without(line.words, boot_options.superseded(last, line.words))
+        try:
+            parse_mount(
+                options.name,
+                options.mountpoint,
+                [join_options(words)],
+                environ=os.environ,
+                uid=os.geteuid(),
+                last_words=last.options,
+            )
+        except errors.InvalidArgument as error:
+            yield f"the node would not mount: {error}", f"correct {line.file}"
 
     def _of_listeners(self) -> Iterator[_Finding]:
         wanted = {name: getattr(self._options, name) for name in ("listen", "http", "etcd", "metrics")}
@@ -124,11 +186,6 @@ class NextStart:
         if unit is not None:
             if not any(etc.glob(f"systemd/system/*/{glob.escape(unit)}")):
                 yield f"a boot may not mount the node: {unit} is not enabled", f"systemctl enable '{unit}'"
-            file = etc / "aspenfs" / f"{unit.partition('@')[2].removesuffix('.service')}.conf"
-            try:
-                given_options([systemd.read_variables(file).get("ASPEN_OPTIONS", "rw")])
-            except errors.InvalidArgument as error:
-                yield f"the node would not mount: {error}", f"correct {file}"
         elif self._state == ROOT_STATE_DIR and not self._options.foreground:  # the host's node, not a trial
             if not self._options.mountpoint:
                 yield "a boot would not start the node", "have a service run `aspen serve --no-mount`"

@@ -18,6 +18,7 @@ from aspenfs.features.secrets.service.renewer import CertificateRenewer
 from aspenfs.host import identity
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.system import SystemClock, SystemEntropy
+from aspenfs.state_machine import levels
 from aspenfs.state_machine.memory_store import MemoryStore
 from aspenfs.web.certificate import ReloadingCertificate
 from tests.support.secrets.cores import Secrets
@@ -52,16 +53,17 @@ async def test_whatever_the_next_start_would_lack_is_named(tmp_path):
     identity.write(tmp_path, identity.NodeIdentity(bytes(16), "demo", 1))
     last_mount.write(StateDirectory(tmp_path), last_mount.LastMount.of(options))
     link = f"etc/systemd/system/multi-user.target.wants/{options.unit}"
-    for folder in ("run/systemd/system", "etc/aspenfs", link):
+    for folder in ("run/systemd/system", link):
         (tmp_path / folder).mkdir(parents=True)
-    ahead = NextStart(options, lambda: [Mock()], tmp_path)
+    level = Mock(return_value=levels.KNOWN)
+    ahead = NextStart(options, lambda: [Mock()], level, tmp_path)
     faults = {
         "web.key: No such file": (tmp_path / "web.key").unlink,
         "peer.json": (tmp_path / "peer.json").touch,
         "logins.json": (tmp_path / "logins.json").touch,
         "mount.json": (tmp_path / "mount.json").unlink,
         "is not enabled": (tmp_path / link).rmdir,
-        "nosiud": lambda: (tmp_path / "etc/aspenfs/mnt.conf").write_text('ASPEN_OPTIONS="nosiud"\n'),
+        f"supports only level {levels.KNOWN}": lambda: level.configure_mock(return_value=levels.KNOWN + 1),
     }
     with patch.dict("os.environ", clear=True):
         for count, (words, cause) in enumerate(faults.items()):
@@ -146,7 +148,7 @@ async def test_long_lived_tokens_and_issuers_are_counted_without_their_names():
 
 @in_trio
 async def test_a_missing_address_for_metrics_is_named(tmp_path):
-    ahead = NextStart(replace(with_https(tmp_path), metrics="[::1]:9420"), tuple, tmp_path)
+    ahead = NextStart(replace(with_https(tmp_path), metrics="[::1]:9420"), tuple, int, tmp_path)
     with patch("aspenfs.daemon.status.next_start.is_own_address", "::1".__ne__):
         await ahead.look()
         await ahead.look()

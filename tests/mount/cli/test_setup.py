@@ -5,9 +5,11 @@ import json
 import re
 import shutil
 import sys
+from pathlib import Path
 
 import pytest
 
+from aspenfs.host import systemd
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.mounting import read_pid
 from tests.support.mount.networks import HostNetwork
@@ -112,6 +114,20 @@ def test_a_revoked_key_is_not_made_an_opener_again(hosts):
 
 
 @long_only
+def test_a_clone_keeps_no_key_of_the_member_that_it_was_made_from(hosts):
+    a, b = hosts
+    key = Path(finish(a, "setup", "demo")["unseal_file"])
+    cloned = b.base / systemd.instance(str(b.mountpoint))
+    shutil.copytree(key.parent, cloned)
+    (cloned / "unseal.key.00000000.old").write_text("the key of an older backup")
+    finish(b, "join", hosts.ticket("--setup"))
+    assert sorted(file.name for file in cloned.glob("unseal.key*")) == [
+        "unseal.key",
+        "unseal.key.00000000.old",
+    ]
+    assert (cloned / "unseal.key").read_text() != key.read_text()
+
+
 def test_no_key_unseals_after_a_renamed_host_gives_its_own_up_and_lets_another_join(hosts):
     a, b = hosts
     finish(a, "setup", "demo")

@@ -224,6 +224,8 @@ def test_second_daemon_on_a_state_directory_is_refused_with_the_pid_of_the_first
     assert f"in use by the daemon with pid {own_mount.pid}" in done.stderr
     assert not unmounted.is_mounted()
     assert read_pid(own_mount.state / "daemon.pid") == own_mount.pid
+    done = mount_aspen(own_mount, "demo:/files", str(unmounted.mountpoint), "-o", options)
+    assert f"mount --bind {own_mount.mountpoint}/files {unmounted.mountpoint}" in done.stderr
     (own_mount.mountpoint / "files" / "f").write_bytes(b"undisturbed")
 
 

@@ -98,7 +98,9 @@ class AutoUnseal:
         await self._settled.wait()
         if problem := self.problem():
             return f"{problem.cause}: {problem.advice}"
-        return "" if self._has_majority else f"{_NO_MAJORITY}: the secrets are unsealed, but reads need one"
+        # A mount that has waited for its quorum at a boot asks long after the attempt.
+        has_majority = self._has_majority or self._store.is_current()
+        return "" if has_majority else f"{_NO_MAJORITY}: the secrets are unsealed, but reads need one"
 
     def problem(self) -> ClusterProblem | None:
         if not self._seal.file_failure or self._seal.is_open:

@@ -46,6 +46,9 @@ class Host:
         await self.seal.add_opener("boot", str(identity(text).recipient))
         await self.seal.seal()
 
+    def is_current(self):
+        return trio.current_time() >= self.majority_at_s
+
     async def barrier(self):
         if trio.current_time() < self.majority_at_s:
             await trio.sleep(1)
@@ -75,6 +78,8 @@ def test_the_mount_is_ready_with_open_secrets_and_waits_30_s_for_a_majority(run,
         assert trio.current_time() == pytest.approx(ready_at_s, abs=1.2)
         assert ("no quorum" in warning) == (majority_at_s > ready_at_s)
         assert host.unseal.problem() is None
+        await trio.sleep(majority_at_s)
+        assert await host.unseal.ready() == "", "a boot asks only once it has a quorum"
 
     run(case)
 

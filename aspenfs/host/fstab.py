@@ -1,0 +1,36 @@
+"""Reads the lines of fstab(5), and escapes the fields of new ones."""
+
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+FILE: Final = Path("/etc/fstab")
+
+
+class Line(NamedTuple):
+    spec: str
+    mountpoint: str
+    fs_type: str
+    options: str
+
+
+def escaped(field: str) -> str:
+    """Escapes a field, with octal codes for whitespace, backslash and "#"."""
+    return "".join(f"\\{ord(char):03o}" if char in " \t\n\\#" else char for char in field)
+
+
+def _unescaped(field: str) -> str:
+    return re.sub(r"\\([0-3][0-7]{2})", lambda match: chr(int(match[1], 8)), field)
+
+
+def lines() -> Iterator[Line]:
+    """Yields the lines that mount something; none if the file is unreadable."""
+    try:
+        text = os.fsdecode(FILE.read_bytes())
+    except OSError:
+        return
+    for fields in map(str.split, text.splitlines()):
+        if len(fields) >= len(Line._fields) and not fields[0].startswith("#"):
+            yield Line(*map(_unescaped, fields[: len(Line._fields)]))
