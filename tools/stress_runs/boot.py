@@ -4,6 +4,7 @@
     tools/stress boot --shell                 a root shell on a fresh host, to try the manual
     tools/stress boot --wait                  the same host without a shell; prints how to enter it
     tools/stress boot --hosts                 the four fresh hosts of the step `production`, to try that page
+    tools/stress boot --release trixie        the checks with the package, on the systemd of another Debian
 
 The host is a container with a private network; this machine's system is not changed. Needs root, FUSE, and
 Debian with the packages systemd-container and debootstrap. docs/dev/testing.md is the manual.
@@ -15,14 +16,16 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
 
 from aspenfs.limits import UNSEAL_MAJORITY_S
-from tests.support.waiting import wait_for
 from tools.harness.dispatch import ROOT
-from tools.stress_runs import production
+from tools.stress_runs import production, reboots
 from tools.stress_runs.container import BOOT_S, Container, add_root_arguments, prepare_root
 
 UNIT = "aspenfs@mnt-aspen.service"
@@ -34,8 +37,7 @@ PATIENCE_S = 90.0
 # It reads its secret once, as its own user, and writes to the mount while it is stopped.
 APP = f"""
 [Unit]
-Requires={{needs}}
-After={{needs}}
+{{dependency}}
 [Service]
 User=www-data
 RuntimeDirectory=app
@@ -53,6 +55,11 @@ ExecStart=sh -ec 'exec 3> held; flock 3; while :; do echo line >&3; ls > /dev/nu
 """
 SLOW_DISK = "[Unit]\nDefaultDependencies=no\n[Service]\nType=oneshot\nExecStart=sleep 15\n"
 LATE_DISK = "/disk /srv/late none bind,nofail,x-systemd.requires=slow-disk.service 0 0\n"
+# A folder is bound as it would be from NFS, and as from a local disk.
+BINDS = """
+/mnt/aspen/files/app /srv/app none bind,_netdev 0 0
+/mnt/aspen/files/app /srv/habit none bind 0 0
+"""
 HOOK = "#!/bin/sh -e\nid -un > /mnt/aspen/files/app/hooked\n"
 
 SET_UP = """
@@ -72,24 +79,29 @@ umount /mnt/aspen
 
 
 class Host:
-    """The container, with a node in `state` and a service that needs the unit `needs`."""
+    """The container, with a node in `state` and a service that needs the unit `needs`.
 
-    def __init__(self, box: Container, needs: str, state: str = "") -> None:
+    The service names that unit if `names_unit`, and otherwise only the path.
+    """
+
+    def __init__(self, box: Container, needs: str, state: str = "", *, names_unit: bool = True) -> None:
         self.box, self.needs, self.state = box, needs, state or "/var/lib/aspenfs"
         if state:
             box.write("/etc/systemd/system/slow-disk.service", SLOW_DISK)
             box.write("/etc/fstab", LATE_DISK)
             box.sh("mkdir /disk /srv/late; mount --bind /disk /srv/late")
         self.printed = self.sh(SET_UP.format(more=f"--state-dir {state}" if state else ""))
-        box.write("/etc/systemd/system/app.service", APP.format(needs=needs))
+        dependency = (
+            f"Requires={needs}\nAfter={needs}" if names_unit else "RequiresMountsFor=/mnt/aspen/files"
+        )
+        box.write("/etc/systemd/system/app.service", APP.format(dependency=dependency))
         box.sh("systemctl enable app")
 
     def sh(self, script: str, *, check: bool = True) -> str:
         return self.box.sh(f"export ASPEN_STATE_DIR={self.state}\n{script}", check=check)
 
     def wait_until(self, script: str) -> None:
-        if not wait_for(lambda: self.sh(f"{script} && echo yes", check=False).endswith("yes"), PATIENCE_S):
-            self.sh(script)
+        self.box.wait_until(f"export ASPEN_STATE_DIR={self.state}\n{script}", PATIENCE_S)
 
     def check_serves(self) -> None:
         """The service has its secret, and all options hold."""
@@ -147,8 +159,8 @@ class Host:
         assert not re.search("Failed unmounting .*(/srv|/mnt)", journal.replace(str(ROOT), "")), journal
 
 
-def with_unit(box: Container) -> Host:
-    host = Host(box, UNIT)
+def with_unit(box: Container, *, names_unit: bool = True) -> Host:
+    host = Host(box, UNIT, names_unit=names_unit)
     host.sh('systemctl enable --now "aspenfs@$(systemd-escape --path /mnt/aspen)"; systemctl start app')
     return host
 
@@ -166,6 +178,63 @@ def unit(box: Container) -> None:
     assert host.sh("cat /mnt/aspen/files/note") == "kept"
     host.sh(f"systemctl stop {UNIT}")
     assert f"systemctl start {UNIT}" in host.sh("aspen status", check=False)
+
+
+def binds(box: Container) -> None:
+    """RequiresMountsFor= and bind mounts through a boot, a restart, a killed keeper and a stop"""
+    host = with_unit(box, names_unit=False)
+    box.write("/etc/fstab", BINDS)
+    box.sh("mkdir /srv/app /srv/habit /srv/hand; systemctl daemon-reload; mount -a")
+
+    def check_bound() -> None:
+        host.wait_until("systemctl is-active app srv-app.mount srv-habit.mount >/dev/null")
+        host.wait_until("[ $(cat /srv/app/log /srv/habit/log | grep -c stopped) -ge 2 ]")
+        host.check_serves()
+
+    host.check_shutdown()
+    check_bound()
+    assert "ordering cycle" not in box.console.read_text(errors="replace") + box.sh("journalctl --boot")
+    box.sh("systemctl is-active local-fs.target")
+    host.check_restarts("KILL")
+    check_bound()
+    box.sh(f"mount --bind /mnt/aspen/files/app /srv/hand; cd /srv/app; systemctl restart {UNIT}")
+    check_bound()
+    follow_advice(host, "/srv/hand")
+    box.sh("grep stopped /srv/hand/log; umount /srv/hand")
+
+    box.sh(f"systemctl stop {UNIT}; ! mkdir /mnt/aspen/files")
+    host.check_ended()
+    box.sh(f"systemctl start {UNIT}")
+    follow_advice(host, "app.service", "srv-app.mount", "srv-habit.mount")
+    check_bound()
+
+
+def follow_advice(host: Host, *names: str) -> None:
+    """Waits until the status names just these units or paths as down, and runs its commands."""
+
+    def find_down() -> list[dict[str, str]]:
+        conditions = json.loads(host.sh("aspen status --json"))["conditions"]
+        return [condition for condition in conditions if condition["name"] == "unit_down"]
+
+    host.wait_until(f"aspen status | grep -F {names[0]}")
+    down = find_down()
+    assert sorted(condition["cause"].split()[0] for condition in down) == sorted(names), down
+    for condition in down:
+        host.sh(condition["advice"])
+    host.wait_until("! aspen status --json | grep -q unit_down")
+
+
+def options(box: Container) -> None:
+    """an option that `aspen restart` changes stays so, although INSTANCE.conf has the former value"""
+    box.write(CONFIGURATION, "ASPEN_OPTIONS=noatime,metrics=127.0.0.1:9420\n")
+    host = with_unit(box)
+    host.sh(f"aspen restart -o metrics=127.0.0.1:9421; systemctl reload {UNIT}")
+    box.reboot()
+    host.sh("curl -sf 127.0.0.1:9421/metrics; ! curl -s 127.0.0.1:9420; findmnt -O noatime /mnt/aspen")
+    host.wait_until(f"aspen status | grep '{CONFIGURATION} has metrics=127.0.0.1:9420'")
+    host.sh(f"sed -i s/9420/9422/ {CONFIGURATION}")
+    box.reboot()
+    host.sh("curl -sf 127.0.0.1:9422/metrics")
 
 
 def habits(box: Container) -> None:
@@ -285,7 +354,11 @@ def fstab(box: Container) -> None:
     host = Host(box, "mnt-aspen.mount", "/srv/late/state")
     line = host.printed.partition("in /etc/fstab: ")[2].splitlines()[0]
     box.write("/etc/fstab", f"{line}\n{LATE_DISK}")
-    host.sh(f"rm {host.state}/mount.json")  # the line alone must do
+    assert "http=" not in line
+    box.write("/etc/fstab", f"{line.replace('nofail', 'nofail,http=127.0.0.1:8201')}\n{LATE_DISK}")
+    box.reboot()
+    host.sh("curl -s 127.0.0.1:8201; aspen restart -o http=127.0.0.1:8200")
+    host.sh("mount -o remount,noexec /mnt/aspen")
     box.reboot()
     host.check_serves()
     host.check_shutdown()
@@ -294,6 +367,7 @@ def fstab(box: Container) -> None:
     host.check_stays(f"kill -KILL $(cat {host.state}/daemon.pid)")
     host.sh("systemctl stop holder app; umount /mnt/aspen")
     host.check_ended()
+    host.sh("mkdir /mnt/aspen/ordinary; rmdir /mnt/aspen/ordinary")
     host.sh(f"systemctl start mnt-aspen.mount; cd {host.state}; kill -KILL $(cat keeper.pid daemon.pid)")
     host.wait_until("{ aspen status || true; } | grep -q 'start one: mount /mnt/aspen$'")
     assert host.sh(f"mount /mnt/aspen 2>/dev/null; cat {SECRET}") == "hunter2"
@@ -304,17 +378,26 @@ def fstab(box: Container) -> None:
 
 
 def minority(box: Container) -> None:
-    """without a majority the boot goes on after 30 s, and the secret is there once the majority is"""
+    """a boot without a majority admits logins, and its services start once the majority is there"""
     host = with_unit(box)
+    box.write("/etc/fstab", BINDS)
     second = "--state-dir /srv/second --listen 127.0.0.1:7421 --name second"
     host.sh(f"aspen ticket create -q | aspen join - /mnt/second {second}; umount /mnt/second")
-    box.reboot()
-    began, ready = (int(box.show(UNIT, f"{at}TimestampMonotonic")) for at in ("InactiveExit", "ActiveEnter"))
-    assert UNSEAL_MAJORITY_S <= (ready - began) / 1e6 < UNSEAL_MAJORITY_S + PATIENCE_S
-    assert box.show(UNIT, "ActiveState") == "active"
-    host.sh("mount -t aspen -o state_dir=/srv/second demo /mnt/second; systemctl restart app")
-    assert host.sh("cat /run/app/password") == "hunter2"
+    mount_second = "mount -t aspen -o state_dir=/srv/second demo /mnt/second"
+    box.power_off()
+    box.power_on()
+    box.wait_until("systemctl is-active systemd-user-sessions && [ ! -e /run/nologin ]")
+    time.sleep(UNSEAL_MAJORITY_S + 5)
+    box.sh("! findmnt /mnt/aspen; ! systemctl is-active app remote-fs.target", during_boot=True)
+    assert "quorum" in box.sh("! aspen status", during_boot=True)
+    box.sh(mount_second, during_boot=True)
+    assert host.sh("cat /run/app/password; mountpoint -q /srv/app; mountpoint -q /srv/habit") == "hunter2"
     assert "user:www-data:rw-" in host.sh("getfacl /mnt/second/files/closed")
+    assert box.show(UNIT, "NRestarts") == "0"
+
+    # After the boot, a start waits for only 30 s.
+    host.sh(f"systemctl stop {UNIT}; umount /mnt/second; systemctl start {UNIT}; {mount_second}")
+    follow_advice(host, "app.service", "srv-app.mount", "srv-habit.mount")
 
 
 def disasters(box: Container) -> None:
@@ -391,13 +474,16 @@ def full_disk(box: Container) -> None:
 STEPS: dict[str, Callable[[Container], None]] = {
     step.__name__: step
     for step in (
-        *(unit, takeover, confined, watchdog, mistakes),
+        *(unit, binds, options, takeover, confined, watchdog, mistakes),
         *(habits, late_unit, fstab, minority, disasters, full_disk),
     )
 }
 
 
-ABOUT = {name: step.__doc__ for name, step in {"production": production.check, **STEPS}.items()}
+ABOUT = {
+    name: step.__doc__
+    for name, step in {"production": production.check, **STEPS, "reboots": reboots.check}.items()
+}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -407,6 +493,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     way.add_argument("--shell", action="store_true", help="a shell there; `reboot` works, `exit` ends it all")
     way.add_argument("--wait", action="store_true", help="keep the host running until SIGINT or SIGTERM")
     way.add_argument("--hosts", action="store_true", help="likewise four hosts; SIGUSR1 cuts their power")
+    parser.add_argument(
+        "--release", metavar="CODENAME", help="install the package on that Debian, such as trixie"
+    )
+    parser.add_argument("--seed", type=int, default=1, help="of the step `reboots`")
+    parser.add_argument("--reboots", type=int, default=10, metavar="N", help="how many that step makes")
+    parser.add_argument(
+        "--gap", type=float, default=180, metavar="S", help="the longest gap between two hosts"
+    )
     add_root_arguments(parser, "boot-root")
 
 
@@ -417,14 +511,23 @@ def names(text: str) -> list[str]:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    prepare_root(arguments)
+    if arguments.release and arguments.root == arguments.parser.get_default("root"):
+        arguments.root = Path(f"{arguments.root}-{arguments.release}")
+    prepare_root(arguments, suite=arguments.release)
+    with tempfile.TemporaryDirectory(prefix="aspen-boot-") as scratch:
+        packages = reboots.PackagedRoots(arguments.root, Path(scratch), is_foreign=bool(arguments.release))
+        # The checkout's environment needs this machine's Python, which another Debian lacks.
+        return run_on(packages.with_checkout() if arguments.release else arguments.root, packages, arguments)
+
+
+def run_on(root: Path, packages: reboots.PackagedRoots, arguments: argparse.Namespace) -> int:
     if arguments.hosts:
-        with production.hosts(arguments.root) as boxes, suppress(KeyboardInterrupt):
+        with production.hosts(root) as boxes, suppress(KeyboardInterrupt):
             production.visit(boxes)
         return 0
     if arguments.shell or arguments.wait:
         with closing(Container()) as box, suppress(KeyboardInterrupt):
-            box.install(arguments.root)
+            box.install(root)
             box.boot()
             visit(box, has_shell=arguments.shell)
         return 0
@@ -432,11 +535,15 @@ def run(arguments: argparse.Namespace) -> int:
         print(f"{name}: {ABOUT[name]}", flush=True)
         began = time.monotonic()
         if name == "production":
-            with production.hosts(arguments.root) as boxes:
+            with production.hosts(root) as boxes:
                 is_passed = passes(name, production.check, *boxes)
+        elif name == "reboots":
+            plan = reboots.Plan(arguments.seed, arguments.reboots, arguments.gap)
+            with production.hosts(packages.with_last_release(), "abc") as boxes:
+                is_passed = passes(name, partial(reboots.check, plan), *boxes)
         else:
             with closing(Container()) as box:
-                box.install(arguments.root)
+                box.install(root)
                 box.boot()
                 is_passed = passes(name, STEPS[name], box)
         if not is_passed:
@@ -452,7 +559,7 @@ def passes(name: str, step: Callable[..., None], *boxes: Container) -> bool:
         sys.excepthook(*sys.exc_info())
         for box in boxes:
             if box.is_running:
-                print(box.sh("journalctl --no-pager --lines=40", check=False))
+                print(box.sh("journalctl --no-pager --lines=40", check=False, during_boot=True))
         print(f"FINDING in the step {name}")
         return False
     return True

@@ -38,7 +38,10 @@ def run_in(root: Path, script: str) -> str:
     ).strip()
 
 
-def put_checkout(root: Path) -> None:
-    """Replaces CHECKOUT by a copy of this checkout."""
+def put_checkout(root: Path, source: Path | None = None) -> None:
+    """Replaces CHECKOUT by a copy of `source`, or of this checkout."""
     shutil.rmtree(root / CHECKOUT[1:], ignore_errors=True)
-    copy_checkout(root / CHECKOUT[1:])
+    if source is None:
+        copy_checkout(root / CHECKOUT[1:])
+    else:
+        shutil.copytree(source, root / CHECKOUT[1:], symlinks=True)

@@ -16,6 +16,7 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
+from aspenfs.host.mountpoint import set_immutable
 from tests.support.mount.mounting import BIN, ROOT, alive
 from tests.support.waiting import wait_for
 
@@ -95,6 +96,9 @@ class Container:
         subprocess.run(["cp", "-a", "--reflink=auto", str(pristine), str(self.root)], check=True)
 
     def _remove_files(self) -> None:
+        for mountpoint in [*self.root.glob("mnt/*"), *self.root.glob("srv/*")]:
+            with suppress(OSError):
+                set_immutable(mountpoint, False)
         shutil.rmtree(self.base)
 
     def install(self, pristine: Path) -> None:
@@ -225,10 +229,13 @@ class Container:
 
     # --- commands ---
 
-    def sh(self, script: str, *, check: bool = True) -> str:
-        """What bash prints there, as root, with stderr."""
+    def sh(self, script: str, *, check: bool = True, during_boot: bool = False) -> str:
+        """What bash prints there, as root, with stderr. Unless `during_boot`, the boot ends first."""
+        enter = [str(self.enter)]
+        if during_boot:
+            enter = ["nsenter", "--all", f"--target={self.pid}", "env", "-i", "HOME=/root", f"PATH={PATH}"]
         done = subprocess.run(
-            [str(self.enter), "bash", "-ec", script],
+            [*enter, "bash", "-ec", script],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -238,6 +245,17 @@ class Container:
         )
         assert not check or done.returncode == 0, f"exit {done.returncode}: {script.strip()}\n{done.stdout}"
         return done.stdout.strip()
+
+    def wait_until(self, script: str, patience_s: float = BOOT_S) -> None:
+        """Repeats a script until it succeeds, also during the boot."""
+
+        def succeeds() -> bool:
+            return self.sh(f"{script} && echo yes || sleep 0.5", check=False, during_boot=True).endswith(
+                "yes"
+            )
+
+        if not wait_for(succeeds, patience_s):
+            self.sh(script, during_boot=True)
 
     def show(self, unit: str, name: str) -> str:
         """A property of a unit."""

@@ -13,6 +13,7 @@ import time
 from contextlib import closing
 from pathlib import Path
 
+from tests.support import history
 from tests.support.mount.mounting import BIN, ROOT
 from tests.support.waiting import wait_for
 from tools.stress_runs.chroot import CHECKOUT, put_checkout, run_in
@@ -184,14 +185,17 @@ def failed_restart(host: Host) -> None:
 
 
 def remove(host: Host) -> None:
-    """removal leaves the mount running and the data in place"""
+    """removal leaves the mount running and the data in place; purging frees the mountpoint"""
+    host.box.write(f"/run/systemd/system/{UNIT}.d/sooner.conf", "[Service]\nWatchdogSec=10s\n")
+    host.sh(f"systemctl daemon-reload; systemctl restart {UNIT}")
     said = host.apt("remove aspenfs")
     assert "/var/lib/aspenfs" in said
     assert "/mnt/aspen" in said
     assert host.sh("command -v aspen mount.aspen", check=False) == ""
-    assert host.sh("cat /mnt/aspen/files/note") == "kept"
-    host.sh(f"systemctl stop {UNIT}")
+    assert host.sh(f"sleep 25; systemctl is-active -q {UNIT}; cat /mnt/aspen/files/note") == "kept"
+    host.sh(f"systemctl stop {UNIT}; ! touch /mnt/aspen/stranded")
     host.apt("purge aspenfs")
+    host.sh("rmdir /mnt/aspen; mkdir /mnt/aspen")
     host.sh("[ ! -e /usr/lib/aspenfs ]; ls /var/lib/aspenfs/*; ! findmnt /mnt/aspen")
     host.sh(f"[ ! -d /home/ann ] || ls {ANNS_STATE}/*")
     assert host.sh("dpkg --verify plocate") == ""
@@ -225,19 +229,30 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_root_arguments(parser, "package-root")
 
 
-def build(revision: int, directory: str, other_root: Path | None) -> Path:
-    """Builds on this machine, or in a copy of `other_root` that is kept with its compiler and libraries."""
+def build(revision: int, directory: str, other_root: Path | None, source: Path | None = None) -> Path:
+    """Builds on this machine, or in a copy of `other_root` that is kept with its compiler and libraries.
+
+    `source` is another tree than this checkout.
+    """
     options = ["--revision", str(revision), *([] if shutil.which("lintian") else ["--uncompressed"])]
     if other_root is None:
-        command = [ROOT / "tools/package", *options, "--output", directory]
+        command = [(source or ROOT) / "tools/package", *options, "--output", directory]
         return Path(subprocess.check_output(command, text=True).strip())
     builder = Path(f"{other_root}-builder")
     if not builder.exists():
         subprocess.run(["cp", "-aT", other_root, f"{builder}.new"], check=True)
         Path(f"{builder}.new").rename(builder)
-    put_checkout(builder)
+    put_checkout(builder, source)
     package = run_in(builder, f"{CHECKOUT}/tools/package {' '.join(options)}")
     return Path(shutil.move(builder / package[1:], directory))
+
+
+def build_release(release: str, directory: str, other_root: Path | None) -> Path:
+    """Builds the package of a released commit, like `build`."""
+    with tempfile.TemporaryDirectory(prefix="aspen-release-") as source:
+        archive = subprocess.check_output(["git", "archive", history.COMMITS[release], ":!tests"], cwd=ROOT)
+        subprocess.run(["tar", "-x", "--no-same-owner"], input=archive, cwd=source, check=True)
+        return build(1, directory, other_root, Path(source))
 
 
 def take_steps(box: Container, steps: list) -> None:

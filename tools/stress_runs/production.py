@@ -15,8 +15,7 @@ from pathlib import Path
 from tests.support.mount.mounting import ROOT
 from tests.support.mount.networks import HostNetwork
 from tests.support.object_store.locked import store_on_bridge
-from tests.support.waiting import wait_for
-from tools.stress_runs.container import BOOT_S, Container
+from tools.stress_runs.container import Container
 
 COMMANDS_MAX = 12
 UNIT = "aspenfs@mnt-aspen.service"
@@ -70,13 +69,13 @@ class DiskHost(Container):
 
 
 @contextmanager
-def hosts(pristine: Path) -> Iterator[list[DiskHost]]:
-    """Boots the hosts a to d, with aspenfs installed, on a network that has an S3 store and no way out."""
+def hosts(pristine: Path, names: str = "abcd") -> Iterator[list[DiskHost]]:
+    """Boots a host for each letter, with aspenfs installed, on a network with an S3 store and no way out."""
     with ExitStack() as stack:
-        network, boxes = stack.enter_context(closing(HostNetwork(4))), []
+        network, boxes = stack.enter_context(closing(HostNetwork(len(names)))), []
         store = stack.enter_context(store_on_bridge(network))
         variables = shlex.join(f"{name}={value}" for name, value in store.environment.items())
-        for name, place in zip("abcd", network.hosts.values(), strict=True):
+        for name, place in zip(names, network.hosts.values(), strict=True):
             boxes.append(box := stack.enter_context(closing(DiskHost(name, f"/proc/{place.pid}/ns/net"))))
             box.install(pristine)
             box.write("/etc/resolv.conf", "")
@@ -137,16 +136,12 @@ def check(a: DiskHost, b: DiskHost, c: DiskHost, d: DiskHost) -> None:
         print(f"    {box.name}# {command}\n" + re.sub("(?m)^", "    ", screen[-1]))
         return screen[-1]
 
-    def wait_until(box: DiskHost, script: str) -> None:
-        wait_for(lambda: box.sh(f"{script} && echo yes || sleep 2", check=False).endswith("yes"), BOOT_S)
-        box.sh(script)
-
     typed = commands("Set up three hosts")
     assert len(typed) <= COMMANDS_MAX
     for name, command in typed:
         type_on(by_name[name], command)
     for name, command in commands("Check the result"):
-        wait_until(by_name[name], command)
+        by_name[name].wait_until(command)
     a.sh("""
         cd; [ ! -e demo-keys.txt ]
         aspen secrets put secret/db password=hunter2
@@ -160,7 +155,7 @@ def check(a: DiskHost, b: DiskHost, c: DiskHost, d: DiskHost) -> None:
     cut_power([a, b, c])
     assert not c.sh("cat /root/unsynced 2>/dev/null", check=False), "the power cut has lost nothing"
     for box in (a, b, c):
-        wait_until(box, f"{secret} && aspen status")
+        box.wait_until(f"{secret} && aspen status")
         assert (box.show(UNIT, "ActiveState"), box.show(UNIT, "NRestarts")) == ("active", "0")
         box.sh("grep -q inotify /var/lib/aspenfs/mount.json")
     assert len({box.read("/etc/aspenfs/mnt-aspen/unseal.key") for box in (a, b, c)}) == 3
@@ -182,6 +177,6 @@ def check(a: DiskHost, b: DiskHost, c: DiskHost, d: DiskHost) -> None:
     for name, command in commands("Restore the whole cluster", "docs/backups.md"):
         type_on(by_name[name], command)
     cut_power([d])
-    wait_until(d, f"{secret} && aspen status && aspen check")
+    d.wait_until(f"{secret} && aspen status && aspen check")
     assert d.sh("git -C /mnt/aspen/forge/team/app.git show main:README") == "hello"
     d.sh("curl -fsS --cacert /home/ann/.config/aspenfs/ca-*.crt https://d:8200/v1/sys/health")
