@@ -5,6 +5,8 @@ each direction by half of each of --delays. Round trips are the time that a dela
 `fleet` has three members, whose sessions each read a key and a secret every second, as `cat` would.
 `warm` counts the calls of real clients with warm caches, and runs that fleet: with each release that has
 clients, with this code, and with `--cached-reads`. It takes one round.
+`jobs` runs `python3 -m venv` and `git clone` on a client of --nodes members, with the last release and
+with this code, and on the local disk. The clone is that of this package's source.
 """
 
 import argparse
@@ -15,6 +17,7 @@ import random
 import shutil
 import statistics
 import subprocess
+import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable
@@ -454,8 +457,57 @@ def warm(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, object]
     return {"warm": rows}
 
 
+# --- jobs ---
+
+
+def job_place(stack: ExitStack, source: Path, nodes: int) -> tuple[ClientHost, list[Node]]:
+    """Returns a default client, and its members with the options of `aspen setup`."""
+    cluster = new_cluster(nodes, source=source, stack=stack)
+    for member in cluster:
+        member.options = "acl,inotify"
+    open_secrets(cluster.start())
+    host = stack.enter_context(closing(ClientHost(1, cluster.network, deadline_s=DEADLINE_S)))
+    host.environment["PYTHONPATH"] = str(source)
+    return host.attach(make_export(cluster[1], "jobs", "files")), list(cluster)
+
+
+def job_on_client(command: list[str], host: ClientHost, members: list[Node], name: str) -> dict[str, float]:
+    def counters() -> dict[str, float]:
+        of_members = cpu_s(*(member.pid for member in members))
+        return {"client's CPU s": cpu_s(host.pid), "members' CPU s": of_members, "calls": host.figure("calls_total")}
+
+    before = counters()
+    seconds = seconds_of(partial(subprocess.run, [*command, host.mountpoint / "files" / name], check=True))
+    return {"s": seconds} | {counter: value - before[counter] for counter, value in counters().items()}
+
+
+def jobs(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, object]]]:
+    rows = new_samples()
+    last, unpack = [*releases.RECENT.items()][-1]
+    with ExitStack() as stack:
+        disk = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        shutil.copytree(ROOT / "aspenfs", disk / "origin", ignore=shutil.ignore_patterns("__pycache__"))
+        for words in ("init -q", "add .", "commit -qm first", "gc -q"):
+            git(disk / "origin", *words.split())
+        commands = {"venv": ["/usr/bin/python3", "-m", "venv"], "clone": ["git", "clone", "-q", f"file://{disk}/origin"]}
+        sources = {last: stack.enter_context(closing(unpack())).path, "now": ROOT}
+        places = {name: job_place(stack, source, arguments.nodes) for name, source in sources.items()}
+        for number, place in interleaved(["disk", *places], arguments.rounds):
+            for job, command in commands.items():
+                name = f"{job}{number}"
+                if place == "disk":
+                    figures = {"s": seconds_of(partial(subprocess.run, [*command, disk / name], check=True))}
+                else:
+                    figures = job_on_client(command, *places[place], name)
+                for figure, value in figures.items():
+                    rows[f"{job}, {figure}"][place].append(value)
+    for row in rows.values():
+        row[f"to {last}"] = median_ratio(row["now"], row[last])
+    return {"jobs": rows}
+
+
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--only", choices=["mounts", "fleet", "warm"])
+    parser.add_argument("--only", choices=["mounts", "fleet", "warm", "jobs"])
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument(
         "--seconds", type=float, default=1.0, help="of each rate; five times that in the fleet"
@@ -465,12 +517,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--delays", type=int, nargs="*", default=[2, 30], metavar="MS", help="of a round trip"
     )
     parser.add_argument("--sessions", type=int, default=200, help="it also runs a tenth of them")
+    parser.add_argument("--nodes", type=int, default=3, help="of the jobs' cluster")
     parser.add_argument("--without-sshfs", action="store_true")
 
 
 def run(arguments: argparse.Namespace) -> None:
     results = {}
-    for part in (mounts, fleet, warm):
+    for part in (mounts, fleet, warm, jobs):
         if arguments.only in (None, part.__name__):
             results |= part(arguments)
     for title, rows in results.items():
