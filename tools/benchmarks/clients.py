@@ -474,7 +474,11 @@ def job_place(stack: ExitStack, source: Path, nodes: int) -> tuple[ClientHost, l
 def job_on_client(command: list[str], host: ClientHost, members: list[Node], name: str) -> dict[str, float]:
     def counters() -> dict[str, float]:
         of_members = cpu_s(*(member.pid for member in members))
-        return {"client's CPU s": cpu_s(host.pid), "members' CPU s": of_members, "calls": host.figure("calls_total")}
+        return {
+            "client's CPU s": cpu_s(host.pid),
+            "members' CPU s": of_members,
+            "calls": host.figure("calls_total"),
+        }
 
     before = counters()
     seconds = seconds_of(partial(subprocess.run, [*command, host.mountpoint / "files" / name], check=True))
@@ -489,7 +493,10 @@ def jobs(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, object]
         shutil.copytree(ROOT / "aspenfs", disk / "origin", ignore=shutil.ignore_patterns("__pycache__"))
         for words in ("init -q", "add .", "commit -qm first", "gc -q"):
             git(disk / "origin", *words.split())
-        commands = {"venv": ["/usr/bin/python3", "-m", "venv"], "clone": ["git", "clone", "-q", f"file://{disk}/origin"]}
+        commands = {
+            "venv": ["/usr/bin/python3", "-m", "venv"],
+            "clone": ["git", "clone", "-q", f"file://{disk}/origin"],
+        }
         sources = {last: stack.enter_context(closing(unpack())).path, "now": ROOT}
         places = {name: job_place(stack, source, arguments.nodes) for name, source in sources.items()}
         for number, place in interleaved(["disk", *places], arguments.rounds):
