@@ -128,6 +128,21 @@ def active() -> LoopHook | None:
     return _hook
 
 
+def _session() -> WorkerTurns | None:
+    return None if _hook is None else _hook.session
+
+
+def is_reading() -> bool:
+    """Whether some worker certainly is free to read the next request."""
+    return (session := _session()) is not None and session.is_reading
+
+
+def lift_limit(holds: Callable[[], bool]) -> None:
+    """Lets the session have more than WORKERS workers whenever `holds()`."""
+    if (session := _session()) is not None:
+        session.lift_limit(holds)
+
+
 def _wrong_version() -> str | None:
     """Describes an installed package that is not of its PINNED series, or returns None."""
     for package, series in PINNED.items():

@@ -98,6 +98,9 @@ class SimSignal:
         for task in waiting:
             task.wake()
 
+    def is_set(self) -> bool:
+        return self._is_set
+
     async def wait(self) -> None:
         if not self._is_set:
             await _Wait(self)

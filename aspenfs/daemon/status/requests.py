@@ -15,7 +15,7 @@ import errno
 import struct
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
@@ -359,7 +359,7 @@ class RequestMonitor:
     async def _log(self, call: Call) -> None:
         slower_ns = _milliseconds(call, "slower_ms") * 1_000_000
         backlog = deque[_Answered]()
-        paths = _Paths(self._inodes)
+        paths = InodePaths(self._inodes)
         dropped = 0
 
         def add(request: _Answered) -> None:
@@ -447,7 +447,7 @@ async def _caller_rows(loads: dict[_Program, _Load]) -> list[dict[str, Any]]:
     ]
 
 
-def _log_row(request: _Answered, paths: "_Paths") -> dict[str, Any]:
+def _log_row(request: _Answered, paths: "InodePaths") -> dict[str, Any]:
     kind, _, _ = request.key
     group, operation = _labels(request.key)
     return {
@@ -463,13 +463,13 @@ def _log_row(request: _Answered, paths: "_Paths") -> dict[str, Any]:
     }
 
 
-class _Paths:
+class InodePaths:
     """Finds the path of an inode below the mountpoint, from the names that are in memory."""
 
-    def __init__(self, inodes: MountInodes) -> None:
+    def __init__(self, inodes: MountInodes, known_names: Iterable[tuple[int, Name]] = ()) -> None:
         self._inodes = inodes
         # Both have the entries that replies have given since the log began, and are emptied when full.
-        self._name_by_inode: dict[int, Name] = {}
+        self._name_by_inode = dict(known_names)
         self._inode_by_name: dict[Name, int] = {}
 
     def learn(self, request: _Answered) -> None:

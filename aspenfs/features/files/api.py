@@ -17,6 +17,7 @@ from aspenfs.features.files.stored.restore import FilesRestore
 from aspenfs.features.files.stored.versions import Versions
 from aspenfs.features.files.stored.versions import has_changed as has_changed
 from aspenfs.features.files.tree.open_files import OpenInode
+from aspenfs.features.files.tree.quota import room_bytes
 from aspenfs.features.files.tree.scope import FilesScope as FilesScope
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.features.resources import Resources
@@ -157,6 +158,11 @@ def allow_reserve(file: OpenFile, is_allowed: bool) -> None:
     """
     if isinstance(file, OpenInode):
         file.uses_reserve = is_allowed
+
+
+def quota_room(file: OpenFile) -> int | None:
+    """Returns the bytes that an open file's quota has left, or None if it has no limit of bytes."""
+    return room_bytes(file.files.volume, file.ino) if isinstance(file, OpenInode) else None
 
 
 def written_state(file: OpenFile) -> tuple[int, int] | None:

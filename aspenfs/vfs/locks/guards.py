@@ -49,6 +49,10 @@ class LockGuards:
         if entries := self._names.of(inode):
             self._opened_as[fh] = entries[-1].name
 
+    def name_of(self, fh: int) -> Name | None:
+        """Returns the name by which a file was opened, if that is known."""
+        return self._opened_as.get(fh)
+
     def before_lock(self, fh: int, inode: int, uid: int) -> None:
         """Records the request for an exclusive lock."""
         if (guard := self._guards.get(fh)) is not None and guard.uid == uid:

@@ -65,9 +65,9 @@ class AttributeRequests:
         Most GETATTRs pass no barrier. Two kinds need one, which only the attributes reveal, so these are read
         again after it: the kernel may deny a call by the reply, or validate a cached listing.
         """
-        if self.values.storing_late:
-            await self.values.wait_for_late()
         tree, ino = self.inodes.locate(inode)
+        if self.values.storing_late and tree.has_values:
+            await self.values.wait_for_late()
         if self.inodes.doubtful:  # files that were looked up or taken over without a majority
             await self.lookups.confirm(inode)
         if tree.shows_store:  # other trees need no barrier, or pass their own
@@ -224,9 +224,9 @@ class AttributeRequests:
             await self.paths.permissions.check_mode(inode, access, caller)
 
     async def getxattr(self, inode: int, name: bytes, caller: Caller | None = None) -> bytes:
-        if self.values.storing_late:
-            await self.values.wait_for_late()
         tree, ino = self.inodes.locate(inode)
+        if self.values.storing_late and tree.has_values:
+            await self.values.wait_for_late()
         await self.lookups.confirm(inode)
         await self.coherence.strict_barrier(tree, ino)
         await self._check_xattr(inode, name, os.R_OK, caller)

@@ -10,8 +10,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from typing import Final
 
 from aspenfs import errors
+from aspenfs.lru import Lru
 from aspenfs.vfs.inodes import ROOT_INODE, SNAPSHOTS_NAME, MountInodes
 from aspenfs.vfs.kernel.coherence import SHARED_TIMEOUT_S, UNCACHED, CacheTimeouts
 from aspenfs.vfs.kernel.generated import GeneratedFiles
@@ -20,6 +22,8 @@ from aspenfs.vfs.kernel.names import Entry, Name
 from aspenfs.vfs.paths.tracker import PathTracker
 from aspenfs.vfs.tree import Attr, Caller, PathChanged, Tree
 from aspenfs.vfs.values.whole_values import WholeValues
+
+_SECRET_NAMES_MAX: Final = 4096
 
 
 @dataclass(eq=False, repr=False)
@@ -35,6 +39,9 @@ class Lookups:
         self._changed = self.inodes.coherence.inodes
         self.names = self.inodes.names
         self.journals = self.inodes.journals
+        # Maps the inodes of secrets/ that were last looked up to their names, for the status. `names` has
+        # only those of the trees whose paths are checked.
+        self.secret_names: Lru[int, Name] = Lru(_SECRET_NAMES_MAX)
 
     def timeouts(self, inode: int) -> CacheTimeouts:
         """Returns the cache timeouts of the tree that contains an inode."""
@@ -57,9 +64,9 @@ class Lookups:
         # This is read before any wait, to detect a rename of the directory that overlaps this request.
         directory = self.names.directory_at(place)
         moves = directory.moves if directory else 0
-        if self.values.storing_late:
-            await self.values.wait_for_late()
         tree, ino = self.inodes.locate(parent)
+        if self.values.storing_late and tree.has_values:
+            await self.values.wait_for_late()
         if caller is not None and not thread:
             self.coherence.note_hidden_caller()
         if self.paths.calls:
@@ -98,6 +105,8 @@ class Lookups:
         if tree.checks_paths and self.inodes.locate(parent)[0] is tree:
             return await self._found(tree, place, attr, caller, directory, moves)
         inode, timeouts, attr = self.entry(tree, attr)
+        if tree.has_values:
+            self.secret_names.keep(inode, place)
         self.journals.given(parent, name, inode)
         return inode, *self.for_kernel(tree, inode, timeouts, attr, thread)
 
@@ -270,6 +279,8 @@ class Lookups:
             timeouts = self.paths.walks.record_entry((above, name), inode, attr.mode, timeouts)
         else:
             self.names.dropped((above, name))
+            if tree.has_values:
+                self.secret_names.keep(inode, (above, name))
         self.journals.given(above, name, inode)
         return inode, timeouts, attr
 

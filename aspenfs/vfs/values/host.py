@@ -12,6 +12,10 @@ from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.tasks import Tasks
 
 
+async def _has_quorum() -> None:
+    pass
+
+
 class ValueHost(NamedTuple):
     tasks: Tasks
     clock: Clock  # its monotonic time stands still while the daemon cannot answer
@@ -25,6 +29,7 @@ class ValueHost(NamedTuple):
     callers: Callers = CALLERS
     has_requests: Callable[[], bool] = lambda: False  # whether the kernel has queued one that is not read yet
     lease_ns: Callable[[], int] = lambda: 0  # see `NodeStore.lease_ns`
+    check_quorum: Callable[[], Awaitable[object]] = _has_quorum  # it raises NoQuorum when a read would
 
 
 def host_without_loop(now_ns: int) -> ValueHost:
@@ -61,6 +66,9 @@ class _NoLoop:
 
     def set(self) -> None:
         pass
+
+    def is_set(self) -> bool:
+        return True
 
     async def pause(self) -> None:
         pass

@@ -29,6 +29,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final, Generic, TypeVar
 
+from aspenfs.patience import is_patient
 from aspenfs.state_machine.watch import Signal
 from aspenfs.vfs.kernel.inodes import VALUE
 from aspenfs.vfs.tree import Attr, Invalidation
@@ -91,10 +92,22 @@ class KernelView(Generic[H]):
             self._signal.set()
             self._signal = None
 
-    async def wait_changed(self, timeout_ns: int = CLAIM_NS) -> None:
+    def _next_change(self) -> Signal:
         if self._signal is None:
             self._signal = self._host.tasks.event()
-        await self._host.tasks.wait(self._signal, timeout_ns / 1e9)
+        return self._signal
+
+    async def wait_changed(self, timeout_ns: int = CLAIM_NS) -> None:
+        await self._host.tasks.wait(self._next_change(), timeout_ns / 1e9)
+
+    async def wait_for_saver(self) -> None:
+        """Waits like `wait_changed`, for a call that may be storing a draft through an outage. Raises
+        NoQuorum in a task without patience.
+        """
+        signal = self._next_change()
+        await self.wait_changed()
+        if not (signal.is_set() or is_patient()):
+            await self._host.check_quorum()
 
     def claim_left_ns(self, matches: Callable[[H], object]) -> int:
         """Returns the time that is left of the longest claim among the open files that match."""

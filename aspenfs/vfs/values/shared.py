@@ -8,6 +8,7 @@ from typing import Any, Final, Protocol
 
 from aspenfs import errors
 from aspenfs.limits import KIB, MIB
+from aspenfs.patience import NO_PATIENCE, Patience
 from aspenfs.seams import Clock
 from aspenfs.vfs.inodes import MountInodes
 from aspenfs.vfs.records import ValueRecord
@@ -102,6 +103,11 @@ class Shared:
         # Maps an open file to its timer, from `start_timer` until that gets a task or is no longer needed.
         self.new_timers: dict[OpenValue, Callable[[], Awaitable[None]]] = {}
         self._is_starting = False
+        self.patience = NO_PATIENCE
+
+    def keep_drafts(self, patience: Patience) -> None:
+        """Gives patience to all work on a draft, whichever task does it. A timeout would drop the draft."""
+        self.patience = patience
 
     def start_timer(self, handle: OpenValue, timer: Callable[[], Awaitable[None]]) -> None:
         """Runs an open file's timer after a moment, unless it is removed from `new_timers` by then. Most

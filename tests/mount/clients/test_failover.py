@@ -501,10 +501,12 @@ def test_a_short_break_of_the_network_costs_no_lock_and_no_write(scene: Scene) -
 
 
 @long_only
-def test_without_a_member_calls_time_out_and_nothing_hangs_until_one_admits(scene: Scene) -> None:
+def test_without_a_member_soft_calls_time_out_and_nothing_hangs_until_one_admits(scene: Scene) -> None:
     host, second = scene.host, ClientHost(5, scene.cluster.network)
     with contextlib.closing(second):
         second.attach(add_client(scene.other, f"for-{scene.name}", f"{scene.name}-b"))
+        host.restart("-o", "soft")
+        host.wait_connected()
         caller = scene.caller(host, "files").prepare("f = new('a')")
         holder = scene.caller(scene.other).prepare("f = new('files/wanted')", "flock(f, LOCK_EX)")
         interrupted, patient = scene.waiter("files/wanted"), scene.waiter("files/wanted")

@@ -61,7 +61,7 @@ class ClientCache:
 
     def __init__(self, session: Session, notify: Callable[[tuple[Any, ...]], None]) -> None:
         self._session = session
-        self._notify = notify
+        self.notify = notify
         self._filesystem = session.member.filesystem
         # Maps a number to its inode, the oldest first. An entry comes when the client is given the inode or
         # shows its ticket. It goes with the notice UNBOUND, or with the connection.
@@ -130,7 +130,7 @@ class ClientCache:
         scope = self._session.scopes[path.tree]
         ino = await scope.root(path) if is_root else scope.resolve(description)
         known = self.keep(present or path, ino)
-        self._notify((Notice.BOUND, known.number, ticket))
+        self.notify((Notice.BOUND, known.number, ticket))
         if path.tree == KV:
             self.weigh(known.number)
         return known
@@ -158,7 +158,7 @@ class ClientCache:
 
     def _unbind(self, number: int) -> None:
         self._drop(number)
-        self._notify((Notice.UNBOUND, number))
+        self.notify((Notice.UNBOUND, number))
 
     def _drop(self, number: int) -> None:
         known = self.known.pop(number)
@@ -221,7 +221,7 @@ class ClientCache:
             if (known := self.known.get(number)) is not None and not known.is_kept:
                 known.ticket = self._ticket(known.path, kv.describe_parked(row))
                 known.is_kept = True
-                self._notify((Notice.TICKET, number, known.ticket))
+                self.notify((Notice.TICKET, number, known.ticket))
 
         session = self._session
         kv = self._session.member.kv
@@ -245,7 +245,7 @@ class ClientCache:
             row = receipts.PREFIX + member.secrets.core.entropy.random_bytes(ID_BYTES)
             with suppress(errors.AspenError):  # its client then gets ESTALE
                 if description := await member.kv.park(known.ino, row, int(SESSION_S * 1000)):
-                    self._notify((Notice.TICKET, known.number, self._ticket(known.path, description)))
+                    self.notify((Notice.TICKET, known.number, self._ticket(known.path, description)))
 
     # --- notices ---
 
@@ -253,7 +253,7 @@ class ClientCache:
         """Gives the inode of a renamed secret the ticket of its new path."""
         if (known := self.known.get(SECRETS << TREE_SHIFT | ino)) is not None and known.is_inside():
             known.ticket = self._ticket(known.path, known.scope.describe(ino))
-            self._notify((Notice.TICKET, known.number, known.ticket))
+            self.notify((Notice.TICKET, known.number, known.ticket))
 
     def answered(self) -> None:
         """Records that the client has been sent an answer, or is about to get one."""
@@ -266,7 +266,7 @@ class ClientCache:
         if told_data is None or (data and not told_data):
             self._invalidated[known.number] = data
             optional_field = (True,) if permissions else ()
-            self._notify((Notice.INODE, known.number, data, *optional_field))
+            self.notify((Notice.INODE, known.number, data, *optional_field))
 
     def invalidate(self, tree: Tree, invalidation: Invalidation) -> None:
         ino, data, parent, name, child, permissions, _ = invalidation
@@ -282,7 +282,7 @@ class ClientCache:
             may_be_cached = child is None or base | child in self.known  # a client caches no absent name
             # The client must not learn the names in a directory that has left the export.
             if may_be_cached and self._is_inside(directory, invalidation):
-                self._notify((Notice.NAME, directory.number, name))
+                self.notify((Notice.NAME, directory.number, name))
             self.changed(directory, True)
 
     def _is_inside(self, directory: Known, change: Invalidation) -> bool:
@@ -292,13 +292,13 @@ class ClientCache:
         return directory.is_inside()
 
     def invalidate_all(self) -> None:
-        self._notify((Notice.EVERYTHING,))
+        self.notify((Notice.EVERYTHING,))
         self._permissions_changed(0)
 
     def _permissions_changed(self, number: int) -> None:
         if self._session.names_users:
             self.permission_notices += 1
-            self._notify((Notice.PERMISSIONS, number, self.permission_notices))
+            self.notify((Notice.PERMISSIONS, number, self.permission_notices))
 
     def is_removed(self, known: Known) -> bool:
         member = self._session.member
@@ -308,7 +308,7 @@ class ClientCache:
     def inode_changed(self, tree: Tree, ino: int) -> None:
         known = self.known[self._bases[tree] | ino]
         if self.is_removed(known):
-            self._notify((Notice.REMOVED, known.number))
+            self.notify((Notice.REMOVED, known.number))
         if known.path.tree != KV:  # only its inodes change their description
             return
         self.weigh(known.number)
@@ -319,4 +319,4 @@ class ClientCache:
         known.has_left = not is_inside or (known.has_left and not ticket)
         if ticket != known.ticket:
             known.ticket = ticket
-            self._notify((Notice.TICKET, known.number, ticket))
+            self.notify((Notice.TICKET, known.number, ticket))

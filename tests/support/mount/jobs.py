@@ -1,0 +1,59 @@
+"""Jobs in Python, Node and a shell that write their output by `>` or `>>`, and end when they are told to.
+
+None of them checks the result of close(2), like most programs. So a job that exits with 0 shows whether the
+mount has saved all that write(2) had accepted.
+"""
+
+import subprocess
+from pathlib import Path
+from typing import Final
+
+from tests.support.mount.clusters import Node
+from tests.support.waiting import DEADLINE_S
+
+OUTPUT: Final = "".join(f"{number}\n" for number in range(100))
+# Each prints the first line, reports that on descriptor 3, waits for a line of input, and prints the rest.
+PROGRAMS: Final = {
+    "python": 'python3 -c \'import os; print(0, flush=True); os.write(3, b"\\n"); input(); '
+    'print(*range(1, 100), sep="\\n")\'',
+    "node": 'node -e \'console.log(0); require("fs").writeSync(3, "\\n"); process.stdin.once("data", () => '
+    "{ for (let n = 1; n < 100; n++) console.log(n); process.stdin.destroy() })'",
+    "shell": "{ echo 0; echo >&3; read; seq 99; }",
+}
+
+
+class Jobs:
+    """Runs a job for each path below a node's mountpoint. `programs` maps the path to a key of PROGRAMS.
+
+    A path that ends in `.log` is appended to.
+    """
+
+    def __init__(self, node: Node, programs: dict[str, str]) -> None:
+        self.processes = {}
+        for path, program in programs.items():
+            redirection = ">>" if path.endswith(".log") else ">"
+            script = f"{PROGRAMS[program]} 3>&1 {redirection} {node.mountpoint / path}"
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+            self.processes[path] = subprocess.Popen(["bash", "-ec", script], cwd="/", bufsize=0, **pipes)
+            node.left.append(self.processes[path])
+        for path, process in self.processes.items():
+            assert process.stdout.readline() == b"\n", path
+
+    def go_on(self) -> None:
+        for process in self.processes.values():
+            process.stdin.write(b"\n")
+
+    def ended(self) -> list[str]:
+        return [path for path, process in self.processes.items() if process.poll() is not None]
+
+    def faults(self, mountpoint: Path) -> dict[str, str]:
+        """Waits for all jobs, and describes each that has failed or lacks output below `mountpoint`."""
+        faults = {}
+        for path, process in self.processes.items():
+            errors = process.communicate(timeout=DEADLINE_S)[0]
+            content = (mountpoint / path).read_text()
+            if process.returncode or content != OUTPUT:
+                faults[path] = (
+                    f"status {process.returncode}, {content.count(chr(10))} lines, {errors[-200:]!r}"
+                )
+        return faults
