@@ -1,7 +1,8 @@
-"""Converts between bytes and text at the edges: files that people edit, and bytes in JSON."""
+"""Converts between bytes and text at the edges: files that people edit, JSON, and names in commands."""
 
 import binascii
 import codecs
+import shlex
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -58,3 +59,13 @@ def from_json_bytes(body: Mapping[str, Any], name: str) -> bytes:
         return data.encode("utf-8")
     except UnicodeEncodeError:
         raise ValueError(f'{name!r} is not text: write it as base64, with "{name}_encoding"') from None
+
+
+def shell_word(name: bytes) -> str:
+    """Quotes a name. One that a terminal cannot show gets the form $'...', with octal escapes."""
+    text = name.decode(errors="surrogateescape")
+    if text.isprintable():
+        return shlex.quote(text)
+    # Quotes and backslashes are escaped too, so a shell without $'...' still sees one harmless word.
+    escaped = (chr(byte) if 32 <= byte < 127 and byte not in b"'\\" else f"\\{byte:03o}" for byte in name)
+    return f"$'{''.join(escaped)}'"

@@ -7,7 +7,6 @@ claim in a program, and `aspen lock` has a runner that handles signals too.
 import contextlib
 import math
 import os
-import shlex
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -19,6 +18,7 @@ from aspenfs.client.connection import TRANSIENT, ControlClient, KeyRecord
 from aspenfs.client.keys import Compare, If, Op, follow_records
 from aspenfs.client.leases import new_id, try_revoke
 from aspenfs.limits import NAME_BYTES_MAX
+from aspenfs.text import shell_word
 
 LOCKS = b"locks/"
 ELECTIONS = b"elections/"
@@ -161,7 +161,7 @@ class LockClaim:
             except errors.AccessDenied as error:
                 if not self._is_granted:
                     raise
-                directory = shlex.quote(f"MOUNT/kv/{self._prefix[:-1].decode(errors='backslashreplace')}")
+                directory = shell_word(b"MOUNT/kv/" + self._prefix[:-1])
                 raise errors.AccessDenied(
                     f"{error}: a writable directory is required; as root, run `install -d -o {os.geteuid()} "
                     f"{directory}`"

@@ -7,7 +7,6 @@ is spelled with a mountpoint is refused, since it would escape the protection of
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from shlex import quote
 from typing import Final
 
 import click
@@ -15,6 +14,7 @@ import click
 from aspenfs.console.output import Failure, escape_bytes, failures, with_state_dir
 from aspenfs.console.path_types import PathType, Use
 from aspenfs.host.mount_table import aspen_mounts
+from aspenfs.text import shell_word
 from aspenfs.vfs.spellings import Place, likely_meaning
 
 _MISSES: Final = ("NotFound", "AccessDenied", "InvalidArgument")  # a policy also refuses a misspelled name
@@ -73,6 +73,10 @@ def _is_meant(context: click.Context, kind: PathType, name: str) -> bool:
         return False
 
 
+def _quoted(name: str) -> str:
+    return shell_word(name.encode(errors="surrogateescape"))
+
+
 def _printable(text: str) -> str:
     return escape_bytes(with_state_dir(text).encode(errors="surrogateescape"))
 
@@ -83,7 +87,7 @@ def _say(*lines: str) -> None:
 
 def _hint(kind: PathType, meant: Place) -> str:
     noun, shows, lists = _TREES[meant.tree]
-    name = quote(meant.name)
+    name = _quoted(meant.name)
     if meant.tree == kind.tree:
         return f"you may mean {name}"
     is_folder = kind.use is Use.SEARCH or meant.name.endswith("/")
@@ -92,9 +96,9 @@ def _hint(kind: PathType, meant: Place) -> str:
 
 def _refusal(name: str, meant: Place) -> Failure:
     if meant.tree == "kv":
-        advice = f"for that key, run `aspen kv put {quote(meant.name)} VALUE`"
+        advice = f"for that key, run `aspen kv put {_quoted(meant.name)} VALUE`"
     elif meant.tree == "secrets":
-        advice = f"for that secret, run `aspen secrets put {quote(meant.name)} NAME=VALUE`"
+        advice = f"for that secret, run `aspen secrets put {_quoted(meant.name)} NAME=VALUE`"
     else:
         advice = "write that file with the shell"
     return Failure(
@@ -106,8 +110,8 @@ def _refusal(name: str, meant: Place) -> Failure:
 
 def _warning(tree: str, name: str, meant: Place) -> list[str]:
     """Returns the warning that `name` was created where `meant` is likely, with the commands to fix that."""
-    wrong = quote(name)
-    right = quote(meant.name)
+    wrong = _quoted(name)
+    right = _quoted(meant.name)
     noun, _, _ = _TREES[tree]
     heading = f"warning: the {noun} {wrong} is taken literally. If you meant {right}:"
     match tree, meant.tree:

@@ -1,6 +1,5 @@
 """What diff and restore share for all trees: their arguments, their report, and reading rows in pairs."""
 
-import shlex
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -14,6 +13,7 @@ from aspenfs.state_machine.as_of import PAGE_ROWS, AsOf, Rows, Snapshot, Span
 from aspenfs.state_machine.store import Store
 from aspenfs.state_machine.types import Record, prefix_end
 from aspenfs.stored.actions import UNCHANGED
+from aspenfs.text import shell_word
 
 _TURN_S: Final = 0.005  # of work, before other tasks run
 _BEAT_S: Final = 0.25  # between two items, which also keep the client from timing out
@@ -141,7 +141,7 @@ class Restore:
         """
         path = shown(tree, self.names)
         if not advice:
-            search = f"ls -d .snapshots/*/{shlex.quote(path)}"
+            search = f"ls -d .snapshots/*/{shell_word(b'/'.join((tree, *self.names)))}"
             advice = f": at the top of the mount, `{search}` lists the snapshots that contain it"
         return errors.NotFound(f"the snapshot {self.snapshot.name} has no {path}{advice}")
 

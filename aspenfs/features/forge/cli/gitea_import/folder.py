@@ -7,13 +7,13 @@ symbolic link. A file gets its name only when it is whole and on the disk.
 import errno
 import fcntl
 import os
-import shlex
 import stat
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Final
 
 from aspenfs.console.output import Failure, escape_bytes
+from aspenfs.stored.undo_commands import command_line
 
 _NAME_BYTES_MAX: Final = 255  # NAME_MAX of Linux
 _END_BYTES: Final = 40  # that a cut name keeps of its end, where the extension is
@@ -49,7 +49,7 @@ def private_folder(path: str) -> Iterator["Folder"]:
         if os.fstat(descriptor).st_mode & 0o077:
             raise Failure(
                 f"{_shown(path)} is accessible to other users, and releases and attachments may be private",
-                advice=f"name a new folder, or run `chmod 700 {_shown(shlex.quote(path))}`",
+                advice=f"name a new folder, or run `{command_line('chmod 700', os.fsencode(path))}`",
             )
         yield Folder(descriptor, os.path.abspath(path))
     finally:
