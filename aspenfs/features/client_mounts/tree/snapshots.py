@@ -1,15 +1,38 @@
 """The tree .snapshots of a client mount. Its member shows it the snapshots of the export's paths."""
 
+import os
 import stat
 from collections.abc import Sequence
 from contextlib import suppress
+from datetime import UTC, timezone
 
 from aspenfs import errors
 from aspenfs.features.client_mounts.core.export import SNAPSHOTS_PATH
 from aspenfs.features.client_mounts.tree.inodes import ROOT
+from aspenfs.features.client_mounts.tree.remote import RemoteExport
 from aspenfs.features.client_mounts.tree.tree import RemoteTree
 from aspenfs.features.snapshots.api import LATEST_MOMENT
+from aspenfs.host.times import parse_time_ns
 from aspenfs.vfs.tree import Attr
+
+
+def _without_zone(remote: RemoteExport, name: bytes) -> bytes:
+    """Turns `~14:30` or `@friday` into seconds since the epoch, since the member may be in another time zone.
+
+    Other names stay, among them `~2h`, which counts from the member's clock, and times with a zone.
+    """
+    if not name.startswith((b"~", b"@")):
+        return name
+    text = os.fsdecode(name[1:])
+    now_ns = remote.clock.time_ns()
+    needs_zone = parse_time_ns(text, now_ns, UTC) != parse_time_ns(text, now_ns, timezone.max)
+    if not needs_zone:
+        return name
+    remote.reread_zone()  # a laptop changes its zone while it stays mounted
+    time_ns = parse_time_ns(text, now_ns)
+    if time_ns is None:
+        raise errors.NotFound(name)
+    return b"%b%09d" % (name[:1], time_ns // 10**9)
 
 
 class RemoteSnapshots(RemoteTree):
@@ -36,10 +59,15 @@ class RemoteSnapshots(RemoteTree):
                 return True
         return False
 
+    def _is_top(self, ino: int) -> bool:
+        return ino not in self._inodes.stems and self._inodes.find(ino).parent == ROOT
+
     def _leads_to_subtree(self, ino: int) -> bool:
-        return bool(self._subtree) and ino not in self._inodes.stems and self._inodes.find(ino).parent == ROOT
+        return bool(self._subtree) and self._is_top(ino)
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
+        if self._is_top(parent):
+            name = _without_zone(self._remote, name)
         attr = await super().lookup(parent, name)
         if self._leads_to_subtree(parent) and stat.S_ISDIR(attr.mode):
             for part in self._subtree:
