@@ -30,6 +30,7 @@ from aspenfs.features.files.core.layout import (
     MTIME,
     NLINK,
     ORPHAN_LIVE,
+    REMOVAL,
     TIMES2,
     USAGE_KEY,
     Inode,
@@ -60,6 +61,7 @@ from aspenfs.state_machine.types import (
     compare_field,
     compare_mod_revision,
     compare_value,
+    cut,
     delete,
     delete_range,
     exists,
@@ -343,6 +345,8 @@ class Namespace:
             merge(key, add(NLINK, 1), patch(CTIME, I64(now))),
             merge(inode_key(parent), *parent_edits(1, 0, now)),
         )
+        if inode.nlink == 0 and stat.S_ISREG(inode.mode):
+            change.then.append(merge(key, cut(INODE.size)))  # drops the `Removal` of a file from the trash
         if inode.nlink == 0 and self.store.get(orphan_key(ino)):  # a file in the trash may be no orphan
             holds = hold_prefix(ino)
             change.compares.append(compare_value(orphan_key(ino), EQUAL, ORPHAN_LIVE))
@@ -350,8 +354,10 @@ class Namespace:
 
     # --- removing ---
 
-    async def unlink(self, parent: int, name: bytes, identify: Identify | None = None) -> UnlinkedInode:
-        """Removes the name of a non-directory. Raises NotFound or IsADirectory."""
+    async def unlink(
+        self, parent: int, name: bytes, identify: Identify | None = None, uid: int | None = None
+    ) -> UnlinkedInode:
+        """Removes the name of a non-directory for the user `uid`. Raises NotFound or IsADirectory."""
         await self.refresh(parent)
         retry = Retry()
         while retry.attempt():
@@ -360,7 +366,7 @@ class Namespace:
                 raise errors.IsADirectory(name)
             now = self.volume.now()
             change = Transaction()
-            removed = self.drop_name(change, parent, name, ino, kind, now, identify=identify)
+            removed = self.drop_name(change, parent, name, ino, kind, now, identify=identify, uid=uid)
             change.then.append(merge(inode_key(parent), *parent_edits(-1, 0, now)))
             if await self.apply(change):
                 return removed
@@ -392,8 +398,9 @@ class Namespace:
         *,
         is_replaced: bool = False,
         identify: Identify | None = None,
+        uid: int | None = None,
     ) -> UnlinkedInode:
-        """Adds the removal of a name to the transaction `change`. The caller updates the parent's row.
+        """Adds the removal of a name by the user `uid` to `change`. The caller updates the parent's row.
 
         A file that loses its last name stays as an orphan if `keep` is set, it is open, or the kernel knows
         it: a bind mount or O_PATH may still lead to it. In a cluster it always does.
@@ -419,7 +426,7 @@ class Namespace:
         change.then.append(delete(name_key))
         if retention_ns := trash_rows.retention_for(self.store, parent, ino):
             row = record.value if kind == DIRECTORY else b""
-            remover = UNKNOWN_REMOVER if identify is None else identify(ino)
+            remover = UNKNOWN_REMOVER._replace(uid=uid) if identify is None else identify(ino)
             removed_ns = self.volume.corrected(now)  # or a clock that is behind would end the item at once
             if self.store.level < levels.TRASH_USERS:
                 remover = remover._replace(uid=None)
@@ -444,6 +451,11 @@ class Namespace:
             change.then.append(merge(key, add(NLINK, -1), patch(CTIME, I64(now))))
             return UnlinkedInode(ino, inode._replace(nlink=inode.nlink - 1, ctime=now), False)
         unlinked = inode._replace(nlink=0, ctime=now)
+        is_by_colleague = uid not in (None, 0, inode.uid)
+        if is_by_colleague and stat.S_ISREG(inode.mode) and self.store.level >= levels.REMOVERS:
+            # It lets that user read the file's versions (`stored/version_rights.py`).
+            change.then.append(merge(key, patch(INODE.size, REMOVAL.pack(uid, inode.ctime))))
+            keep = True  # the history keeps the row as it was before the transaction that deletes it
         is_unused = self.store.alone and not (
             keep or self.in_use(ino) or self.is_known(ino) or self.volume.is_held(ino)
         )

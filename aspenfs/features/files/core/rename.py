@@ -28,7 +28,6 @@ from aspenfs.features.files.core.namespace import Namespace, UnlinkedInode, chec
 from aspenfs.features.files.core.quotas import rows as quota_rows
 from aspenfs.features.files.core.quotas import tags
 from aspenfs.features.files.core.transaction import Transaction
-from aspenfs.features.files.core.trash.rows import UNKNOWN_REMOVER
 from aspenfs.state_machine.keys import pack_u64
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.types import (
@@ -204,7 +203,7 @@ def add_move(
             now,
             keep,
             is_replaced=True,
-            identify=lambda _: UNKNOWN_REMOVER._replace(uid=uid),
+            uid=uid,
         )
         if not (removed.gone or removed.inode.nlink):  # an orphan, whose share of the quota will be freed
             change.allowance[removed.inode.quota] = quota_rows.weight(removed.inode)

@@ -55,7 +55,9 @@ class FilesReader:
 
     def target(self, ino: int) -> bytes:
         row = self.store.get(layout.inode_key(ino))
-        return b"" if row is None else row.value[layout.TARGET :]
+        if row is None or not stat.S_ISLNK(layout.unpack_inode(row.value).mode):
+            return b""
+        return row.value[layout.TARGET :]
 
     def xattrs(self, ino: int, inode: layout.Inode) -> dict[bytes, bytes]:
         if not inode.flags & layout.HAS_XATTRS:

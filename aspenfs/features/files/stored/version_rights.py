@@ -1,26 +1,32 @@
 """Decides who may open a former version of a file, so that the history widens no right.
 
-Root and the version's owner may. Another user must have been able to read and write it then, and must be able
-to read the file now, or at its deletion. So Bob can take back his overwrite of a shared file. But he cannot
-read the password that Ann has removed from her file of mode 644, nor a file that she has closed since.
+Root and the version's owner may. Another user must have been able to read and write it then. That user must
+also be able to read the file now under the same name, or have removed or replaced it personally. So Bob can
+take back what he has done to a shared file. But he cannot read the password that Ann has removed from her
+file of mode 644, nor a file that she has closed, moved, replaced or deleted since: no row tells a deletion
+from a move by copying.
+
+There is one exception, for files that nobody may write, such as git's objects: their remover may read what he
+could read when he removed it.
 """
 
 import os
 import stat
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgpack
 
 from aspenfs import errors
 from aspenfs.features.files.core import layout
-from aspenfs.features.files.stored.former_files import has_lived_on
 from aspenfs.host.local_user import LocalUser, MountView, Ownership
 from aspenfs.state_machine.as_of import AsOf
-from aspenfs.state_machine.snapshots import LAST_RIGHTS, kept_span, split_kept_key
+from aspenfs.state_machine.snapshots import LAST_RIGHTS, kept_span
 from aspenfs.state_machine.types import RowLookup
 from aspenfs.vfs import acl
 from aspenfs.vfs.permissions import groups_of
 from aspenfs.vfs.tree import Caller
+
+_WRITE_BITS: Final = stat.S_IWUSR | stat.S_IWGRP | stat.S_IWOTH
 
 
 class Name(NamedTuple):
@@ -31,8 +37,12 @@ class Name(NamedTuple):
 class _Rights(NamedTuple):
     """An inode's row, and its access ACL as stored, or nothing."""
 
-    inode: layout.Inode
+    row: bytes
     acl: bytes
+
+    @property
+    def inode(self) -> layout.Inode:
+        return layout.unpack_inode(self.row)
 
 
 class _User(NamedTuple):
@@ -40,7 +50,8 @@ class _User(NamedTuple):
     view: MountView
 
     def shown(self, rights: _Rights) -> Ownership:
-        return self.view.shown(Ownership(rights.inode.mode, rights.inode.uid, rights.inode.gid))
+        inode = rights.inode
+        return self.view.shown(Ownership(inode.mode, inode.uid, inode.gid))
 
     def may(self, wanted: int, rights: _Rights | None) -> bool:
         if rights is None:
@@ -53,7 +64,7 @@ def _rights_in(rows: RowLookup, ino: int) -> _Rights | None:
     if row is None:
         return None
     acl_row = rows.get(layout.xattr_key(ino, acl.ACCESS))
-    return _Rights(layout.unpack_inode(row.value), acl_row.value if acl_row else b"")
+    return _Rights(row.value, acl_row.value if acl_row else b"")
 
 
 class VersionRights:
@@ -74,15 +85,21 @@ class VersionRights:
         assert version is not None
         if caller.uid in (0, user.shown(version).uid):
             return
-        if not user.may(os.R_OK | os.W_OK, version):
+        last = self._last_rights(ino)
+        removal = None if last is None else layout.unpack_removal(last.row)
+        is_remover = removal is not None and removal.uid == caller.uid
+        is_removed_version = removal == layout.Removal(caller.uid, version.inode.ctime)
+        is_read_only = not version.inode.mode & _WRITE_BITS
+        needed = os.R_OK if is_removed_version and is_read_only else os.R_OK | os.W_OK
+        if not user.may(needed, version):
             raise errors.AccessDenied(
                 "reading an earlier version requires read and write permission on that version"
             )
         if name is None:
             raise errors.Stale("cannot determine the file name of this version")
         is_readable = (
-            user.may(os.R_OK, self._last_rights(ino))
-            and not self._has_moved(ino, name)
+            user.may(os.R_OK, last)
+            and (is_remover or self._child(name) == ino)
             and self._may_read_successor(user, name)
             and self._may_reach(user, name.parent)
         )
@@ -102,25 +119,12 @@ class VersionRights:
         if (rights := _rights_in(self._now, ino)) is not None:
             return rights
         for _, row in self._now.range(*kept_span(LAST_RIGHTS + ino.to_bytes(8, "big")), limit=1):
-            inode_value, acl_value = msgpack.unpackb(row.value)
-            return _Rights(layout.unpack_inode(inode_value), acl_value)
+            return _Rights(*msgpack.unpackb(row.value))
         return None
 
     def _child(self, name: Name) -> int:
         row = self._now.get(layout.dirent_key(*name))
         return 0 if row is None else int(layout.DIRENT.unpack(row.value)[0])
-
-    def _has_moved(self, ino: int, name: Name) -> bool:
-        """Whether a file has lost this name, and lived on under another.
-
-        No row leads from a file to its name, which may be in a directory that the user cannot enter.
-        """
-        if self._child(name) == ino:
-            return False
-        for stored, _ in self._now.range(*kept_span(layout.dirent_key(*name), self._then.revision), limit=1):
-            _, unlinked_at = split_kept_key(stored)
-            return has_lived_on(self._now, ino, unlinked_at)
-        return True  # a speculative write has taken the name, and has kept no row yet
 
     def _may_read_successor(self, user: _User, name: Name) -> bool:
         """Whether the user may read what has the name now. After a save by rename, that is "the file"."""
