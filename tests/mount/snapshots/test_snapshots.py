@@ -497,6 +497,7 @@ def test_a_client_has_the_snapshots_of_its_export_and_no_more(node: Node, shared
 
 
 def test_a_mount_of_a_subtree_has_its_own_part_and_a_real_entry_wins(node: Node) -> None:
+    node.call("files.keep", keep_s=0)  # with a history, a subtree of files/ always has .snapshots
     node.sh("mkdir -p {files,kv}/{a,b}; echo old | tee {files,kv}/{a,b}/x")
     try:
         for top in ("files", "kv"):

@@ -1,6 +1,6 @@
 """Takes a moment at the end of each minute in which files have changed, and deletes the expired ones."""
 
-from functools import partial
+from contextlib import suppress
 from typing import Final
 
 from aspenfs import errors
@@ -21,26 +21,17 @@ class HistorySchedule:
     def __init__(self, resources: Resources, history: FileHistory) -> None:
         self._resources = resources
         self._history = history
-        self._done_minute = self._minute()
-        self._first_minute = self._done_minute + 2  # of a history without a moment: after one whole minute
-
-    def _minute(self) -> int:
-        return (self._history.now_s() + _EARLY_S) // 60
+        self._done_minute: int | None = None
 
     async def take_turn(self) -> None:
-        minute = self._minute()
-        if minute == self._done_minute:
-            return
-        if files.runs_maintenance(self._resources):
-            await run_renewals(self._resources.clock, partial(self._take, minute))
+        # A node that has just started or taken over does not wait: the end of a minute may have found no node
+        # at work, and a new cluster has no moment yet.
+        minute = (self._history.now_s() + _EARLY_S) // 60
+        if minute != self._done_minute and files.runs_maintenance(self._resources):
+            await run_renewals(self._resources.clock, self._take)
             await self._history.expire(self._resources.chunks.yield_to_loop)
-        self._done_minute = minute
+            self._done_minute = minute
 
-    async def _take(self, minute: int) -> None:
-        is_just_set_up = minute + 1 == self._first_minute and self._history.newest() is None
-        if is_just_set_up:
-            return
-        try:
+    async def _take(self) -> None:
+        with suppress(errors.NoSpace):  # the status reports the full disk, and expiry must go on
             await self._history.take_if_changed()
-        except errors.NoSpace:
-            return  # the status reports the full disk, and expiry must go on
