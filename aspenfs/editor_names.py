@@ -88,3 +88,15 @@ def pattern_for(use: Use, *, name: str = "[^/]+") -> re.Pattern[bytes]:
     """Returns one expression for all forms of a use, with `name` in place of NAME. Use its `fullmatch`."""
     either = "|".join(form.pattern for form in forms_for(use))
     return re.compile(either.replace("NAME", name).encode(), re.DOTALL)
+
+
+_SCRATCH_OF: Final = pattern_for(Use.SCRATCH | Use.COPY, name="([^/]+)")
+
+
+def is_scratch_of(other: bytes, name: bytes) -> bool:
+    """Whether `other` is the name of a swap file or backup of `name`, such as .conf.swp or conf~."""
+    match = _SCRATCH_OF.fullmatch(other)
+    if match is None:
+        return False
+    shares_dot = other.startswith(name + b".") and name.startswith(b".")  # Vim has .env.swp for .env
+    return name in match.groups() or (shares_dot and name[1:] in match.groups())

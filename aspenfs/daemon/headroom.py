@@ -20,7 +20,7 @@ from aspenfs.limits import GIB, HEADROOM_BYTES, HEADROOM_PARTS, MIB
 from aspenfs.seams import Clock
 
 FILE_NAME: Final = "headroom"  # in the state directory; it exists once the disk has had more free space
-WAIT_S: Final = 10.0  # for space that is being freed
+WAIT_S: Final = 30.0  # for space that is being freed, which may need a compaction
 _POLL_S: Final = 0.1
 _NEAR_SHARE: Final = 0.1
 _PLENTY_BYTES: Final = 2 * GIB  # no disk takes as much within _PLENTY_NS, so it need not be measured again
@@ -43,6 +43,7 @@ class Headroom:
         self._evictable_bytes: Callable[[], int] = lambda: 0
         self._is_majority_full: Callable[[], bool] = lambda: False
         self._can_free: Callable[[], bool] = lambda: False
+        self._reclaimable_bytes: Callable[[], int] = lambda: 0
         self._plenty_until_ns = 0  # until then, `_room_bytes` is not measured again
         self._admits_until_ns = 0
         self._room_bytes = 0
@@ -73,6 +74,14 @@ class Headroom:
     def wait_while(self, can_free: Callable[[], bool]) -> None:
         self._can_free = can_free
 
+    def count_reclaimable(self, reclaimable_bytes: Callable[[], int]) -> None:
+        self._reclaimable_bytes = reclaimable_bytes
+
+    def available_bytes(self) -> int:
+        """Returns `room_bytes` together with the space that the history of files would give up."""
+        room_bytes = self.room_bytes()
+        return min(self._disk_bytes, room_bytes + self._reclaimable_bytes())
+
     def room_bytes(self) -> int:
         now_ns = self._now()
         if now_ns >= self._plenty_until_ns:
@@ -96,7 +105,7 @@ class Headroom:
 
     def is_near(self) -> bool:
         """Whether bulk data may take less than a tenth of the disk."""
-        return self.room_bytes() < self._disk_bytes * _NEAR_SHARE
+        return self.available_bytes() < self._disk_bytes * _NEAR_SHARE
 
     async def admit(self) -> None:
         if self.has_room():

@@ -179,6 +179,7 @@ class Snapshot(NamedTuple):
     name: str
     time_ns: int
     period: str
+    saved_ns: int = 0  # of a moment: when a rollback has last taken it as the state for its undo
 
     @property
     def is_moment(self) -> bool:

@@ -59,7 +59,7 @@ _KINDS: Final = frozenset(
 _FILES: Final = b"f/"
 _INODES: Final = b"f/i"
 _XATTRS: Final = b"f/x"
-_FORGETTABLE: Final = b"f/e", _XATTRS
+FORGETTABLE: Final = b"f/e", _XATTRS
 _ACL: Final = b"system.posix_acl_access"
 _REFERENCES: Final = b"f/b"
 _DIGEST_BYTES: Final = 32
@@ -229,7 +229,7 @@ def _forgetting(
     dropped: dict[int, set[bytes]] = {}  # the keys, by their death
     for stored in dict.fromkeys(stored_keys):
         key, death = split_kept_key(stored)
-        row = state.get(stored) if stored.startswith(KEPT) and key.startswith(_FORGETTABLE) else None
+        row = state.get(stored) if stored.startswith(KEPT) and key.startswith(FORGETTABLE) else None
         if row is not None and not is_held(revisions, row.mod_revision, death):
             effects.append((stored, None))
             named += chunks_of(key, row)

@@ -55,7 +55,8 @@ class DiskUsage:
         if not headroom.is_enforced:
             advice = f"{remedy}; until then files can even use up {kept}"
             return [conditions.DISK_SPACE_LOW(f"{disk} has less free space than its headroom", advice)]
-        advice = f"{remedy}; files, pushes and messages get ENOSPC after {_mebibytes(headroom.room_bytes())}"
+        available = _mebibytes(headroom.available_bytes())
+        advice = f"{remedy}; files, pushes and messages get ENOSPC after {available}"
         return [conditions.DISK_SPACE_LOW(f"{disk} is running out of space", advice)]
 
     def _is_short(self) -> bool:

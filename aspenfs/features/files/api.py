@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
 from typing import Final
 
+from aspenfs.editor_names import is_scratch_of
 from aspenfs.features.files.core import layout
 from aspenfs.features.files.core import units as units
 from aspenfs.features.files.core.directory_paths import is_within
@@ -107,22 +108,24 @@ async def settle(resources: Resources) -> None:
     await tree.volume.delegations.ask_all()
 
 
-def give_way_before_trash(resources: Resources, yielding_bytes: Callable[[], int]) -> None:
-    """Makes the caller free its space before the trash does.
-
-    When the disk runs low, the trash deletes files before their time. It then deletes less by
-    `yielding_bytes()`, the number of bytes that the caller is going to free.
-    """
-    resources.part(FilesTree).trash_space.count_on(yielding_bytes)
+def count_as_free_for_trash(resources: Resources, size_bytes: Callable[[], int]) -> None:
+    """Keeps the trash from expiring files early for `size_bytes()` of the disk, which give way anyway."""
+    resources.part(FilesTree).trash_space.count_on(size_bytes)
 
 
 async def trash_items(resources: Resources, path: bytes, inodes: Collection[int]) -> dict[bytes, int]:
-    """Counts the files in the trash that lie at or below `path`, or are one of `inodes`, by their paths."""
+    """Counts the files in the trash that lie at or below `path`, or are one of `inodes`, by their paths.
+
+    An editor's swap files and backups of `path` count too.
+    """
     counts = Counter[bytes]()
+    above, slash, name = path.rpartition(b"/")
 
     async def visit(listing: TrashListing) -> None:
         for item_path, item in listing:
-            if not item.directory_row and (item.ino in inodes or is_within(item_path, path)):
+            is_scratch = is_scratch_of(item_path.removeprefix(above + slash), name)
+            is_meant = is_scratch or item.ino in inodes or is_within(item_path, path)
+            if is_meant and not item.directory_row:
                 counts[item_path] += 1
 
     await resources.part(FilesTree).trash.search(b"", visit)

@@ -2,10 +2,11 @@
 
 import errno
 import os
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import closing, suppress
-from datetime import datetime
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
 
 import pytest
@@ -149,39 +150,70 @@ def test_callers_share_one_extra_moment_each_ten_seconds(node: Node, trusted_cli
     assert waited.seconds >= 8 or was_scheduled
 
 
-# Each case has the mode of Ann's team/dir/f at the moment, what she does then, and whether Bob may read it.
+# Each case has the mode of Ann's dir/f at the moment, what Ann and then Bob do, and whether Bob may read it.
 _CASES = {
-    "shared": ("664", "echo new > dir/f", True),
-    "only-readable": ("644", "echo new > dir/f", False),
-    "shared-later": ("644", "chmod 666 dir/f", False),
-    "closed": ("664", "chmod 600 dir/f", False),
-    "closed-by-acl": ("664", "setfacl -m u:1002:- dir/f", False),
-    "directory-closed": ("664", "chmod 700 dir", False),
-    "directory-moved-away": ("664", "mkdir -m 700 own; mv dir own", False),
-    "moved-away": ("664", "mkdir -m 700 own; mv dir/f own", False),
-    "saved-by-rename": ("664", "echo new > g; mv g dir/f", True),
-    "saved-by-rename-and-closed": ("664", "echo new > g; mv g dir/f; chmod 600 dir/f", False),
-    "deleted": ("664", "rm -r dir", True),
-    "closed-and-deleted": ("664", "chmod 600 dir/f; rm -r dir", False),
-    "closed-by-acl-and-deleted": ("664", "setfacl -m u:1002:- dir/f; rm -r dir", False),
-    "directory-closed-and-deleted": ("664", "chmod 700 dir; rm -r dir", False),
+    "shared": ("664", "echo new > dir/f", "", True),
+    "only-readable": ("644", "echo new > dir/f", "", False),
+    "shared-later": ("644", "chmod 666 dir/f", "", False),
+    "closed": ("664", "chmod 600 dir/f", "", False),
+    "closed-by-acl": ("664", "setfacl -m u:1002:- dir/f", "", False),
+    "directory-closed": ("664", "chmod 700 dir", "", False),
+    "directory-moved-away": ("664", "mkdir -m 700 own; mv dir own", "", False),
+    "moved-away": ("664", "mkdir -m 700 own; mv dir/f own", "", False),
+    "saved-and-moved-away": ("664", "sed -i s/o/O/ dir/f; mkdir -m 700 own; mv dir/f own", "", False),
+    "moved-by-copying": ("664", "install -m 600 dir/f own; rm dir/f; install -m 666 own dir/f", "", False),
+    "saved-by-ann": ("664", "sed -i s/o/O/ dir/f", "", False),
+    "saved-by-bob": ("664", "", "sed -i s/o/O/ dir/f", True),
+    "deleted-by-ann": ("664", "rm -r dir", "", False),
+    "deleted-by-bob": ("664", "", "rm -r dir", True),
+    "only-readable-and-deleted": ("644", "", "rm -f dir/f", False),
+    "closed-and-deleted": ("664", "chmod 600 dir/f", "rm -rf dir", False),
+    "closed-by-acl-and-deleted": ("664", "setfacl -m u:1002:- dir/f", "rm -rf dir", False),
+    "read-only": ("444", "", "", False),
+    "read-only-and-deleted-by-ann": ("444", "rm -f dir/f", "", False),
+    "read-only-and-deleted-by-bob": ("444", "", "rm -f dir/f", True),
+    "unreadable-and-deleted": ("400", "", "rm -f dir/f", False),
+    "read-only-corrected-and-deleted": (
+        "444",
+        "cp -p dir/f t; chmod 644 dir/f; echo new > dir/f; chmod 444 dir/f; touch -r t dir/f",
+        "rm -f dir/f",
+        False,
+    ),
 }
 
 
-def test_another_user_opens_a_version_that_was_writable_and_is_still_readable(node: Node, host: Node) -> None:
+def test_a_colleague_opens_a_version_of_what_he_could_write_and_still_has_or_has_removed(
+    node: Node, host: Node
+) -> None:
+    def in_each(where: Node, user: str, scripts: dict[str, str]) -> None:
+        lines = "\n".join(f"(cd files/{name}; {script or ':'})" for name, script in scripts.items())
+        where.sh(f"umask 002; {user} sh -ec '{lines}'")
+
     node.sh("install -d -o 1001 -g 2000 -m 2775 " + " ".join(f"files/{name}" for name in _CASES))
-    for name, (mode, _, _) in _CASES.items():
-        node.sh(f"cd files/{name}; {ANN} sh -ec 'mkdir dir; echo old > dir/f; chmod {mode} dir/f'")
+    making = {name: f"mkdir dir; echo old > dir/f; chmod {case[0]} dir/f" for name, case in _CASES.items()}
+    in_each(node, ANN, making)
     moment = take_moment(node)
-    for name, (_, script, _) in _CASES.items():
-        node.sh(f"cd files/{name}; {ANN} sh -ec '{script}'")
+    in_each(node, ANN, {name: case[1] for name, case in _CASES.items()})
+    in_each(host, BOB, {name: case[2] for name, case in _CASES.items()})
     take_moment(node)  # it waits until the removed files are deleted
     outcomes = {}
     for name in _CASES:
         path = f".snapshots/{moment}/files/{name}/dir/f"
         assert host.sh(f"cat {path}; {ANN} cat {path}") == "old\nold\n"
         outcomes[name] = host.sh(f"{BOB} cat {path} 2>&1", check=False).strip().rpartition(": ")[2]
-    assert outcomes == {name: "old" if case[2] else "Permission denied" for name, case in _CASES.items()}
+    assert outcomes == {name: "old" if case[3] else "Permission denied" for name, case in _CASES.items()}
+
+
+def test_a_remover_loses_the_version_when_the_file_is_closed_or_removed_anew(node: Node) -> None:
+    node.sh("install -d -m 777 files/d; echo old | tee files/d/trashed files/d/saved; chmod 666 files/d/*")
+    node.sh("chown 1001 files/d/*; aspen trash keep 1h")
+    reading = f"cd .snapshots/{take_moment(node)}/files/d; {BOB} grep -s old saved trashed"
+    node.sh(f"cd files/d; {BOB} rm trashed; {BOB} sed -i s/o/O/ saved")
+    assert node.sh(reading) == "saved:old\ntrashed:old\n"
+    assert aspen(node, "check").endswith(b"clean\n")
+    node.sh(f"aspen trash restore files/d/trashed; {ANN} rm files/d/trashed; chmod 000 files/d/saved")
+    assert node.sh(reading, check=False) == ""
+    node.sh("aspen trash empty files/d; aspen trash keep 0")
 
 
 def test_the_rights_on_a_version_outlast_a_takeover(node: Node) -> None:
@@ -293,3 +325,57 @@ def test_an_export_shows_its_paths_in_the_moments_since_it_was_made(node: Node) 
         client.stop()
         client.start(spec="demo:/files/home/ada")
         assert client.sh("cat .snapshots/~latest/f") == "old\n"
+
+
+@pytest.mark.parametrize("spec", ["demo", "demo:/files/zone"])
+def test_a_client_reads_a_time_in_its_own_zone(node: Node, spec: str) -> None:
+    node.sh("mkdir files/zone")
+    export = f"zone{len(spec)}"
+    make_export(node, export, "files/zone")
+    node.sh("echo listed > files/zone/f")
+    node.aspen("snapshot", "create", "listed")
+    moment = take_moment(node)
+    in_tokyo = datetime.fromisoformat(moment[1:]).astimezone(timezone(timedelta(hours=9)))
+    node.sh("echo later > files/zone/f")
+    take_moment(node)
+    with closing(ClientHost(2, node.network)) as client:
+        client.environment["TZ"] = "JST-9"
+        client.attach(
+            add_client(node, export, f"{export}-laptop"), *(["--subtree", "/files/zone"] * (spec != "demo"))
+        )
+        assert link(client, f"~{in_tokyo:%F %T}") == moment
+        assert link(client, moment.replace("T", " ")) == moment
+        assert link(client, f"@{in_tokyo:%F %T}") == "listed"
+        too_early = in_tokyo - timedelta(hours=1)
+        assert error_of(client.mountpoint / f".snapshots/@{too_early:%F %T}") == errno.ENOENT
+
+
+def test_the_commands_that_forget_prints_can_be_pasted_for_any_name(node: Node) -> None:
+    name = "files/Screenshot 9.41\u202fAM.png"  # as macOS names them
+    aspen(node, "trash", "keep", "7d")
+    node.sh(f"echo hunter2 > '{name}'")
+    version = node.mountpoint / ".snapshots" / take_moment(node) / name
+    node.sh(f"rm '{name}'; aspen trash keep 0")
+    commands = re.findall(r"aspen (?:trash|files) [^`\n]*", aspen(node, "files", "forget", name).decode())
+    node.run("bash", "-ec", "; ".join([f"cd {node.mountpoint}", *commands]))
+    assert error_of(version) == errno.ENODATA
+
+
+def test_a_later_backup_lacks_a_password_once_forget_names_no_other_place(node: Node, tmp_path: Path) -> None:
+    aspen(node, "trash", "keep", "7d")
+    node.sh("cd files; echo hunter2-brief > .env; sed -i d .env; setfattr -n user.a -v hunter2-tag .env")
+    node.sh("cd files; cat /dev/null > new; mv new .env; echo hunter2-swap | tee .env.swp .env~")
+    node.sh("cd files; echo hunter2-open-swap > .env.swo; echo other > env~")
+    node.sh("cd files; (echo hunter2-chunk; seq 50000) | dd of=.env bs=1M iflag=fullblock status=none")
+    moment = take_moment(node)
+    node.sh("cd files; rm .env.swp .env~ env~; echo fixed fixed fixed | dd of=.env conv=notrunc status=none")
+    node.sh("cd files; echo hunter2-brief-swap > .env.swn; rm .env.swn; aspen trash keep 0")
+    take_moment(node)
+    said = aspen(node, "files", "forget", "files/.env").decode()
+    assert "remove files/.env.swo" in said
+    assert "1 file that was changed in place" in said
+    node.sh("; ".join(["rm files/.env.swo", "sed -i '' files/.env", *re.findall("aspen trash .*", said)]))
+    assert b"may still be" not in aspen(node, "files", "forget", "files/.env")
+    node.aspen("backup", str(tmp_path / "later"))
+    assert re.findall(rb"hunter2[-a-z]*", (tmp_path / "later").read_bytes()) == []
+    assert node.sh(f"cat .snapshots/{moment}/files/env~; aspen trash empty files >/dev/null") == "other\n"

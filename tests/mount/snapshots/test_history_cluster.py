@@ -50,6 +50,8 @@ def test_all_members_agree_after_forgetting_a_cut_a_new_leader_and_the_expiry(tm
         assert second.call("files.forget", path=b"files/password")["files"] == 1
         assert {read(node, with_password, "password") for node in cluster} == {errno.ENODATA}
 
+        take_moment(first)
+        clock.jump(3700)  # the budget spares the last hour
         leader.kill()
         cluster.wait_leader(but=leader)
         first.insist("files", "keep", "--budget", "3M")
@@ -124,3 +126,12 @@ def test_a_restored_cluster_has_the_history_and_keeps_it_until_it_is_resumed(sou
         assert json.loads(restored.aspen("files", "keep", "7d", "--json"))["oldest"] == moments[-1]
         restored.stop()
         assert b"clean" in restored.aspen("check", "--offline")
+
+
+def test_the_history_begins_with_the_cluster_and_a_restart_records_what_its_downtime_missed() -> None:
+    with Cluster(1, network=Loopback(1)) as cluster:
+        node = cluster.start()[1]
+        assert wait_for((node.mountpoint / ".snapshots/~latest/files").exists, 10)
+        save(node, "notes", "first", 100)
+        node.restart()
+        assert wait_for(lambda: read(node, "~latest", "notes") == content("first", 100), 10)

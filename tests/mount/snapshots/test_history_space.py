@@ -9,12 +9,14 @@ from pathlib import Path
 
 import pytest
 
+from aspenfs.features.files.service.maintenance import CARE_S
 from aspenfs.limits import KIB, MIB
 from tests.support.mount.clusters import Cluster, Node
-from tests.support.mount.file_history import take_moment
+from tests.support.mount.disks import loop_disk
+from tests.support.mount.file_history import ShiftedClock, take_moment
 from tests.support.mount.storing import aspen
 from tests.support.object_store.servers import Rclone
-from tests.support.waiting import DEADLINE_S, wait_for
+from tests.support.waiting import DEADLINE_S, pause, wait_for
 from tools.harness.fixtures import Loopback
 
 SMALL_LOG = True
@@ -24,8 +26,9 @@ BOB = 1002
 
 
 @pytest.fixture(scope="module")
-def shared_node() -> Iterator[Node]:
+def shared_node(tmp_path_factory) -> Iterator[Node]:
     with Cluster(1, network=Loopback(1)) as cluster:
+        cluster[1].clock = ShiftedClock(cluster, tmp_path_factory.mktemp("clock"))
         yield cluster.start()[1]
 
 
@@ -86,6 +89,12 @@ def versions(node: Node, count: int, sizes: dict[str, tuple[int, int]]) -> list[
     return moments
 
 
+def let_an_hour_pass(node: Node) -> None:
+    """After it, the versions so far count against the budget."""
+    take_moment(node)
+    node.clock.jump(3700)
+
+
 def shortened(node: Node) -> str:
     conditions = node.call("status")["conditions"]
     return "".join(found["cause"] for found in conditions if found["name"] == "file_history_short")
@@ -94,6 +103,8 @@ def shortened(node: Node) -> str:
 def test_the_user_who_holds_most_loses_the_oldest_of_the_costliest_versions(node: Node) -> None:
     files = {"dump": (MIB, ANN), "notes": (20 * KIB, ANN), "video": (MIB // 4, BOB)}
     moments = versions(node, 10, files)
+    assert node.call("files.keep", space=True)["counted_bytes"] == 0
+    let_an_hour_pass(node)
     result = node.call("files.keep", space=True)
     assert 9 * (MIB + MIB // 4) < result["bytes"] < 12 * MIB
     result = node.call("files.keep", budget_bytes=7 * MIB, space=True)
@@ -111,6 +122,7 @@ def test_the_user_who_holds_most_loses_the_oldest_of_the_costliest_versions(node
 def test_many_small_versions_make_their_owner_lose_before_a_colleague_with_larger_ones(node: Node) -> None:
     files = {f"part{number}": (100 * KIB, ANN) for number in range(10)} | {"video": (MIB // 2, BOB)}
     moments = versions(node, 6, files)
+    let_an_hour_pass(node)
     node.call("files.keep", budget_bytes=5 * MIB, space=True)
     assert kept(node, moments, "video") == "+" * 6
     assert "-" in kept(node, moments, "part0")
@@ -123,6 +135,7 @@ def test_deleted_files_count_for_their_owner(node: Node) -> None:
         save(node, "report", MIB // 4)
         moments.append(take_moment(node))
         node.sh("{ rm files/copy; sync files; } < files/copy")  # as in the trash, the data outlives the name
+    let_an_hour_pass(node)
     node.call("files.keep", budget_bytes=5 * MIB, space=True)
     assert kept(node, moments, "report") == "+" * 6
     assert wait_for(lambda: shortened(node), DEADLINE_S)
@@ -135,6 +148,7 @@ def test_the_budget_applies_by_itself_and_spares_one_huge_removal(node: Node) ->
     before = take_moment(node)
     node.sh("rm files/project")
     moments = versions(node, 5, {"dump": (MIB, 0)})
+    let_an_hour_pass(node)
     assert wait_for(lambda: kept(node, moments, "dump").startswith("--"), DEADLINE_S)
     assert kept(node, [before], "project") == "+"
 
@@ -145,6 +159,7 @@ def test_an_exempt_directory_gives_way_first_and_without_a_warning(node: Node) -
     save(node, "cache/download", MIB)
     node.sh("mv files/cache/download files/report")
     moments = versions(node, 6, {"cache/page": (MIB // 2, BOB), "report": (MIB, ANN)})
+    let_an_hour_pass(node)
     result = node.call("files.keep", budget_bytes=6 * MIB - 100 * KIB, space=True)
     assert kept(node, moments, "report") == "+" * 6
     assert kept(node, moments, "cache/page").count("-") >= 2
@@ -159,6 +174,19 @@ def test_names_that_exceed_the_bound_for_rows_cost_the_oldest_moments(node: Node
         moments.append(take_moment(node))
     node.call("files.keep", budget_bytes=MIB, space=True)
     assert kept(node, moments, "notes").replace("x", "", 3) in ("+++", "x++")
+    assert wait_for(lambda: "because names, small files and the ends" in shortened(node), DEADLINE_S)
+
+
+def test_the_trash_leaves_nothing_in_the_history_once_no_moment_has_the_name(node: Node) -> None:
+    aspen(node, "trash", "keep", "7d")
+    take_moment(node)
+    node.sh("cd files; for f in out back; do head -c 2M /dev/urandom > $f; done; rm out back")
+    take_moment(node)
+    aspen(node, "trash", "restore", "files/back")
+    restored = take_moment(node)
+    node.sh("aspen trash keep 0; aspen trash empty files; rm files/back")
+    assert node.call("files.keep", space=True)["bytes"] // MIB == 2
+    assert kept(node, [restored], "back") == "+"
 
 
 def test_what_live_files_and_snapshots_have_is_not_counted(node: Node) -> None:
@@ -176,6 +204,7 @@ def test_what_live_files_and_snapshots_have_is_not_counted(node: Node) -> None:
 def test_a_pause_keeps_versions_beyond_the_budget(node: Node) -> None:
     assert aspen(node, "pruning", "pause") == b"pruning is paused until `aspen pruning resume`\n"
     moments = versions(node, 5, {"dump": (MIB, 0)})
+    let_an_hour_pass(node)
     node.call("files.keep", budget_bytes=MIB, space=True)
     assert kept(node, moments, "dump") == "+++++"
     assert wait_for(lambda: b"paused, by `aspen pruning pause`" in aspen(node, "status"), DEADLINE_S)
@@ -192,27 +221,57 @@ def leave_free(node: Node, size: int) -> None:
         os.posix_fallocate(file.fileno(), file.tell(), free_bytes(node) - size)
 
 
-def test_the_history_gives_way_before_the_trash_expires_early(small_cluster: Cluster) -> None:
+def test_a_short_disk_costs_no_version_and_counts_the_history_as_free(small_cluster: Cluster) -> None:
     node = small_cluster.start()[1]
-    node.call("files.keep", budget_bytes=1024 * MIB)
     aspen(node, "trash", "keep", "7d")
     for _ in range(4):  # the trash would give up the oldest of these versions
         save(node, "new", 40 * MIB)
         node.sh("mv files/new files/saved")
-    moments = versions(node, 4, {"dump": (64 * MIB, 0), "notes": (100, 0)})
-    leave_free(node, 140 * MIB)
-    assert wait_for(lambda: free_bytes(node) > 200 * MIB, DEADLINE_S)
-    assert "-" in kept(node, moments, "dump")
-    assert kept(node, moments, "notes") == "++++"
-    assert wait_for(lambda: "because a member's disk" in shortened(node), DEADLINE_S)
+    moments = versions(node, 3, {"dump": (40 * MIB, 0)})
+    node.call("files.keep", space=True)
+    leave_free(node, 155 * MIB)  # under a fifth, with 55 above the headroom
+    assert shutil.disk_usage(node.mountpoint / "files").free > 125 * MIB
+    pause(2 * CARE_S)
+    assert kept(node, moments, "dump") == "+++"
     assert aspen(node, "trash", "list").count(b"(replaced)") == 3
+    assert not node.call("status")["conditions"]
+
+
+def test_a_writer_that_retries_beside_a_snapshot_of_the_disk_costs_one_cut() -> None:
+    with loop_disk(["mkfs.btrfs", "-q"], 2048 * MIB) as disk, Cluster(1, network=Loopback(1)) as cluster:
+        node = cluster[1]
+        node.state = disk / "state"
+        node.environment["ASPEN_STATE_DIR"] = str(node.state)
+        cluster.start()
+        moments = versions(node, 12, {"dump": (64 * MIB, 0)})
+        node.run("btrfs", "subvolume", "snapshot", "-r", str(disk), str(disk / "hourly"))
+        leave_free(node, 400 * MIB)
+        kept_after_each = []
+        for _ in range(3):
+            with pytest.raises(OSError, match="No space left"):
+                save(node, "too-large", 1000 * MIB)
+            node.sh("rm files/too-large")
+            kept_after_each.append(kept(node, moments, "dump"))
+            wait_for(lambda: free_bytes(node) > 350 * MIB, 10)
+        assert 6 < kept_after_each[0].count("+") < 12
+        assert kept_after_each[-1].count("+") >= kept_after_each[0].count("+") - 1, kept_after_each
+
+
+def test_full_segments_take_only_their_size_on_xfs() -> None:
+    with loop_disk(["mkfs.xfs", "-q"], 2048 * MIB) as disk, Cluster(1, network=Loopback(1)) as cluster:
+        node = cluster[1]
+        node.state = disk / "state"
+        node.environment["ASPEN_STATE_DIR"] = str(node.state)
+        save(cluster.start()[1], "dump", 200 * MIB)
+        *full, _ = map(os.stat, sorted((node.state / "blobs").glob("*.segment")))
+        assert [info.st_blocks * 512 - info.st_size < MIB for info in full] == [True] * 3
 
 
 def test_a_write_waits_for_the_space_of_a_history_even_if_pruning_is_paused(small_cluster: Cluster) -> None:
     node = small_cluster.start()[1]
     aspen(node, "pruning", "pause")
     moments = versions(node, 4, {"dump": (80 * MIB, 0), "notes": (100, 0)})
-    leave_free(node, 170 * MIB)  # under a quarter, with 70 above the headroom
+    leave_free(node, 170 * MIB)  # 70 above the headroom
     node.call("files.keep", space=True)
     assert kept(node, moments, "dump") == "++++"
     save(node, "new", 200 * MIB)

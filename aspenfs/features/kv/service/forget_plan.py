@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 import trio
 from blake3 import blake3
 
-from aspenfs.editor_names import Use, pattern_for
+from aspenfs.editor_names import is_scratch_of
 from aspenfs.state_machine import history, journal, keys, spared
 from aspenfs.state_machine.as_of import AsOf
 from aspenfs.state_machine.endings import ELSEWHERE, Endings, renamed_to
@@ -31,7 +31,6 @@ from aspenfs.state_machine.types import Record, prefix_end
 
 _PAGE_ROWS: Final = 32  # that are read before other tasks run; each may have a value of 1 MiB
 _STAYS: Final = 0  # the number of a value that is not erased
-_SCRATCH_OF: Final = pattern_for(Use.SCRATCH | Use.COPY, name="(.+)")
 _REVISION: Final = attrgetter("revision")
 
 
@@ -112,8 +111,7 @@ class ForgetPlan:
             start = folder + slash + lead + name
             end = prefix_end(start)
             while (key := self._first_name(start, end)) is not None:
-                match = _SCRATCH_OF.fullmatch(key, len(folder + slash))
-                if match and name in match.groups():
+                if is_scratch_of(key[len(folder + slash) :], name):
                     yield key
                     if self._store.get(key) is not None:
                         self.present_copies.add(key)

@@ -39,8 +39,7 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:+-]{0,127}")
 
 
 def unpack(key: bytes, row: Record) -> Snapshot:
-    time_ns, period, *_ = msgpack.unpackb(row.value)
-    return Snapshot(row.create_revision, key[len(NAMED) :].decode(), time_ns, period)
+    return Snapshot(row.create_revision, key[len(NAMED) :].decode(), *msgpack.unpackb(row.value)[:3])
 
 
 class Catalog:

@@ -10,6 +10,7 @@ from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from itertools import accumulate
 from typing import Final, NamedTuple
 
@@ -18,8 +19,9 @@ from aspenfs.chunks.core.locations import location_in
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.chunks.core.references import count_in
 from aspenfs.chunks.core.rows import CHUNK_PREFIX, EXTENT_PREFIX
+from aspenfs.features.snapshots.core.history_forgetting import KeptRow
 from aspenfs.features.snapshots.core.space import kept_between
-from aspenfs.state_machine.snapshots import Kept, is_held, is_in_moments
+from aspenfs.state_machine.snapshots import FORGETTABLE, Kept, is_held, is_in_moments, kept_key
 from aspenfs.state_machine.types import Record
 
 _ENTRIES_A_STEP: Final = 256
@@ -28,11 +30,23 @@ _NAMES: Final = -1  # in place of a uid: holds the rows that go only with their 
 
 
 class HistorySize(NamedTuple):
-    """The bytes that only moments keep. The two *counted* figures leave out the moment that keeps most."""
+    """The bytes that only moments keep.
+
+    The two *counted* figures leave out the moment that keeps most, and the saved ones of `Grace`.
+    `counted_bytes` also leaves out the young rows.
+    """
 
     total_bytes: int = 0
     counted_bytes: int = 0
-    counted_row_bytes: int = 0  # the part that lies in the state database, and not in chunks
+    counted_row_bytes: int = 0  # what lies in the state database, and not in chunks
+    grace_bytes: int = 0  # young or saved, and so yet to be counted
+
+
+class Grace(NamedTuple):
+    """What the budget spares for a while, by the indexes of moments."""
+
+    first_young: int  # a row is *young* unless it had died before an earlier moment than this
+    saved: Sequence[int]  # ascending: the states that rollbacks have saved for their undo
 
 
 class Version(NamedTuple):
@@ -53,7 +67,8 @@ class Choice(NamedTuple):
 
     exempt_versions: list[Version]
     versions: list[Version]
-    moment_count: int  # of the oldest
+    moments: list[int]  # their indexes: the oldest, unless they are spared
+    size: int  # about
 
 
 class _Row(NamedTuple):
@@ -65,6 +80,31 @@ class _Row(NamedTuple):
     end: int
 
 
+class _Tally:
+    """Adds up the bytes of rows, in all and for each moment."""
+
+    def __init__(self, moment_count: int) -> None:
+        self._total_bytes = 0
+        self._steps = [0] * (moment_count + 1)  # how many more bytes each moment keeps than the one before it
+
+    def add(self, row: _Row, size: int) -> None:
+        self._total_bytes += size
+        self._steps[row.first] += size
+        self._steps[row.end] -= size
+
+    def largest(self) -> int:
+        """Returns the index of the moment that keeps most."""
+        return max((size, index) for index, size in enumerate(accumulate(self._steps)))[1]
+
+    def without(self, index: int) -> int:
+        """Returns the bytes that the moment with this index does not keep."""
+        return self._total_bytes - sum(self._steps[: index + 1])
+
+
+def _inode_of(entry: Kept) -> int:
+    return int.from_bytes(entry.key[3:11], "big")
+
+
 def chunk_length(chunks: RefcountedChunks, digest: bytes, row: Record | None) -> int:
     if (location := location_in(row)) is not None:
         return location.length
@@ -74,14 +114,20 @@ def chunk_length(chunks: RefcountedChunks, digest: bytes, row: Record | None) ->
 
 
 class HistorySurvey:
-    """Looks at the history as it is at `revision`. Call `measure` first.
+    """Looks at the history as it is at `revision`. Call `measure` before `choose`.
 
     `moments` and `snapshots` are ascending revisions.
     """
 
     def __init__(
-        self, chunks: RefcountedChunks, revision: int, moments: Sequence[int], snapshots: Sequence[int]
+        self,
+        chunks: RefcountedChunks,
+        revision: int,
+        moments: Sequence[int],
+        snapshots: Sequence[int],
+        grace: Grace,
     ) -> None:
+        self._grace = grace
         self._chunks = chunks
         self._store = chunks.store
         self.revision = revision
@@ -91,27 +137,42 @@ class HistorySurvey:
         self._references = Counter[bytes]()
         self._largest = 0  # the index of the moment that keeps most
 
+    async def nameless(self, has_name: Callable[[int, int, int], bool]) -> AsyncIterator[KeptRow]:
+        """Yields the contents to which no name of any moment leads, such as those of expired trash.
+
+        `has_name` returns whether an inode had a name at some moment between two revisions.
+        """
+        has_name = lru_cache(_ENTRIES_A_STEP)(has_name)  # the rows of a file mostly die together
+        async for entry, death, first, end in self._rows():
+            if not entry.key.startswith(FORGETTABLE):
+                continue
+            if not has_name(_inode_of(entry), self.moments[first], self.moments[end - 1]):
+                yield KeptRow(kept_key(entry.key, death), entry.birth, death)
+
     async def measure(self) -> HistorySize:
         async for row in self._rows():
             for digest in row.entry.digests:
                 if count_in(self._store.get(CHUNK_PREFIX + digest)) > 1:
                     self._references[digest] += 1
         total_bytes = 0
-        row_bytes = 0
-        # How many more bytes each moment keeps than the one before it.
-        steps = [0] * (len(self.moments) + 1)
-        row_steps = steps.copy()
+        grace_bytes = 0
+        unsaved = _Tally(len(self.moments))
+        counted = _Tally(len(self.moments))
+        counted_rows = _Tally(len(self.moments))
         async for row in self._rows():
             size = self._size_of(row.entry)
             total_bytes += size
-            steps[row.first] += size
-            steps[row.end] -= size
-            row_bytes += row.entry.size
-            row_steps[row.first] += row.entry.size
-            row_steps[row.end] -= row.entry.size
-        largest_bytes, self._largest = max((size, index) for index, size in enumerate(accumulate(steps)))
-        largest_row_bytes = sum(row_steps[: self._largest + 1])
-        return HistorySize(total_bytes, total_bytes - largest_bytes, row_bytes - largest_row_bytes)
+            if is_held(self._grace.saved, row.first, row.end):
+                grace_bytes += size
+                continue
+            unsaved.add(row, size)
+            counted_rows.add(row, row.entry.size)
+            if row.end < self._grace.first_young:
+                counted.add(row, size)
+            else:
+                grace_bytes += size
+        largest = self._largest = unsaved.largest()
+        return HistorySize(total_bytes, counted.without(largest), counted_rows.without(largest), grace_bytes)
 
     async def _rows(self) -> AsyncIterator[_Row]:
         """Yields the rows in the order of their deaths."""
@@ -149,7 +210,7 @@ class HistorySurvey:
         exempt_inodes: Collection[int],
         owner_at: Callable[[int, int], int],
         *,
-        spares_largest: bool,
+        is_for_budget: bool,
         counts_only_rows: bool,
     ) -> Choice:
         """Returns what frees about so many bytes. `owner_at` gives an inode's owner at a revision.
@@ -160,8 +221,13 @@ class HistorySurvey:
         candidates = _Candidates(len(self.moments))
         pending: dict[int, Version] = {}  # by inode: the versions that end at the same moment as this row
         end = 0
+        spares_young = is_for_budget and not counts_only_rows
+        saved = self._grace.saved if is_for_budget else ()
         async for row in self._rows():
-            if spares_largest and row.first <= self._largest < row.end:
+            if spares_young and row.end >= self._grace.first_young:
+                continue
+            is_in_largest = row.first <= self._largest < row.end
+            if (is_for_budget and is_in_largest) or is_held(saved, row.first, row.end):
                 continue
             if row.end != end:
                 await self._add_all(candidates, pending, exempt_inodes)
@@ -172,15 +238,20 @@ class HistorySurvey:
                 candidates.ending_name_bytes[end] += size
                 candidates.held_bytes[_NAMES] += size
                 continue
-            ino = int.from_bytes(row.entry.key[3:11], "big")
+            ino = _inode_of(row.entry)
             # A deleted file's extents can outlive its last kept inode, so a moment has to name the owner.
             last_moment = self.moments[end - 1]
             version = pending.get(ino) or Version(0, ino, row.first, end, 0, owner_at(ino, last_moment))
             pending[ino] = version._replace(first=min(version.first, row.first), size=version.size + size)
         await self._add_all(candidates, pending, exempt_inodes)
-        # The last moment that is left is the largest.
-        moment_count_max = len(self.moments) - 1 if spares_largest else len(self.moments)
-        return await self._take(candidates, wanted_bytes, moment_count_max)
+        if spares_young:
+            moment_count_max = self._grace.first_young - 1  # the next one has the oldest young rows
+        elif is_for_budget:
+            moment_count_max = len(self.moments) - 1  # the last moment that is left is the largest
+        else:
+            moment_count_max = len(self.moments)
+        choice = await self._take(candidates, wanted_bytes, moment_count_max)
+        return choice._replace(moments=sorted(set(choice.moments).difference(saved)))
 
     async def _add_all(
         self, candidates: "_Candidates", pending: dict[int, Version], exempt_inodes: Collection[int]
@@ -193,34 +264,35 @@ class HistorySurvey:
 
     async def _take(self, candidates: "_Candidates", wanted_bytes: int, moment_count_max: int) -> Choice:
         exempt_versions = []
+        size = 0
         for version in sorted(candidates.exempt, reverse=True):
-            if wanted_bytes > 0:
+            if size < wanted_bytes:
                 exempt_versions.append(version)
-                wanted_bytes -= version.size
+                size += version.size
         if len(exempt_versions) == _CANDIDATES_MAX:
-            return Choice(exempt_versions, [], 0)  # there may be more of them, for the next survey
+            return Choice(exempt_versions, [], [], size)  # there may be more of them, for the next survey
         for heap in candidates.by_owner.values():
             heap.sort()
             await self._chunks.yield_to_loop()
         versions = list[Version]()
         moment_count = 0
         held_bytes = candidates.held_bytes
-        while wanted_bytes > 0 and held_bytes:
+        while size < wanted_bytes and held_bytes:
             holder = max(held_bytes, key=held_bytes.__getitem__)
             if holder == _NAMES and moment_count < moment_count_max and held_bytes[holder] > 0:
                 moment_count += 1
                 held_bytes[holder] -= candidates.ending_name_bytes[moment_count]
-                wanted_bytes -= candidates.ending_bytes[moment_count]
+                size += candidates.ending_bytes[moment_count]
             elif candidates.by_owner[holder]:
                 version = candidates.by_owner[holder].pop()
                 versions.append(version)
                 held_bytes[holder] -= version.size
-                wanted_bytes -= version.size
+                size += version.size
             else:
                 break  # the holder's other versions are left to the next survey
             if not (len(versions) + moment_count) % _ENTRIES_A_STEP:
                 await self._chunks.yield_to_loop()
-        return Choice(exempt_versions, versions, moment_count)
+        return Choice(exempt_versions, versions, list(range(moment_count)), size)
 
 
 class _Candidates:

@@ -7,6 +7,7 @@ files.keep
 files.forget
     params  path: bytes, from `files` on
     result  {files: how many have lost former contents; open_files; snapshots: names; trash: [{path, count}];
+            editor_files: [{path}]; changed_in_place: how many have former bytes in their live chunks;
             last_backup_s, last_point_s: 0 if there is none}
 """
 
@@ -16,15 +17,18 @@ from typing import Any, Final
 import trio
 
 from aspenfs import errors
+from aspenfs.chunks.core.rows import CHUNK_PREFIX
 from aspenfs.control.command import Call, Command
 from aspenfs.errors import Reason
 from aspenfs.features.files import api as files
 from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.core.history import Settings
 from aspenfs.features.snapshots.core.history_forgetting import Forgetting
+from aspenfs.features.snapshots.core.history_survey import chunk_length
 from aspenfs.features.snapshots.service.history_status import HistoryStatus
 from aspenfs.features.snapshots.service.rpc import param
 from aspenfs.features.snapshots.tree.tree import SnapshotsTree
+from aspenfs.state_machine.levels import REMOVERS
 from aspenfs.state_machine.snapshots import holders
 from aspenfs.stored.job import shown
 
@@ -64,6 +68,8 @@ class HistoryControl:
         given = {name: param(call, name, int) for name in Settings._fields}
         if changes := {name: value for name, value in given.items() if value is not None}:
             await history.change_settings(history.settings()._replace(**changes))
+            if changes.get("keep_s") and history.store.alone:  # a single node's level rises only on demand
+                await history.store.require_level(REMOVERS)
             await history.catalog.settle()
             await history.take_if_changed()
             await history.expire(self._pause)
@@ -100,18 +106,26 @@ class HistoryControl:
         resources = self._resources
         store = resources.store
         await self._history.catalog.settle()
-        inodes = await files.FormerFiles(store, self._pause).at(path)
+        former = files.FormerFiles(store, self._pause)
+        scratch_paths = await former.scratch_paths(path)
+        inodes = {ino for one in (path, *scratch_paths) for ino in await former.at(one)}
         trash = await files.trash_items(resources, path, inodes)
+        # A version that has lasted for seconds has its path in no moment. Once the trash has let it go, its
+        # contents are only found by having no name, so this waits for all removed files.
+        open_inodes = await self._wait_deleted(await former.orphans())
+        await self._space.forget_nameless()
         if not inodes and not trash:
             raise errors.NotFound(f"{shown(top, names)} does not exist, and is not in the history of files")
-        open_count = await self._wait_deleted(inodes)
         file_count, snapshot_names = await self._forget_inodes(inodes)
+        changed_in_place = [ino for ino in inodes if await former.has_cut_chunk(ino, self._chunk_length)]
         await store.committed()
         await self._tree.mount.wait_invalidated(self._tree.root)
         figures = resources.status()["figures"]
         return {
             "files": file_count,
-            "open_files": open_count,
+            "open_files": len(inodes.intersection(open_inodes)),
+            "changed_in_place": len(changed_in_place),
+            "editor_files": [{"path": name} for name, exists in sorted(scratch_paths.items()) if exists],
             "snapshots": snapshot_names,
             "trash": [{"path": name, "count": count} for name, count in sorted(trash.items())][
                 :_TRASH_PATHS_MAX
@@ -120,10 +134,14 @@ class HistoryControl:
             "last_point_s": int(figures.get("continuous_backup_point_timestamp_seconds", 0)),
         }
 
-    async def _wait_deleted(self, inodes: Collection[int]) -> int:
+    def _chunk_length(self, digest: bytes) -> int:
+        chunks = self._resources.chunks
+        return chunk_length(chunks, digest, chunks.store.get(CHUNK_PREFIX + digest))
+
+    async def _wait_deleted(self, inodes: Collection[int]) -> list[int]:
         """Waits until the removed ones of these files are deleted, which makes their contents former ones.
 
-        Returns how many remain, since a program has them open.
+        Returns those that remain, since a program has them open.
         """
         removed = await self._removed(inodes)
         with trio.move_on_after(_DELETION_WAIT_S):
@@ -131,7 +149,7 @@ class HistoryControl:
                 await trio.sleep(_POLL_S)
                 removed = await self._removed(removed)
         await self._history.catalog.settle()
-        return len(removed)
+        return removed
 
     async def _removed(self, inodes: Collection[int]) -> list[int]:
         removed = []

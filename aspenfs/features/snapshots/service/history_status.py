@@ -5,7 +5,8 @@ from typing import Final
 
 from aspenfs import errors
 from aspenfs.features.snapshots.core.history import second_of
-from aspenfs.features.snapshots.core.history_space import Cause, HistorySpace
+from aspenfs.features.snapshots.core.history_cuts import Cause, last_cut
+from aspenfs.features.snapshots.core.history_space import HistorySpace
 from aspenfs.host import conditions
 from aspenfs.host.display import utc
 from aspenfs.limits import MIB
@@ -24,7 +25,7 @@ class HistoryStatus:
         oldest = self._history.oldest()
         if oldest is None:
             return None
-        return second_of(oldest), max(second_of(oldest), self._space.last_cut().until_s)
+        return second_of(oldest), max(second_of(oldest), last_cut(self._history.store).until_s)
 
     def figures(self) -> dict[str, float]:
         figures: dict[str, float] = {}
@@ -43,23 +44,29 @@ class HistoryStatus:
 
     def warnings(self) -> list[conditions.Finding]:
         history = self._history
-        cut = self._space.last_cut()
+        cut = last_cut(history.store)
         settings_row = history.store.get(HISTORY_SETTINGS)
         is_answered = settings_row is None or settings_row.mod_revision > cut.revision  # by other settings
         if is_answered or history.now_s() - cut.until_s >= min(_REACH_S_MIN, history.settings().keep_s):
             return []
         lost = "its oldest states" if cut.owner is None else f"versions, most of them of uid {cut.owner}"
+        remedy = "raise the budget with `aspen files keep --budget SIZE`"
         if cut.cause == Cause.BUDGET:
             reason = f"to stay within its budget of {self._space.budget_bytes() // MIB:,} MiB"
-            remedy = "raise the budget with `aspen files keep --budget SIZE`"
+        elif cut.cause == Cause.ROWS:
+            reason = (
+                "because names, small files and the ends of growing files may take only "
+                f"{self._space.row_bytes_max() / MIB:,.1f} MiB, at most an eighth of its budget"
+            )
         else:
-            reason = "because a member's disk is less than 25% free"
-            remedy = "free space on that disk, or enlarge it"
+            reason = "because a member's disk was full"
+            remedy = "if that disk is still short of space, free some or enlarge it"
         cause = (
             f"the history of files is complete only since {utc(cut.until_s * 10**9)[:19]}Z: it lost {lost}"
         )
         advice = (
             f"{remedy}; "
-            "`aspen trash exempt DIR` lets the versions in a directory of caches or dumps be deleted first"
+            "`aspen trash exempt DIR` lets the versions in a directory of caches or dumps be deleted first; "
+            "this warning ends a day after that time, or with `aspen mute file_history_short`"
         )
         return [conditions.FILE_HISTORY_SHORT(f"{cause}, {reason}", advice, subject=conditions.HOST)]

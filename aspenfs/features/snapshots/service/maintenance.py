@@ -51,7 +51,8 @@ class SnapshotsMonitor:
         self._resources.store.observe(self._note_garbage, (KEYSPACE,))
         space = self._history_space
         self._resources.chunks.headroom.wait_while(space.can_free)
-        files.give_way_before_trash(self._resources, space.yielding_bytes)
+        self._resources.chunks.headroom.count_reclaimable(space.reclaimable_bytes)
+        files.count_as_free_for_trash(self._resources, space.bytes_at_most)
         self._resources.status_figures.append(self._history_status.figures)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(recurring.SNAPSHOTS.repeat, SCHEDULE_S, self._run_schedule)

@@ -11,7 +11,9 @@ from aspenfs.features.kv import api as kv
 from aspenfs.features.resources import Resources
 from aspenfs.features.snapshots.core.catalog import Catalog
 from aspenfs.features.snapshots.core.history import FileHistory
-from aspenfs.features.snapshots.core.history_space import Cause, Disk, HistorySpace
+from aspenfs.features.snapshots.core.history_cuts import Cause
+from aspenfs.features.snapshots.core.history_disk import Disk
+from aspenfs.features.snapshots.core.history_space import HistorySpace
 from aspenfs.features.snapshots.core.history_survey import Choice
 from aspenfs.features.snapshots.tree.tree import SnapshotsTree
 from aspenfs.stored.reader import TreeSupport
@@ -68,5 +70,5 @@ def _log_cut(cause: Cause, choice: Choice) -> None:
         cause,
         len(choice.versions),
         len(choice.exempt_versions),
-        choice.moment_count,
+        len(choice.moments),
     )

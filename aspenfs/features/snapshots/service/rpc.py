@@ -59,7 +59,7 @@ def param(call: Call, name: str, kind: type[T], *, is_optional: bool = True) -> 
 
 
 def _described(snapshot: Snapshot) -> dict[str, Any]:
-    revision, name, time_ns, period = snapshot
+    revision, name, time_ns, period, _ = snapshot
     return {"name": name, "revision": revision, "time_ns": time_ns, "period": period or None}
 
 

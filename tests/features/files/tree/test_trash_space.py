@@ -57,7 +57,9 @@ async def test_the_largest_name_loses_its_oldest_versions_and_a_small_one_none(a
         assert await disk.sizes_kept_at(19_500) == [10, 11, 1001, 1002, 5000, 5001]
         assert not disk.space.warnings()
     await trio.sleep(trash_space.RETURN_NS / 1e9)
-    assert await disk.sizes_kept_at(19_500) == [10, 11, 1002, 5000, 5001]
+    for free in 19_500, 50_000, 19_500:  # the space never comes, and a writer retries
+        assert await disk.sizes_kept_at(free) == [10, 11, 1001, 1002, 5000, 5001]
+    assert disk.space.warnings()
     assert await disk.sizes_kept_at(0) == [10, 11, 1002, 5000, 5001]
     assert [item["size"] for item in a.items if item["older_expired"] and item["replaced"]] == [1002]
     (warning,) = disk.space.warnings()
@@ -90,3 +92,24 @@ async def test_a_name_loses_versions_only_while_its_older_ones_hold_much(a: Admi
         await a.rename(b"new", b"dump")
     assert await Disk(a).sizes_kept_at(0) == [202, 203, 9000]
     assert [item["size"] for item in a.items if item["older_expired"]] == [202]
+
+
+@alone_and_in_a_cluster
+async def test_the_space_of_the_history_counts_as_free(a: Admin) -> None:
+    disk = await _filled(a)
+    await a.call("trash.expire_early", on=True)
+    disk.space.count_on(lambda: 15_000)
+    assert await disk.sizes_kept_at(5000) == ALL
+    assert not disk.space.warnings()
+    assert await disk.sizes_kept_at(4999) != ALL
+
+
+@alone_and_in_a_cluster
+async def test_a_new_version_lets_one_more_expire_though_the_disk_has_shown_no_gain(a: Admin) -> None:
+    disk = await _filled(a)
+    await a.call("trash.expire_early", on=True)
+    assert await disk.sizes_kept_at(19_500) == [10, 11, 1001, 1002, 5000, 5001]
+    await trio.sleep(trash_space.RETURN_NS / 1e9)
+    await a.create(b"new", b"x")
+    await a.rename(b"new", b"dump")
+    assert await disk.sizes_kept_at(19_500) == [10, 11, 1002, 1003, 5000, 5001]
