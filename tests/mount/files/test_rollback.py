@@ -3,6 +3,7 @@
 import fcntl
 import json
 import os
+import re
 import shlex
 import signal
 import sqlite3
@@ -10,7 +11,7 @@ import struct
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from itertools import count
 from pathlib import Path
 
@@ -170,6 +171,63 @@ def test_without_a_time_a_file_gets_its_previous_version_and_a_folder_its_last(a
     assert "no earlier version" in anywhere.rollback(ANN, "typo", code=1).err
 
 
+_OLD = "seq -w 10000 19999"
+_NEW = "(seq -w 10000 12999; seq -w 23000 29999)"  # it begins with the same 18,000 bytes
+_IN_PLACE = "dd of=f bs=20000 iflag=fullblock conv=notrunc status=none"
+# Each has the steps of a mistake in p or f, between which the history records.
+_SLOW_MISTAKES = {
+    "rm-r": ("p", ["rm p/1", "echo work >> p/3", "rm p/2", "rm -r p"]),
+    "redirect": ("f", [": > f", f"{_NEW} | head -c 30000 > f", f"{_NEW} > f"]),
+    "short-redirect": ("f", ["echo one > f", "echo two >> f"]),
+    "removed-first": ("f", ["rm f", "echo one > f", "echo two >> f"]),
+    "in-place": ("f", [f"{_NEW} | {_IN_PLACE} count={count}" for count in (1, 2, 3)]),
+}
+# Here the last step alone is the mistake.
+_QUICK_MISTAKES = {
+    "renamed-before": ("p", ["mv p/1 p/4", "rm -r p"]),
+    "appends": ("f", ["echo one >> f", "echo two >> f"]),
+    "saves": ("f", ["sed -i s/10001/x/ f", "sed -i s/19000/y/ f"]),
+    "saved-and-closed": ("f", ["echo saved > f", "chmod 600 f"]),
+}
+
+
+def test_a_state_in_the_middle_of_a_mistake_is_refused_and_both_printed_commands_work(folder: Folder) -> None:
+    mistakes = _SLOW_MISTAKES | _QUICK_MISTAKES
+    folder.sh(
+        ANN, "".join(f"(mkdir -p {one}/p; cd {one}; {_OLD} > f; touch p/{{1,2,3}})\n" for one in mistakes)
+    )
+    first_states = {one: folder.state(f"{one}/{name}") for one, (name, _) in mistakes.items()}
+    last_states = {}
+    for steps_left in 4, 3, 2, 1:
+        folder.now()
+        last_states = {one: folder.state(f"{one}/{name}") for one, (name, _) in mistakes.items()}
+        due = {one: steps[-steps_left] for one, (_, steps) in mistakes.items() if len(steps) >= steps_left}
+        folder.sh(ANN, "".join(f"(cd {one}; {step})\n" for one, step in due.items()))
+    for one, (name, _) in mistakes.items():
+        path = f"{one}/{name}"
+        if one in _QUICK_MISTAKES:
+            folder.rollback(ANN, path)
+            assert folder.state(path) == last_states[one], one
+            continue
+        wrong = folder.state(path)
+        refusal = folder.rollback(ANN, path, code=1).err
+        assert folder.state(path) == wrong, one
+        before_it, last = (shlex.split(words) for words in re.findall("`aspen files ([^`]*)`", refusal))
+        for words, state in (last, last_states[one]), (before_it, first_states[one]):
+            folder.now()
+            aspen_files(folder.host, ANN, *words)
+            assert folder.state(path) == state, one
+
+
+def test_a_second_rollback_undoes_that_of_a_truncation(folder: Folder) -> None:
+    folder.sh(ANN, "echo work > f")
+    folder.now()
+    folder.sh(ANN, ": > f")
+    for expected in "work\n", "":
+        folder.rollback(ANN, "f")
+        assert folder.sh(ANN, "cat f") == expected
+
+
 def test_the_history_lists_versions_and_also_names_that_came_and_went(anywhere: Folder) -> None:
     times = []
     scripts = "echo 1 > f", "mkdir d; echo 1 > d/brief", "echo 22 > f", "rm -r d", "chmod 600 f"
@@ -303,6 +361,7 @@ def test_root_restores_owners_and_set_id_bits_and_a_forced_copy_loses_those(fold
         folder.sh(ROOT, mistake)
         folder.rollback(ROOT, "d", "--before", good)
         assert folder.state() == before
+    good = folder.now()
     folder.sh(BOB, "rm d/tool")
     folder.rollback(BOB, "d/tool", "--before", good, "--force")
     assert folder.sh(BOB, "stat -c '%a %u' d/tool") == f"777 {BOB}\n"
@@ -330,6 +389,66 @@ def test_a_client_without_trust_rolls_back_as_the_exports_user(member: Node) -> 
     after = folder.state()
     assert after["p/anns"] == before["p/anns"]
     assert after["p/bobs"]._replace(mtime_ns=0) == before["p/bobs"]._replace(mtime_ns=0)
+
+
+LAPTOP = 1000  # the only user of a default client
+
+
+@contextmanager
+def _on_laptop(folder: Folder, options: str) -> Iterator[None]:
+    """Exports a folder as Ann's, without the team's group, and lets its commands run on a client."""
+    name = folder.truth.name
+    make_export(folder.member, name, f"files/team/{name}", "--user", f"{ANN}:{ANN}")
+    with closing(ClientHost(2, folder.member.network, f"allow_other,{options}")) as host:
+        folder.host = host.attach(
+            add_client(folder.member, name, f"{name}-laptop"), "--subtree", f"/files/team/{name}"
+        )
+        folder.path = host.mountpoint
+        yield
+
+
+def test_a_default_client_restores_groups_and_acls_or_names_what_gets_no_group(folder: Folder) -> None:
+    folder.sh(ROOT, f"chown {ANN} .")
+    folder.sh(ANN, "mkdir -p site/deep; git init -q --shared --template= repo; echo 1 > site/deep/f")
+    folder.sh(ANN, "echo old | tee conf report acl web blocked; setfacl -m u:39:r,g::-,o::- report acl")
+    folder.sh(ANN, "mkdir inherits; chmod 640 conf web; chmod 604 blocked")
+    folder.sh(ROOT, "chgrp 33 conf web blocked; setfacl -dm u:39:r inherits; echo old > bobs")
+    folder.sh(ROOT, f"cp bobs bobs-gone; chown {BOB} bobs*; chmod 666 bobs*")
+    with _on_laptop(folder, f"uid={LAPTOP},gid={LAPTOP}"):
+        good = folder.now()
+        before = folder.state()
+        folder.sh(
+            LAPTOP, "echo oops | tee conf report bobs; rm -rf site repo acl web blocked inherits bobs-gone"
+        )
+        wrong = folder.state()
+        result = folder.rollback(LAPTOP, ".", "--before", good, code=1)
+        after = folder.state()
+        folder.undo(LAPTOP, result)
+        wrong["bobs"] = wrong["bobs"]._replace(mtime_ns=folder.state()["bobs"].mtime_ns)
+        assert folder.state() == wrong
+    named = {Path(line.split()[2]).name for line in result.err.splitlines() if "skipped" in line}
+    assert named == {"web:", "blocked:", ":", "bobs-gone:"}
+    narrowed = {name: after.pop(name).mode & 0o7777 for name in ("web", "blocked", "inherits")}
+    assert narrowed == {"web": 0o600, "blocked": 0o600, "inherits": 0o705}
+    before["bobs"] = before["bobs"]._replace(mtime_ns=after["bobs"].mtime_ns)
+    assert after == {name: before[name] for name in before.keys() - {*narrowed, "bobs-gone"}}
+
+
+def test_a_copy_gets_no_rights_for_a_group_that_the_mount_hides(folder: Folder) -> None:
+    folder.sh(ROOT, f"chown {ANN} .; echo old > conf; chown {ANN}:33 conf; chmod 640 conf")
+    with _on_laptop(folder, f"gid={LAPTOP}"):
+        folder.now()
+        folder.sh(ROOT, "rm conf")
+        assert "conf: it was restored without rights" in folder.rollback(ROOT, "conf", code=1).err
+    assert folder.state()["conf"].mode & 0o777 == 0o600
+
+
+def test_a_forced_copy_in_another_group_stays_closed_to_those_who_were_shut_out(folder: Folder) -> None:
+    folder.sh(ROOT, "echo old > f; chmod 666 f; setfacl -m u:39:- f; chgrp 33 f")
+    folder.now()
+    folder.sh(BOB, "rm f")
+    folder.rollback(BOB, "f", "--force")
+    assert folder.sh(BOB, "stat -c %a f") == "600\n"
 
 
 def test_directories_that_a_chmod_has_closed_are_opened_first(folder: Folder) -> None:
@@ -492,6 +611,47 @@ def test_a_unit_keeps_its_quota_and_links_do_not_cross_one(folder: Folder) -> No
     assert "r/: it has a quota" in errors
     assert "q/b: it was restored as a separate file" in errors
     assert folder.sh(ROOT, "cat a q/b") == "1\n1\n"
+
+
+@pytest.mark.parametrize("trash", ["0", "1h"])
+def test_a_quota_refuses_only_what_does_not_fit(anywhere: Folder, trash: str) -> None:
+    anywhere.member.aspen("trash", "keep", trash)
+    table = "create table t(x, y); insert into t values('right', randomblob(300000))"
+    anywhere.sh(ANN, f'mkdir d; sqlite3 db "{table}"; for f in d/gone grown cut; do seq 50000 > $f; done')
+    good = anywhere.now()
+    before = anywhere.state()
+    anywhere.sh(ANN, "sqlite3 db \"update t set x='wrong'\"; rm -r d; : > cut; seq 90000 > grown")
+    anywhere.sh(ANN, "seq 50000 > newer")
+    anywhere.member.aspen("quota", "set", str(anywhere.truth), "--bytes", "1200K", "--inodes", "7")
+    wrong = anywhere.state()
+    with open(anywhere.truth / "grown"):  # a reader
+        result = anywhere.rollback(ANN, ".", "--before", good, "--delete")
+    assert anywhere.state() == before
+    anywhere.undo(ANN, result)
+    assert anywhere.state() == wrong
+    anywhere.member.aspen("trash", "keep", "0")
+
+
+def test_a_file_whose_version_exceeds_the_quota_stays_as_it_is(folder: Folder) -> None:
+    folder.sh(ANN, "seq 300000 > f")
+    folder.now()
+    folder.sh(ANN, "seq 1000 > f")
+    folder.member.aspen("quota", "set", str(folder.truth), "--bytes", "1M")
+    wrong = folder.state()
+    assert "f: Disk quota exceeded" in folder.rollback(ANN, "f", code=1).err
+    assert folder.state() == wrong
+
+
+def test_a_shared_repository_returns_for_the_colleague_who_has_removed_it(anywhere: Folder) -> None:
+    git = "git -c safe.directory=* -c user.name=a -c user.email=a@b -C r"
+    anywhere.sh(ANN, "git init -q --shared --template= r")
+    for user in ANN, BOB:
+        anywhere.sh(user, f"echo {user} > r/{user}; set -f; {git} add .; {git} commit -qm {user}")
+    anywhere.now()
+    anywhere.sh(ANN, "rm -rf r")
+    assert "you may not read" in anywhere.rollback(BOB, "r", "--force", "--dry-run", code=1).err
+    anywhere.rollback(ANN, "r", "--force")
+    assert anywhere.sh(BOB, f"set -f; {git} fsck; {git} log --format=%s") == f"{BOB}\n{ANN}\n"
 
 
 def test_a_file_keeps_a_group_that_its_owner_is_not_in(folder: Folder) -> None:

@@ -35,4 +35,4 @@ def test_the_wait_for_the_first_saved_state_is_not_understated(tmp_path) -> None
     """A daemon that has just started lets the rest of its minute and one whole minute pass."""
     with pytest.raises(Failure) as refusal:
         History(str(tmp_path)).oldest()
-    assert "within two minutes" in refusal.value.advice
+    assert "within a minute" in refusal.value.advice

@@ -8,10 +8,14 @@ import errno
 import os
 import signal
 import stat
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from typing import Final, assert_never
 
+from aspenfs.console.output import Failure, escape_bytes
+from aspenfs.features.files.cli.undo import room
 from aspenfs.features.files.cli.undo.attributes import Attributes, Skip, User, set_attributes
 from aspenfs.features.files.cli.undo.checks import Checks
 from aspenfs.features.files.cli.undo.comparison import Difference, Pair
@@ -19,6 +23,7 @@ from aspenfs.features.files.cli.undo.drafts import discard, new_draft, writable
 from aspenfs.features.files.cli.undo.plan import Action, Copy, Plan, Step
 from aspenfs.features.files.cli.undo.trees import (
     Names,
+    Stat,
     Tree,
     data_ranges,
     is_directory,
@@ -61,10 +66,49 @@ class Changes:
         self._directories = {
             pair.path: pair.live.st_ino for pair in plan.pairs if pair.live and is_directory(pair.live)
         }
+        self._removed_s = 0.0  # when this rollback may last have removed a file
+        self.without_group = set[Names]()  # the copies that a member has refused their group or ACLs
         self.unlinked: list[Names] = []  # the paths that a quota has kept from being hard links
 
     def apply(self, step: Step) -> None:
         """Raises Skip or OSError, after which the step has changed nothing."""
+        try:
+            self._apply(step)
+        except (Skip, OSError):
+            self.without_group -= {pair.path for pair in step.pairs}
+            raise
+        finally:
+            self._removed_s = time.monotonic()
+
+    def apply_in_tight_quota(self, step: Step) -> None:
+        """Repeats a step that a quota has refused. If only its result fits, the live files go first.
+
+        The history has saved them. Raises like `apply`, or Failure if it cannot finish after that.
+        """
+        if not room.wait_for_room(self._live, step, room.growth(step), self._removed_s):
+            raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
+        if step.action is Action.REWRITE or room.has_room(self._live, step, room.copied(step)):
+            self.apply(step)
+            return
+        self._checks.at_last(step)
+        removed = set[Names]()
+        try:
+            for pair in room.replaced_files(step):
+                self._remove_at_once(pair)
+                removed.add(pair.path)
+            pairs = [replace(pair, live=None) if pair.path in removed else pair for pair in step.pairs]
+            room.wait_for_room(self._live, step, room.copied(step), time.monotonic())
+            self.apply(step._replace(pairs=pairs))
+        except (Skip, OSError) as error:
+            if not removed:
+                raise
+            raise Failure(
+                f"{escape_bytes(b'/'.join(step.path))} was removed to make room in its quota, and is not "
+                f"restored yet: {error}",
+                advice="make room, and repeat this command with --before, or undo it",
+            ) from None
+
+    def _apply(self, step: Step) -> None:
         pair = step.pairs[0]
         match step.action:
             case Action.MAKE_DIRECTORY | Action.REPLACE | Action.REPLACE_TREE:
@@ -118,6 +162,18 @@ class Changes:
             remove = os.rmdir if is_directory(pair.live) else os.unlink
             remove(pair.path[-1], dir_fd=parent)
 
+    def _remove_at_once(self, pair: Pair) -> None:
+        """Removes a file and empties it, since a reader would keep its bytes in the quota."""
+        assert pair.live is not None
+        with ExitStack() as stack:
+            file = None
+            with suppress(PermissionError):  # then its bytes return when its last reader closes it
+                file = stack.enter_context(self._live.open(pair.path, os.O_WRONLY))
+            self._remove(pair)
+            self._checks.relinked.add(pair.live.st_ino)
+            if file is not None and pair.live.st_nlink == 1:
+                os.ftruncate(file, 0)
+
     @contextmanager
     def _draft(self, path: Names) -> Iterator[Names]:
         """Yields a temporary name beside `path`, and then removes whatever has it."""
@@ -141,12 +197,12 @@ class Changes:
 
     def _reset(self, step: Step, pair: Pair) -> None:
         with self._planned_inode(step, pair, os.O_PATH) as inode:
-            present = Attributes.of(inode)
+            present = Attributes.of(self._live, inode)
             try:
-                set_attributes(inode, self._wanted(pair, present.gid))
+                set_attributes(self._live, inode, self._wanted(pair, present.gid))
             except (OSError, Skip):
                 with suppress(OSError, Skip):
-                    set_attributes(inode, present)
+                    set_attributes(self._live, inode, present)
                 raise
 
     def _rewrite(self, step: Step, pair: Pair) -> None:
@@ -163,7 +219,9 @@ class Changes:
             os.ftruncate(file, 0)
             self._copy(version, file)
         wanted = Attributes.at(tree, path)
-        set_attributes(file, wanted if self._user.owns(wanted.uid) else wanted._replace(mtime_ns=None))
+        if not self._user.owns(wanted.uid):
+            wanted = wanted._replace(mtime_ns=None)
+        set_attributes(self._live, file, wanted)
         os.fsync(file)
 
     # --- new inodes ---
@@ -244,7 +302,7 @@ class Changes:
         # The top comes last, so that nobody else can enter it before.
         for pair, path in reversed(directories):
             with self._directory(path) as directory:
-                set_attributes(directory, self._wanted(pair, os.fstat(directory).st_gid))
+                self._finish(pair, directory)
             self.set_time(Pair(path, pair.old, None))
             del self._directories[path]
         return made
@@ -278,7 +336,7 @@ class Changes:
                 self._copy(version, file)
                 return self._finish(pair, file)
         if is_directory(old):
-            os.mkdir(name, stat.S_IRWXU, dir_fd=parent)
+            self._make_directory(old, parent, name)
         elif stat.S_ISLNK(old.st_mode):
             os.symlink(self._old.target(pair.path), name, dir_fd=parent)
         else:
@@ -291,9 +349,30 @@ class Changes:
                 raise Skip(_REPLACED)
             return info.st_ino if is_directory(old) else self._finish(pair, inode)
 
+    def _make_directory(self, old: Stat, parent: int, name: bytes) -> None:
+        """Makes it private, unless a later chmod could clear the set-group-ID bit that it inherits."""
+        above = os.fstat(parent)
+        is_in_group = not self._user.is_mapped and self._user.can_give(above.st_gid, None)
+        inherits_bit = above.st_gid == old.st_gid and above.st_mode & old.st_mode & stat.S_ISGID
+        mode = stat.S_IMODE(old.st_mode) if inherits_bit and not is_in_group else 0
+        umask = os.umask(0)
+        try:
+            os.mkdir(name, mode | stat.S_IRWXU, dir_fd=parent)
+        finally:
+            os.umask(umask)
+
     def _finish(self, pair: Pair, inode: int) -> int:
+        """Gives a copy its attributes, and returns its number."""
         info = os.fstat(inode)
-        set_attributes(inode, self._wanted(pair, info.st_gid))
+        wanted = self._wanted(pair, info.st_gid)
+        try:
+            set_attributes(self._live, inode, wanted)
+        except (Skip, OSError) as error:
+            is_refused = isinstance(error, Skip) or error.errno in (errno.EPERM, errno.EOPNOTSUPP)
+            if not (self._user.is_mapped and is_refused):
+                raise
+            set_attributes(self._live, inode, wanted.without_group(Attributes.of(self._live, inode)))
+            self.without_group.add(pair.path)
         return info.st_ino
 
     def _wanted(self, pair: Pair, given_gid: int) -> Attributes:

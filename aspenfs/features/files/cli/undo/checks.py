@@ -13,14 +13,24 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from aspenfs.features.files.cli.undo.attributes import Attributes, Skip, User, owner_text, read_xattr
+from aspenfs.features.files.cli.undo.attributes import DEFAULT_ACL, Attributes, Skip, User, owner_text
 from aspenfs.features.files.cli.undo.comparison import Difference, Pair
 from aspenfs.features.files.cli.undo.drafts import is_draft
 from aspenfs.features.files.cli.undo.plan import Action, Step, about, reason_of
-from aspenfs.features.files.cli.undo.trees import Names, Signature, Stat, Tree, is_directory, is_file
+from aspenfs.features.files.cli.undo.trees import (
+    OTHER_UID,
+    Names,
+    Signature,
+    Stat,
+    Tree,
+    is_directory,
+    is_file,
+    read_xattr,
+)
 from aspenfs.stored.hidden_attributes import WRITTEN_XATTR
 
 _CHANGED: Final = "it has changed during the rollback"
+_UNRECOVERABLE: Final = "you could not restore its current contents from the history afterwards: ask root"
 _FLOCK: Final = struct.Struct("hhqqi4x")  # type, whence, start, length and pid, as fcntl(2) takes them
 _READ_WRITE: Final = os.R_OK | os.W_OK
 _WRITE_BITS: Final = stat.S_IWUSR | stat.S_IWGRP | stat.S_IWOTH
@@ -77,6 +87,8 @@ class Checks:
         wanted = self._check_obtainable(pair, pair.live.st_gid)
         present = Attributes.at(self._live, pair.path)
         self._check_recoverable(present, wanted.gid)
+        if self._user.is_mapped:
+            self._check_default_acl(present, wanted)
         if any(value is None and name not in wanted.xattrs for name, value in present.xattrs.items()):
             raise Skip("you cannot read its current attributes, so you could not undo the rollback")
         self._check_saved(pair.path, pair.live)
@@ -94,13 +106,19 @@ class Checks:
     def _check_replacement(self, pair: Pair) -> None:
         if pair.old is not None:
             self._check_version(pair)
-            self._check_obtainable(pair, pair.given_gid)
+            # A mapped user tries any group. If the member refuses it, the copy gets no rights for a group.
+            self._check_obtainable(pair, pair.old.st_gid if self._user.is_mapped else pair.given_gid)
         if pair.live is None:
             return
         if pair.old is None and not self._user.owns(pair.live.st_uid):
             raise Skip(f"it is newer and belongs to {owner_text(pair.live.st_uid)}, who can delete it")
         self._check_saved_contents(pair.path, pair.live)  # first, since --force cannot help with that
-        self._check_recoverable(Attributes.at(self._live, pair.path), pair.given_gid)
+        if is_file(pair.live) and pair.live.st_nlink > 1 and not self._user.owns(pair.live.st_uid):
+            raise Skip(_UNRECOVERABLE)  # it would live on, and so not count as removed by this user
+        present = Attributes.at(self._live, pair.path)
+        self._check_recoverable(present, pair.given_gid)
+        if self._user.is_mapped and is_directory(pair.live):  # a new one inherits its default ACL
+            self._check_default_acl(present, Attributes.at(self._live, pair.path[:-1]))
 
     def _check_version(self, pair: Pair) -> None:
         assert pair.old is not None
@@ -121,9 +139,16 @@ class Checks:
         return wanted
 
     def _check_recoverable(self, present: Attributes, given_gid: int | None) -> None:
+        if self._user.is_mapped and self._user.takes_over:
+            given_gid = present.gid  # as --force allows, the undo may bring it back without its group
         if obstacle := self._user.obstacle(self._user.nearest(present, given_gid), given_gid):
             remedy = "ask root" if self._user.takes_over else "add --force to roll it back all the same"
             raise Skip(f"it now has {obstacle}, which you could not restore afterwards: {remedy}")
+
+    def _check_default_acl(self, present: Attributes, afterwards: Attributes) -> None:
+        """A client without trust can remove a default ACL, but never set one."""
+        if present.xattrs.get(DEFAULT_ACL) not in (None, afterwards.xattrs.get(DEFAULT_ACL)):
+            raise Skip("this client could not restore its default ACL afterwards: run this on a member")
 
     def _helper(self, pair: Pair) -> str:
         """Returns who can give a name its former state and owner, and how, to follow "ask"."""
@@ -162,7 +187,7 @@ class Checks:
         else:
             is_readable = _opens(self._saved, path)
         if not is_readable:
-            raise Skip("you could not restore its current contents from the history afterwards: ask root")
+            raise Skip(_UNRECOVERABLE)
 
     # --- the present ---
 
@@ -208,6 +233,8 @@ def _is_same(one: Stat, other: Stat, *, ignores_ctime: bool = False) -> bool:
     """Whether an inode is unchanged. A directory's size and times follow its names, which count apart."""
     first = Signature.of(one)
     second = Signature.of(other)
+    if second.uid == OTHER_UID:  # only the plan knows that
+        second = second._replace(uid=first.uid)
     if is_directory(one):
         return first.rights == second.rights
     return first == (second._replace(ctime_ns=first.ctime_ns) if ignores_ctime else second)

@@ -21,13 +21,13 @@ from aspenfs.features.files.cli.undo.trees import (
     Stat,
     Tree,
     data_ranges,
+    first_difference,
     is_directory,
     is_file,
 )
 from aspenfs.features.files.core import units
-from aspenfs.limits import MIB, NAME_BYTES_MAX
+from aspenfs.limits import NAME_BYTES_MAX
 
-_BLOCK_BYTES: Final = MIB
 _HIDDEN: Final = "the export does not show all of it at that time"
 
 _Listing = Mapping[bytes, Stat]
@@ -80,6 +80,7 @@ class Comparison:
         while waiting:
             pair = waiting.pop()
             try:
+                self._reveal_owners(pair)
                 pair.difference = self.difference(pair, pair.path)
                 if is_directory(pair.old) or is_directory(pair.live):
                     waiting += reversed(self._children(pair))
@@ -108,7 +109,7 @@ class Comparison:
             path = top[:length]
             live = self.live.stat(path)
             if live is None:
-                old = self.old.stat(path)
+                old = self.old.with_true_owner(path, self.old.stat(path))
                 missing.append(Pair(path, old, None, self._given_gid(path), difference=Difference.MISSING))
             elif not is_directory(live):
                 raise Failure(
@@ -195,6 +196,14 @@ class Comparison:
 
     # --- one pair ---
 
+    def _reveal_owners(self, pair: Pair) -> None:
+        """Asks the member who owns a name that a step may change. That is too slow for all the others."""
+        old = pair.old
+        live = pair.live
+        if old is None or live is None or pair.unit is not None or Signature.of(old) != Signature.of(live):
+            pair.old = self.old.with_true_owner(pair.path, old)
+            pair.live = self.live.with_true_owner(pair.path, live)
+
     def difference(self, pair: Pair, live_path: Names) -> Difference:
         """Compares the old inode of a pair with its live one, which has the name `live_path`."""
         old = pair.old
@@ -207,6 +216,8 @@ class Comparison:
             return Difference.NONE
         if is_directory(old) != is_directory(live):
             return Difference.TYPE
+        if _is_above_export(old):  # its attributes are made up
+            return Difference.NONE
         if not is_directory(old) and not self._has_same_contents(pair.path, old, live_path, live):
             return Difference.CONTENTS
         former = Attributes.at(self.old, pair.path)
@@ -246,15 +257,10 @@ def has_header(tree: Tree, path: Names) -> bool:
 
 
 def _has_same_bytes(one: int, other: int) -> bool:
-    ranges = list(data_ranges(one))
-    if ranges != list(data_ranges(other)):
-        return False
-    for part in ranges:
-        for offset in part[::_BLOCK_BYTES]:
-            size = min(_BLOCK_BYTES, part.stop - offset)
-            if os.pread(one, size, offset) != os.pread(other, size, offset):
-                return False
-    return True
+    size = os.fstat(one).st_size
+    return (
+        list(data_ranges(one)) == list(data_ranges(other)) and first_difference(one, other, 0, size) == size
+    )
 
 
 def _matters(pair: Pair) -> bool:

@@ -7,13 +7,16 @@ import errno
 import os
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime
+from functools import cached_property
 from typing import Final
 
 from aspenfs.console.mount_paths import working_directory
 from aspenfs.console.output import Failure, escape_bytes, local_time
 from aspenfs.features.files.cli.undo.trees import Names, Tree
 from aspenfs.host.mount_table import MountInfo, aspen_mounts
+from aspenfs.stored.hidden_attributes import OWNERS_XATTR
 
 _RETRY_S: Final = 0.5
 _PRESENT_WAIT_S_MAX: Final = 60.0  # the cluster grants a moment each ten seconds
@@ -24,7 +27,7 @@ _OTHER_TREES: Final = {
     b".snapshots": "give the path as it is outside of .snapshots",
 }
 _NO_MOMENT_YET: Final = (
-    "it begins within two minutes after it is turned on, needs release 0.10.0 on all members, "
+    "it begins within a minute after it is turned on or exported, needs release 0.10.0 on all members, "
     "and leaves out an export's read-only paths; a snapshot in .snapshots/ or the trash may have the file"
 )
 
@@ -48,13 +51,20 @@ class History:
         self.mountpoint = mountpoint
 
     def live(self) -> Tree:
-        return Tree(self.mountpoint, is_live=True)
+        return Tree(self.mountpoint, is_live=True, maps_owners=self.maps_owners)
 
     def tree(self, moment: int) -> Tree:
-        return Tree(self.directory(moment), is_live=False)
+        return Tree(self.directory(moment), is_live=False, maps_owners=self.maps_owners)
 
     def directory(self, moment: int) -> str:
         return f"{self.mountpoint}/.snapshots/{_name(moment)}"
+
+    @cached_property
+    def maps_owners(self) -> bool:
+        """Whether the mount is a client without trust."""
+        with suppress(OSError):
+            return bool(os.getxattr(f"{self.mountpoint}/.snapshots", OWNERS_XATTR))
+        return False
 
     def trusts_root(self) -> bool:
         """Whether root has its rights in this mount. Most clients take root for an ordinary user."""

@@ -5,10 +5,12 @@ import os
 import stat
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import partial
 from typing import Final, NamedTuple
 
 from aspenfs.console.output import Failure, escape_bytes, format_size
 from aspenfs.console.progress import ProgressReporter
+from aspenfs.features.files.cli.undo import room
 from aspenfs.features.files.cli.undo.attributes import Skip, User, owner_text
 from aspenfs.features.files.cli.undo.changes import Changes
 from aspenfs.features.files.cli.undo.checks import Checks
@@ -25,6 +27,14 @@ OPENED: Final = "opened"
 _ENDS_ALL: Final = errno.ENOSPC, errno.ENOTCONN, errno.ECONNABORTED, errno.ETIMEDOUT, errno.EROFS
 _RACES: Final = errno.EEXIST, errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENOTEMPTY, errno.ESTALE
 _NOT_LINKED: Final = "it was restored as a separate file, because its hard link would cross a quota boundary"
+_WITHOUT_GROUP: Final = (
+    "it was restored without rights for a group, because this client may not give it its former group, ACL "
+    "or mode: root can finish the rollback on a member"
+)
+
+
+class _Deferred(Exception):
+    """A step has to wait for room in its quota."""
 
 
 class Outcome(NamedTuple):
@@ -61,7 +71,7 @@ class Rollback:
     ) -> None:
         self._history = history
         self._top = top
-        self._options = options
+        self.options = options
         self._progress = progress
         self._report = report
         self._user = User.of_process(history, takes_over=options.takes_over)
@@ -82,10 +92,10 @@ class Rollback:
             live = stack.enter_context(self._history.live())
             old = stack.enter_context(self._history.tree(moment))
             plan = self._plan(old, live)
-            while not self._options.is_dry_run and (closed := plan.closed_directories()):
+            while not self.options.is_dry_run and (closed := plan.closed_directories()):
                 self._open(live, closed)
                 plan = self._plan(old, live)
-            if self._options.is_dry_run or not plan.has_changes:
+            if self.options.is_dry_run or not plan.has_changes:
                 self._preview(plan, Checks(old, live, None, self._user))
                 return
             present = self._history.keep_present(self._on_wait)
@@ -93,14 +103,13 @@ class Rollback:
             checks = Checks(old, live, saved, self._user)
             undo = _undo_of(plan, self._top, present)
             on_start(undo)
-            self._carry_out(
-                plan, checks, Changes(plan, checks, old, live, saved, self._user, self._on_bytes), undo
-            )
+            changes = Changes(plan, checks, old, live, saved, self._user, self._on_bytes)
+            self._carry_out(plan, checks, changes, undo, live)
             _sync(live, self._top)
 
     def _plan(self, old: Tree, live: Tree) -> Plan:
         comparison = Comparison(old, live, self._user, self._on_compared)
-        return Plan(comparison, self._top, deletes=self._options.deletes)
+        return Plan(comparison, self._top, deletes=self.options.deletes)
 
     def _open(self, live: Tree, closed: list[Pair]) -> None:
         """Opens directories after a `chmod -R 644`. Nothing in them can be compared or kept until then."""
@@ -115,47 +124,71 @@ class Rollback:
             checks.before(step)
             checks.at_last(step)
 
-        self._each_step(plan, check)
+        for self._done_count, step in enumerate(plan.steps):
+            self._take_step(plan, step, check)
 
-    def _carry_out(self, plan: Plan, checks: Checks, changes: Changes, undo: Undo) -> None:
+    def _carry_out(self, plan: Plan, checks: Checks, changes: Changes, undo: Undo, live: Tree) -> None:
+        """Does each step. Those that a quota refuses are repeated at the end, when others have made room."""
         changed_directories = set[Names]()
 
-        def change(step: Step) -> None:
+        def change(step: Step, apply: Callable[[Step], None]) -> None:
             checks.before(step)
             earlier_undo = self.undo
             self.undo = undo  # an interruption may come when the change is made
             try:
-                changes.apply(step)
+                apply(step)
             except Skip:
                 self.undo = earlier_undo
                 raise
             changed_directories.update({step.path[:-1], step.source[:-1] or step.path})
 
-        self._each_step(plan, change)
+        def change_or_defer(step: Step) -> None:
+            # A write in place that fails changes the file's times, after which it could not be repeated.
+            if step.action is Action.REWRITE and not room.has_room(live, step, room.growth(step)):
+                raise _Deferred
+            try:
+                change(step, changes.apply)
+            except OSError as error:
+                if error.errno == errno.EDQUOT:
+                    raise _Deferred from None
+                raise
+
+        deferred = dict[Names, Step]()
+        for self._done_count, step in enumerate(plan.steps):
+            if step.path[:-1] in deferred and step.pairs[0].live is None:  # its directory is not there yet
+                deferred[step.path] = step
+                continue
+            try:
+                self._take_step(plan, step, change_or_defer)
+            except _Deferred:
+                deferred[step.path] = step
+        for step in sorted(deferred.values(), key=lambda step: room.growth(step).bytes >= 0):
+            self._take_step(plan, step, partial(change, apply=changes.apply_in_tight_quota))
         for path in changes.unlinked:
             self._report(Outcome(SKIPPED, path, False, _NOT_LINKED))
         for pair in plan.pairs:
+            if pair.path in changes.without_group:
+                self._report(Outcome(SKIPPED, pair.path, is_directory(pair.old), _WITHOUT_GROUP))
             if is_directory(pair.old) and pair.path in changed_directories:
                 changes.set_time(pair)
 
-    def _each_step(self, plan: Plan, attempt: Callable[[Step], None]) -> None:
+    def _take_step(self, plan: Plan, step: Step, attempt: Callable[[Step], None]) -> None:
         self._step_count = len(plan.steps)
-        for self._done_count, step in enumerate(plan.steps):
-            self._on_bytes(0)
-            above = {step.path[:length] for length in range(len(step.path))}
-            if not above.isdisjoint(self._left_out):
-                continue
-            outcome = self._outcome(step, attempt)
-            if outcome.action == SKIPPED:
-                self._not_empty |= above | {step.source[:length] for length in range(len(step.source))}
-            is_absent = outcome.action == SKIPPED and step.action in (Action.MAKE_DIRECTORY, Action.RENAME)
-            if outcome.action == KEPT or is_absent:
-                self._left_out.add(step.path)
-            top = step.pairs[0]
-            if outcome.action == SKIPPED and step.action in (Action.RESET, Action.REWRITE) and top.old:
-                plan.copies.pop(top.old.st_ino, None)  # no other name may link to it as it is
-            for path in () if top.is_leftover else (step.path, *step.other_names):
-                self._report(outcome._replace(path=path))
+        self._on_bytes(0)
+        above = {step.path[:length] for length in range(len(step.path))}
+        if not above.isdisjoint(self._left_out):
+            return
+        outcome = self._outcome(step, attempt)
+        if outcome.action == SKIPPED:
+            self._not_empty |= above | {step.source[:length] for length in range(len(step.source))}
+        is_absent = outcome.action == SKIPPED and step.action in (Action.MAKE_DIRECTORY, Action.RENAME)
+        if outcome.action == KEPT or is_absent:
+            self._left_out.add(step.path)
+        top = step.pairs[0]
+        if outcome.action == SKIPPED and step.action in (Action.RESET, Action.REWRITE) and top.old:
+            plan.copies.pop(top.old.st_ino, None)  # no other name may link to it as it is
+        for path in () if top.is_leftover else (step.path, *step.other_names):
+            self._report(outcome._replace(path=path))
 
     def _outcome(self, step: Step, attempt: Callable[[Step], None]) -> Outcome:
         top = step.pairs[0]

@@ -11,10 +11,16 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Final, NamedTuple, Self
 
+from aspenfs.limits import MIB
+from aspenfs.stored.hidden_attributes import OWNERS_XATTR, StoredOwners
+
 Names = tuple[bytes, ...]  # a path from the top of the mount
 Stat = os.stat_result
 
 SET_IDS: Final = stat.S_ISUID | stat.S_ISGID
+OTHER_UID: Final = 0xFFFFFFFF  # stands for a colleague whose files the mount shows as the user's own
+_BLOCK_BYTES: Final = MIB
+_NAMED_FIELDS: Final = "st_atime_ns", "st_mtime_ns", "st_ctime_ns", "st_blocks", "st_rdev"  # not in its tuple
 _PASS: Final = os.O_PATH | os.O_DIRECTORY
 
 
@@ -71,6 +77,27 @@ def opened(directory: int, name: bytes, flags: int) -> Iterator[int]:
         os.close(descriptor)
 
 
+def read_xattr(inode: int, name: str) -> bytes | None:
+    """Returns an extended attribute, or None if the inode lacks it or the mount does not support it."""
+    try:
+        return os.getxattr(path_of(inode), name)
+    except OSError as error:
+        if error.errno in (errno.ENODATA, errno.EOPNOTSUPP):  # such as an ACL on a mount without `acl`
+            return None
+        raise
+
+
+def stored_owners(inode: int) -> StoredOwners | None:
+    """Returns what the member knows of an inode's owner and group, on a client without trust."""
+    packed = read_xattr(inode, OWNERS_XATTR.decode())
+    return None if packed is None else StoredOwners.unpack(packed)
+
+
+def true_uid(shown_uid: int, stored: StoredOwners | None) -> int:
+    is_disguised = stored is not None and not stored.is_own and shown_uid == os.geteuid()
+    return OTHER_UID if is_disguised else shown_uid
+
+
 def data_ranges(file: int) -> Iterator[range]:
     """Yields the parts of a file that are no holes."""
     end = 0
@@ -85,11 +112,27 @@ def data_ranges(file: int) -> Iterator[range]:
         yield range(start, end)
 
 
-class Tree:
-    """The names below the directory `top`. It is a context manager, and its methods raise OSError."""
+def first_difference(one: int, other: int, start: int, end: int) -> int:
+    """Returns the first offset in [start, end) at which two files differ, or else `end`. It skips holes."""
+    for part in sorted([*data_ranges(one), *data_ranges(other)], key=lambda part: part.start):
+        start = max(start, part.start)
+        while (size := min(_BLOCK_BYTES, part.stop - start, end - start)) > 0:
+            blocks = [os.pread(one, size, start), os.pread(other, size, start)]
+            if blocks[0] != blocks[1]:
+                return start + len(os.path.commonprefix(blocks))  # noqa: RUF071 – they are no paths
+            start += size
+    return end
 
-    def __init__(self, top: str, *, is_live: bool) -> None:
+
+class Tree:
+    """The names below the directory `top`. It is a context manager, and its methods raise OSError.
+
+    With `maps_owners` it lies on a client without trust, all of whose users act as the export's user.
+    """
+
+    def __init__(self, top: str, *, is_live: bool, maps_owners: bool) -> None:
         self.is_live = is_live
+        self.maps_owners = maps_owners
         self._top = os.open(top, _PASS)
 
     def __enter__(self) -> Self:
@@ -124,6 +167,16 @@ class Tree:
         with suppress(FileNotFoundError, NotADirectoryError), self.directory(path[:-1]) as parent:
             return os.lstat(name_of(path), dir_fd=parent)
         return None
+
+    def with_true_owner(self, path: Names, info: Stat | None) -> Stat | None:
+        """Returns the result of `stat` or `listing`, with OTHER_UID for an owner who only seems the user."""
+        if info is None or not self.maps_owners:
+            return info
+        with self.pin(path) as inode:
+            uid = true_uid(info.st_uid, stored_owners(inode))
+        fields = list(info)
+        fields[stat.ST_UID] = uid
+        return Stat(fields, {name: getattr(info, name) for name in _NAMED_FIELDS})
 
     def may(self, path: Names, wanted: int) -> bool:
         """Whether this process has the rights `wanted`, as for access(2)."""
