@@ -58,6 +58,10 @@ def test_messages_keep_their_bytes_and_a_batch_fits_whatever_they_hold(site, tmp
         "repeated": False,
     }
     assert "skipped 1 of 1" in host.run(publishing).stderr
+    assert "--exec" in host.run("aspen topic consume bytes -g g | cat").stderr
+    site.aspen("topic create plain")
+    host.says("aspen topic publish plain a --producer p")
+    assert "different message" in host.run("aspen topic publish plain b --producer p").stderr
     job = "echo $(cat) $ASPEN_KEY $ASPEN_HEADER_A $ASPEN_ATTEMPT; [ $ASPEN_ATTEMPT = 2 ]"
     consuming = f"aspen topic consume bytes -g g --retry-delay 10ms --exec '{job}'"
     assert host.says(consuming) == "job tea é 1\njob tea é 2\n"

@@ -131,11 +131,21 @@ def test_new_input_under_a_used_producer_is_never_dropped_in_silence(desk: Desk)
     desk.run("create q --queue")
     for name in ("t", "q"):
         desk.run(f"publish {name} a b --producer p")
-    assert b"number 1" in desk.run("publish q a other --producer p", code=1)
-    for payload, is_warned in ("b", False), ("other", True):
-        with desk.start(f"publish t a {payload} --producer p --json", forks=True) as publishing:
-            warning = publishing.communicate(timeout=DEADLINE_S)[1]
-        assert (publishing.returncode, b"were not published (1)" in warning) == (0, is_warned)
+        assert b"number 1" in desk.run(f"publish {name} a other new --producer p", code=1)
+        desk.run(f"publish {name} a b c --producer p")
+        assert desk.run(f"consume {name}") == b"a\nb\nc\n"
+
+
+def test_jobs_go_into_a_pipe_only_by_number(desk: Desk, tmp_path: Path) -> None:
+    desk.run("create piped --queue")
+    desk.run("publish piped a b c")
+    assert b"--exec" in desk.run("consume piped -g g", code=1)
+    assert not desk.client.call("topic.groups", topic="piped").items
+    assert desk.run("consume piped -g g --count 1") == b"a\n"
+    with (tmp_path / "jobs").open("wb") as file:
+        command = [BIN / "aspen", "topic", "consume", "piped", "-g", "g"]
+        subprocess.run(command, env=os.environ | desk.mount.environment, stdout=file, check=True)
+    assert (tmp_path / "jobs").read_text() == "b\nc\n"
 
 
 def test_sigterm_lets_the_running_command_finish(desk: Desk, tmp_path: Path) -> None:

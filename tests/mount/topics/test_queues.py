@@ -51,7 +51,7 @@ def test_an_operator_sees_retries_and_drops_a_job(node):
     ]
     assert "table" not in (files / "info").read_text(), "every user can read that file"
     assert "unfinished jobs (3)" in refused(node, "group delete prices db")
-    assert "has no group 'bd', only db" in refused(node, "consume prices --group bd")
+    assert "has no group 'bd', only db" in refused(node, "consume prices --group bd --count 1")
 
     topic(node, "retry prices db 0/0")
     with Client(str(node.state)) as aspen, closing(aspen.topic("prices").consume("db")) as jobs:
@@ -65,10 +65,10 @@ def test_an_operator_sees_retries_and_drops_a_job(node):
     assert {"name": "aspen-reason", "value": "still none"} in json.loads(
         topic(node, "dead prices db --json")
     )["headers"]
-    assert topic(node, "consume prices --group db").split() == ["11", "12"]
+    assert topic(node, "consume prices --group db --count 2").split() == ["11", "12"]
 
     topic(node, "group seek prices db --offset 2 --replay")
-    assert topic(node, "consume prices --group db").split() == ["12"]
+    assert topic(node, "consume prices --group db --count 1").split() == ["12"]
     topic(node, "group delete prices db")
     node.aspen("check")
 

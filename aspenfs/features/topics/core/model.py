@@ -118,7 +118,7 @@ class Published(NamedTuple):
 
     places: Sequence[tuple[int, int] | None]  # (partition, offset) of each message; None if that is forgotten
     repeated: int  # how many of the first messages were skipped, because their numbers had been used
-    different: int = 0  # how many of those differ from the message that was stored under their number
+    different: int = 0  # how many of those had other content, which only a leader of release 0.10.0 skips
 
 
 class TopicSettings(NamedTuple):

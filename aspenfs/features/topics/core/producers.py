@@ -44,7 +44,6 @@ class Producer:
     def __init__(
         self, draft: PendingTxn, topic_id: int, name: bytes, caller: bytes | None, *, is_queue: bool = False
     ) -> None:
-        self.different = 0  # how many messages `repeated` has passed, although another was stored
         self._draft = draft
         self._is_queue = is_queue
         self._id = pack_u64(topic_id) + name
@@ -91,12 +90,10 @@ class Producer:
                 f"another caller has stored a different message as number {number} of this producer: "
                 "give each producer a name of its own"
             )
-        if self._is_queue:
-            raise errors.Stale(
-                f"this producer has stored a different job as number {number}, so nothing was published: "
-                f"continue at number {self._end}, or use a new UUID as the producer of each job"
-            )
-        self.different += 1
+        raise errors.Stale(
+            f"this producer has stored a different message as number {number}, so this batch was not "
+            f"published: give new input a new producer, or continue at sequence number {self._end}"
+        )
 
     def record(self, sequence: int, messages: Sequence[Any], places: Sequence[Any]) -> None:
         """Records a batch that ends in new messages."""

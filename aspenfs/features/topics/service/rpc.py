@@ -18,7 +18,7 @@ refused batch gets `Stale` if it is sent again after a later one.
     topic.publish
         params  messages: [{payload, key, headers, upload}], producer, sequence, delay_ms (queues only)
         answer  {places: [partition, offset] for each, or nil if an older batch had it; repeated: how many
-                were skipped; different: how many of those differ from the stored message, if any do}
+                were skipped; different: as in `Published`, if it is not 0}
     topic.upload
         params  data (1 MiB, the last part less), upload, offset
         answer  the upload's id, for a message with an empty payload

@@ -290,7 +290,7 @@ async def test_a_job_that_was_read_behind_its_key_is_reported_if_no_worker_retur
 
 
 @alone
-async def test_a_repeated_number_with_other_content_is_refused_by_a_queue_and_counted_elsewhere(node, topics):
+async def test_a_repeated_number_with_other_content_is_refused(node, topics):
     async def send(topic, *payloads, **options):
         return await topics.publish_batch(topic, list(map(TopicMessage, payloads)), b"p", 0, b"me", **options)
 
@@ -298,10 +298,10 @@ async def test_a_repeated_number_with_other_content_is_refused_by_a_queue_and_co
     await topics.create("plain")
     for topic in ("t", "plain"):
         await send(topic, b"a", b"b")
-    assert (await send("plain", b"a", b"other", b"c"))[1:] == (2, 1)
     assert (await send("t", b"a", b"b", delay_ms=5))[1:] == (2, 0)
-    with pytest.raises(errors.Stale, match="different job as number 1"):
-        await send("t", b"a", b"other", b"c")
+    for topic in ("t", "plain"):
+        with pytest.raises(errors.Stale, match="different message as number 1"):
+            await send(topic, b"a", b"other", b"c")
     assert kept(topics) == [b"a", b"b"]
 
 
