@@ -157,7 +157,7 @@ class SealedSecrets:
         if mount.type != "kv":
             raise errors.InvalidArgument(
                 f"{mount.path}/ has the type {mount.type}, and only KV secrets can be extracted; restore "
-                "the backup as a cluster (`aspen restore FILE --state-dir DIR --pause-hooks`)"
+                "the backup as a cluster (`aspen restore FILE --state-dir DIR`)"
             )
         return VersionStore(self._storage(mount), self._clock), below
 

@@ -111,9 +111,7 @@ With --json: {{"path", "bytes"}}, which needs --to; with --list, {{"name"}} for 
     help="Take the endpoint, region and credentials for --chunks from this profile in ~/.aws.",
 )
 @click.option(
-    "--pause-hooks",
-    is_flag=True,
-    help="Pause all hooks until `aspen hook resume`, for example in a standby copy.",
+    "--pause-hooks", is_flag=True, expose_value=False, help="Has no effect: hooks always start paused."
 )
 @identity_option
 @at_option
@@ -146,7 +144,6 @@ def restore(
     to: str | None,
     lists: bool,
     as_json: bool,
-    pause_hooks: bool = False,
     at_ns: int | None = None,
     stored_before_ns: int | None = None,
     keys: Path | None = None,
@@ -159,7 +156,7 @@ def restore(
     has the restore points of continuous backups; that needs the bucket's credentials and --identity.
     """
     # The command has three modes: --list, --path, and a new cluster. The first two return early.
-    has_cluster_option = pause_hooks or (own_state_dir, name, chunks) != (None, None, None)
+    has_cluster_option = (own_state_dir, name, chunks) != (None, None, None)
     _check_mode(path, to, lists=lists, has_cluster_option=has_cluster_option)
     if chunks_profile is not None and chunks is None:
         raise click.UsageError("--chunks-profile needs --chunks")
@@ -187,27 +184,21 @@ def restore(
             if own_state_dir:
                 directory = state_directory(os.environ, os.geteuid(), os.path.abspath(own_state_dir))
             with ProgressReporter(quiet=as_json) as reporter:
-                restored = _restore(
-                    source, file, directory, name, chunks, chunks_profile, reporter, pause_hooks
-                )
-    _report_cluster(restored, directory.path, chunks, pause_hooks, as_json)
+                restored = _restore(source, file, directory, name, chunks, chunks_profile, reporter)
+    _report_cluster(restored, directory.path, chunks, as_json)
 
 
 def _check_mode(path: str | None, to: str | None, *, lists: bool, has_cluster_option: bool) -> None:
     """Raises UsageError for an option that the chosen mode would ignore."""
     if (lists or path is not None) and has_cluster_option:
-        raise click.UsageError(
-            "--path and --list cannot be combined with --state-dir, --name, --chunks or --pause-hooks"
-        )
+        raise click.UsageError("--path and --list cannot be combined with --state-dir, --name or --chunks")
     if to is not None and lists:
         raise click.UsageError("--list cannot be combined with --to")
     if to is not None and path is None:
         raise click.UsageError("--to needs --path")
 
 
-def _report_cluster(
-    restored: RestoreResult, state: Path, chunks: str | None, pause_hooks: bool, as_json: bool
-) -> None:
+def _report_cluster(restored: RestoreResult, state: Path, chunks: str | None, as_json: bool) -> None:
     """Prints the new cluster, and exits with 1 if the backup has lacked chunks."""
     if as_json:
         print_json(
@@ -221,8 +212,10 @@ def _report_cluster(
             }
         )
         click.echo(_REVIVED, err=True)
+        if restored.hooks:
+            click.echo(_note_on_hooks(restored), err=True)
     else:
-        _print_result(restored, state, chunks, pause_hooks)
+        _print_result(restored, state, chunks)
     # A backup with --keep-objects lacks the chunks of the object store, which keeps them only for a time.
     if 0 < restored.header.kept_until_ns < time.time_ns():
         click.echo("this backup's objects are no longer retained: aspen check shows what is left", err=True)
@@ -238,7 +231,6 @@ def _restore(
     chunks: str | None,
     chunks_profile: str | None,
     reporter: ProgressReporter,
-    pause_hooks: bool,
 ) -> RestoreResult:
     with ExitStack() as stack:
         destination = None
@@ -264,7 +256,6 @@ def _restore(
                 entropy=SystemEntropy(),
                 progress=progress_callback(reporter),
                 destination=destination,
-                pauses_hooks=pause_hooks,
             )
             making.keep()
             bucket_login.save_login(directory.path, restored.borrowed)
@@ -275,7 +266,11 @@ def _restore(
     return restored
 
 
-def _print_result(made: RestoreResult, path: Path, chunks: str | None, pause_hooks: bool) -> None:
+def _note_on_hooks(made: RestoreResult) -> str:
+    return f"its hooks and forwards are paused until you run: aspen hook resume {' '.join(made.hooks)}"
+
+
+def _print_result(made: RestoreResult, path: Path, chunks: str | None) -> None:
     end = made.end
     name = made.node.name
     click.echo(
@@ -294,10 +289,8 @@ def _print_result(made: RestoreResult, path: Path, chunks: str | None, pause_hoo
         )
     if made.had_continuous_backups:
         click.echo("  it takes no backups until you run: aspen backup continuous s3://BUCKET/NEW-PREFIX")
-    if (hooks := ", ".join(made.hooks)) and pause_hooks:
-        click.echo(f"  the hooks {hooks} are paused until you run: aspen hook resume NAME")
-    elif hooks:
-        click.echo(f"  once mounted, it runs the hooks {hooks}; restore a spare copy with --pause-hooks")
+    if made.hooks:
+        click.echo(f"  {_note_on_hooks(made)}")
     if chunks is None:
         bucket_login.print_borrowed(made.borrowed)
     elif made.borrowed:

@@ -296,7 +296,7 @@ class Trial:
                 for listed in page:
                     trio.run(chunks.delete, listed.name)
         (key := self.directory / "key").write_text(secret_text(X25519Identity, _SECRET))
-        self.spare.aspen("restore", self.bucket.url, "--identity", str(key), "--pause-hooks")
+        self.spare.aspen("restore", self.bucket.url, "--identity", str(key))
         self.spare.start()
         self.unseal(self.spare)
         for tree, (_, reading) in SCRIPTS.items():

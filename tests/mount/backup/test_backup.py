@@ -12,6 +12,7 @@ from click.testing import CliRunner
 from aspenfs.cli.aspen import aspen
 from tests.support.mount.mounting import Mount
 from tests.support.mount.sample_tree import fill, tree
+from tests.support.waiting import wait_for
 
 
 def git(directory: Path, *words: object) -> bytes:
@@ -54,7 +55,9 @@ def test_a_backup_taken_under_load_is_mounted_again_elsewhere(own_mount: Mount, 
     own_mount.aspen("snapshot", "create", "monday")
     own_mount.aspen("snapshot", "schedule", "yearly=1")
     own_mount.aspen("topic", "create", "changes")
-    own_mount.aspen("hook", "put", "tell", "--on", "kv.*", "--prefix", "kv/told", "--topic", "changes")
+    for hook in ("tell", "unused"):
+        own_mount.aspen("hook", "put", hook, "--on", "kv.*", "--prefix", "kv/told", "--topic", "changes")
+    own_mount.aspen("hook", "pause", "unused")
     (files / "former").unlink()
     wanted = tree(files)
     stop = threading.Event()
@@ -83,18 +86,22 @@ def test_a_backup_taken_under_load_is_mounted_again_elsewhere(own_mount: Mount, 
 
     other = Mount()
     try:
-        assert b"runs the hooks tell" in other.aspen("restore", str(target))
+        assert b"aspen hook resume tell\n" in other.aspen("restore", str(target))
         shutil.rmtree(other.state)
         done = CliRunner().invoke(aspen, ["--state-dir", str(other.state), "restore", str(target), "--json"])
         assert json.loads(done.stdout)["state_directory"] == str(other.state)
         assert "revoked since the backup is valid again" in done.stderr
         shutil.rmtree(other.state)
-        printed = other.aspen("restore", str(target), "--name", "demo2", "--pause-hooks")
+        printed = other.aspen("restore", str(target), "--name", "demo2")
         assert b"aspen pruning resume" in printed
         assert b"revoked since the backup is valid again" in printed
         assert b"aspen identity revoke NAME" in printed
         other.start(spec="demo2")
-        assert b"paused" in other.aspen("hook", "list")
+        assert other.aspen("hook", "list").count(b"paused") == 2
+        assert wait_for(lambda: b"`aspen hook resume tell`" in other.aspen("status"))
+        other.aspen("hook", "resume", "tell")
+        assert other.aspen("hook", "list").count(b"paused") == 1
+        assert wait_for(lambda: b"hook resume" not in other.aspen("status"))
         restored = tree(other.mountpoint / "files")
         assert {name: what for name, what in restored.items() if "load" not in name} == wanted
         assert other.aspen("kv", "get", "app/db") == b"two"

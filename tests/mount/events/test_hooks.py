@@ -25,6 +25,7 @@ from aspenfs.features.hooks.core.delivery import HookDelivery
 from aspenfs.features.hooks.service import forward
 from aspenfs.host import installed
 from tests.support.events.hooking import receiving
+from tests.support.forge.gits import make
 from tests.support.mount.commanding import expect
 from tests.support.mount.mounting import Mount, alive
 from tests.support.mount.networks import free_port
@@ -86,6 +87,8 @@ def host(shared: Host) -> Iterator[Host]:
     shared.extend()
     shared.allow(SHELL)
     yield shared
+    for hook in shared.ask("hook.list"):
+        shared.ask("hook.remove", name=hook["name"])
     assert shared.sh("find cluster/hooks/ -type f -delete") == ""
     assert "Traceback" not in shared.new_log()
     shared.rest()
@@ -235,6 +238,35 @@ def test_events_wait_for_a_paused_hook_and_reach_its_topic_in_order(host: Host) 
     host.ask("hook.replay", name="h", revision=revisions[-1])
     host.until(delivered=4)
     assert [int(one["revision"]) for one in host.messages("changes")] == [*revisions, revisions[-1]]
+
+
+def test_a_hook_whose_file_is_replaced_misses_no_event(host: Host, tmp_path: Path) -> None:
+    host.ask("topic.create", topic="replaced")
+    host.declare('prefix = "kv/replaced/"\ntopic.name = "replaced"')
+    host.ask("hook.pause", name="h", paused=True)
+    host.sh(f"cp cluster/hooks/h.toml {tmp_path}; mkdir kv/replaced")
+    assert not host.sh(f"rm cluster/hooks/h.toml; echo > kv/replaced/a; cp {tmp_path}/h.toml cluster/hooks")
+    host.until(state="paused")
+    assert "busy" in host.sh(f"install -m 600 {tmp_path}/h.toml cluster/hooks")
+    assert "aspen hook remove h" in host.sh("cat cluster/hooks/h.error")
+    host.ask("hook.pause", name="h", paused=False)
+    host.until(delivered=1)
+    assert [event["subject"] for event in host.messages("replaced")] == ["kv/replaced/a"]
+    assert not host.sh(f"install -m 600 {tmp_path}/h.toml cluster/hooks")
+
+
+def test_a_hook_follows_its_repository_also_if_another_takes_the_name(host: Host, tmp_path: Path) -> None:
+    host.ask("topic.create", topic="pushes")
+    text = 'events = ["forge.ref_update"]\nprefix = "forge/app/"\ntopic.name = "pushes"'
+    host.ask("hook.put", name="h", text=text)
+    work = make(tmp_path / "work")
+    push = f"git -C {work} push -q {host.mountpoint}/forge"
+    script = f"""mkdir forge/app.git forge/other.git; mv forge/app.git forge/web.git; {push}/web.git main
+        {push}/other.git main; mv forge/web.git forge/site.git; mkdir forge/app.git; {push}/site.git main:b"""
+    assert not host.sh(script)
+    host.until(delivered=2)
+    subjects = [event["subject"] for event in host.messages("pushes")]
+    assert subjects == ["forge/web/refs/heads/main", "forge/site/refs/heads/b"]
 
 
 def test_a_ticket_publishes_each_event_once_and_is_good_for_nothing_else(host: Host) -> None:

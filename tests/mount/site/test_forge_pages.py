@@ -759,17 +759,19 @@ def test_no_link_is_offered_for_a_ref_that_cannot_have_the_page(site: Site) -> N
     assert site.ann.get(f"{address}/-/branches").text().count("New patch") == 1
 
 
-def test_a_rename_names_the_hooks_that_stay_behind(site: Site) -> None:
-    address, _ = site.create("hooked", admins=["ann"])
+def test_a_hook_follows_a_rename_on_the_page(site: Site) -> None:
+    address, work = site.create("hooked", admins=["ann"])
     hook = 'events = ["forge.ref_update"]\nprefix = "forge/hooked/"\ntopic.name = "builds"'
-    (file := site.mount.mountpoint / "cluster/hooks/deploy.toml").write_text(hook)
+    (site.mount.mountpoint / "cluster/hooks/deploy.toml").write_text(hook)
     policy = 'policy=path "forge/*" { capabilities = ["create", "read", "update", "delete", "sudo"] }'
     made = site.new_token("ann", "--write", "hooked")
     site.mount.aspen("secrets", "write", f"sys/policies/acl/{made['policy']}", policy)
     admin = Visitor(site.url).sign_in(made["token"])
-    page = admin.submit(admin.get(f"{address}/-/settings"), "rename", new_name="unhooked")
-    file.unlink()
-    assert "the hook deploy no longer runs" in alert(page)
+    admin.submit(admin.get(f"{address}/-/settings"), "rename", new_name="moved")
+    commit(work, "f", "later")
+    git(work, "push", "-q", str(site.mount.mountpoint / "forge/moved.git"), "HEAD:refs/heads/later")
+    assert b"forge/moved/refs/heads/later" in site.mount.aspen("hook", "dry-run", "deploy")
+    site.mount.aspen("hook", "remove", "deploy")
 
 
 def test_a_purge_takes_the_quoted_lines_of_dropped_commits_only(site: Site) -> None:

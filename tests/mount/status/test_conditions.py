@@ -194,15 +194,6 @@ def receiver_refuses(site, volume):
     yield
 
 
-def repository_is_renamed(site, volume):
-    hook = 'events = ["forge.ref_update"]\ntopic.name = "alarms"\nprefix = "forge/{}/"'
-    site.there.call("hook.put", name="deploy", text=hook.format(f"{PRIVATE}1"))
-    site.there.sh(f"mkdir forge/{PRIVATE}1.git; mv forge/{PRIVATE}1.git forge/{PRIVATE}2.git")
-    yield
-    site.there.call("hook.put", name="deploy", text=hook.format(f"{PRIVATE}2"))
-    yield
-
-
 def backup_is_deleted(site, volume, remedy=0):
     schedule(site, volume)
     assert site.here.figure("backup_last_timestamp_seconds")
@@ -327,7 +318,6 @@ def objects_are_deleted(site, volume):
         (job_never_succeeds, "topic_dead_letters", None, "warning", f"{PRIVATE}/g"),
         (mirror_is_gone, "mirror_failing", "n2", "warning", f"mirror of {PRIVATE}"),
         (receiver_refuses, "hook_failing", None, "warning", f"failing: {PRIVATE}"),
-        (repository_is_renamed, "hook_left_behind", None, "warning", f"now {PRIVATE}2"),
         (backup_is_deleted, "backup_missing", "n2", "warning", f"/{PRIVATE}"),
         (backup_is_moved, "backup_missing", "n2", "warning", f"/{PRIVATE}"),
         (backup_in_a_layer, "backup_in_container", "n2", "warning", f"/{PRIVATE}"),

@@ -21,7 +21,7 @@ from aspenfs.features.forge.core.policy import ROLES, RULE_EDITS, change_setting
 from aspenfs.features.forge.core.repository import Repository
 from aspenfs.features.forge.core.validation import check_line
 from aspenfs.features.forge.service.requester import Requester, SelfServiceMethod, audited_methods
-from aspenfs.features.forge.service.rpc import describe_change, describe_rename, describe_repository
+from aspenfs.features.forge.service.rpc import describe_change, describe_repository
 
 _SETTINGS: Final = " ".join((*ROLES, "rules description branch fsck keep_unreachable_s object_format"))
 
@@ -111,7 +111,7 @@ async def _policy(requester: Requester, given: JSON) -> Mapping[str, Any]:
     return policy_file.described(repository.settings)
 
 
-async def _rename(requester: Requester, given: JSON) -> Mapping[str, Any] | None:
+async def _rename(requester: Requester, given: JSON) -> None:
     name = _name(given)
     new_name = _name(given, "new_name")
     forge = requester.service.forge
@@ -120,7 +120,6 @@ async def _rename(requester: Requester, given: JSON) -> Mapping[str, Any] | None
     await _permit(requester, SecretsOperation.CREATE, new_name)
     await forge.rename(name, new_name, requester.who)
     await forge.store.committed(forge.store.revision)
-    return describe_rename(requester.service, name, new_name)
 
 
 async def _delete(requester: Requester, given: JSON) -> None:

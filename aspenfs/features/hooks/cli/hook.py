@@ -294,11 +294,12 @@ def pause(settings: GlobalOptions, name: str) -> None:
 
 
 @hook.command()
-@click.argument("name")
+@click.argument("names", nargs=-1, required=True, metavar="NAME...")
 @click.pass_obj
-def resume(settings: GlobalOptions, name: str) -> None:
-    """Resume after a pause, or retry a failed event at once."""
-    _ask(settings, "pause", name=name, paused=False)
+def resume(settings: GlobalOptions, names: tuple[str, ...]) -> None:
+    """Resume after a pause or a restore, or retry a failed event at once."""
+    for name in names:
+        _ask(settings, "pause", name=name, paused=False)
 
 
 @hook.command()

@@ -7,7 +7,7 @@ obey rewrites the owner row, which stops the handler and fences its result (`del
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
@@ -15,6 +15,7 @@ from aspenfs import errors
 from aspenfs.events.core.envelope import StreamPosition
 from aspenfs.events.core.stream import FOLLOWERS, EventStream
 from aspenfs.features.hooks.core import declaration, rows
+from aspenfs.features.hooks.core.renames import HookFilter, Repositories
 from aspenfs.features.hooks.core.rows import DEAD, DECLARATION, HISTORY, OWNER, PROGRESS, HookProgress
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.store import Store
@@ -33,6 +34,13 @@ from aspenfs.state_machine.types import (
 _SKIPS_EDITOR_FILES: Final = "skips_editor_files"
 
 
+class HookStart(NamedTuple):
+    """Where and how a new hook begins. Without a `position`, that is the next event."""
+
+    position: StreamPosition | None = None
+    progress: HookProgress = HookProgress()
+
+
 class HookRegistry:
     """The hooks of a cluster, as stored in its rows.
 
@@ -40,7 +48,8 @@ class HookRegistry:
     `store.barrier` first.
     """
 
-    def __init__(self, store: Store, stream: EventStream) -> None:
+    def __init__(self, store: Store, stream: EventStream, repositories: Repositories | None = None) -> None:
+        self._repositories = repositories
         self.store = store
         self.stream = stream
 
@@ -61,6 +70,18 @@ class HookRegistry:
         """Returns a hook's parsed declaration. Raises InvalidArgument if only a newer release can read it."""
         row = self.row(DECLARATION, name)
         return declaration.parse(row.value.decode(), editor_files=_SKIPS_EDITOR_FILES not in row.attributes)
+
+    def filter(self, name: str) -> HookFilter:
+        """Returns the filter of a hook's events. Raises like `hook`."""
+        declared_ns = int(self.row(DECLARATION, name).attributes.get("mtime", 0))
+        return HookFilter(self.hook(name), self._repositories, declared_ns)
+
+    def filter_of(self, text: str, now_ns: int) -> HookFilter:
+        """Returns the filter that a new hook with this declaration would have."""
+        return HookFilter(declaration.parse(text), self._repositories, now_ns)
+
+    def paused_by_restore(self) -> list[str]:
+        return [name for name in self.names() if self.progress(name).is_restored]
 
     def progress(self, name: str) -> HookProgress:
         if record := self.store.get(rows.key(PROGRESS, name)):
@@ -86,11 +107,11 @@ class HookRegistry:
         letters = self.store.range(rows.numbered(DEAD, name, 0), end, limit=1)
         return msgpack.unpackb(letters[0][1].value) if letters else None
 
-    async def declare(self, name: str, text: str, now_ns: int) -> bool:
+    async def declare(self, name: str, text: str, now_ns: int, start: HookStart | None = None) -> bool:
         """Creates a hook or replaces its declaration. Returns whether the hook is new.
 
-        A new hook begins with the next event; an existing one keeps its cursor. Raises InvalidArgument,
-        TooLarge, NoSpace or UpgradeNeeded.
+        A new hook begins at `start`, by default with the next event; an existing one keeps its cursor. Raises
+        InvalidArgument, TooLarge, NoSpace or UpgradeNeeded.
         """
         key = rows.key(DECLARATION, declaration.check_name(name))
         await self.store.require_level(declaration.parse(text).level)
@@ -98,8 +119,9 @@ class HookRegistry:
         if self.store.get(key) is None:
             self._check_room()
             written = put(key, text.encode(), attributes={"mtime": now_ns, _SKIPS_EDITOR_FILES: 1})
-            first = [written, put(rows.key(PROGRESS, name), HookProgress().encode())]
-            if await self.stream.register(rows.follower(name), None, [absent(key)], first):
+            position, progress = start or HookStart()
+            first = [written, put(rows.key(PROGRESS, name), progress.encode())]
+            if await self.stream.register(rows.follower(name), position, [absent(key)], first):
                 return True
         if self.text(name) != text:
             written = update(key, text.encode(), 0, {"mtime": now_ns})
@@ -174,8 +196,34 @@ class HookRegistry:
         await self.store.txn([], gone + [delete_range(*rows.span(kind, name)) for kind in (HISTORY, DEAD)])
         await self.store.committed(self.store.revision)
 
+    async def remove_if_idle(self, name: str) -> HookStart:
+        """Removes a hook, and returns the start with which a successor misses no event.
+
+        Raises Busy if events or dead letters wait.
+        """
+        newest = await self.store.barrier()
+        events = self.filter(name)
+        progress = self.progress(name)
+        position = self.stream.cursor(rows.follower(name)) or StreamPosition(newest + 1)
+        has_waiting = bool(progress.dead)
+        while position.revision <= newest and not has_waiting:
+            page = await self.stream.read(position, events.selection, gaps=True)
+            has_waiting = any(map(events.wants, page.events))
+            if page.following == position:
+                break
+            position = page.following
+        if has_waiting:
+            raise errors.Busy(
+                f"events or dead letters wait for the hook {name}: replace its file with cp, "
+                f"or drop them by `aspen hook remove {name}`"
+            )
+        await self.remove(name)
+        return HookStart(position, HookProgress(paused=progress.paused, is_restored=progress.is_restored))
+
     async def pause(self, name: str, paused: bool) -> None:
-        await self._change(name, lambda progress: replace(progress, paused=paused, is_refused=False))
+        await self._change(
+            name, lambda progress: replace(progress, paused=paused, is_refused=False, is_restored=False)
+        )
 
     async def replay(self, name: str, revision: int) -> None:
         """Moves a hook's cursor back or ahead to `revision`. Raises Compacted or FutureRevision if that is

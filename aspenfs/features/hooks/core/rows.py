@@ -41,6 +41,7 @@ class HookProgress:
     is_refused: bool = False  # its receiver has paused it
     last_gap_ns: int = 0  # when `gaps` last rose; releases up to 0.6.0 drop it
     is_waiting: bool = False  # the last attempt at `failing` found the receiver away, and did not count
+    is_restored: bool = False  # the restore of a backup has paused it
     delivered_revision: int = 0  # of the newest delivered event; releases up to 0.9.0 drop it
 
     @property

@@ -13,6 +13,14 @@ EXPIRING_PERCENT: Final = 50  # of the journal: by age three and a half days, wh
 _Hooks = Mapping[str, Mapping[str, Any]]  # the description of each hook, by its name
 
 
+def _paused_by_restore(names: Sequence[str]) -> conditions.Finding | None:
+    if not names:
+        return None
+    cause = f"hooks are paused, because this cluster was restored from a backup: {first_few(names)}"
+    advice = f"if it has replaced the original, run `aspen hook resume {' '.join(names)}`"
+    return conditions.HOOKS_RESTORED(cause, advice, subject=conditions.HOST)
+
+
 def _dead_letters(hooks: _Hooks) -> conditions.Finding | None:
     dead = {name: hook["dead"] for name, hook in hooks.items()}
     names = ranked_names(dead)
@@ -102,13 +110,13 @@ class HooksMonitor:
         self,
         described: Callable[[], Sequence[Mapping[str, Any]]],
         clock: Clock,
-        left_behind: Callable[[], list[conditions.Finding]] = lambda: [],
+        paused_by_restore: Callable[[], list[str]] = lambda: [],
         last_gap_ns: Callable[[str], int] = lambda _: 0,
     ) -> None:
         """Takes in `described` a function that returns `HookScheduler.describe` of each hook."""
         self._described = described
         self._recent = RecentLosses(clock)
-        self._left_behind = left_behind
+        self._paused_by_restore = paused_by_restore
         self._last_gap_ns = last_gap_ns
 
     def warnings(self) -> list[conditions.Finding]:
@@ -118,9 +126,8 @@ class HooksMonitor:
             {name: hook["gaps"] for name, hook in hooks.items()},
             {name: self._last_gap_ns(name) for name in hooks},
         )
-        # These warn of hooks that still name the former path of a renamed repository.
-        findings = self._left_behind() if hooks else []
         troubles = (
+            _paused_by_restore(self._paused_by_restore()) if hooks else None,
             _dead_letters(hooks),
             _failing(hooks),
             _waiting(hooks),
@@ -129,7 +136,7 @@ class HooksMonitor:
             _lagging(hooks),
             _no_standby(hooks),
         )
-        return findings + [finding for finding in troubles if finding is not None]
+        return [finding for finding in troubles if finding is not None]
 
     def series(self) -> dict[str, float]:
         series: dict[str, float] = {}

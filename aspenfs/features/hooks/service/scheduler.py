@@ -132,6 +132,7 @@ class HookScheduler:
         if self._ownership.trusted_until_s <= trio.current_time():
             return
         hook = self.hook(name)
+        events = self.registry.filter(name)
         node = self._name_of(self._store.node_id)
         with closing(ForwardLink()) as link, trio.move_on_at(self._ownership.trusted_until_s) as scope:
             self._working[name] = token, scope
@@ -141,7 +142,7 @@ class HookScheduler:
                 log.info("hook=%s runs on this node", name)
                 recurring.HOOK_SCHEDULING.succeeded()  # this step may last for ever
                 recorder = DeliveryRecorder(self.registry, name, token, hook.retry, node)
-                self._workers[name] = HookWorker(name, hook, self.registry.stream, recorder, prepare)
+                self._workers[name] = HookWorker(name, hook, events, self.registry.stream, recorder, prepare)
                 await self._workers[name].run()
             finally:
                 self._workers.pop(name, None)

@@ -16,6 +16,7 @@ from aspenfs.events.core.envelope import GAP
 from aspenfs.events.core.stream import EventStream
 from aspenfs.features.hooks.core.declaration import HookDeclaration
 from aspenfs.features.hooks.core.delivery import DeliveryOutcome, DeliveryRecorder, HookDelivery, one_line
+from aspenfs.features.hooks.core.renames import HookFilter
 from aspenfs.host import recurring
 from aspenfs.host.periodic import TRANSIENT_ERRORS
 
@@ -34,12 +35,14 @@ class HookWorker:
         self,
         name: str,
         hook: HookDeclaration,
+        events: HookFilter,
         stream: EventStream,
         recorder: DeliveryRecorder,
         prepare: Prepare,
     ) -> None:
         self._name = name
         self._hook = hook
+        self._events = events
         self._stream = stream
         self._recorder = recorder
         self._prepare = prepare
@@ -56,8 +59,8 @@ class HookWorker:
             while (letter := self._recorder.redriven()) is not None:
                 self.waiting_from = position.revision
                 await self._deliver_with_retries(letter)
-            page = await self._stream.read(position, self._hook.selection, gaps=True)
-            wanted = [event for event in page.events if self._hook.wants(event)]
+            page = await self._stream.read(position, self._events.selection, gaps=True)
+            wanted = [event for event in page.events if self._events.wants(event)]
             for event in wanted:
                 if event.type == GAP:
                     log.warning("hook=%s has missed events that are no longer kept", self._name)

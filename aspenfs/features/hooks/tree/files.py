@@ -20,7 +20,7 @@ from aspenfs.access.core.decision import SubjectOfUser, unrestricted
 from aspenfs.features.cluster_status.api import SUBDIRECTORY
 from aspenfs.features.hooks.core import rows
 from aspenfs.features.hooks.core.declaration import FILE_BYTES_MAX, check_name
-from aspenfs.features.hooks.core.registry import HookRegistry
+from aspenfs.features.hooks.core.registry import HookRegistry, HookStart
 from aspenfs.text import decode_text
 from aspenfs.unfinished_text import decode_start
 from aspenfs.vfs.buffer import Buffer
@@ -31,6 +31,7 @@ from aspenfs.vfs.values.files import DraftFile
 
 DRAFTS_MAX: Final = 2 * rows.HOOKS_MAX  # then the oldest one is dropped
 _BYTES_MAX: Final = 4 * FILE_BYTES_MAX  # UTF-16, and swap files
+_REPLACEMENT_NS: Final = 60 * 10**9  # a hook's file that returns within this time has only been replaced
 _SUFFIX: Final = b".toml"
 _NO_REPLACE: Final = 1  # RENAME_NOREPLACE of renameat2(2)
 
@@ -86,6 +87,9 @@ class HookFiles:
         self._names: dict[int, bytes] = {}
         self._drafts: dict[bytes, _Text] = {}
         self.edits: list[OpenHookFile] = []
+        # By name, when a hook's file was removed and where the hook was then. install(1), tar(1) and git
+        # replace a file by removing it first. An entry goes when the file returns, or at a later removal.
+        self._removed: dict[str, tuple[int, HookStart]] = {}
 
     def _find(self, name: bytes) -> _Text | None:
         if record := self._store.get(rows.key(rows.DECLARATION, _hook_of(name))):
@@ -226,9 +230,17 @@ class HookFiles:
     async def unlink(self, name: bytes, caller: Caller | None) -> None:
         self._check(caller)
         if self._drafts.pop(name, None) is None:
-            with self._audited("hook.remove", _hook_of(name), _ids(caller)):
-                await self._registry.remove(_hook_of(name))
+            hook = _hook_of(name)
+            with self._noting_errors(name), self._audited("hook.remove", hook, _ids(caller)):
+                start = await self._registry.remove_if_idle(hook)
+            self._drafts.pop(_note_of(name), None)
+            self._forget_old_removals()
+            self._removed[hook] = self._time_ns(), start
         self.forgotten(self._inos.get(name, 0))
+
+    def _forget_old_removals(self) -> None:
+        oldest_ns = self._time_ns() - _REPLACEMENT_NS
+        self._removed = {hook: removal for hook, removal in self._removed.items() if removal[0] >= oldest_ns}
 
     async def rename(self, name: bytes, new_name: bytes, flags: int, caller: Caller | None) -> None:
         self._check(caller)
@@ -269,7 +281,10 @@ class HookFiles:
             if appended_from:
                 await self._registry.append(hook, decode_text(content[appended_from:]), self._time_ns())
             else:
-                await self._registry.declare(hook, decode_text(content), self._time_ns())
+                self._forget_old_removals()
+                _, start = self._removed.get(hook, (0, None))
+                await self._registry.declare(hook, decode_text(content), self._time_ns(), start)
+                self._removed.pop(hook, None)
         self._drafts.pop(_note_of(name), None)
 
     async def check_start(self, ino: int, content: bytes) -> None:

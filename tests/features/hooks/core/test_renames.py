@@ -1,4 +1,4 @@
-"""Which hooks a repository's rename leaves behind."""
+"""Which hooks follow a renamed repository, since they select it only under its former name."""
 
 import pytest
 

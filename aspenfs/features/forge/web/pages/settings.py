@@ -109,9 +109,7 @@ async def _perform(place: RepositoryVisit, requester: Requester, form: Mapping[s
             return f"{place.base}/settings#{'access' if action == 'access' else 'rules'}"
         case "rename":
             new_name = check_repository(form.get("new_name", "").strip())
-            if result := await METHODS["forge.rename"](requester, params | {"new_name": new_name}):
-                renamed = RepositoryVisit(place.visit, place.visitor, place.repository, b"")
-                return renamed.page("renamed.html", "settings", left=result["warnings"])
+            await METHODS["forge.rename"](requester, params | {"new_name": new_name})
             return f"/forge/{quote(new_name)}"
         case "delete":
             if form.get("confirmation", "").strip() != settings.name:
