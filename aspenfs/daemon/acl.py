@@ -1,4 +1,5 @@
-"""Decides whether a mount enforces POSIX ACLs. The option `acl` applies to the whole cluster.
+"""Decides whether a mount enforces POSIX ACLs. The option `acl` applies to the whole cluster, and is
+the default of a new one.
 
 A mount without the option mistakes an ACL's mask for the group's permission bits, and so grants access that
 the ACL denies. The first mount with the option therefore writes the row `c/acl`, and later mounts enable ACLs
@@ -66,13 +67,17 @@ class ClusterAcl:
             return self._store.get(ENFORCED_KEY) is not None
         return False
 
-    async def decide(self, others: Collection[int], *, may_raise_level: bool) -> None:
+    async def decide(self, others: Collection[int], *, may_raise_level: bool, is_new: bool = False) -> None:
         """Sets `is_on` from the mount option or, if none was given, from the cluster's setting.
 
         `others` are the ids of the other members. With `may_raise_level`, a single node raises the feature
-        level to write the row now, which rules out a downgrade.
+        level to write the row now, which rules out a downgrade. If the cluster `is_new`, ACLs are on by
+        default: turning them on later would take a new mount on every member.
         """
-        if self._options.acl is None:
+        if self._options.acl is None and is_new:
+            self.is_on = True
+            await self._record()
+        elif self._options.acl is None:
             # The row may arrive while the other members are asked, so it is read again.
             self.is_on = self.is_recorded or await self._ask(others) or self.is_recorded
             if self.is_on:

@@ -134,7 +134,7 @@ def setup(
             unit.check(cluster, directory)
         check_keys(chosen.keys)
         if existing is None:
-            NodePlan(settings, cluster, mountpoint, _with_acls(node)).create()
+            NodePlan(settings, cluster, mountpoint, node).create()
         mount_existing(directory, cluster, mountpoint, node, chosen.has_unit)
         steps = HostSetup(directory, settings.timeout_s, chosen)
         result = steps.run(new_port=https_port)
@@ -210,13 +210,6 @@ def print_notes(notes: Mapping[str, str]) -> None:
         else:
             lines = textwrap.wrap(text, 98, break_long_words=False, break_on_hyphens=False)
         click.echo(f"  {topic:9}" + f"\n{'':11}".join(lines))
-
-
-def _with_acls(node: NodeOptions) -> NodeOptions:
-    """Turns ACLs on for a new cluster, unless -o decides. Later it would take a new mount on every member."""
-    if "acl" in given_options(node.mount_options):
-        return node
-    return node._replace(mount_options=(*node.mount_options, "acl"))
 
 
 def _with_options(before: Choices | None, node: NodeOptions) -> Choices:

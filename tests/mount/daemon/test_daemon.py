@@ -198,7 +198,7 @@ def test_the_next_mount_has_the_options_of_the_node_and_feeds_the_watchdog(unmou
     assert not os.statvfs(unmounted.mountpoint).f_flag & os.ST_NOEXEC
     assert f"this node is {host_name()}," in unmounted.aspen("status").decode()
     service.manager.close()  # nobody reads it any more
-    assert f"this node remembers acl,metrics={address} " in service.end()[1]
+    assert f"this node remembers metrics={address} " in service.end()[1]
     assert "serving mountpoint" in unmounted.new_log()
 
 

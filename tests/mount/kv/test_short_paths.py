@@ -9,7 +9,6 @@ import pytest
 
 from aspenfs.client import Client
 from tests.support.mount.calls import error
-from tests.support.mount.mounting import ADDED_OPTIONS
 
 ROUNDS = 10
 
@@ -52,7 +51,6 @@ def test_a_short_read_and_a_read_at_an_offset_get_their_part(mount, client):
 
 
 def test_ls_learns_that_keys_have_no_labels_and_no_acls(mount):
-    of_acl = "ENODATA" if "acl" in ADDED_OPTIONS.split(",") else "EOPNOTSUPP"
-    assert error(os.getxattr, mount.mountpoint / "kv", "system.posix_acl_access") == of_acl
+    assert error(os.getxattr, mount.mountpoint / "kv", "system.posix_acl_access") == "ENODATA"
     assert error(os.getxattr, mount.mountpoint / "kv", "security.selinux") == "EOPNOTSUPP"
     assert error(os.getxattr, mount.mountpoint / "files", "security.selinux") == "ENODATA"

@@ -157,11 +157,3 @@ def test_they_follow_the_inode(here: Path) -> None:
     assert os.listxattr(here / "a") == []
     os.unlink(here / "b")
     assert os.getxattr(here / "c", "user.x") == b"y"
-
-
-def test_posix_acls_are_not_carried(place: Place) -> None:
-    """docs/reference/posix.md."""
-    touch(place.path / "file")
-    acl = bytes.fromhex("0200000001000600ffffffff04000400ffffffff20000400ffffffff")
-    result = error(os.setxattr, place.path / "file", "system.posix_acl_access", acl)
-    assert result == ("EOPNOTSUPP" if place.is_aspen else "")
