@@ -214,7 +214,7 @@ class _DemoCluster:
         self._together(self._add_values, self._add_forge)
 
     def _add_account(self, name: str, *options: str) -> None:
-        added = self._run("aspen", "account", "add", name, *options, "--json")
+        added = self._run("aspen", "account", "add", name, *options, "--same-person", "--json")
         self._passwords[name] = json.loads(added)["password"]
 
     def _log_in(self, person: str) -> None:

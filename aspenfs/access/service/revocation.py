@@ -287,6 +287,7 @@ METHODS: Final[Mapping[str, Callable[[AccessCore, CallerCredentials, JSON, _Send
     "identity.preview-sign-out": partial(_sign_out, is_preview=True),
     "identity.invite": lambda core, by, params, _: invitations.invite(core, by, params),
     "identity.invite-again": lambda core, by, params, _: invitations.invite_again(core, by, params),
+    "identity.check-name": lambda core, by, params, _: invitations.check_name(core, by, params),
     "identity.withdraw": lambda core, by, params, _: invitations.withdraw(core, by, params),
     "identity.preview-link": lambda core, by, params, _: link_preview.preview(core, by, params),
     "identity.remove": lambda core, by, params, _: removal.remove(core, by, params),

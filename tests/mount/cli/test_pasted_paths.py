@@ -147,6 +147,17 @@ def test_a_hidden_engine_is_not_revealed_and_no_change_of_it_goes_elsewhere(sh):
     assert refusals() == refused
 
 
+@pytest.mark.parametrize(("login", "name"), [("", "news"), (BY_LOGIN, "listed")], ids=["member", "login"])
+def test_a_namesake_is_added_only_after_a_confirmation(sh, login, name):
+    sh(f"aspen forge create of-{name} --writer listed; aspen account admin ann")
+    try:
+        assert "--same-person" in sh(f"{login} aspen account add {name}", 1)
+        assert name not in sh("aspen account list")
+        sh(f"{login} aspen account add {name} {'--if-missing' if login else '--same-person'}")
+    finally:
+        sh("aspen account admin ann --remove")
+
+
 def test_a_refusal_by_a_login_names_the_next_step(sh):
     assert "below ann/" in sh("ASPEN_ADDRESS=$URL aspen forge create demo", 1)
 

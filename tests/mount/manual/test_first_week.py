@@ -80,7 +80,7 @@ class Team:
             host.aspen("join", ticket, str(host.mountpoint), "--no-unit")
         for host in self.hosts.values():
             host.pid = read_pid(host.state / "daemon.pid")
-        for command in ("account add ann --admin", "forge create team/app --writer ann"):
+        for command in ("account add ann --admin --same-person", "forge create team/app --writer ann"):
             assert command in read_page("docs/production.md")
             self.screen += a.aspen(*command.split()).decode()
         self.expect("ann", self.last("aspen login .*"), "…\n", self.last("password: (.*)"))

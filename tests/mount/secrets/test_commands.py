@@ -276,7 +276,7 @@ def test_a_replaced_or_removed_policy_returns_by_the_printed_command(alone, aspe
 
 
 def test_disallow_names_the_flag_for_a_person_who_has_the_name_of_a_unix_account(aspen: Aspen) -> None:
-    aspen("account add games")
+    aspen("account add games --same-person")
     aspen("secrets allow games secret/play/ --identity")
     assert "add --identity" in aspen("secrets disallow games secret/play/", REFUSED)
     assert "--identity" not in aspen("secrets disallow nobody secret/play/", REFUSED)
@@ -289,7 +289,7 @@ def test_the_rights_of_a_login_include_those_of_a_unix_account_only_once_that_is
         paths = {rule["path"] for credential in credentials for rule in credential["rules"]}
         return {path.rpartition("/")[2] for path in paths if "/namesake/" in path}
 
-    aspen("account add news")
+    aspen("account add news --same-person")
     aspen("secrets allow news secret/namesake/of-account")
     aspen("secrets allow userpass:news secret/namesake/of-login")
     assert secrets_of("userpass:news") == {"of-login"}

@@ -299,7 +299,7 @@ def test_an_invitation_gives_the_roles_of_a_namesake_only_after_a_confirmation(t
     with pytest.raises(errors.AlreadyExists, match="a repository gives a role"):
         team.call("identity.invite", name="elsewhere")
     assert b"/invitation#" in team.mount.aspen("account", "invite", "elsewhere", "--same-person")
-    assert b"password: " in team.mount.aspen("account", "add", "games")
+    assert b"password: " in team.mount.aspen("account", "add", "games", "--same-person")
     browser.sign_in(team.url, team.admin.token)
     browser.follow_administration("People")
     browser.click("#invite summary")
