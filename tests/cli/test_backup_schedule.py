@@ -94,12 +94,12 @@ def test_a_remote_address_is_refused_unless_it_is_a_directory_already(host, tmp_
 
 
 @pytest.mark.parametrize(
-    ("file", "warns"), [("root@nas:demo", True), ("./nas:demo", False), ("demo-2027-01-02T03:00", False)]
+    ("file", "is_remote"), [("root@nas:demo", True), ("./nas:demo", False), ("demo-2027-01-02T03:00", False)]
 )
-def test_a_single_backup_warns_that_a_remote_address_is_local(host, tmp_path, monkeypatch, file, warns):
+def test_a_single_backup_refuses_a_remote_address(host, tmp_path, monkeypatch, file, is_remote):
     monkeypatch.chdir(tmp_path)
     done = CliRunner().invoke(aspen, f"--state-dir {host.state} backup --quiet {file}")
-    assert (done.exit_code, "on this host" in done.stderr) == (0, warns)
+    assert (done.exit_code, (tmp_path / file).exists()) == ((2, False) if is_remote else (0, True))
 
 
 def test_a_backup_that_the_disk_has_damaged_replaces_nothing(host):
@@ -163,9 +163,10 @@ def test_a_backup_that_outgrows_the_nodes_disk_ends_before_it_is_full(host, monk
     assert set(host.state.iterdir()) == before
 
 
-def test_a_shorter_period_warns_that_the_backups_reach_back_less_far(host):
-    assert "--keep 48 keeps the former span" in host("--every hour")
-    assert "warning: 2 backups" not in host("--every day")
+def test_a_shorter_period_needs_the_number_of_backups_to_keep(host):
+    assert "--keep 48 keeps the former span" in host("--every hour", code=1)
+    host("--every hour --keep 48")
+    host("--every day")
 
 
 def test_what_cannot_work_is_refused_and_the_schedule_stays(host):

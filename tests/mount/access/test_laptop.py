@@ -58,6 +58,9 @@ def test_a_login_serves_for_people_and_secrets_and_outlasts_its_member():
         policy = (rule("secret/db") + rule("secret/*") + rule("secret/data/x")).encode()
         warned = ann.run(f"{BIN}/aspen", "secrets", "policy", "put", "p", "-", stdin=policy).stderr
         assert warned == b"aspen: warning: secret/db matches no secret: write secret/data/db\n"
+        denying = rule("secret/prod/*", "deny").encode()
+        refused = ann.run(f"{BIN}/aspen", "secrets", "policy", "put", "p", "-", stdin=denying, check=False)
+        assert (refused.returncode, b"write secret/data/prod/*" in refused.stderr) == (1, True)
 
         run = "run --env secret/db --env C=secret/db.d/B -- printenv A C"
         assert "secret/db" in bob.refused(*run.split())

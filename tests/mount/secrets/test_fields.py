@@ -75,10 +75,11 @@ def test_put_takes_a_file_as_windows_saves_it_and_stores_nothing_of_a_bad_one(as
 
 
 @pytest.mark.parametrize("verb", ["put", "patch"])
-def test_a_reference_is_expanded_or_else_stored_with_a_warning(aspen, file, verb):
+def test_a_reference_is_expanded_or_else_refused(aspen, file, verb):
     command = f"secrets {verb} secret/db --from-file - --format env"
     text = "A=hush\nB=x${A}"
-    assert re.search("line 2: .*--expand", aspen(command, stdin=text))
+    assert re.search("line 2: .*--expand", aspen(command, REFUSED, stdin=text))
+    aspen(command, stdin="B='x${A}'")
     assert stored(file)["B"] == "x${A}"
     assert aspen(f"{command} --expand", stdin=text) == "version 3\n"
     assert "line 1" in aspen(f"{command} --expand", REFUSED, stdin="B=${A}")

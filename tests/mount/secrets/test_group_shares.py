@@ -55,6 +55,16 @@ def test_a_flag_includes_the_supplementary_members_and_disallow_ends_it_for_all(
     aspen("secrets disallow @4800 secret/app/")
     assert readers() == []
 
+    aspen("secrets write identity/group name=crew")
+    assert "@unix:crew" in aspen("secrets allow @crew secret/app/", REFUSED)
+    aspen("secrets allow @crew secret/app/ --identity")
+    assert readers() == []
+    aspen("secrets allow @unix:crew secret/app/")
+    assert readers() == ["primary"]
+    aspen("secrets disallow @crew secret/app/")
+    assert readers() == []
+    aspen("secrets delete identity/group/name/crew")
+
     aspen("secrets policy put none -", stdin=rule("secret/*", "deny"))
     aspen("secrets write auth/unix/users/none gid=4800 policies=none")
     assert "a deny rule blocks @crew from secret/app/" in aspen("secrets allow @crew secret/app/", REFUSED)

@@ -313,9 +313,12 @@ def test_a_value_reaches_no_renderer_error_page_or_log(team):
     assert b"canary-" not in (team.mount.state / "daemon.log").read_bytes()
 
 
-def test_a_pasted_reference_is_expanded_or_else_stored_with_a_warning(team):
+def test_a_pasted_reference_is_expanded_or_else_refused(team):
     form = {"text": "A=hush\r\nB=x${A}\r\nC='a\r\nb'", "action": "save"}
     page = team.admin.post("/secrets/secret/referring?tab=paste", form)
+    assert page.status == 400
+    assert re.search("line 2: .*Expand references", page.text())
+    page = team.admin.post("/secrets/secret/referring?tab=paste", form | {"text": "A=hush\r\nB='x${A}'"})
     assert re.findall(r"Pasted line \d", page.text()) == ["Pasted line 2"]
     assert "hush" not in page.response.text
     assert fields(team, "referring")["B"] == "x${A}"

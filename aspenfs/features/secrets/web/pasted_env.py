@@ -1,6 +1,6 @@
 """Reads a .env file that is pasted into a secret's page, and carries its warnings across the redirect.
 
-The next page's address has only kinds and line numbers, as in `lines=REFERENCE.2.7-DOLLAR.3`.
+The next page's address has only kinds and line numbers, as in `lines=REPEATED.2.7-DOLLAR.3`.
 """
 
 import re
@@ -21,6 +21,7 @@ def read_pasted(text: str, *, expands: bool) -> EnvFile:
         raise errors.InvalidArgument(
             "the text is encrypted by SOPS: paste the output of `aspen secrets sops decrypt FILE`"
         )
+    file.require_expanded("choose “Expand references”")
     return file
 
 
@@ -39,7 +40,5 @@ def pasted_warnings(marks: str) -> list[str]:
     for name, numbers in _MARK.findall(marks):
         if difference := EnvDifference.__members__.get(name):
             warning = difference.warning([int(number) for number in numbers[1:].split(".")])
-            if difference is EnvDifference.REFERENCE:
-                warning += "; to do that, paste the text again and choose “Expand references”"
             warnings.append(f"Pasted {warning}.")
     return warnings

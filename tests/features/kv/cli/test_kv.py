@@ -555,7 +555,7 @@ def test_short_commands_import_nothing_heavy() -> None:
 def test_a_short_value_goes_into_a_pipe_without_click_and_all_else_as_usual(shell: Shell) -> None:
     values = {"short": b"\xff\n", "long": b"x" * 5000, "pasted\r": b"1"}
     for key, value in values.items():
-        shell("kv", "put", key, "-", stdin=value)
+        shell("kv", "put", "--key-base64", base64.b64encode(key.encode()).decode(), "-", stdin=value)
     got = {key: shell.process("kv", "get", key, variables={"PYTHONPROFILEIMPORTTIME": "1"}) for key in values}
     for key, process in got.items():
         value, imports = process.communicate(timeout=DEADLINE_S)

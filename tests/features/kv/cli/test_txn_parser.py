@@ -72,6 +72,8 @@ def test_a_number_in_json_may_be_text_or_a_float_that_is_exact() -> None:
 
 
 def test_a_key_with_the_leftovers_of_a_file_is_pointed_out(aspen: Aspen) -> None:
-    assert "carriage return" in aspen("kv put 'a\r' 1")
-    assert "byte-order mark" in aspen("kv put \ufeffa 1")
+    assert "carriage return" in aspen("kv put 'a\r' 1", USAGE)
+    assert "byte-order mark" in aspen("kv cas \ufeffa --absent 1", USAGE)
+    aspen("kv put --key-base64 YQ0= 1")
+    assert "carriage return" in aspen("kv get 'a\r'")
     assert aspen("kv get --key-base64 'YQ0=\r'") == "1"
