@@ -1,7 +1,7 @@
 """Counts the bytes that only the history of files keeps, and chooses what it loses when they are too many.
 
-Both read the lists of kept rows once or twice, in short steps, and change nothing. When to do so, and how
-many bytes are too many, is decided in `history_space.py`.
+Both read the lists of kept rows once or twice, in short steps. When to do so, and how many bytes are too
+many, is decided in `history_space.py`.
 """
 
 import heapq
@@ -19,7 +19,7 @@ from aspenfs.chunks.core.locations import location_in
 from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.chunks.core.references import count_in
 from aspenfs.chunks.core.rows import CHUNK_PREFIX, EXTENT_PREFIX
-from aspenfs.features.snapshots.core.history_forgetting import KeptRow
+from aspenfs.features.snapshots.core.history_forgetting import Forgetting, KeptRow
 from aspenfs.features.snapshots.core.space import kept_between
 from aspenfs.state_machine.snapshots import FORGETTABLE, Kept, is_held, is_in_moments, kept_key
 from aspenfs.state_machine.types import Record
@@ -137,23 +137,22 @@ class HistorySurvey:
         self._references = Counter[bytes]()
         self._largest = 0  # the index of the moment that keeps most
 
-    async def nameless(self, has_name: Callable[[int, int, int], bool]) -> AsyncIterator[KeptRow]:
-        """Yields the contents to which no name of any moment leads, such as those of expired trash.
+    async def measure(self, has_name: Callable[[int, int, int], bool]) -> HistorySize:
+        """Forgets the contents to which no name of any moment leads, such as expired trash. Counts the rest.
 
         `has_name` returns whether an inode had a name at some moment between two revisions.
         """
         has_name = lru_cache(_ENTRIES_A_STEP)(has_name)  # the rows of a file mostly die together
+        forgetting = Forgetting(self._store, self._chunks.yield_to_loop)
         async for entry, death, first, end in self._rows():
-            if not entry.key.startswith(FORGETTABLE):
+            is_content = entry.key.startswith(FORGETTABLE)
+            if is_content and not has_name(_inode_of(entry), self.moments[first], self.moments[end - 1]):
+                await forgetting.add(KeptRow(kept_key(entry.key, death), entry.birth, death))
                 continue
-            if not has_name(_inode_of(entry), self.moments[first], self.moments[end - 1]):
-                yield KeptRow(kept_key(entry.key, death), entry.birth, death)
-
-    async def measure(self) -> HistorySize:
-        async for row in self._rows():
-            for digest in row.entry.digests:
+            for digest in entry.digests:
                 if count_in(self._store.get(CHUNK_PREFIX + digest)) > 1:
                     self._references[digest] += 1
+        await forgetting.flush()
         total_bytes = 0
         grace_bytes = 0
         unsaved = _Tally(len(self.moments))
