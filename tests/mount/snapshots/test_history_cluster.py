@@ -12,7 +12,7 @@ from aspenfs.limits import MIB
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.file_history import ShiftedClock, take_moment
 from tests.support.mount.mounting import Mount
-from tests.support.mount.releases import NINTH, upgrade
+from tests.support.mount.releases import NINTH, TENTH, upgrade
 from tests.support.mount.storing import aspen, content, refused
 from tests.support.object_store.servers import BUCKET, SeaweedFS
 from tests.support.waiting import DEADLINE_S, wait_for
@@ -135,3 +135,20 @@ def test_the_history_begins_with_the_cluster_and_a_restart_records_what_its_down
         save(node, "notes", "first", 100)
         node.restart()
         assert wait_for(lambda: read(node, "~latest", "notes") == content("first", 100), 10)
+
+
+def test_an_upgraded_node_keeps_its_versions_and_records_removers_from_level_12() -> None:
+    bob = "setpriv --reuid 1002 --regid 1002 --clear-groups"
+    with closing(TENTH()) as release, Cluster(1, network=Loopback(1), options="allow_other") as cluster:
+        release.used_by(cluster[1])
+        node = cluster.start()[1]
+        node.sh("install -d -m 777 files/d; cd files/d; echo old | tee early late; chmod 666 *")
+        reading = f"cd .snapshots/{take_moment(node)}/files/d; {bob} grep -s old early late"
+        node.stop()
+        upgrade(node)
+        node.start()
+        node.sh(f"{bob} rm files/d/early")
+        assert node.sh(reading, check=False) == "late:old\n"
+        aspen(node, "files", "keep", "7d")
+        node.sh(f"{bob} rm files/d/late")
+        assert node.sh(reading, check=False) == "late:old\n"
