@@ -6,7 +6,7 @@ each direction by half of each of --delays. Round trips are the time that a dela
 `warm` counts the calls of real clients with warm caches, and runs that fleet: with each release that has
 clients, with this code, and with `--cached-reads`. It takes one round.
 `jobs` runs `python3 -m venv` and `git clone` on a client of --nodes members, with the last release and
-with this code, and on the local disk. The clone is that of this package's source.
+with this code, and on the local disk. The clone has the thousand files of aspenfs/features.
 """
 
 import argparse
@@ -490,7 +490,9 @@ def jobs(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, object]
     last, unpack = [*releases.RECENT.items()][-1]
     with ExitStack() as stack:
         disk = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        shutil.copytree(ROOT / "aspenfs", disk / "origin", ignore=shutil.ignore_patterns("__pycache__"))
+        shutil.copytree(
+            ROOT / "aspenfs/features", disk / "origin", ignore=shutil.ignore_patterns("__pycache__")
+        )
         for words in ("init -q", "add .", "commit -qm first", "gc -q"):
             git(disk / "origin", *words.split())
         commands = {
