@@ -28,8 +28,8 @@ def replacements(control: ControlClient) -> list[str]:
     sentences = []
     if clients := [client for export in exports for client in export["clients"]]:
         sentences.append(f"for the clients {', '.join(clients)}: {_ROTATE}")
-    if exports:
-        names = ", ".join(export["name"] for export in exports)
+    # People store no line, since `aspen attach --export` fetches it.
+    if names := ", ".join(export["name"] for export in exports if export.get("trust") != "login"):
         sentences.append(f"for jobs that log in to the exports {names}: aspen export line NAME")
     return sentences
 

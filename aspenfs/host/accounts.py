@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from aspenfs import errors
+from aspenfs.host.local_user import LocalUser
 
 DIRECTORY_VARIABLE: Final = "ASPEN_ACCOUNTS_DIR"
 
@@ -130,13 +131,27 @@ class HostAccount(NamedTuple):
     groups: tuple[str, ...]
 
 
-def find_account(user: str) -> HostAccount | None:
-    """Returns the account with this name or uid; None if there is none."""
+def _entry_and_gids(user: str) -> tuple[pwd.struct_passwd, list[int]] | None:
     try:
         entry = getpwuid(int(user)) if user.isdecimal() else getpwnam(user)
-        gids = getgrouplist(entry.pw_name, entry.pw_gid)
+        return entry, getgrouplist(entry.pw_name, entry.pw_gid)
     except (KeyError, ValueError, OverflowError, OSError):
         return None
+
+
+def find_ids(user: str) -> LocalUser | None:
+    """Returns the ids that a login gives the account with this name or uid; None if there is none."""
+    if (account := _entry_and_gids(user)) is None:
+        return None
+    entry, gids = account
+    return LocalUser.of(entry.pw_uid, entry.pw_gid, *gids)
+
+
+def find_account(user: str) -> HostAccount | None:
+    """Returns the account with this name or uid; None if there is none."""
+    if (account := _entry_and_gids(user)) is None:
+        return None
+    entry, gids = account
     groups = [str(gid) for gid in gids]
     for gid in gids:
         with suppress(KeyError):

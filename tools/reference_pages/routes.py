@@ -101,6 +101,10 @@ def _own_api() -> Iterator[str]:
             "`POST /api/v1/cluster/show`",
             "as `result`, the JSON of `aspen status --login`, for any valid token",
         ),
+        (
+            "`POST /api/v1/export/line`",
+            "the public `line` and the `trust` of the export `name`, for a token that may mount it",
+        ),
         ("`GET /api/v1/events`", "the [event stream](events.md#the-event-stream)"),
         (
             "`GET /api/v1/metrics`",

@@ -9,6 +9,7 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
@@ -73,9 +74,9 @@ def origin(address: str) -> str:
     return f"{url.scheme}://{shown_host}{shown_port}"
 
 
-def load() -> SavedLogins:
-    """Returns what the file has. Raises Failure if it is damaged, and OSError."""
-    path = logins_file(os.environ)
+def load(path: Path | None = None) -> SavedLogins:
+    """Returns what the file has, by default this user's. Raises Failure if it is damaged, and OSError."""
+    path = path or logins_file(os.environ)
     try:
         saved = json.loads(path.read_bytes())
         logins = {

@@ -2,7 +2,7 @@
 
 identity.preview-link
     params  name; login, as METHOD:NAME; groups, which somebody who is about to be invited will join
-    result  {moves}: one sentence for each direction
+    result  {moves}: one sentence for each kind of right and direction
 """
 
 from collections.abc import Collection, Sequence
@@ -49,6 +49,11 @@ async def preview(core: AccessCore, by: CallerCredentials, params: JSON) -> JSON
     moves = [f"{receiver} gets these rights of {name}, and all later ones: {'; '.join(rights)}"]
     if gained := await _rights(core, who, *await _held_by(core, login, person_id)):
         moves.append(f"every login of {name} gets these rights of {login}: {'; '.join(gained)}")
+    if method == "unix":
+        moves.append(
+            f"every login of {name} gets the files and groups of the Unix account {account}, "
+            "in each export with --trust login that it may mount"
+        )
     return {"moves": moves}
 
 

@@ -222,6 +222,21 @@ def test_a_job_does_not_get_the_mount_of_the_job_before_it(server, host):
     host.stop()
 
 
+def test_a_running_mount_does_not_take_another_jobs_login_from_its_file(server, host):
+    def roles() -> list[str]:
+        return [session["client"] for session in server.call("client.list")["sessions"]]
+
+    proof = approle(server, "first", token_policies=["export-work"])
+    other_proof = approle(server, "second", token_policies=["export-work"])
+    host.attach(proof, *line(server), "--method", "approle", "--role", "first")
+    file = Path(host.credentials_file)
+    file.write_text(file.read_text().replace(proof, other_proof).replace('"first"', '"second"'))
+    server.write("sys/leases/revoke-prefix/auth/approle/login")
+    assert wait_for(lambda: host.figure("connections_total") == 2, DEADLINE_S)
+    assert not any("second" in role for role in roles())
+    host.stop()
+
+
 def test_a_wildcard_admits_read_only_unless_it_has_update(server, host):
     def allow(*capabilities: str) -> None:
         server.write("sys/policies/acl/inventory", policy=rule("*", *capabilities))

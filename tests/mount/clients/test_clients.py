@@ -112,6 +112,24 @@ def test_a_line_does_not_adopt_the_mount_of_another_client(member: Node, host: C
     assert "run it on a member" in host.refused("export", "list")
 
 
+def test_a_running_client_keeps_the_cleaning_of_tmp_out_of_its_directory(
+    member: Node, host: ClientHost
+) -> None:
+    host.attach(add_client(member, "all", "tidy")).restart()
+    assert host.sh(f"flock --nonblock {host.state} true || echo spared") == "spared\n"
+
+
+def test_the_status_names_a_member_that_has_just_gone_silent(member: Node, host: ClientHost) -> None:
+    host.attach(add_client(member, "all", "silent"))
+    member.pause()
+    try:
+        status = host.run(str(BIN / "aspen"), "status", check=False).stdout.decode()
+    finally:
+        member.resume()
+    assert "not connected" in status
+    assert "umount" not in status
+
+
 def test_an_export_that_cannot_work_is_refused_with_the_next_step(member: Node) -> None:
     member.sh("mkdir files/there; ln -s there files/link")
     for arguments, advice in {

@@ -16,12 +16,15 @@ from aspenfs.host import pasted_text
 
 PREFIX: Final = "aspenclient1-"
 ADDRESSES_MAX: Final = 16  # a client remembers this many addresses of members
+SAVED: Final = "saved"  # a `ClientLogin` with this method uses the token of `aspen login`
 _WORD_FIELDS: Final = 7  # the word has all fields but `login`
 
 
 class ClientLogin(NamedTuple):
     """How a client gets its token. `source` has the fields of a `ProofSource`, and `certificate` the paths of
     a chain and its key; either may be empty.
+
+    With the method SAVED, `path` is the address of the login, and `source` names the file that has it.
     """
 
     method: str
@@ -31,6 +34,8 @@ class ClientLogin(NamedTuple):
     certificate: tuple[str, ...]
 
     def __repr__(self) -> str:
+        if self.method == SAVED:
+            return self.path
         return f"auth/{self.path}" + (f" as {self.role}" if self.role and self.method != "approle" else "")
 
 
@@ -53,6 +58,10 @@ class ClientCredentials(NamedTuple):
 
     def encode(self) -> str:
         return pasted_text.encode(PREFIX, msgpack.packb(self[:_WORD_FIELDS]))
+
+    @property
+    def uses_saved_login(self) -> bool:
+        return self.login is not None and self.login.method == SAVED
 
     def is_same_client(self, other: "ClientCredentials") -> bool:
         return (self.cluster, self.export, self.client) == (other.cluster, other.export, other.client)

@@ -3,9 +3,13 @@
 A *ticket* proves that a member has found an inode below an exported path: it is the path's id, a MAC, and
 the inode's description (`scopes.py`). Any member can verify it. Within a connection the inode's number is
 enough, because this record has only inodes that the client was given.
+
+With `--trust login`, a ticket also proves that the person could search the directories on the way. So one
+half of its MAC covers the account, and the other half its groups too.
 """
 
 import hmac
+import stat
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -25,6 +29,7 @@ from aspenfs.features.client_mounts.core.protocol import (
 )
 from aspenfs.features.client_mounts.service import receipts
 from aspenfs.features.client_mounts.service.kept_files import Unlinked
+from aspenfs.features.client_mounts.service.permissions import SEARCH
 from aspenfs.features.client_mounts.service.session import Session
 from aspenfs.limits import MIB
 from aspenfs.vfs.scopes import Scope
@@ -34,6 +39,7 @@ from aspenfs.vfs.tree import Invalidation, Tree
 INODES_MAX: Final = 16_384
 REMOVED_BYTES_MAX: Final = 32 * MIB  # the removed keys among those inodes may take this much memory
 _MAC_BYTES: Final = DESCRIPTION_AT - PATH_ID_BYTES
+_GROUPS_AT: Final = PATH_ID_BYTES + _MAC_BYTES // 2  # the half of a person's MAC that covers the groups
 
 
 @dataclass(slots=True)
@@ -86,9 +92,44 @@ class ClientCache:
     def _ticket(self, path: ExportPath, description: bytes) -> bytes:
         if not description:
             return b""
-        key = self._session.grant.stored.key
-        mac = hmac.digest(key, path.path + b"\0" + description, "sha256")[:_MAC_BYTES]
-        return path.id + mac + description
+        stored = self._session.grant.stored
+        export = stored.export
+        mac = hmac.digest(stored.key, path.path + b"\0" + description, "sha256")
+        if export.by_login:
+            groups = () if path.tree == SECRETS else (export.gid, *export.groups)  # there policies decide
+            of_account = hmac.digest(mac, b"%d" % export.uid, "sha256")
+            of_groups = hmac.digest(of_account, repr(groups).encode(), "sha256")
+            mac = of_account[: _MAC_BYTES // 2] + of_groups
+        return path.id + mac[:_MAC_BYTES] + description
+
+    def _is_of_former_groups(self, path: ExportPath, ticket: bytes) -> bool:
+        """Whether a ticket is this person's, from before a change of their groups. Raises Stale unless it is
+        either that or valid.
+        """
+        valid = self._ticket(path, ticket[DESCRIPTION_AT:])
+        if valid and hmac.compare_digest(ticket, valid):
+            return False
+        is_person = self._session.grant.stored.export.by_login
+        if is_person and valid and hmac.compare_digest(ticket[:_GROUPS_AT], valid[:_GROUPS_AT]):
+            return True
+        raise errors.Stale("this ticket does not belong to this export")
+
+    async def _check_way_to(self, path: ExportPath, ino: int) -> None:
+        """Raises AccessDenied unless the person may search all directories from `path` down to a directory.
+
+        So a working directory outlasts a change of groups. A file records no parent, and raises Stale, at
+        which the kernel walks its path again.
+        """
+        scope = self._session.scopes[path.tree]
+        tree = scope.tree
+        if not stat.S_ISDIR((await tree.getattr(ino)).mode):
+            raise errors.Stale("the groups have changed since this ticket was given")
+        top = await scope.root(path)
+        while ino != top:
+            if (parent := tree.parent_of(ino)) == ino:
+                raise errors.Stale("this directory is no longer inside the export")
+            ino = parent
+            await self._session.user.check(tree, await tree.getattr(ino), SEARCH, binds_owner=True)
 
     def keep(self, path: ExportPath, ino: int) -> Known:
         """Records an inode that was found below `path`, for an answer. From now on it gets notices."""
@@ -124,11 +165,14 @@ class ClientCache:
         description = ticket[DESCRIPTION_AT:]
         # For an absorbed path of kv/ its client would have two inodes, which take the number from each other.
         is_root = names_path and path and (path == present or path.tree == FILES)
-        if path is None or not (is_root or hmac.compare_digest(ticket, self._ticket(path, description))):
+        if path is None:
             raise errors.Stale("this ticket does not belong to this export")
+        is_of_former_groups = not is_root and self._is_of_former_groups(path, ticket)
         await self._session.member.coherence.barrier()  # another member may have given it a moment ago
         scope = self._session.scopes[path.tree]
         ino = await scope.root(path) if is_root else scope.resolve(description)
+        if is_of_former_groups:
+            await self._check_way_to(present or path, ino)
         known = self.keep(present or path, ino)
         self.notify((Notice.BOUND, known.number, ticket))
         if path.tree == KV:
