@@ -52,7 +52,7 @@ class PackagedRoots:
         return package.build(1, str(self._scratch), self._builder)
 
     def with_checkout(self) -> Path:
-        return self._install("checkout", self._new_package, "")
+        return self._install("checkout", self._new_package, "ca-certificates")
 
     def with_last_release(self) -> Path:
         """Returns a root that also has nginx and sshd, and the checkout's package as /root/new.deb."""
@@ -97,6 +97,7 @@ def check(plan: Plan, *boxes: DiskHost) -> None:
         for box in boxes:
             check_serves(box, f"{box.name}{number}")
         assert len(boxes[0].sh("ls /mnt/aspen/files/www").split()) == len(boxes) * (number + 1)
+    downgrade_and_purge(boxes[2])
 
 
 def set_up(first: DiskHost, *others: DiskHost) -> None:
@@ -167,3 +168,14 @@ def check_serves(box: DiskHost, upload: str) -> None:
     box.wait_until("aspen status")
     box.sh(f"curl -fsS -T /etc/hostname 127.0.0.1/{upload}")
     assert box.sh(COVERED) == ""
+
+
+def downgrade_and_purge(box: DiskHost) -> None:
+    """The mount outlasts both, and the host says what that means for the next boot and for the mountpoint."""
+    assert "FAILED" in box.sh("apt-get --yes --quiet --allow-downgrades install /root/first.deb")
+    box.wait_until("aspen status | grep 'at a boot, the node would not mount'")
+    box.sh("apt-get --yes --quiet install /root/new.deb")
+    box.wait_until("! aspen status | grep 'would not mount'")
+    assert "run: chattr -i '/mnt/aspen'" in box.sh("apt-get --yes --quiet purge aspenfs")
+    box.sh(f"sleep 70; curl -fsS -T /etc/hostname 127.0.0.1/purged; systemctl stop {UNIT}")
+    box.sh("chattr -i /mnt/aspen; rmdir /mnt/aspen")
