@@ -34,7 +34,11 @@ WantedBy=multi-user.target
 ALLOW_LOGIN = """
 runuser -l ann -c 'ssh-keygen -q -N "" -t ed25519 -f ~/.ssh/id_ed25519; cp .ssh/*.pub .ssh/authorized_keys'
 """
-LOG_IN = "runuser -u ann -- ssh -o BatchMode=yes -o StrictHostKeyChecking=no 127.0.0.1 true"
+# A newer sshd shuts an address out for a while after failed attempts, so none is made too early.
+LOG_IN = (
+    "systemctl is-active -q systemd-user-sessions && "
+    "runuser -u ann -- ssh -o BatchMode=yes -o StrictHostKeyChecking=no 127.0.0.1 true"
+)
 # A bind mount of the root that is not recursive shows what the other mounts cover.
 COVERED = "unshare --mount sh -c 'mount --bind / /media; find /media/mnt/aspen /media/srv/www -mindepth 1'"
 
