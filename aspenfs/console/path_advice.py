@@ -41,9 +41,11 @@ def advising(context: click.Context, paths: Sequence[tuple[PathType, str]]) -> I
         if kind.use is Use.SEARCH:  # at once, since a watch never ends
             _say(f"note: {name} is taken literally; {_hint(kind, meant)}")
             continue
+        if kind.use is Use.CREATE and kind.tree == "kv":
+            if name.startswith("/"):
+                raise _refusal(name, meant)
+            continue  # the daemon refuses the other spellings, unless kv/ has that folder
         hints.append((meant.name, _hint(kind, meant)))
-        if kind.use is Use.CREATE and kind.tree == "kv" and name.startswith("/"):
-            raise _refusal(name, meant)
         if kind.use is Use.CREATE:
             warnings.append(_warning(kind.tree, name, meant))
     try:

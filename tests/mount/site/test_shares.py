@@ -28,7 +28,7 @@ class Colleague:
     def __init__(self, team, name, uid):
         self.team, self.name, self.uid = team, name, uid
         self.aspen = Aspen(team.mount.state)
-        self.aspen(f"account add {name} --password-file -", stdin=PASSWORD)
+        self.aspen(f"account add {name} --same-person --password-file -", stdin=PASSWORD)
         auth = team.write(f"auth/userpass/login/{name}", password=PASSWORD)["auth"]
         self.login = Person(team.url, name, auth["client_token"])
         self.is_linked = False
