@@ -591,6 +591,8 @@ def test_what_a_release_has_stored_opens_whole(commit: str, source: str) -> None
             node.check({"the retention of keys": node.listing("kv retention")[0]["retention_s"]})
         if node.is_at_least(TENTH):
             check_what_level_11_stores(node)
+        if source != "state":
+            node.aspen("hook", "resume", "changes")
         check_work_goes_on(node)
         if commit != SECOND and IS_UNEXPIRED and source == "state":
             check_rights_follow_their_owners(node)
