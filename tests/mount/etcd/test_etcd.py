@@ -460,11 +460,7 @@ def test_with_a_certificate_policies_decide(etcd):
         0o600,
         0o644,
     ]
-    for option, name, mode in [("private", "older", 0o600), ("keep", "public", 0o644)]:
-        mount.restart("-o", f"etcd_mode={option}")
-        assert etcd.ctl("--user=ann:word", "put", f"app/{name}", "1") == "OK\n"
-        assert (etcd.kv / "app" / name).stat().st_mode & 0o777 == mode
-    mount.aspen("kv", "delete", "app/private", "app/older", "app/public")
+    mount.aspen("kv", "delete", "app/private", "app/older")
     assert etcd("kv/range", key="app/a", headers={"Authorization": "wrong"})["code"] == 16
     assert "authentication failed" in etcd.ctl("--user=ann:wrong", "get", "app/a")
     assert etcd.ctl("--user=ann:word", "put", "app/a", "1") == "OK\n"

@@ -1,9 +1,7 @@
 """Access control lists in a new cluster, beside the same on ext4."""
 
-import os
 import subprocess
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -55,14 +53,6 @@ def test_a_default_acl_takes_the_place_of_the_umask_as_on_ext4(mount: Mount) -> 
         expected = use(right)
     assert "group::rwx" in expected
     assert use(mount.mountpoint / "files") == expected
-
-
-def test_a_cluster_that_began_with_noacl_stays_without_them() -> None:
-    with closing(Mount("noacl")) as mount:
-        mount.start().stop()
-        mount.start("")
-        with pytest.raises(OSError, match="not supported"):
-            os.getxattr(mount.mountpoint / "files", "system.posix_acl_access")
 
 
 def test_the_umask_counts_in_kv(mount: Mount) -> None:

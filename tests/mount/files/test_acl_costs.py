@@ -111,6 +111,14 @@ def test_the_root_keeps_its_group_without_acls_or_with_chosen_permissions(option
         assert (mode_of(root), root.stat().st_gid) == (mode, gid)
 
 
+def test_a_cluster_that_began_with_noacl_stays_without_them() -> None:
+    with closing(Mount("noacl")) as mount:
+        mount.start().stop()
+        mount.start("")
+        with pytest.raises(OSError, match="not supported"):
+            os.getxattr(mount.mountpoint / "files", "system.posix_acl_access")
+
+
 def test_the_root_of_a_subtree_keeps_its_mode_and_its_acl():
     with closing(Mount("acl")) as mount:
         (team := mount.start().mountpoint / "files/team").mkdir(0o755)
