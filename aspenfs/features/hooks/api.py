@@ -8,11 +8,11 @@ from aspenfs.state_machine.types import Operation, prefix_end, put
 
 
 def pauses(engine: Engine) -> dict[str, Operation]:
-    """Returns, by the name of each hook that only a restore would pause, the operation that does so."""
-    return {
-        key.removeprefix(rows.PROGRESS).decode(): put(
-            key, replace(hook, paused=True, is_restored=True).encode()
-        )
-        for key, row in engine.range(rows.PROGRESS, prefix_end(rows.PROGRESS))
-        if not (hook := rows.HookProgress.decode(row.value)).paused or hook.is_restored
-    }
+    """Returns, by a hook's name, the operation that pauses it. Hooks that an operator has paused get none."""
+    operations = {}
+    for key, row in engine.range(rows.PROGRESS, prefix_end(rows.PROGRESS)):
+        progress = rows.HookProgress.decode(row.value)
+        if not progress.paused or progress.is_restored:
+            paused = replace(progress, paused=True, is_restored=True)
+            operations[key.removeprefix(rows.PROGRESS).decode()] = put(key, paused.encode())
+    return operations

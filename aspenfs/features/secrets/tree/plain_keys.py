@@ -127,8 +127,8 @@ class PlainKeysView(EngineView, WrittenView):
         if prefix is not None and (is_directory(self.keys, prefix) or self._is_emptied(path)):
             if path and not who.may_reach(self._listing_path(prefix)[:-1]):
                 raise errors.NotFound(path)
-            found = folder(who, self._listing_path(prefix), self._listing_path(prefix))
-            return found._replace(mode=found.mode | key_folders.shown_bits(self._folders, prefix))
+            folder_stat = folder(who, self._listing_path(prefix), self._listing_path(prefix))
+            return folder_stat._replace(mode=folder_stat.mode | key_folders.shown_bits(self._folders, prefix))
         if raw is None:
             raise errors.NotFound(path)
         key = as_text(raw)
@@ -379,9 +379,8 @@ class PlainKeysView(EngineView, WrittenView):
             if source is not None:
                 # Where the mode is hidden, an editor asks for the 0600 that it has seen.
                 is_shown = not self._hides_mode(as_bytes(name), replaced)
-                if is_shown and self._stays_more_open(
-                    who.identity.uid, name, replaced, key_modes.mode_of(new)
-                ):
+                source_mode = key_modes.mode_of(new)
+                if is_shown and self._stays_more_open(who.identity.uid, name, replaced, source_mode):
                     raise errors.NotPermitted(_NOT_THE_CREATOR)
                 return key_modes.after_rename(who.identity.uid, new, replaced)
             # Unlike a request of the API, the editor's own write leaves its swap file marked.
