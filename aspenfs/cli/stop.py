@@ -9,6 +9,7 @@ from aspenfs.cli.mount_advice import mount_line
 from aspenfs.console.options import GlobalOptions
 from aspenfs.console.output import EXIT_CODES_HELP, Failure, failures
 from aspenfs.console.properties import Property, declare
+from aspenfs.daemon import waiting_record
 
 
 @declare(Property.DESTRUCTIVE)
@@ -35,5 +36,9 @@ def stop(settings: GlobalOptions) -> None:
         raise Failure(
             f"the daemon did not stop cleanly, so unsynced writes may be lost: {cause}",
             advice=f"see {directory.log}; {again}",
+        )
+    if (waiting := waiting_record.read(directory.path)) is not None:
+        click.echo(
+            f"warning: there was no quorum, so these files may lack their last writes: {waiting}", err=True
         )
     click.echo(f"this member has stopped; {again}")

@@ -8,6 +8,7 @@ from typing import Final
 
 import trio
 
+from aspenfs.patience import IS_REPEATING
 from aspenfs.state_machine import slots
 from aspenfs.state_machine.attribution import CURRENT_WRITER
 from aspenfs.state_machine.watch import Signal
@@ -87,6 +88,7 @@ class BackgroundTasks:
         # The task is no part of the call that has spawned it, so it drops what that call has set.
         slots.CURRENT.set(None)
         LOCK_CHECK.set(tuple)
+        IS_REPEATING.set(False)
         CURRENT_WRITER.set(None)
         try:
             await work()

@@ -46,9 +46,10 @@ def read(state_dir: Path) -> FileList | None:
 
 def price(mountpoint: str) -> str:
     """Returns the way to end the wait of a mount's writes, and what that costs."""
+    unmount = shlex.join(["umount", "-f", "-l", mountpoint])
     return (
-        f"`{shlex.join(['umount', '-f', mountpoint])}` or stopping the daemon ends the wait, but loses what "
-        "these files have not saved, and their programs may still exit with 0"
+        f"`{unmount}` or stopping the daemon ends the wait, but loses what these files have not saved, "
+        "and their programs may still exit with 0"
     )
 
 

@@ -116,6 +116,7 @@ class LockQueues:
                 # This waits for all work, since a lock may protect other files. A loss is reported to
                 # descriptors, not here.
                 await self.store.ahead.drain()
+                await self._written(ino)  # if that work was lost, it is now being made again
             if ino in self.delegations.open and any(isinstance(change, LockRequest) for change in changes):
                 await self.store.barrier()  # in place of the commit, it shows that the session still exists
             await self._commit(ino, changes)

@@ -9,7 +9,7 @@ from aspenfs.features.client_mounts.service import link
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.evaluating import Caller
-from tests.support.mount.jobs import PROGRAMS, Jobs
+from tests.support.mount.jobs import PROGRAMS, Jobs, cause_of
 from tests.support.sizes import long_only
 from tests.support.waiting import DEADLINE_S, wait_for
 from tools.harness.fixtures import Loopback
@@ -38,10 +38,6 @@ def host(member, request):
         yield host.attach(add_client(member, "all", f"c{abs(hash(request.node.name))}"))
 
 
-def cause_of(host, name):
-    return "".join(one["cause"] for one in host.call("status")["conditions"] if one["name"] == name)
-
-
 def test_the_status_and_a_refused_restart_name_the_waiting_files_and_so_does_the_next_start(member, host):
     paths = ["files/cut", "kv/cut", "secrets/secret/cut"]
     jobs = Jobs(host, dict.fromkeys(paths, "python"))
@@ -51,7 +47,7 @@ def test_the_status_and_a_refused_restart_name_the_waiting_files_and_so_does_the
     assert wait_for((host.state / "waiting.json").exists)
     refusal = host.refused("restart")
     assert ", ".join(paths) in refusal
-    assert f"`umount -f {host.mountpoint}`" in refusal
+    assert f"`umount -f -l {host.mountpoint}`" in refusal
     assert not jobs.ended()
     subprocess.run(["umount", "-f", "-l", "-c", host.mountpoint], check=True)
     assert wait_for(lambda: jobs.ended() == paths)

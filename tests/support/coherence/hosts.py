@@ -10,6 +10,7 @@ decided by a seed, in virtual time (`trio.testing.MockClock`), so a run that fai
     Hosts       the log and the hosts; `run` makes one and runs a test in it
 """
 
+import math
 import random
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import suppress
@@ -27,6 +28,7 @@ from aspenfs.features.files.core.schema import SCHEMA
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.tree.tree import FilesTree
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
+from aspenfs.patience import is_patient
 from aspenfs.state_machine import commands, scopes
 from aspenfs.state_machine.commands import Command
 from aspenfs.state_machine.engine import Engine
@@ -211,7 +213,7 @@ class HostStore:
         self.hosts.tell()
 
     async def _until(self, index: int) -> None:
-        with trio.move_on_after(TIMEOUT_S):
+        with trio.move_on_after(math.inf if is_patient() else TIMEOUT_S):
             while self.revision < index:
                 await self._moved.wait()
         if self.revision < index:
@@ -235,6 +237,7 @@ class HostStore:
 
     async def _run(self, command: Command, origin: object = None, *, delayed: bool = True) -> Any:
         command = commands.decode(commands.encode(command))  # what travels is bytes
+        await self._wait_while_patient()
         if self.cut:
             if self.belated is not None:
                 self.belated.append(Entry(command, self.node_id, origin))
@@ -308,7 +311,12 @@ class HostStore:
             )
         )
 
+    async def _wait_while_patient(self) -> None:
+        while self.cut and is_patient():
+            await self.hosts.changed.wait()
+
     async def barrier(self, inodes: Collection[int] | None = None) -> int:
+        await self._wait_while_patient()
         if self.cut:
             await trio.sleep(TIMEOUT_S)
             raise errors.NoQuorum("nobody answers")
@@ -340,7 +348,7 @@ class Host:
     """files/ mounted on one host, with its housekeeping, but no kernel: `mounted` drives it by paths."""
 
     def __init__(self, hosts: "Hosts", node_id: int, delay_s: float = 0.002, mode: str = "") -> None:
-        """`mode`: wsync or nowsync for a host that takes delegations."""
+        """`mode`: default, wsync or nowsync for a host that takes delegations. wsync is also `soft`."""
         self.hosts, self.mode, self.peers = hosts, mode, HostPeers(self)
         self.members: set[int] | None = None  # None: whoever asks
         self.scope = trio.CancelScope()
@@ -354,6 +362,7 @@ class Host:
             is_member=self.is_member,
             peers=self.peers if mode else None,
             nowsync=mode == "nowsync",
+            repeats=mode == "default",
         )
         self.mount = TestMount()
         self.tree = FilesTree(self.volume, lambda: Usage(4096, 100, 50, 0, 0), self.mount)

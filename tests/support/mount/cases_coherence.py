@@ -1,13 +1,16 @@
 """One tree from several hosts: what a program sees of what others do elsewhere, through real kernels."""
 
+import errno
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
 
 import pytest
 
 from aspenfs.fuse import handshake
+from aspenfs.limits import PROPOSAL_TIMEOUT_MS
 from tests.support.mount import releases
-from tests.support.mount.clusters import Cluster
+from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.scripts import KEPT_S, ORPHANS_S, SOON_S, at_once, holding, orphans, python
 from tests.support.sizes import cases, long_only, sized
 from tests.support.waiting import pause, wait_for
@@ -311,10 +314,21 @@ def test_git_in_one_work_tree_from_two_hosts_in_turn(cluster: Cluster) -> None:
     ]
 
 
-# --- close(2) tells ---
+# --- close(2) waits ---
 
 
-def test_a_close_without_a_quorum_tells_so_and_the_file_is_as_it_was(cluster: Cluster) -> None:
+def after_a_cut(cluster: Cluster, node: Node, step: Callable[[], str]) -> str:
+    """Returns the result of a step that must wait through a cut, which lasts longer than a timeout."""
+    cluster.isolate(node)
+    with ThreadPoolExecutor(1) as pool:
+        result = pool.submit(step)
+        ended, _ = wait([result], PROPOSAL_TIMEOUT_MS / 1000 + 2)
+        cluster.mend()
+        assert not ended, result.result()
+        return result.result()
+
+
+def test_a_close_without_a_quorum_waits_and_with_nowsync_an_fsync_times_out(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     node = next(node for node in cluster if node is not leader)
     node.sh("echo old > files/closed; sync files/closed")
@@ -333,13 +347,15 @@ def steps():
 """,
     ) as step:
         assert step() == "open"
-        cluster.isolate(node)
-        told = step()
-        assert told == "110", told  # ETIMEDOUT
-        cluster.mend()
+        if node.is_nowsync:
+            cluster.isolate(node)
+            assert step() == str(errno.ETIMEDOUT)
+            cluster.mend()
+        else:
+            assert after_a_cut(cluster, node, step) == "closed"
     cluster.wait_healthy()
-    # It may have been committed after all, once the ways were open again: but never in part.
-    assert node.sh("cat files/closed").strip() in ("old", "new")
+    # After a timeout it may have been committed all the same, but never in part.
+    assert node.sh("cat files/closed").strip() in (("old", "new") if node.is_nowsync else ("new",))
 
 
 # --- a node that was alone ---
@@ -391,7 +407,7 @@ def steps():
             own_cluster.wait_healthy()
         pause(5)
         assert eval(step())[-1] == b"1\n"
-    # Where the kernel sends no FLUSH, a write itself waits for its commit, and fails.
+    # Where the kernel sends no FLUSH, a write itself waits for its commit.
     with holding(
         first,
         """
@@ -402,17 +418,16 @@ def steps():
         os.write(fd, b'x')
         yield 'written'
         os.close(fd)
+        yield 'closed'
     except OSError as error:
         yield error.errno
 """,
     ) as step:
         assert step() == "open"
-        own_cluster.isolate(first)
-        told = step()
-        if has_network and told == "written":  # under a delegation; then close(2) waits
-            told = step()
-        assert told == "110"
-        own_cluster.mend()
+        if has_network:  # the write may return under a delegation, and then close(2) waits
+            assert after_a_cut(own_cluster, first, lambda: f"{step()}, {step()}") == "written, closed"
+        else:
+            assert after_a_cut(own_cluster, first, step) == "written"
 
 
 def test_what_is_written_after_a_replacement_elsewhere_is_in_the_new_file(cluster: Cluster) -> None:

@@ -208,11 +208,12 @@ def test_a_host_that_was_cut_off_can_not_write_under_the_lock_that_it_had(cluste
         assert says(holder) == "locked"
         assert says(holder, "1") == "written"
         cluster.isolate(first)
-        assert says(holder, "late") == ("EIO" if isinstance(first, FleetClient) else "ETIMEDOUT")
+        print("late", file=holder.stdin, flush=True)  # this write waits for the end of the cut
         with running(second, "hold", "flock", "files/f") as other:
             assert says(other) == "locked"
             assert says(other, "2") == "written"
             cluster.mend()
+            assert says(holder) == "EIO"
             cluster.wait_healthy()
             cluster.wait_for(lambda: says(holder, "later") == "EIO")
             assert third.sh("cat files/f") == "2\n"

@@ -22,6 +22,11 @@ PROGRAMS: Final = {
 }
 
 
+def cause_of(node: Node, name: str) -> str:
+    """Returns the cause of a condition in a node's status, or ""."""
+    return "".join(one["cause"] for one in node.call("status")["conditions"] if one["name"] == name)
+
+
 class Jobs:
     """Runs a job for each path below a node's mountpoint. `programs` maps the path to a key of PROGRAMS.
 

@@ -15,6 +15,14 @@ _ROWS_A_STEP: Final = 500
 _DEPTH_MAX: Final = 100  # directories of a path; a deeper one begins with an inode number
 
 
+def file_of(event: Event) -> int | None:
+    """Returns the inode whose row or name an event changes, or None for any other row."""
+    if event.key.startswith(layout.INODE_PREFIX):
+        return _inode(event.key)
+    entry = event.previous or event.record
+    return _child(entry.value) if entry and event.key.startswith(layout.DIRENT_PREFIX) else None
+
+
 async def paths_of(volume: Volume, events: Sequence[Event], limit: int) -> list[bytes]:
     """Returns up to `limit` paths below files/ for these events: changed names, then other inodes.
 

@@ -6,6 +6,7 @@ the inode's times, so a crash leaves a prefix of the steps.
 """
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Final
 
 from aspenfs import errors
@@ -82,7 +83,8 @@ class FileRanges:
                 edits.append(patch(SIZE, I64(end)))
             return FreeStep([*operations, merge(inode_key(ino), *edits)], freed, reached, now)
 
-        await self.content.free_in_steps(ino, start, end, plan, fence, "hole in")
+        clear = partial(self.content.free_in_steps, ino, start, end, plan, fence, "hole in")
+        await self.volume.repetitions.make(ino, clear)
 
     def _cleared(
         self, ino: int, inode: Inode, start: int, end: int, references: References
