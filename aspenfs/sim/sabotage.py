@@ -22,11 +22,13 @@ from aspenfs.cluster.raft.read_leases import FollowerLease, ReadLeaseTable
 from aspenfs.cluster.raft.replica import Replica
 from aspenfs.cluster.raft.types import Entry, EntryKind, HardState, RaftLimits, Role
 from aspenfs.cluster.state.read_view import CONFIGURATION
+from aspenfs.features.files.core.append_marks import AppendMark
 from aspenfs.features.files.core.delegations import grants
 from aspenfs.features.files.core.delegations.grants import Grant, OwnGrants
 from aspenfs.features.files.core.delegations.manager import Delegations, InflightInodes
 from aspenfs.features.files.core.delegations.recall_handler import RecallHandler
 from aspenfs.features.files.core.delegations.recalls import COMMIT, RECALL, Recalls
+from aspenfs.features.files.core.repetition import Repetitions
 from aspenfs.features.files.tree.write_barrier import WriteBarrier
 from aspenfs.file_locks import changes as lock_changes
 from aspenfs.file_locks import holder as lock_holder
@@ -38,12 +40,13 @@ from aspenfs.sim import machine
 from aspenfs.sim.faults import FaultMix
 from aspenfs.sim.process import SimProcess
 from aspenfs.sim.releases import SimReleases
-from aspenfs.sim.scheduler import MS
+from aspenfs.sim.scheduler import MS, SECOND
 from aspenfs.sim.simulation import SimPlan, SimResult, plan, run
 from aspenfs.sim.workloads.file_nodes import SimMemberStore
 from aspenfs.sim.workloads.files import FileMix
 from aspenfs.sim.workloads.key_value import KvMix
 from aspenfs.sim.workloads.locks import LockMix
+from aspenfs.sim.workloads.writers import WRITERS_FILES, WRITERS_LOCKS
 from aspenfs.state_machine import dedup, levels, scopes, snapshots
 from aspenfs.state_machine.engine import Engine
 from aspenfs.state_machine.speculative import writers
@@ -51,6 +54,7 @@ from aspenfs.state_machine.speculative.writers import WriterRow
 from aspenfs.state_machine.state import Outcome, State
 from aspenfs.state_machine.types import Event
 from aspenfs.state_machine.watch import WatchHub
+from aspenfs.vfs.locks.check import NO_CHECK, guarded
 
 Patch = tuple[Any, str, Any]  # (class or module, name of its attribute, the broken replacement)
 
@@ -404,6 +408,30 @@ def _of_locks(name: str, about: str, patch: Patch, check: str, *kinds: str, **mi
     return Sabotage(
         name, about, [patch], frozenset({check}), kinds, 1_500 * MS, steps=6_000, files=files, locks=locks
     )
+
+
+def _of_writers(name: str, about: str, patch: Patch, check: str) -> Sabotage:
+    """Returns a sabotage of the repetition of lost changes."""
+    return Sabotage(
+        name,
+        about,
+        [patch],
+        frozenset({f"writers-{check}"}),
+        ("exile",),
+        SECOND,
+        seeds=200,
+        steps=15_000,
+        files=WRITERS_FILES,
+        locks=WRITERS_LOCKS,
+    )
+
+
+_right_keep = Repetitions.keep
+
+
+def _keep_without_lock_check(self: Repetitions, *arguments: Any) -> None:
+    with guarded(NO_CHECK):
+        _right_keep(self, *arguments)
 
 
 _right_extended = snapshots.extended
@@ -857,6 +885,24 @@ _ALL: Final = (
         (WriteBarrier, "is_committed", lambda *_: True),
         "locks-commit",
         reading=0.0,
+    ),
+    _of_writers(
+        "no-repetition",
+        "lost changes of open files are not made again",
+        (Repetitions, "keep", lambda *_: None),
+        "lost",
+    ),
+    _of_writers(
+        "append-again-unseen",
+        "an append is made again although it has landed before a state transfer",
+        (AppendMark, "has_landed", lambda *_: False),
+        "twice",
+    ),
+    _of_writers(
+        "repeat-past-lock",
+        "a lost write is made again although its user has lost a lock",
+        (Repetitions, "keep", _keep_without_lock_check),
+        "lock",
     ),
 )
 

@@ -27,6 +27,7 @@ from aspenfs.sim.workloads.key_value import KvMix, KvWorkload
 from aspenfs.sim.workloads.locks import LockMix, LockWorkload
 from aspenfs.sim.workloads.snapshots import SnapshotWorkload
 from aspenfs.sim.workloads.topics import TopicWorkload
+from aspenfs.sim.workloads.writers import WRITERS_FILES, WRITERS_LOCKS, WriterWorkload
 from aspenfs.sim.world import SimSettings
 from aspenfs.state_machine import levels, types
 
@@ -79,11 +80,14 @@ def plan(
     files: bool = False,
     snapshots: bool = False,
     locks: bool = False,
+    writers: bool = False,
 ) -> SimPlan:
     """Derives the parameters of a run from `seed`.
 
-    If `nodes` is 0, the seed also chooses the cluster's size. `snapshots` and `locks` imply `files`.
+    If `nodes` is 0, the seed also chooses the cluster's size. `snapshots` and `locks` imply `files`, and
+    `writers` implies `locks`.
     """
+    locks = locks or writers
     files = files or snapshots or locks
     rng = RandomStreams(seed).stream("swarm")
     drawn_nodes = rng.choice((1, 3, 3, 3, 5))
@@ -101,6 +105,9 @@ def plan(
     with_files = SimPlan(seed, steps, nodes, settings, swarm, mix, topics=topics, files=_file_mix(rng))
     if locks:
         with_files = _with_locks(with_files, RandomStreams(seed).stream("lock mix"))
+    if writers:
+        exiles = replace(swarm, kinds=swarm.kinds + ("exile",) * 6)
+        with_files = replace(with_files, swarm=exiles, files=WRITERS_FILES, locks=WRITERS_LOCKS)
     if not snapshots:
         return with_files
     upgrades = (UPGRADE,) * 8 if UPGRADE in kinds else ()
@@ -213,6 +220,7 @@ class Simulation:
         self.files = FileWorkload(self.cluster, streams, plan.files or FileMix())
         self.snapshots = SnapshotWorkload(self.cluster, streams, self.files)
         self.locks = LockWorkload(self.cluster, streams, self.files, plan.locks or LockMix())
+        self.writers = WriterWorkload(self.cluster, streams, self.files)
         self.cluster.trace(
             f"seed {plan.seed} nodes {plan.nodes} faults {','.join(plan.swarm.kinds)} "
             f"every {plan.swarm.gap_ns // MS} ms"
@@ -228,6 +236,8 @@ class Simulation:
             self.snapshots.start()
         if self.plan.locks:
             self.locks.start()
+        if self.files.mix.writers:
+            self.writers.start()
         if self.plan.files:
             self.files.start()
         scheduler = self.cluster.scheduler
@@ -249,6 +259,7 @@ class Simulation:
         self._until("topics", 10 * ANSWERED_WITHIN_NS, lambda: not self.topics.busy)
         self._until("files", ANSWERED_WITHIN_NS, lambda: not self.files.busy)
         self._until("locks", ANSWERED_WITHIN_NS, lambda: not self.locks.busy)
+        self._until("writers", ANSWERED_WITHIN_NS, lambda: not self.writers.busy)
         self._probe()
         if UPGRADE in self.plan.swarm.kinds:
             self._until("level", ANSWERED_WITHIN_NS, self._has_newest_level)
@@ -258,6 +269,8 @@ class Simulation:
             self.topics.check()
         if self.plan.files:
             self.files.check()
+        if self.files.mix.writers:
+            self.writers.check()
         if self.plan.snapshots:
             self.snapshots.check_kept()
             self.snapshots.delete_all()
@@ -350,7 +363,8 @@ class Simulation:
         result.virtual_ns = cluster.scheduler.now_ns
         result.committed = cluster.invariants.commit
         result.operations = self.workload.operations() + len(self.topics.published) + len(self.files.history)
-        result.figures = self.files.figures() + self.snapshots.figures + self.locks.all_figures()
+        figures = self.files.figures() + self.snapshots.figures + self.locks.all_figures()
+        result.figures = figures + self.writers.figures
         result.terms = len(cluster.invariants.leaders)
         result.transcript = cluster.transcript_hash()
 

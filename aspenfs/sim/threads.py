@@ -6,6 +6,7 @@ loop keeps writing. That thread runs only while the simulation waits for it, so 
 `SimTask` drives the coroutines of the code under test, which may await only a `SimSignal`.
 """
 
+import contextvars
 import threading
 from collections.abc import Callable, Coroutine
 from typing import Any
@@ -86,17 +87,27 @@ class SimSignal:
     `state_machine/watch.py`.
     """
 
-    __slots__ = ("_is_set", "_waiting")
+    __slots__ = ("_followers", "_is_set", "_waiting")
 
     def __init__(self) -> None:
         self._is_set = False
         self._waiting: list[SimTask] = []
+        self._followers: list[SimSignal] = []
 
     def set(self) -> None:
         self._is_set = True
         waiting, self._waiting = self._waiting, []
         for task in waiting:
             task.wake()
+        while self._followers:
+            self._followers.pop(0).set()
+
+    def follower(self) -> "SimSignal":
+        """Returns a signal that is set with this one, and can also be set alone."""
+        if self._is_set:
+            return self
+        self._followers.append(signal := SimSignal())
+        return signal
 
     def is_set(self) -> bool:
         return self._is_set
@@ -131,6 +142,7 @@ class SimTask:
         ended: Callable[[Exception | None], object],
     ) -> None:
         self._coroutine = coroutine
+        self._context = contextvars.copy_context()  # as in trio
         self._soon = soon
         self._ended = ended
         self._over = False
@@ -142,13 +154,13 @@ class SimTask:
     def cancel(self) -> None:
         """Closes the coroutine without calling `ended`, for example because its process has died."""
         self._over = True
-        self._coroutine.close()
+        self._context.run(self._coroutine.close)
 
     def _step(self) -> None:
         if self._over:
             return
         try:
-            signal = self._coroutine.send(None)
+            signal = self._context.run(self._coroutine.send, None)
         except StopIteration:
             self._over = True
             self._ended(None)

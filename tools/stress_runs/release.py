@@ -41,6 +41,7 @@ STEPS: Final = {
     "model/deploys": "tools/stress model --seeds 2000001001-2000001050",
     "simulate/keys": "tools/stress simulate --seeds 1001-1040",
     "simulate/features": "tools/stress simulate --seeds 1001-1020 --topics --locks --snapshots",
+    "simulate/writers": "tools/stress simulate --seeds 1001-1020 --writers",
 }
 PACKAGES: Final = {
     "package": "systemd-container debootstrap",

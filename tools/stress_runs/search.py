@@ -44,6 +44,7 @@ def stress_runs(seed: int) -> dict[str, str]:
         "savers": "--seeds 5000",
         "simulate/keys": f"--seeds {seed}-{seed + 299}",
         "simulate/features": f"--seeds {seed}-{seed + 199} --topics --locks --snapshots",
+        "simulate/writers": f"--seeds {seed}-{seed + 199} --writers",
         "life": "--minutes 30",
         "entrances/calm": "--minutes 10",
         "entrances/faults": "--minutes 10 --faults all",

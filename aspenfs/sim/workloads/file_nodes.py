@@ -17,6 +17,7 @@ from aspenfs.chunks.core.refcounted_chunks import RefcountedChunks
 from aspenfs.features.files.core.schema import SCHEMA
 from aspenfs.features.files.core.volume import Volume
 from aspenfs.features.files.tree.tree import FilesTree
+from aspenfs.patience import PATIENCE, is_patient
 from aspenfs.sim.cluster import SimCluster
 from aspenfs.sim.process import SimProcess
 from aspenfs.sim.scheduler import SECOND
@@ -31,6 +32,16 @@ from aspenfs.vfs.tree import Usage
 
 _ROUND_S: Final = 0.5
 _FAULT_PROBABILITY: Final = 0.01  # that a request or reply is lost, and also that it is delayed
+
+
+async def _patiently(begin: Callable[[Done], object]) -> Any:
+    """Returns the `first_outcome`. A patient task begins again after NoQuorum, as it does in `NodeStore`."""
+    while True:
+        try:
+            return await first_outcome(begin)
+        except errors.NoQuorum:
+            if not is_patient():
+                raise
 
 
 class SimChunks:
@@ -88,7 +99,14 @@ class SimMemberStore(ProcessTasks):
         await self._execute(self.process.engine.revoke_command(lease), None)
 
     async def _execute(self, command: Command, origin: object) -> Any:
-        return await first_outcome(lambda done: self.propose(command, commands.encode(command), done, origin))
+        replica = self.process.replica
+        patience = PATIENCE.get().lasts
+
+        def propose(done: Done) -> None:
+            replica.propose(commands.encode(command), (command, origin), done, patience=patience)
+            self.soon(replica.pump)
+
+        return await _patiently(propose)
 
     async def committed(self, revision: int | None = None) -> int:
         if revision is not None:
@@ -107,8 +125,12 @@ class SimMemberStore(ProcessTasks):
         replica = self.process.replica
         replica.keep_lease(inodes)
         if not replica.can_read(inodes):
-            self.soon(replica.pump)
-            await first_outcome(lambda done: replica.read(done, inodes))
+
+            def read(done: Done) -> None:
+                self.soon(replica.pump)
+                replica.read(done, inodes)
+
+            await _patiently(read)
         return self.revision
 
     # --- ProposalPort ---
@@ -151,6 +173,7 @@ class SimFilesMount(Mount):
         rng: random.Random,
         *,
         nowsync: bool,
+        repeats: bool = False,
     ) -> None:
         self._cluster = cluster
         self._hosts = hosts
@@ -168,6 +191,7 @@ class SimFilesMount(Mount):
             is_member=lambda node: node in process.configuration.members,
             peers=self,
             nowsync=nowsync,
+            repeats=repeats,
         )
         self.tree = FilesTree(self.volume, lambda: Usage(0, 0, 0, 0, 0), self, atime=False)
         process.replaced.extend((self.volume.delegations.state_replaced, self.tree.replaced))

@@ -46,6 +46,7 @@ class FileMix:
     roaming_changes: float = 0.02  # the fraction of changes that pick a random home
     roaming_reads: float = 0.3  # and of reads
     think_s: float = 0.05  # the mean time between two calls of a program
+    writers: bool = False  # the mounts repeat lost changes, and run the jobs of `writers.py`
 
 
 class RootCaller:
@@ -95,7 +96,13 @@ class FileWorkload:
                 nowsync = self.rng.random() < self.mix.nowsync
                 self.cluster.trace(f"node {process.node} mounts, nowsync={nowsync}")
                 host = SimFilesMount(
-                    self.cluster, process, self._hosts, self._chunks, self.rng, nowsync=nowsync
+                    self.cluster,
+                    process,
+                    self._hosts,
+                    self._chunks,
+                    self.rng,
+                    nowsync=nowsync,
+                    repeats=self.mix.writers,
                 )
                 self._hosts[process.node] = host
                 self.checker.follow(host)

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from aspenfs import errors
+from aspenfs.patience import IS_REPEATING
 from aspenfs.sim import client_requests
 from aspenfs.sim.cluster import SimCluster
 from aspenfs.sim.process import SimProcess
@@ -16,6 +17,7 @@ from aspenfs.sim.scheduler import MS, SECOND
 from aspenfs.sim.threads import SimSignal, SimTask
 from aspenfs.state_machine.types import Compare, Operation
 from aspenfs.state_machine.watch import Signal as AnySignal
+from aspenfs.vfs.locks.check import LOCK_CHECK, NO_CHECK
 
 Done = Callable[[object], object]
 
@@ -77,13 +79,17 @@ class ProcessTasks:
 
     def spawn(self, work: Callable[[], Awaitable[None]]) -> None:
         async def run() -> None:
+            LOCK_CHECK.set(NO_CHECK)  # as in `daemon/tasks.py`
+            IS_REPEATING.set(False)
             await work()
 
         self.process.tasks.append(SimTask(run(), self.soon, reraise))
 
     async def wait(self, signal: AnySignal, timeout_s: float) -> None:
-        self.soon(signal.set, after_ns=int(timeout_s * SECOND) + MS)
-        await signal.wait()
+        assert isinstance(signal, SimSignal)
+        ended = signal.follower()
+        self.soon(ended.set, after_ns=int(timeout_s * SECOND) + MS)
+        await ended.wait()
 
     def serve(self, work: Callable[[], Awaitable[object]], done: Done) -> None:
         """Runs `work` as a task and passes its result or AspenError to `done`, unless the process
