@@ -47,6 +47,10 @@ class FormerFiles:
         inode = inode_at(self._store, ino, revision)
         return 0 if inode is None else inode.uid
 
+    def has_name(self, ino: int) -> bool:
+        row = self._store.get(layout.inode_key(ino))
+        return row is not None and layout.unpack_inode(row.value).nlink > 0
+
     def has_name_between(self, ino: int, first: int, last: int) -> bool:
         """Whether an inode has a name in any moment from one revision to another.
 
@@ -72,18 +76,18 @@ class FormerFiles:
     async def scratch_paths(self, path: bytes) -> dict[bytes, bool]:
         """Maps the paths that editors' swap files and backups of a file have had to whether each exists."""
         above, _, name = path.rpartition(b"/")
-        found: dict[bytes, bool] = {}
+        paths: dict[bytes, bool] = {}
         for parent in await self._find(above.split(b"/")[1:], includes_moved=True) if above else ():
             for lead in b"", b".", b"#":
                 start = layout.dirent_key(parent.ino, lead + name)
-                kept = self._rows(kept_bound(start), kept_bound(prefix_end(start)))
-                is_live = {split_kept_key(stored)[0]: False async for stored, _ in kept}
+                kept_rows = self._rows(kept_bound(start), kept_bound(prefix_end(start)))
+                is_live = {split_kept_key(stored)[0]: False async for stored, _ in kept_rows}
                 is_live |= {key: True async for key, _ in self._rows(start, prefix_end(start))}
                 for key, exists in is_live.items():
                     other = key.removeprefix(layout.dirent_key(parent.ino, b""))
                     if is_scratch_of(other, name):
-                        found[above + b"/" + other] = exists or found.get(above + b"/" + other, False)
-        return found
+                        paths[above + b"/" + other] = exists or paths.get(above + b"/" + other, False)
+        return paths
 
     async def orphans(self) -> list[int]:
         """Returns the files that have lost their last name, and are not deleted yet."""

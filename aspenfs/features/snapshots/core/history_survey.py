@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from itertools import accumulate
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from aspenfs import errors
 from aspenfs.chunks.core.locations import location_in
@@ -25,8 +25,14 @@ from aspenfs.state_machine.snapshots import FORGETTABLE, Kept, is_held, is_in_mo
 from aspenfs.state_machine.types import Record
 
 _ENTRIES_A_STEP: Final = 256
+_INODES_CACHED: Final = 4096
 _CANDIDATES_MAX: Final = 30_000  # versions of one user; sorting them takes some 20 ms
 _NAMES: Final = -1  # in place of a uid: holds the rows that go only with their moments, such as names
+
+
+class Names(Protocol):
+    def has_name(self, ino: int) -> bool: ...
+    def has_name_between(self, ino: int, first: int, last: int) -> bool: ...
 
 
 class HistorySize(NamedTuple):
@@ -114,7 +120,7 @@ def chunk_length(chunks: RefcountedChunks, digest: bytes, row: Record | None) ->
 
 
 class HistorySurvey:
-    """Looks at the history as it is at `revision`. Call `measure` before `choose`.
+    """Looks at the history as it is at `revision`. Call `prepare`, `measure` and `choose` in this order.
 
     `moments` and `snapshots` are ascending revisions.
     """
@@ -137,22 +143,26 @@ class HistorySurvey:
         self._references = Counter[bytes]()
         self._largest = 0  # the index of the moment that keeps most
 
-    async def measure(self, has_name: Callable[[int, int, int], bool]) -> HistorySize:
-        """Forgets the contents to which no name of any moment leads, such as expired trash. Counts the rest.
+    async def prepare(self, files: Names) -> None:
+        """Forgets the contents to which no name of any moment leads, such as those of expired trash.
 
-        `has_name` returns whether an inode had a name at some moment between two revisions.
+        Of the others it notes the shared chunks.
         """
-        has_name = lru_cache(_ENTRIES_A_STEP)(has_name)  # the rows of a file mostly die together
+        has_name = lru_cache(_INODES_CACHED)(files.has_name)
+        had_name = lru_cache(_INODES_CACHED)(files.has_name_between)  # the rows of a file mostly die together
         forgetting = Forgetting(self._store, self._chunks.yield_to_loop)
         async for entry, death, first, end in self._rows():
-            is_content = entry.key.startswith(FORGETTABLE)
-            if is_content and not has_name(_inode_of(entry), self.moments[first], self.moments[end - 1]):
+            is_removed = entry.key.startswith(FORGETTABLE) and not has_name(_inode_of(entry))
+            if is_removed and not had_name(_inode_of(entry), self.moments[first], self.moments[end - 1]):
                 await forgetting.add(KeptRow(kept_key(entry.key, death), entry.birth, death))
                 continue
             for digest in entry.digests:
                 if count_in(self._store.get(CHUNK_PREFIX + digest)) > 1:
                     self._references[digest] += 1
         await forgetting.flush()
+
+    async def measure(self) -> HistorySize:
+        first_young, saved = self._grace
         total_bytes = 0
         grace_bytes = 0
         unsaved = _Tally(len(self.moments))
@@ -161,12 +171,12 @@ class HistorySurvey:
         async for row in self._rows():
             size = self._size_of(row.entry)
             total_bytes += size
-            if is_held(self._grace.saved, row.first, row.end):
+            if saved and is_held(saved, row.first, row.end):
                 grace_bytes += size
                 continue
             unsaved.add(row, size)
             counted_rows.add(row, row.entry.size)
-            if row.end < self._grace.first_young:
+            if row.end < first_young:
                 counted.add(row, size)
             else:
                 grace_bytes += size

@@ -108,7 +108,7 @@ class HistoryControl:
         await self._history.catalog.settle()
         former = files.FormerFiles(store, self._pause)
         scratch_paths = await former.scratch_paths(path)
-        inodes = {ino for one in (path, *scratch_paths) for ino in await former.at(one)}
+        inodes = {ino for meant in (path, *scratch_paths) for ino in await former.at(meant)}
         trash = await files.trash_items(resources, path, inodes)
         # A version that has lasted for seconds has its path in no moment. Once the trash has let it go, its
         # contents are only found by having no name, so this waits for all removed files.

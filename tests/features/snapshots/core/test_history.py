@@ -49,8 +49,10 @@ class Site:
     def owner_at(self, ino, revision):
         return ino
 
-    def has_name_between(self, ino, first, last):
+    def has_name(self, ino, *revisions):
         return True
+
+    has_name_between = has_name
 
     def length(self, digest):
         return int(digest[:16])

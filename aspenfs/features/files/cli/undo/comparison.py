@@ -80,7 +80,8 @@ class Comparison:
         while waiting:
             pair = waiting.pop()
             try:
-                self._reveal_owners(pair)
+                if self.user.is_mapped:
+                    self._reveal_owners(pair)
                 pair.difference = self.difference(pair, pair.path)
                 if is_directory(pair.old) or is_directory(pair.live):
                     waiting += reversed(self._children(pair))

@@ -115,10 +115,10 @@ class _Overwrite:
 
         So a file that has only grown keeps its last state, and so does one that was saved twice.
         """
-        found = last.moment
+        whole_moment = last.moment
         later = self._version(last)
         if later.is_beginning and later.size == self._now.st_size:  # only its attributes have changed
-            return found
+            return whole_moment
         for turn in earlier if _may_be_step(later) else ():
             path, before, _ = turn.changes[0]
             # The undo of a rollback would look like a step, if the mistake has cut the file short.
@@ -133,12 +133,12 @@ class _Overwrite:
                 break
             version = self._version(turn)
             if later.is_beginning or version.new_bytes < later.new_bytes:
-                found = turn.moment
+                whole_moment = turn.moment
             was_truncated = size > later.size
             if was_truncated or not _may_be_step(version):
                 break
             later = version
-        return found
+        return whole_moment
 
     def _version(self, turn: Turn) -> _Version:
         size = _size(turn.changes[0].before)

@@ -42,8 +42,8 @@ def growth(step: Step) -> Amount:
     lives = [pair.live for pair in replaced_files(step) if pair.live]
     names = Counter(live.st_ino for live in lives)
     freed = Amount.of(live for live in lives if live.st_nlink == names[live.st_ino])
-    taken = copied(step)
-    return Amount(taken.bytes - freed.bytes, taken.inodes - freed.inodes)
+    copies = copied(step)
+    return Amount(copies.bytes - freed.bytes, copies.inodes - freed.inodes)
 
 
 def has_room(live: Tree, step: Step, amount: Amount) -> bool:
