@@ -272,12 +272,15 @@ class Walk:
                 assert hashlib.sha256(contents).hexdigest().startswith(state.inodes[name].contents[0]), name
                 if uid != then.rights.owner:
                     self.shared_count += 1
-                    assert self.may_read(uid, then, state.inodes[name].mode), (top, name, uid)
+                    assert self.may_read(uid, state, name), (top, name, uid)
 
-    def may_read(self, uid: int, then: File, mode: int) -> bool:
-        """The rule for a colleague's version, as the manual has it."""
+    def may_read(self, uid: int, state: State, name: str) -> bool:
+        """The rule for a colleague's version, as the manual has it. Any of its hard links can be its name."""
+        then = state.files[name]
+        mode = state.inodes[name].mode
+        places = {file.place for file in state.files.values() if file.ino == then.ino}
         remover, last_ctime_ns = self.removed.get(then.ino, (None, 0))
-        has_name = any(now.ino == then.ino and now.place == then.place for now in self.files.values())
+        has_name = any(now.ino == then.ino and now.place in places for now in self.files.values())
         is_fixed = remover == uid and last_ctime_ns == then.ctime_ns and not mode & 0o222
         return (
             uid in then.rights.readers & self.last_rights[then.ino].readers

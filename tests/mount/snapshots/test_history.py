@@ -204,6 +204,15 @@ def test_a_colleague_opens_a_version_of_what_he_could_write_and_still_has_or_has
     assert outcomes == {name: "old" if case[3] else "Permission denied" for name, case in _CASES.items()}
 
 
+def test_a_hard_link_in_a_closed_directory_does_not_open_a_version_for_a_colleague(node: Node) -> None:
+    node.sh("cd files; mkdir -m 700 own; echo old > own/f; chmod 666 own/f; ln own/f shared")
+    top = f".snapshots/{take_moment(node)}/files"
+    node.sh("rm files/shared")
+    # Both names are one inode, and root's is the last that was looked up.
+    script = f"exec 3< {top}/shared; cat {top}/own/f; {BOB} cat /dev/fd/3 2>&1"
+    assert node.sh(script, check=False).splitlines() == ["old", "cat: /dev/fd/3: Permission denied"]
+
+
 def test_a_remover_loses_the_version_when_the_file_is_closed_or_removed_anew(node: Node) -> None:
     node.sh("install -d -m 777 files/d; echo old | tee files/d/trashed files/d/saved; chmod 666 files/d/*")
     node.sh("chown 1001 files/d/*; aspen trash keep 1h")

@@ -101,7 +101,7 @@ class VersionRights:
             user.may(os.R_OK, last)
             and (is_remover or self._child(name) == ino)
             and self._may_read_successor(user, name)
-            and self._may_reach(user, name.parent)
+            and self._may_reach(user, name.parent, has_come_by_it=version.inode.nlink == 1)
         )
         if not is_readable:
             raise errors.AccessDenied(
@@ -131,11 +131,12 @@ class VersionRights:
         successor = _rights_in(self._now, self._child(name))
         return successor is None or not stat.S_ISREG(successor.inode.mode) or user.may(os.R_OK, successor)
 
-    def _may_reach(self, user: _User, directory: int) -> bool:
+    def _may_reach(self, user: _User, directory: int, *, has_come_by_it: bool) -> bool:
         """Whether the user may search a directory and those above it, now or at their deletion.
 
         One that was above the version and closed then too does not count: since the user has come this far,
-        it lies above the root of the mount or export.
+        it lies above the root of the mount or export. That holds only if the user `has_come_by_it`: the name
+        of a version with hard links is the last one that anybody has looked up.
         """
         above_then = set[int]()
         ino = directory
@@ -148,7 +149,8 @@ class VersionRights:
             passed.add(ino)
             if (rights := self._last_rights(ino)) is None:
                 return False
-            is_above_mount = ino in above_then and not user.may(os.X_OK, _rights_in(self._then, ino))
+            was_closed = ino in above_then and not user.may(os.X_OK, _rights_in(self._then, ino))
+            is_above_mount = was_closed and has_come_by_it
             if not is_above_mount and not user.may(os.X_OK, rights):
                 return False
             ino = rights.inode.parent
