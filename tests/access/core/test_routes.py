@@ -121,7 +121,7 @@ def test_each_route_needs_exactly_its_capability_and_its_sudo(monkeypatch):
     class AllowedError(Exception):
         pass
 
-    async def allowed(*arguments):
+    async def allowed(*arguments, **named):
         raise AllowedError
 
     async def main():
