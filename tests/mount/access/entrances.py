@@ -312,6 +312,12 @@ ENTRANCES = [
             "client_mounts/service/registry client_mounts/service/session",
             client_mount,
         ),
+        (
+            "an export's line by login",
+            "token",
+            "client_mounts/web/line",
+            request("/api/v1/export/line", {"name": "e"}),
+        ),
         ("a client that the person owns", "owner", "", owned_client),
         ("the page of people", "token", "site/web/people", page("/people")),
         (
