@@ -20,8 +20,8 @@ from aspenfs.cli.backup import progress_callback
 from aspenfs.console.output import Failure, escape_bytes, flush, local_time, print_bytes, print_json
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.crypto.age.keys import KEYS_BYTES_MAX
-from aspenfs.features.secrets.cli.secrets import next_share
-from aspenfs.features.secrets.cli.shares import shares_in
+from aspenfs.features.secrets.cli.shares import ShareInput
+from aspenfs.features.secrets.core.key_shares import shares_in
 from aspenfs.host import user_files
 
 
@@ -75,10 +75,11 @@ def _unseal(secrets: SealedSecrets, keys: Path | None) -> None:
 
 
 def _ask_for_shares(secrets: SealedSecrets) -> list[bytes]:
+    share_input = ShareInput()
     shares: list[bytes] = []
     needed = secrets.shares_needed()
     while len(shares) < needed:
-        text = next_share(len(shares), needed)
+        text = share_input.next_share(len(shares), needed)
         if text is None:
             advice = "give them on standard input, one per line, or name their file with --keys"
             raise Failure(f"the backup's secrets need {needed} key shares", advice=advice, name="Sealed")

@@ -15,7 +15,7 @@ from aspenfs.console.output import Failure
 from aspenfs.crypto.age.keys import KEYS_BYTES_MAX, read_identities, secret_text
 from aspenfs.crypto.age.x25519 import X25519Identity
 from aspenfs.features.secrets.cli.key_places import require_outside_mounts
-from aspenfs.features.secrets.cli.shares import shares_in
+from aspenfs.features.secrets.core.key_shares import shares_in
 from aspenfs.host import identity, user_files
 
 

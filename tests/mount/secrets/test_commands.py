@@ -130,7 +130,7 @@ def test_output_of_an_abandoned_rekey_spares_a_later_file_of_that_name(alone, as
         file.unlink()
         file.write_text("the shares of another run")
 
-    monkeypatch.setattr(commands, "next_share", wait_at_the_prompt)
+    monkeypatch.setattr(commands.ShareInput, "next_share", wait_at_the_prompt)
     aspen(f"secrets rekey --output {file}", REFUSED)
     assert file.read_text() == "the shares of another run"
 
@@ -509,3 +509,17 @@ def test_check_opens_the_sealed_rows_and_status_shows_a_pass(alone: Mount, aspen
         aspen("secrets write sys/rotate")
     aspen("secrets seal")
     assert b"sealed rows" not in alone.aspen("check")
+
+
+@pytest.mark.parametrize("form", ["", "--json"])
+def test_the_command_and_the_file_take_what_rekey_prints(alone, aspen, shares, form):
+    printed = aspen(f"secrets rekey --shares 2 --threshold 2 {form}", stdin="".join(shares))
+    shares[:] = [printed]
+    aspen("secrets seal")
+    assert "the secrets are open" in aspen("secrets unseal", stdin=printed)
+    aspen("secrets seal")
+    unseal_file = alone.mountpoint / "secrets/sys/unseal"
+    with pytest.raises(OSError, match="Invalid argument"):
+        unseal_file.write_text("these are not the shares\n")
+    unseal_file.write_text(printed)
+    aspen("secrets status")

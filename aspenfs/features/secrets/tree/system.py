@@ -12,12 +12,12 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
+from aspenfs.features.secrets.core.key_shares import SHARES_BYTES_MAX, shares_in_stream
 from aspenfs.features.secrets.tree.engine_view import EngineView, NamePager, ViewStat, directory, fixed_names
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.tree import OpenFile
 
 _MODES: Final = {"seal": 0o444, "unseal": 0o200}
-_SHARE_BYTES_MAX: Final = 4096
 
 
 class SystemView(EngineView):
@@ -52,8 +52,8 @@ class SystemView(EngineView):
 
 
 class UnsealFile(OpenFile):
-    """The open file secrets/sys/unseal. It submits each line as a key share; write(2) fails if the shares are
-    refused.
+    """The open file secrets/sys/unseal. It submits the key shares in each write(2), which fails if they are
+    refused, or if the text so far has none.
     """
 
     direct_io = True
@@ -61,15 +61,18 @@ class UnsealFile(OpenFile):
     def __init__(self, core: AccessCore, caller: CallerCredentials) -> None:
         self._core = core
         self._caller = caller
+        self._has_shares = False
 
     async def write(
         self, offset: int, data: bytes, mapped: bool | None = None, unprivileged: bool | None = None
     ) -> int:
-        if len(data) > _SHARE_BYTES_MAX:
+        if len(data) > SHARES_BYTES_MAX:
             raise errors.InvalidArgument(
-                f"the data is too long for a key share: {len(data)} bytes, the limit is {_SHARE_BYTES_MAX}"
+                f"the data is too long for key shares: {len(data)} bytes, the limit is {SHARES_BYTES_MAX}"
             )
-        for line in data.decode(errors="replace").split("\n"):
-            if line.strip():
-                await self._core.request(self._caller, SecretsOperation.UPDATE, "sys/unseal", {"key": line})
+        for share in shares_in_stream([data]):
+            await self._core.request(self._caller, SecretsOperation.UPDATE, "sys/unseal", {"key": share})
+            self._has_shares = True
+        if data.strip() and not self._has_shares:
+            raise errors.InvalidArgument("no key share was found in the text: write one key share per line")
         return len(data)

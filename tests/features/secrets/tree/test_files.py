@@ -64,6 +64,8 @@ REFUSED = [
     (errors.AccessDenied, "write", "sys/seal"),
     (errors.AccessDenied, "unlink", "sys/seal"),
     (errors.InvalidArgument, "write", "sys/unseal", b"A" * 5000),
+    (errors.InvalidArgument, "write", "sys/unseal", b"not a share\n"),
+    (errors.InvalidArgument, "write", "sys/unseal", b'{"file": "shares"}\n'),
     (errors.NotFound, "stat", "transit/k/none"),
     (errors.AccessDenied, "mkdir", "transit/k/below"),
     (errors.AlreadyExists, "mkdir", "transit/k"),
