@@ -1,6 +1,7 @@
 """References and warnings of .env files. `tools/stress env-files` compares them with Compose too."""
 
 import io
+import json
 import string
 
 import pytest
@@ -126,7 +127,13 @@ def test_a_written_file_is_read_back_exactly_or_refused(value):
     assert dotenv_values(stream=io.StringIO(text, newline=None)) == fields
 
 
-@pytest.mark.parametrize("fields", [{"A": 1}, {"A B": "1"}, {"A": "\0"}, {"A": "${HOME}"}])
+@pytest.mark.parametrize("fields", [{"A": ["${HOME}"]}, {"A B": "1"}, {"A": "\0"}, {"A": "${HOME}"}])
 def test_a_field_that_no_file_can_hold_is_refused(fields):
     with pytest.raises(errors.InvalidArgument, match="the field 'A"):
         write_env(fields)
+
+
+def test_a_value_that_is_no_string_is_written_as_json():
+    fields = {"port": 5432, "tls": True, "proxy": None, "hosts": ["a", "it's"], "pool": {"size": 1.5}}
+    texts = dotenv_values(stream=io.StringIO(write_env(fields)))
+    assert {name: json.loads(text) for name, text in texts.items()} == fields
