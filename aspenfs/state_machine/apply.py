@@ -86,7 +86,7 @@ def _run_once(state: State, index: int, command: Command, client: bytes, sequenc
 
 def _grant(state: State, index: int, time_ns: int, lease: int, ttl_ms: int) -> Outcome:
     if leases.find(state, lease) is not None:
-        raise errors.AlreadyExists(f"lease {lease}")
+        raise errors.AlreadyExists(f"lease {lease} already exists")
     now, effects = leases.advanced(state, index, time_ns)
     effects.append(leases.written(index, Lease(lease, ttl_ms, now + ttl_ms * _NS_PER_MS)))
     return Outcome(lease, effects, ())

@@ -55,7 +55,9 @@ def find(state: State, lease: int) -> Lease | None:
 def require(state: State, lease: int) -> Lease:
     stored = find(state, lease)
     if stored is None:
-        raise errors.LeaseNotFound(f"lease {lease}")
+        raise errors.LeaseNotFound(
+            f"lease {lease} does not exist: it has expired, was revoked, or was never granted"
+        )
     return stored
 
 
