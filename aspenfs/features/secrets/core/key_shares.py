@@ -11,11 +11,12 @@ from typing import Final
 
 SHARES_BYTES_MAX: Final = 64 * 1024  # `init --json` prints half of that for 255 shares, on one line
 _JSON_LINES_MAX: Final = 1024  # jq spreads those over 520 lines
+_SENTENCE_CAPITALS_MAX: Final = 3  # a share in base64 has about 18, and so few once in a million
 
 _LABELLED: Final = re.compile(r"[# ]*share \d+: ?(\S+)")
 _OTHER: Final = ("#", "check:", "root token:", "AGE-SECRET-KEY-")
 _LAST_WORD: Final = re.compile(r".*[\s:]([A-Za-z0-9+/=]{40,})")  # as in Vault's "Unseal Key 1: …"
-_WHOLE_SHARE: Final = re.compile(r"""["']*([0-9A-Fa-f]{64,66}|[A-Za-z0-9+/=]{44})["']*""")
+_WHOLE_SHARE: Final = re.compile(r"""["']*((?P<hexadecimal>[0-9A-Fa-f]{64,66})|[A-Za-z0-9+/=]{44})["']*""")
 _JSON_START: Final = re.compile(r'\{\s*("|$)')
 _JSON_LIST: Final = re.compile(r'"keys_base64"\s*:\s*\[([^]]*)\]')
 
@@ -58,9 +59,10 @@ def _share_in_line(line: str) -> str | None:
     words = line.split()
     if len(words) == 1:
         return line  # any word that stands alone counts, so that a mistyped share is refused
-    # A share may be typed in groups, as from paper. A sentence can have 44 letters too.
-    is_sentence = all(word.isalpha() or word.isdigit() for word in words)
-    if not is_sentence and (grouped := _WHOLE_SHARE.fullmatch("".join(words))):
+    # A share may be typed in groups, as from paper. A sentence can have 44 letters too, but few capitals.
+    is_sentence = sum(map(str.isupper, line)) <= _SENTENCE_CAPITALS_MAX
+    grouped = _WHOLE_SHARE.fullmatch("".join(words))
+    if grouped and (grouped["hexadecimal"] or not is_sentence):
         return grouped[1]
     last_word = _LAST_WORD.fullmatch(line)
     return last_word[1] if last_word else None

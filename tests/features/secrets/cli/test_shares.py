@@ -34,6 +34,11 @@ def test_a_share_is_found_as_people_paste_it(line, share):
     assert shares_in(line.format(share[:20], share[20:])) == [share]
 
 
+@pytest.mark.parametrize("share", ["aB3c" * 11, "0f" * 33])
+def test_a_share_may_be_spelled_out(share):
+    assert shares_in(" ".join(share)) == [share]
+
+
 def test_a_sentence_as_long_as_a_share_is_none():
     sentence = "Keep these five key shares in a safe place until Monday"[:54]
     assert len(sentence.replace(" ", "")) == 44
