@@ -42,7 +42,7 @@ def test_the_journal_has_each_entry_that_changed_something() -> None:
         )
         await store.txn([], [put(b"k/a", b"")])
         await store.lease_grant(1_000)
-        with pytest.raises(errors.LeaseNotFound):
+        with pytest.raises(errors.LeaseNotFound, match="lease 999 does not exist"):
             await store.lease_revoke(999)
 
     trio.run(main)
