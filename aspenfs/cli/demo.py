@@ -16,9 +16,9 @@ import signal
 import socket
 import subprocess
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -27,12 +27,13 @@ import click
 
 from aspenfs.cli import umount
 from aspenfs.cli.status_diagnosis import is_locked
-from aspenfs.console.output import Failure, failures
+from aspenfs.console.output import Failure, failures, format_size
 from aspenfs.console.properties import Property, declare
 from aspenfs.daemon.mount_options import NO_MOUNT_ADVICE, join_options
 from aspenfs.fuse import mounts
 from aspenfs.host import descendants, installed
-from aspenfs.host.paths import StateDirectory
+from aspenfs.host.paths import StateDirectory, scratch_directory
+from aspenfs.limits import HEADROOM_BYTES
 
 # Maps the directory of each member to its name.
 _MEMBERS: Final = {"a": "app-1", "b": "build-1", "c": "cron-1"}
@@ -58,7 +59,7 @@ def demo() -> None:
     """Start three members on this host, with a sample team's accounts, keys, secrets, repository and queue,
     and print what to try. Ctrl-C removes everything.
 
-    They listen only on loopback, keep about 600 MB in a temporary directory ($TMPDIR), and touch no other
+    They listen only on loopback, keep about 600 MB in $TMPDIR or else in /var/tmp, and touch no other
     node or login. Where FUSE cannot be used, they run without mounts. To reach their pages from outside a
     container, start it with --network host.
     """
@@ -67,10 +68,13 @@ def demo() -> None:
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)  # `aspen demo | head` must clean up too
     descendants.adopt()
     with failures(), suppress(KeyboardInterrupt):
-        cluster = _DemoCluster(Path(tempfile.mkdtemp(prefix="aspen-demo-")).resolve())
+        cluster = _DemoCluster(
+            Path(tempfile.mkdtemp(prefix="aspen-demo-", dir=scratch_directory())).resolve()
+        )
         try:
             click.echo(f"Starting three members in {cluster.top} ...")
-            cluster.start()
+            with _naming_tmpdir(cluster.top):
+                cluster.start()
             click.echo(cluster.guide())
             while True:
                 signal.pause()
@@ -79,6 +83,21 @@ def demo() -> None:
             cluster.remove()
             with suppress(OSError):  # the terminal may be gone
                 click.echo(f"\nThe demo has ended, and {cluster.top} is removed.")
+
+
+@contextmanager
+def _naming_tmpdir(top: Path) -> Iterator[None]:
+    """Names the disk of `top` in a failure if it is nearly full. Any step can be the one that notices."""
+    try:
+        yield
+    except (Failure, OSError) as error:
+        free_bytes = shutil.disk_usage(top).free
+        if free_bytes >= HEADROOM_BYTES:
+            raise
+        lack = f"{top.parent} has only {format_size(free_bytes)} left"
+        raise Failure(
+            str(error), advice=f"{lack}: set TMPDIR to a directory with 2 GB of free space"
+        ) from None
 
 
 def _interrupt(*_: object) -> None:

@@ -171,6 +171,16 @@ def runtime_path(uid: int) -> Path:
     return ROOT_RUNTIME_DIR if uid == 0 else Path(f"/tmp/aspenfs-{uid}")
 
 
+def scratch_directory() -> str | None:
+    """Returns the `dir` for `tempfile` to put large files in: /var/tmp, since /tmp is often kept in memory.
+
+    Returns None, which leaves the choice to `tempfile`, if TMPDIR is set or /var/tmp is read-only.
+    """
+    if os.environ.get("TMPDIR") or not os.access("/var/tmp", os.W_OK):
+        return None
+    return "/var/tmp"
+
+
 def client_directory(uid: int, mountpoint: str) -> StateDirectory:
     """Returns the directory for the sockets and the log of a client mount. It holds no state."""
     above, name = os.path.split(os.path.abspath(mountpoint))

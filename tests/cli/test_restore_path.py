@@ -5,8 +5,10 @@ tests/mount/backup/test_backup.py compares a copy with a real mount.
 
 import json
 import os
+import shutil
 import stat
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
@@ -78,6 +80,15 @@ def test_a_database_neither_leaves_its_journal_nor_gets_another(backups):
     )
     assert os.listdir() == ["closed-wal"]
     assert restore(backups["whole"], "--path", "files/bad/closed", "--to", "other").exit_code == 0
+
+
+def test_the_rows_go_to_var_tmp_and_a_lack_of_space_names_tmpdir(backups, monkeypatch):
+    disks = set()
+    monkeypatch.delenv("TMPDIR", raising=False)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: disks.add(path) or SimpleNamespace(free=0))
+    result = restore(backups["whole"], "--path", "files/one")
+    assert (result.exit_code, disks) == (REFUSED, {"/var/tmp"})
+    assert "set TMPDIR to a directory with more space" in result.stderr
 
 
 def test_a_file_is_taken_out_once_and_replaces_nothing(backups):

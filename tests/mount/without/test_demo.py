@@ -160,5 +160,15 @@ def test_without_git_the_other_samples_are_there(tmp_path):
 
 
 def test_a_terminal_that_closes_during_the_start_leaves_nothing():
-    with demo(os.environ, ending=signal.SIGHUP) as (top, _):
+    with demo(os.environ | {"TMPDIR": ""}, ending=signal.SIGHUP) as (top, _):
+        assert top.parent == Path("/var/tmp").resolve()  # /tmp may be in memory
         assert wait_for((top / "state/b/daemon.log").exists, 120)
+
+
+@pytest.mark.mount
+def test_a_small_tmpdir_is_named_with_the_remedy(tmp_path):
+    script = 'mount -t tmpfs -o size=100m tmpfs "$TMPDIR" && exec "$0" demo'
+    command = ["unshare", "--mount", "sh", "-c", script, BIN / "aspen"]
+    done = subprocess.run(command, env=os.environ | {"TMPDIR": str(tmp_path)}, capture_output=True, text=True)
+    assert done.returncode == 1
+    assert re.search(f"{tmp_path} has only .* left: set TMPDIR", done.stderr), done.stderr

@@ -17,6 +17,7 @@ from aspenfs.console.output import Failure
 from aspenfs.features.forge.cli.git import git_variables, run_git
 from aspenfs.features.forge.core.lfs import copying, pointers
 from aspenfs.features.forge.core.lfs.pointers import Pointer
+from aspenfs.host.paths import scratch_directory
 
 
 def copy_objects(
@@ -41,7 +42,7 @@ def copy_objects(
 
     def copy(address: str, variables: Mapping[str, str]) -> None:
         for group in copying.groups(wanted):
-            with tempfile.TemporaryDirectory(prefix="aspen-lfs-") as scratch:
+            with tempfile.TemporaryDirectory(prefix="aspen-lfs-", dir=scratch_directory()) as scratch:
                 git(scratch, "init", "--quiet", "--bare", "--template=", "--object-format=sha1")
                 git(scratch, "--git-dir=.", "fast-import", "--quiet", stdin=copying.commit_of(group))
                 _fetch(scratch, address, variables)

@@ -24,6 +24,7 @@ from aspenfs.console.output import EXIT_REFUSED, Failure, escape_bytes, failures
 from aspenfs.console.progress import ProgressReporter
 from aspenfs.features.kv.cli.etcd_import.source import SourceCompacted, SourceEtcd, SourceKey
 from aspenfs.host import user_files
+from aspenfs.host.paths import scratch_directory
 from aspenfs.limits import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
 from aspenfs.outgoing.tls import client_context
 from aspenfs.state_machine.types import prefix_end
@@ -65,7 +66,7 @@ class KeyImport:
 
     def run(self, source: SourceEtcd, prefix: bytes, reporter: ProgressReporter) -> int:
         """Copies the keys with a prefix, reads them back, and returns etcd's revision of them."""
-        with tempfile.TemporaryFile() as spool:
+        with tempfile.TemporaryFile(dir=scratch_directory()) as spool:
             revision, total = _read(source, prefix, spool, reporter)
             for verb, step in [
                 ("copying", self._copy),
