@@ -17,12 +17,13 @@ from aspenfs.limits import (
     GROUP_OPS_MAX,
     KEY_BYTES_MAX,
     LEASE_TTL_MS_MAX,
+    RENAME_OPS_MAX,
     STORE_KEY_BYTES_MAX,
     TXN_BYTES_MAX,
     TXN_OPS_MAX,
     VALUE_BYTES_MAX,
 )
-from aspenfs.state_machine import keys, levels, types
+from aspenfs.state_machine import folder_renames, keys, levels, types
 from aspenfs.state_machine.types import Compare, Operation
 
 FORMAT = 1
@@ -293,9 +294,11 @@ def check_size(
     InvalidArgument for an empty or reserved key, a wrong type, or a number beyond 64 bits.
     """
     if len(compares) > TXN_OPS_MAX or len(then) > TXN_OPS_MAX or len(else_) > TXN_OPS_MAX:
-        raise errors.TxnTooLarge(
-            f"a transaction may have at most {TXN_OPS_MAX} compares, and as many operations in each branch"
-        )
+        ops_max = RENAME_OPS_MAX if folder_renames.is_declared(then) else TXN_OPS_MAX
+        if max(len(compares), len(then), len(else_)) > ops_max:
+            raise errors.TxnTooLarge(
+                f"a transaction may have at most {ops_max} compares, and as many operations in each branch"
+            )
     if encoded_len > TXN_BYTES_MAX:
         raise errors.TxnTooLarge(
             f"the transaction is too large: {encoded_len} bytes, the limit is {TXN_BYTES_MAX}"

@@ -141,7 +141,11 @@ CASES = {
     "renamed and back in use": ("echo 1 > k; echo 2 > k; mv k new; echo 2 > k; echo 3 > k", "32"),
     "deleted and later renamed": ("echo 1 > k; rm k; echo 2 > k; mv k new; echo 3 > k", "31"),
     "directory renamed": ('echo 1 > k; mv "$PWD" "$PWD.2"; mkdir "$PWD"; echo 2 > "$PWD/k"', "2"),
-    "directory moved by copying": ('echo 1 > k; touch $(seq 58); mv "$PWD" "$PWD.2"; chmod 700 "$PWD.2"', ""),
+    "directory moved by copying": (
+        'echo 1 > k; truncate -s 1M a b; mv "$PWD" "$PWD.2"; chmod 700 "$PWD.2"',
+        "",
+    ),
+    "large directory renamed": ('echo 1 > k; touch $(seq 70); mv "$PWD" "$PWD.2"; chmod 700 "$PWD.2"', ""),
     "moved out": ("echo 1 > k; echo 2 > k; mv k ../../files/moved; echo 3 > k", "3"),
     "directory moved out": ('echo 1 > k; mv "$PWD" ../../files/', ""),
     "exchanged": (f"echo 1 > k; echo 2 > new; {EXCHANGE}", "2"),

@@ -14,7 +14,6 @@ from tests.support.mount.mounting import Mount
 from tests.support.waiting import DEADLINE_S
 
 MIB: Final = 1 << 20
-RENAME_KEYS_MAX: Final = 58  # as in features/kv/tree/rename.py
 Shell = Callable[[str], str]
 
 
@@ -219,21 +218,18 @@ def test_a_value_has_1_mib_at_most(kv: Path) -> None:
 
 
 def test_a_directory_moves_whole_up_to_a_limit_and_then_not_at_all(kv: Path, shell: Shell) -> None:
-    small, large = kv / "small", kv / "large"
-    for path, count in (
-        (small, RENAME_KEYS_MAX - 1),
-        (large, RENAME_KEYS_MAX + 1),
-    ):  # the directory itself counts
-        path.mkdir()
-        for number in range(count):
-            (path / f"{number}").write_text(f"{number}")
-    os.rename(small, kv / "moved")
-    assert len(os.listdir(kv / "moved")) == RENAME_KEYS_MAX - 1
-    assert not small.exists()
+    many, large = kv / "many", kv / "large"
+    many.mkdir()
+    for number in range(200):
+        (many / f"{number}").write_text(f"{number}")
+    os.rename(many, kv / "moved")
+    assert len({entry.stat().st_ino for entry in (kv / "moved").iterdir()}) == 200
+    assert (kv / "moved/199").read_text() == "199"
+    shell("mkdir large; echo 7 > large/7; truncate -s 1M large/a large/b")
     assert error(os.rename, large, kv / "elsewhere") == "EXDEV"
-    assert len(os.listdir(large)) == RENAME_KEYS_MAX + 1
+    assert len(os.listdir(large)) == 3
     shell("mv large elsewhere")
-    assert shell("ls elsewhere | wc -l; cat elsewhere/7; ls") == f"{RENAME_KEYS_MAX + 1}\n7elsewhere\nmoved\n"
+    assert shell("ls elsewhere | wc -l; cat elsewhere/7; ls") == "3\n7\nelsewhere\nmoved\n"
 
 
 def test_renames(kv: Path) -> None:

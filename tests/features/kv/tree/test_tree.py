@@ -8,7 +8,6 @@ import pytest
 
 from aspenfs import errors
 from aspenfs.features.kv.tree import attributes
-from aspenfs.features.kv.tree.rename import RENAME_KEYS_MAX
 from aspenfs.limits import VALUE_BYTES_MAX
 from aspenfs.state_machine.types import delete, put
 from aspenfs.vfs.tree import SetAttr
@@ -331,26 +330,6 @@ def test_exchange_of_two_largest_values_is_exdev_and_changes_nothing() -> None:
         with pytest.raises(errors.CrossTree):
             await kv.mounted.rename(b"f", b"g", 2)
         assert kv.keys()[b"f"][:1] == b"f"
-
-    run(test)
-
-
-def test_directory_moves_at_once_up_to_its_limit_and_is_exdev_beyond() -> None:
-    async def test(kv: KVSetup) -> None:
-        at = kv.mounted
-        await at.mkdir(b"d")
-        await at.mkdir(b"e")
-        for number in range(RENAME_KEYS_MAX - 1):  # and the marker
-            await at.create(b"d/%d" % number, b"x")
-        revision = kv.store.revision
-        await at.rename(b"d", b"e")
-        assert kv.store.revision == revision + 1
-        assert len(await at.names(b"e")) == RENAME_KEYS_MAX - 1
-        await at.create(b"e/one more")
-        before = kv.keys()
-        with pytest.raises(errors.CrossTree):
-            await at.rename(b"e", b"f")
-        assert kv.keys() == before
 
     run(test)
 

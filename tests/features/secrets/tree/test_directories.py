@@ -279,3 +279,22 @@ def test_the_way_has_only_the_existing_names_that_rules_spell_out(data):
         assert [await listed(user, top + path) for path in ("", "/a", "/c")] == [["a", "c"], ["own"], []]
 
     as_root(main)
+
+
+def test_a_directory_that_has_held_very_many_secrets_is_removed_and_can_come_back():
+    async def main(root):
+        for number in range(1_100):
+            await root.api("update", f"secret/data/big/{number}", {"data": {"value": "x"}})
+            await root.api("delete", f"secret/data/big/{number}")
+        await root.api("update", "secret/data/big/last", {"data": {"value": "x"}})
+        with pytest.raises(errors.DirectoryNotEmpty):
+            await root.rmdir("secret/big")
+        await root.unlink("secret/big/last")
+        await root.rmdir("secret/big")
+        for user in root, elsewhere(root):
+            with pytest.raises(errors.NotFound):
+                await user.stat("secret/big")
+        await root.api("update", "secret/undelete/big/999", {"versions": [1]})
+        assert await root.read("secret/big/999") == b"x"
+
+    as_root(main)
