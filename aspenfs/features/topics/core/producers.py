@@ -2,14 +2,14 @@
 
 A producer's row has the numbers and places of its last batch. That suffices for a producer that aspenfs
 numbers itself. One that a user names may send numbers out of order, or share its name with another caller. So
-each of its messages leaves a fingerprint: hashes of the caller and of the content. Older releases ignore
-these further rows, and remove them when they expire.
+each of its messages leaves a fingerprint: hashes of the caller and of the content. A number is skipped only
+if its fingerprint matches. Older releases ignore these further rows, and remove them when they expire.
 """
 
 from collections.abc import Sequence
 from hashlib import blake2s
 from itertools import groupby
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.topics.core import rows
@@ -29,33 +29,21 @@ def short_hash(*fields: Any) -> bytes:
     return blake2s(rows.pack(*fields), digest_size=_HASH_BYTES).digest()
 
 
-class _Run(NamedTuple):
-    """What is known of a producer's numbers without fingerprints, and so after these have expired."""
-
-    unchecked_end: int  # numbers below it were published without fingerprints
-    first: int  # `caller` has stored every number from this one, up to `end`
-    end: int
-    caller: bytes | None
-
-
 class Producer:
     """One producer of one topic, during one request. Without a `caller` it keeps no fingerprints."""
 
-    def __init__(
-        self, draft: PendingTxn, topic_id: int, name: bytes, caller: bytes | None, *, is_queue: bool = False
-    ) -> None:
+    def __init__(self, draft: PendingTxn, topic_id: int, name: bytes, caller: bytes | None) -> None:
         self._draft = draft
-        self._is_queue = is_queue
         self._id = pack_u64(topic_id) + name
         self._caller = caller
         # Its last batch had the numbers from `_begin` up to `_end`.
         self._begin, self._places = self._get(self._id) or (0, ())
         self._end = self._begin + len(self._places)
-        self._run = _Run(self._end, self._end, self._end, None)
-        if caller is not None and (fields := self._get(_RUN + self._id)):
-            run = _Run(*fields)
-            if run.end == self._end:  # otherwise a batch without fingerprints has come since
-                self._run = run
+        self._unchecked_end = self._end  # numbers below it were published without fingerprints
+        if caller is not None and (run := self._get(_RUN + self._id)):
+            unchecked_end, _, end, _ = run
+            if end == self._end:  # otherwise a batch without fingerprints has come since
+                self._unchecked_end = unchecked_end
 
     def repeated(self, sequence: int, messages: Sequence[Any]) -> list[Any]:
         """Returns the places of the first messages, as far as they are stored already.
@@ -65,23 +53,23 @@ class Producer:
         """
         numbers = range(sequence, min(self._end, sequence + len(messages)))
         if self._caller is not None:
-            fingerprinted = range(max(sequence, self._run.unchecked_end), numbers.stop)
+            fingerprinted = range(max(sequence, self._unchecked_end), numbers.stop)
             for block, block_numbers in groupby(fingerprinted, self._block):
-                known = {slot: hashes for slot, *hashes in self._get(block)}
+                fingerprints = self._get(block)
+                known = {slot: hashes for slot, *hashes in fingerprints}
                 for number in block_numbers:
                     self._check(number, messages[number - sequence], *known.get(number % _BLOCK, ()))
+                # A growing file may be published from its start each day, so its fingerprints must last.
+                if self._draft.get(self._key(block)) is None:
+                    self._set(block, *fingerprints)
         return [self._places[number - self._begin] if number >= self._begin else None for number in numbers]
 
     def _check(self, number: int, message: Any, caller: bytes | None = None, content: bytes = b"") -> None:
         """Checks a message against the fingerprint of its number, which has no `caller` if it is missing."""
         if caller is None:
-            # This caller has stored all numbers of its run. Only a queue insists on comparing the content.
-            is_in_run = self._run.caller == self._caller and number >= self._run.first
-            if is_in_run and not self._is_queue:
-                return
             raise errors.Stale(
                 f"this producer is at number {self._end - 1}, and number {number} was not stored in the last "
-                f"24 hours; to publish the message, give it a number from {self._end} on"
+                f"24 hours; to publish the message, give it a new producer, or a number from {self._end} on"
             )
         if content == self._content(message):
             return
@@ -101,16 +89,15 @@ class Producer:
         if self._caller is None:
             return
         numbers = range(max(sequence, self._end), sequence + len(messages))
-        run = self._run
-        if sequence > self._end or run.caller != self._caller:
-            run = run._replace(first=numbers.start, caller=self._caller)
-        self._set(_RUN + self._id, *run._replace(end=numbers.stop))
+        self._set(_RUN + self._id, self._unchecked_end, numbers.stop, numbers.stop, None)
         for block, block_numbers in groupby(numbers, self._block):
             added = [
                 (number % _BLOCK, self._caller, self._content(messages[number - sequence]))
                 for number in block_numbers
             ]
-            self._set(block, *self._get(block), *added)
+            # A block can outlast the producer's row, whose numbers then begin anew.
+            earlier = [fingerprint for fingerprint in self._get(block) if fingerprint[0] < added[0][0]]
+            self._set(block, *earlier, *added)
 
     def _content(self, message: Any) -> bytes:
         payload, key, headers, upload = message
