@@ -160,6 +160,18 @@ def test_a_copy_of_a_key_that_only_a_group_reads_is_private(folder, tmp_path, cl
     assert folder.sh(f"cp a {tmp_path}; stat -c %a {tmp_path}/a") == ["600"]
 
 
+@pytest.mark.parametrize("closing", ["chmod 750 $KV", "chmod 640 $KV/a"])
+def test_a_private_file_does_not_replace_a_key_that_a_group_reads_but_an_edit_does(folder, closing):
+    assert not folder.sh(f"mkdir -p $KV; echo one > $KV/a; chgrp -R {BOB} $KV; {closing}")
+    assert not folder.sh("umask 77; echo three > private", ANN)
+    for program in ("cp -p", "rsync -aI", "mv"):
+        assert "permitted" in folder.sh(f"{program} private a", ANN)
+        assert folder.sh("cat $KV/a", BOB) == ["one"]
+    for editor in ("sed -i s/one/two/", "perl -pi -e s/one/two/", VIM.replace("=no", "=auto")):
+        assert not folder.sh(f"echo one > a; {editor} a", ANN)
+        assert folder.sh("cat $KV/a", BOB) == ["two"]
+
+
 @pytest.mark.parametrize("editor", ["sed -i s/one/two/", "sed -i.bak s/one/two/", VIM])
 def test_an_edit_in_the_directory_of_a_group_keeps_its_readers(member, folder, editor):
     member.call("kv.txn", then=[{"op": "put", "key": f"{folder.name}/older".encode(), "value": b"one\n"}])

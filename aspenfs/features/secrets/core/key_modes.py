@@ -6,6 +6,7 @@ the group or others write. The creator is only noted, as the user whose chmod(2)
 writing a key does not allow changing who else reads it. So a request to close somebody else's key fails.
 """
 
+import stat
 from typing import Final
 
 from aspenfs.state_machine.symlinks import MODE
@@ -14,7 +15,10 @@ from aspenfs.state_machine.types import Attributes, Record
 CREATOR: Final = "creator"  # the attribute with the uid
 DEFAULT_MODE: Final = 0o644  # of a key without a mode
 DIRECTORY_MODE: Final = 0o755  # of a directory without a mode
-ALLOWED_BITS: Final = 0o755
+# secrets/keys/ shows this bit in place of readers that it cannot show, such as a group. An editor copies it
+# to its new file, which tells a save from a private file that replaces the key. Linux ignores it on a file.
+HAS_READERS: Final = stat.S_ISVTX
+ALLOWED_BITS: Final = 0o755 | HAS_READERS
 
 
 def mode_of(attributes: Attributes) -> int:

@@ -65,7 +65,7 @@ async def _try_mode(
                 "only its creator can close a directory here: use chmod in kv/, or `aspen secrets guard`"
             )
         return
-    mode = mode & key_modes.ALLOWED_BITS | 0o700  # the owner's bits stand for policies here
+    mode = mode & key_modes.DIRECTORY_MODE | 0o700  # the owner's bits stand for policies here
     if not who.may_all(SecretsOperation.READ, path):
         mode &= before  # or this user could read in kv/ what somebody else has written since
     if mode == before:

@@ -155,9 +155,12 @@ class PlainKeysView(EngineView, WrittenView):
         An editor that saves a new file gives it the mode that it has seen here. If that were always 0600, a
         save would close the key to its readers in kv/. Below `aspen secrets guard` it has no such readers.
         """
-        if self._folders.is_guarded(_directory_of(key)) or self._hides_mode(key, record):
+        if self._folders.is_guarded(_directory_of(key)):
             return 0
-        return key_modes.mode_of(record.attributes) & 0o155  # the x bits, and r for the group and others
+        mode = key_modes.mode_of(record.attributes)
+        if self._hides_mode(key, record):
+            return key_modes.HAS_READERS if mode & 0o044 else 0
+        return mode & 0o155  # the x bits, and r for the group and others
 
     def _hides_mode(self, key: bytes, record: Record) -> bool:
         """Whether a group or a directory in kv/ limits the readers of a key that was not created here.
@@ -299,7 +302,8 @@ class PlainKeysView(EngineView, WrittenView):
         """Whether a key has readers in kv/ that `mode` would shut out, and this user cannot change that."""
         if key_modes.may_change(uid, record) or self._folders.is_guarded(_directory_of(as_bytes(key))):
             return False
-        return key_modes.closes(mode, key_modes.mode_of(record.attributes))
+        repeats_shown_mode = mode & key_modes.HAS_READERS and self._hides_mode(as_bytes(key), record)
+        return not repeats_shown_mode and key_modes.closes(mode, key_modes.mode_of(record.attributes))
 
     async def _store_mode(self, who: Authorizer, key: str, mode: int) -> None:
         record = self.keys.get(key)
@@ -307,11 +311,9 @@ class PlainKeysView(EngineView, WrittenView):
             return
         if self._stays_more_open(who.identity.uid, key, record, mode):
             refusal = errors.NotPermitted(_NOT_THE_CREATOR)
-            # `cp -p` has written the private content by now, and its close would publish it. If the mode is
-            # hidden, this may instead be an editor that repeats the 0600 which it has seen.
-            if not self._hides_mode(as_bytes(key), record):
-                for writer in self._writers.of(self.mount, key, who):
-                    writer.buffer.refuse(refusal)
+            # `cp -p` has written the private content by now, and its close would publish it.
+            for writer in self._writers.of(self.mount, key, who):
+                writer.buffer.refuse(refusal)
             raise refusal
         if not key_modes.may_change(who.identity.uid, record):
             return
@@ -377,10 +379,7 @@ class PlainKeysView(EngineView, WrittenView):
             if replaced is None:
                 return {**new, **swap_mark(as_bytes(name))}
             if source is not None:
-                # Where the mode is hidden, an editor asks for the 0600 that it has seen.
-                is_shown = not self._hides_mode(as_bytes(name), replaced)
-                source_mode = key_modes.mode_of(new)
-                if is_shown and self._stays_more_open(who.identity.uid, name, replaced, source_mode):
+                if self._stays_more_open(who.identity.uid, name, replaced, key_modes.mode_of(new)):
                     raise errors.NotPermitted(_NOT_THE_CREATOR)
                 return key_modes.after_rename(who.identity.uid, new, replaced)
             # Unlike a request of the API, the editor's own write leaves its swap file marked.
