@@ -77,6 +77,16 @@ def likely_meaning(tree: str, name: str, mountpoints: Iterable[str] = ()) -> Pla
     return None if meant == literal else meant
 
 
+def mistaken_for(key: str) -> Place | None:
+    """Returns the secret or the key that somebody probably means, who creates a key of this name."""
+    path = key.removeprefix("/")  # Vault ignores this slash
+    meant = likely_meaning("kv", path)
+    if meant is None or "/" not in path:
+        return None
+    is_pasted_key = meant.tree == "kv" and path == key
+    return meant if is_pasted_key or meant.tree == "secrets" else None
+
+
 def repository_url(url: str) -> RepositoryUrl | None:
     """Parses a URL from which git clones. It drops the user and the password."""
     forms = (

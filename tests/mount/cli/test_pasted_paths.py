@@ -97,6 +97,7 @@ def test_a_creation_in_the_wrong_tree_holds_and_prints_what_puts_it_right(sh, li
     ("line", "meant"),
     [
         ("aspen kv put secret/a pw=1", "secrets put secret/a"),
+        ("aspen kv put /secret/a pw=1", "secrets put secret/a"),
         ("aspen kv cas secrets/secret/a --absent pw=1", "secrets put secret/a"),
         ("echo then append secret/a pw=1 | aspen kv txn", "secrets put secret/a"),
         ("aspen kv put $M/secrets/secret/a pw=1", "secrets put secret/a"),
@@ -114,9 +115,10 @@ def test_a_key_that_is_probably_a_mistake_is_refused_with_the_command_that_was_m
     assert sh("aspen kv ls") == before
 
 
-def test_such_a_key_is_stored_once_its_folder_exists(sh):
-    (mkdir,) = re.findall("`(mkdir .*?)`", sh("aspen kv put keys/ssh 1", 1))
-    assert sh(f"cd $M; {mkdir} && aspen kv put keys/ssh 2 && aspen kv ls keys/") == "keys/ssh\n"
+@pytest.mark.parametrize("top", ["keys", "/secrets"])
+def test_such_a_key_is_stored_once_its_folder_exists(sh, top):
+    (mkdir,) = re.findall("`(mkdir .*?)`", sh(f"aspen kv put {top}/ssh 1", 1))
+    assert sh(f"cd $M; {mkdir} && aspen kv put {top}/ssh 2 && aspen kv ls {top}/") == f"{top}/ssh\n"
 
 
 def test_a_hidden_engine_is_not_revealed_and_no_change_of_it_goes_elsewhere(sh):

@@ -6,7 +6,7 @@ from typing import Any
 
 from aspenfs.client.connection import ControlClient, ControlResponse
 from aspenfs.host import user_files
-from aspenfs.vfs.spellings import likely_meaning
+from aspenfs.vfs.spellings import mistaken_for
 
 Clauses = Sequence[dict[str, Any]]
 
@@ -17,6 +17,6 @@ def run_txn(client: ControlClient, compares: Clauses, then: Clauses, else_: Clau
     Raises InvalidArgument, and writes nothing, if the name of a new key is probably a mistake.
     """
     for clause in (*then, *else_):
-        if clause["op"] in ("put", "append") and likely_meaning("kv", os.fsdecode(clause["key"])):
+        if clause["op"] in ("put", "append") and mistaken_for(os.fsdecode(clause["key"])):
             client.call("kv.check_name", key=clause["key"])
     return client.txn(compares, then, else_, umask=user_files.umask())

@@ -12,18 +12,19 @@ from aspenfs import errors
 from aspenfs.control.command import Call
 from aspenfs.features.kv.service.rpc import param
 from aspenfs.features.kv.tree.key_space import KeySpace
-from aspenfs.vfs.spellings import likely_meaning
+from aspenfs.vfs.spellings import mistaken_for
 
 
 def check_name(space: KeySpace, key: bytes) -> None:
     """Raises InvalidArgument for a key below secret/, secrets/, kv/ or keys/, unless kv/ has that folder."""
     name = key.decode(errors="backslashreplace")
-    top, slash, _ = name.partition("/")
-    meant = likely_meaning("kv", name)
-    if not slash or meant is None or meant.tree not in ("kv", "secrets"):
+    meant = mistaken_for(name)
+    if meant is None:
         return
+    top = name[: name.index("/", 1)]
     if space.is_stored(os.fsencode(f"{top}/")):
         return
+    mkdir = f"mkdir -p kv/%empty{top}" if top.startswith("/") else f"mkdir kv/{top}"
     if meant.tree == "secrets":
         problem = "keys are not encrypted, and others may read them"
         command = f"For a secret, run `aspen secrets put {quote(meant.name)} NAME=VALUE`"
@@ -32,7 +33,7 @@ def check_name(space: KeySpace, key: bytes) -> None:
         command = f"For the key {meant.name}, run `aspen kv put {quote(meant.name)} VALUE`"
     raise errors.InvalidArgument(
         f"{name} was not stored: {problem}. {command}. "
-        f"For a key with exactly this name, first run `mkdir kv/{top}` in the mount"
+        f"For a key with exactly this name, first run `{mkdir}` in the mount"
     )
 
 
