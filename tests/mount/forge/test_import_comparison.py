@@ -41,6 +41,19 @@ def test_settings_follow_the_source_and_a_repository_is_closed_but_never_opened(
     assert imported()[1] == settings
 
 
+def test_a_private_source_is_not_imported_into_an_open_repository_unless_that_is_asked_for(mount, gitea):
+    aspen = Aspen(mount.state)
+    aspen("forge create prepared")
+    line = f"forge import {gitea.url} prepared --gitea --existing"
+    for more in ("", " --reader ann"):
+        assert "`aspen forge set prepared --reader WHO`" in aspen(line + more, REFUSED)
+    assert not git(mount.mountpoint / "forge/prepared.git", "for-each-ref")
+    assert "open to everybody here" in aspen(f"{line} --reader *")
+    aspen(line.removesuffix(" --existing"))
+    aspen("forge set prepared --reader ann")
+    assert "private here" in aspen(line)
+
+
 def test_hidden_issues_fail_the_import_and_each_other_loss_is_named(mount, gitea):
     aspen, source = Aspen(mount.state), gitea.root / "ann/app.git"
     base = git(source, "rev-parse", "HEAD")

@@ -43,6 +43,7 @@ _STOCK: Final = re.compile(  # the paths of the policy `default` as Vault ships 
     r"auth/token/(lookup|renew|revoke)-self|cubbyhole/\*|identity/(entity/(id|name)|oidc/provider)/.*"
     r"|sys/(capabilities-self|internal/ui/.*|renew|leases/(renew|lookup)|wrapping/.*|tools/.*|control-group/.*)"
 )
+_ENTITY_BY_ID: Final = re.compile(r"identity/entity/id/\w")
 _ANY_PATH: Final = "{{any}}"  # a template at the start of a path, which could therefore be any path
 _FIRST_WILDCARD: Final = re.compile(r"(?<![^/])\+(?![^/])|\*$")  # a + that is a whole segment, or a final *
 _BELOW: Final = ("/", "/*", "/+")  # ends of paths that match the listing of their directory
@@ -77,6 +78,9 @@ class SourcePolicy(NamedTuple):
             return cls(text, [AclRule(path=path, allows=DENY) for path, _ in _named_paths(text)], str(error))
         if any(rule.allows & DENY and "{{" in rule.path for rule in parsed):
             return cls(text, parsed, "it denies by a template whose value may be missing here")
+        if any(rule.allows & DENY and _ENTITY_BY_ID.match(rule.path) for rule in parsed):
+            any_entity = AclRule(path="identity/entity/id/*", allows=DENY)
+            return cls(text, [*parsed, any_entity], "it denies an entity by its id, which differs here")
         optional = [rule for rule in parsed if "{{" in rule.path and not rules.resolve(rule.path, "name")]
         plain = [rule for rule in parsed if "{{" not in rule.path]
         if any(_restricts(template, rule) for template, rule in product(optional, plain)):

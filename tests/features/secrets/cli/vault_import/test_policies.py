@@ -86,6 +86,15 @@ def test_a_restriction_that_cannot_come_over_widens_no_other_policy(name: str, t
     assert here.read("sys/policies/acl/other")["policy"] == rule("else/*")
 
 
+def test_a_deny_for_an_entity_still_protects_it_under_its_new_id() -> None:
+    texts = {"wide": rule("identity/entity/id/*"), "guard": rule("identity/entity/id/7d2e3179", "deny")}
+    plan = PolicyPlan(
+        {name: SourcePolicy.read(text) for name, text in texts.items()}, {}, dict, {}, overwrites=False
+    )
+    acl = Acl([AclPolicy(step.name, SourcePolicy.read(step.text).rules) for step in plan.steps()])
+    assert not acl.allows(SecretsOperation.READ, "identity/entity/id/new")
+
+
 def test_a_stand_in_gives_way_to_the_mended_policy_unless_it_was_edited() -> None:
     here = Node()
     here.take(Vault({"a": GUARD + UNKNOWN, "b": GUARD + UNKNOWN}))
