@@ -80,14 +80,18 @@ def test_a_client_shows_a_mounted_directory_that_is_made_again(hosts):
 
 
 @long_only
-def test_attach_warns_of_hidden_files_and_of_options_without_effect(hosts):
+def test_attach_warns_of_hidden_files_and_refuses_options_without_effect(hosts):
     line = make_export(hosts[0], "warned", "files").encode()
     with closing(ClientHost(1, hosts[0].network)) as host:
         host.attach(line.decode()).stop()
         (host.mountpoint / "mine").touch()
         command = str(BIN / "aspen"), "attach", str(host.mountpoint), "--file", host.credentials_file
-        for more, warning in (("", b"is not empty"), (",ro", b"keeps its options")):
-            assert warning in host.run(*command, "-o", f"state_dir={host.state}{more}", stdin=line).stderr
+        command += "-o", f"state_dir={host.state},noatime"
+        assert b"is not empty" in host.run(*command, stdin=line).stderr
+        assert b"credentials are saved" in host.run(*command, stdin=line).stdout
+        for more in (("-o", "ro"), ("--subtree", "/files")):
+            refused = host.run(*command, *more, stdin=line, check=False)
+            assert (refused.returncode, b"unmount it first" in refused.stderr) == (1, True)
         host.attach(line.decode())
 
 
