@@ -223,10 +223,10 @@ async def test_a_queue_takes_delays_and_reasons_and_no_other_job_under_a_used_nu
     await world.topics.create_group("q", "g")
     ask = partial(world.ask, world.root)
     await ask("topics/q/publish", {"messages": [{"payload": "later"}], "delay_ms": 60_000})
-    for payload, in_queue, different in ("a", 200, 0), ("a", 200, 0), ("b", 412, 1):
+    for payload, status in ("a", 200), ("a", 200), ("b", 412):
         batch = {"messages": [{"payload": payload}], "producer": "p", "sequence": 0}
-        assert (await ask("topics/q/publish", batch))[0] == in_queue
-        assert (await ask(PUBLISH, batch))[1]["different"] == different
+        assert (await ask("topics/q/publish", batch))[0] == status
+        assert (await ask(PUBLISH, batch))[0] == status
     figures = {"timeout_ms": 30_000, "lag": 2, "queue": True}
     assert await ask("topics/q/groups/g/receive", {"limit": 0}) == (200, {"messages": [], **figures})
     [job] = (await ask("topics/q/groups/g/receive", {"limit": 2}))[1]["messages"]
@@ -360,7 +360,7 @@ async def test_another_token_may_repeat_a_message_but_its_own_is_not_dropped(wor
     other = await world.token(update="topics/t/*")
     for token, payload, outcome in (
         (world.worker, "a", (200, 0)),
-        (world.worker, "a, with a later time", (200, 1)),
+        (world.worker, "a, with a later time", (412, None)),
         (other, "a", (200, 1)),
         (other, "b", (412, None)),
     ):

@@ -234,6 +234,7 @@ def test_pages_show_who_may_read_a_repository_and_that_it_is_a_mirror(server):
     aspen("forge", "create", "shown/a", "--reader", "bob")
     aspen("forge", "create", "shown/b", "--reader", "anonymous")
     aspen("forge", "mirror", "shown/c", str(make(server.mount.base / "upstream", 1)), "--every", "0")
+    aspen("forge", "set", "shown/c", "--reader", "*")
     badge = "span[@class='badge'][@title]"
     assert bob.get("/forge/shown").texts(badge) == ["Private", "Public", "Internal", "Mirror"]
     assert bob.get("/forge/shown/c/-/issues").texts(badge) == ["Internal", "Mirror"]
