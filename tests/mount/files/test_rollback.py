@@ -17,9 +17,10 @@ from pathlib import Path
 
 import pytest
 
+from aspenfs.features.files.cli.undo.moments import time_text
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import Cluster, Node
-from tests.support.mount.file_history import take_moment
+from tests.support.mount.file_history import ShiftedClock, take_moment
 from tests.support.mount.file_undo import (
     ANN,
     BOB,
@@ -181,6 +182,7 @@ _SLOW_MISTAKES = {
     "short-redirect": ("f", ["echo one > f", "echo two >> f"]),
     "removed-first": ("f", ["rm f", "echo one > f", "echo two >> f"]),
     "in-place": ("f", [f"{_NEW} | {_IN_PLACE} count={count}" for count in (1, 2, 3)]),
+    "size-first": ("f", [": > f; truncate -s 60000 f", *(f"{_NEW} | {_IN_PLACE} count={n}" for n in (1, 3))]),
 }
 # Here the last step alone is the mistake.
 _QUICK_MISTAKES = {
@@ -217,6 +219,25 @@ def test_a_state_in_the_middle_of_a_mistake_is_refused_and_both_printed_commands
             folder.now()
             aspen_files(folder.host, ANN, *words)
             assert folder.state(path) == state, one
+
+
+def test_an_overwrite_is_refused_however_long_its_program_was_silent(tmp_path: Path) -> None:
+    with Cluster(1, network=Loopback(1), options="allow_other") as cluster:
+        clock = ShiftedClock(cluster, tmp_path)
+        folder = Folder(cluster.start()[1], cluster[1])
+        folder.sh(ANN, "seq 1000 | tee emptied begun edited")
+        good = folder.now()
+        folder.sh(ANN, ": > emptied; echo header > begun; sed -i /500/d edited")
+        for script in "touch other", "echo late | tee -a emptied begun edited":
+            folder.now()
+            clock.jump(3600)
+            folder.sh(ANN, script)
+        for name in "emptied", "begun":
+            refusal = folder.rollback(ANN, name, code=1).err
+            before_it = re.search("`aspen files rollback --before '([^']*)'", refusal)[1]
+            assert before_it == time_text(int(good))
+        folder.rollback(ANN, "edited")
+        assert folder.sh(ANN, "wc -l < edited") == "999\n"
 
 
 def test_a_second_rollback_undoes_that_of_a_truncation(folder: Folder) -> None:

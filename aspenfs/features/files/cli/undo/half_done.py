@@ -17,6 +17,7 @@ from aspenfs.features.files.cli.undo.trees import (
     Stat,
     Tree,
     first_difference,
+    has_only_zeros,
     is_directory,
     is_file,
 )
@@ -25,6 +26,7 @@ from aspenfs.limits import KIB
 _PAUSE_S: Final = 300  # between two parts of one mistake, as when `rm` waits for an answer
 _ONE_WRITE_BYTES: Final = 4 * KIB  # a file up to this size is not overwritten in place in several steps
 _SAMPLE_BYTES: Final = 64 * KIB  # of each end of a growing file, which may have thousands of versions
+_UNREADABLE: Final = errno.EACCES, errno.ENODATA, errno.EIO  # a version that is closed or forgotten
 
 
 def moment_before_mistake(history: History, last: Turn, earlier: Iterator[Turn]) -> int:
@@ -40,21 +42,13 @@ def moment_before_mistake(history: History, last: Turn, earlier: Iterator[Turn])
         now = live.stat(top)
         if before is None or now is None or not is_file(before) or not is_file(now):
             return last.moment
-        return _Overwrite(history, live, top, now).moment_before(last, _until_pause(ended_s, earlier))
+        return _Overwrite(history, live, top, now).moment_before(last, ended_s, earlier)
 
 
 def _changed_s(live: Tree, top: Names) -> int:
     """Returns when a path has last changed or lost its name, by the cluster's clock."""
     infos = (live.stat(top[:length]) for length in range(len(top), -1, -1))
     return int(next(filter(None, infos)).st_ctime)
-
-
-def _until_pause(later_s: int, turns: Iterator[Turn]) -> Iterator[Turn]:
-    for turn in turns:
-        if later_s - turn.next_moment > _PAUSE_S:
-            return
-        later_s = turn.next_moment
-        yield turn
 
 
 # --- folders ---
@@ -89,7 +83,7 @@ def _identity(info: Stat) -> Signature:
 
 class _Version(NamedTuple):
     moment: int
-    size: int
+    size: int  # without the zeros after `new_bytes`, since some programs set the size before they write
     new_bytes: int  # up to this offset it has the present contents
 
     @property
@@ -110,31 +104,40 @@ class _Overwrite:
         self._path = path
         self._now = now
 
-    def moment_before(self, last: Turn, earlier: Iterator[Turn]) -> int:
+    def moment_before(self, last: Turn, later_s: int, earlier: Iterator[Turn]) -> int:
         """Returns the moment of the version that those steps have overwritten, or else that of `last`.
 
-        So a file that has only grown keeps its last state, and so does one that was saved twice.
+        So a file that has only grown keeps its last state, and so does one that was saved twice. `later_s`
+        is the time of the last step.
         """
         whole_moment = last.moment
         later = self._version(last)
         if later.is_beginning and later.size == self._now.st_size:  # only its attributes have changed
             return whole_moment
+        has_paused = False
         for turn in earlier if _may_be_step(later) else ():
             path, before, _ = turn.changes[0]
             # The undo of a rollback would look like a step, if the mistake has cut the file short.
             is_rolled_back = before is not None and _identity(before) == _identity(self._now)
             if path != self._path or is_rolled_back:
                 break
+            has_paused = has_paused or later_s - turn.next_moment > _PAUSE_S
+            later_s = turn.next_moment
             size = _size(before)
             if later.is_beginning and size <= later.size and self._has_grown_from(turn.moment, size):
                 later = _Version(turn.moment, size, size)
                 continue
+            # A pause parts two acts, such as a save and an append. But after `>` has emptied a file, its
+            # program may print nothing, or only a heading, for hours.
+            was_emptied = later.is_beginning and 2 * later.size < size
+            if has_paused and not was_emptied:
+                break
             if not later.is_beginning and not self._has_same_rest(turn.moment, size, later):
                 break
             version = self._version(turn)
             if later.is_beginning or version.new_bytes < later.new_bytes:
                 whole_moment = turn.moment
-            was_truncated = size > later.size
+            was_truncated = version.size > later.size
             if was_truncated or not _may_be_step(version):
                 break
             later = version
@@ -142,7 +145,19 @@ class _Overwrite:
 
     def _version(self, turn: Turn) -> _Version:
         size = _size(turn.changes[0].before)
-        return _Version(turn.moment, size, self._new_until(turn.moment, 0, min(size, self._now.st_size)))
+        new_bytes = self._new_until(turn.moment, 0, min(size, self._now.st_size))
+        if new_bytes < size and self._is_blank_from(turn.moment, new_bytes):
+            size = new_bytes
+        return _Version(turn.moment, size, new_bytes)
+
+    def _is_blank_from(self, moment: int, start: int) -> bool:
+        try:
+            with self._history.tree(moment) as tree, tree.open(self._path) as file:
+                return has_only_zeros(file, start)
+        except OSError as error:
+            if error.errno not in _UNREADABLE:
+                raise
+            return False
 
     def _has_grown_from(self, moment: int, size: int) -> bool:
         sample_bytes = min(size, _SAMPLE_BYTES)
@@ -167,7 +182,7 @@ class _Overwrite:
             with tree.open(self._path) as one, other_tree.open(self._path) as other:
                 return first_difference(one, other, start, end)
         except OSError as error:
-            if error.errno not in (errno.EACCES, errno.ENODATA, errno.EIO):
+            if error.errno not in _UNREADABLE:
                 raise
             return start
 

@@ -124,6 +124,15 @@ def first_difference(one: int, other: int, start: int, end: int) -> int:
     return end
 
 
+def has_only_zeros(file: int, start: int) -> bool:
+    """Whether a file has only zeros and holes from an offset on."""
+    for part in data_ranges(file):
+        for offset in range(max(start, part.start), part.stop, _BLOCK_BYTES):
+            if os.pread(file, _BLOCK_BYTES, offset).strip(b"\0"):
+                return False
+    return True
+
+
 class Tree:
     """The names below the directory `top`. It is a context manager, and its methods raise OSError.
 
