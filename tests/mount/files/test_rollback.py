@@ -514,13 +514,14 @@ def test_a_file_that_another_host_has_open_for_writing_is_skipped(
     assert on_client.sh(ANN, "cat log free") == "new\nlater\nold\n"
 
 
-def test_a_file_that_is_open_for_writing_is_skipped_and_keeps_later_writes(anywhere: Folder) -> None:
+@pytest.mark.parametrize("uid", [ANN, BOB], ids=["owner", "colleague"])  # Bob would write it in place
+def test_a_file_that_is_open_for_writing_is_skipped_and_keeps_later_writes(anywhere: Folder, uid) -> None:
     anywhere.sh(ANN, "echo old | tee log read; chmod 666 log")  # the client takes this process for nobody
     good = anywhere.now()
     anywhere.sh(ANN, "echo new | tee log read")
     with open(anywhere.path / "log", "a") as log, open(anywhere.path / "read"):
         assert (
-            "log: the file is open for writing" in anywhere.rollback(ANN, ".", "--before", good, code=1).err
+            "log: the file is open for writing" in anywhere.rollback(uid, ".", "--before", good, code=1).err
         )
         log.write("later\n")
     assert anywhere.sh(ANN, "cat log read") == "new\nlater\nold\n"
@@ -682,6 +683,15 @@ def test_a_file_keeps_a_group_that_its_owner_is_not_in(folder: Folder) -> None:
     folder.sh(ANN, "echo new > f")
     assert len(folder.rollback(ANN, ".", "--before", good).out.splitlines()) == 2
     assert folder.state() == before
+
+
+def test_a_newer_hard_link_is_deleted_after_its_file_has_got_its_mode_back(folder: Folder) -> None:
+    folder.sh(ANN, "echo work > f")
+    good = folder.now()
+    state = folder.state()
+    folder.sh(ANN, "ln f newer; chmod 600 f")
+    folder.rollback(ANN, ".", "--before", good, "--delete")
+    assert folder.state() == state
 
 
 def test_a_name_outside_the_path_keeps_its_contents(folder: Folder) -> None:

@@ -189,11 +189,12 @@ class Changes:
     @contextmanager
     def _planned_inode(self, step: Step, pair: Pair, flags: int) -> Iterator[int]:
         assert pair.live is not None
+        self._checks.at_last(step)  # before the open, which it would take for that of another writer
         with self._live.open(pair.path, flags) as inode:
-            self._checks.at_last(step)
             if os.fstat(inode).st_ino != pair.live.st_ino:
                 raise Skip(_REPLACED)
             yield inode
+            self._checks.mended[pair.live.st_ino] = os.fstat(inode)
 
     def _reset(self, step: Step, pair: Pair) -> None:
         with self._planned_inode(step, pair, os.O_PATH) as inode:

@@ -45,6 +45,8 @@ class Checks:
         self._saved = saved
         self._user = user
         self.relinked = set[int]()  # the live inodes whose ctime this rollback has changed
+        # Maps each inode that it has mended in place to the result, which its newer hard links then show.
+        self.mended = dict[int, Stat]()
 
     def before(self, step: Step) -> None:
         if step.action not in (Action.RESET, Action.REWRITE):
@@ -66,7 +68,7 @@ class Checks:
         for pair in step.pairs:
             with _naming(pair, step):
                 if pair.live is not None:
-                    self._check_live(step, pair, pair.live)
+                    self._check_live(step, pair, self.mended.get(pair.live.st_ino, pair.live))
 
     # --- rights ---
 
@@ -205,10 +207,9 @@ class Checks:
             loses_inode = pair.difference is not Difference.ATTRIBUTES
             if can_be_opened and is_file(now) and loses_inode and not is_immutable and _is_locked(inode):
                 raise Skip("the file is locked: stop the program that uses it")
-            # What a program wrote to it afterwards would be in no file and in no version.
-            loses_name = loses_inode and pair.difference is not Difference.NONE
-            may_lose_writes = loses_name and step.action is not Action.REWRITE
-            if is_file(now) and may_lose_writes and _has_writer(inode):
+            # What a program wrote to it afterwards would be lost, or mixed with a version written in place.
+            loses_contents = loses_inode and pair.difference is not Difference.NONE
+            if is_file(now) and loses_contents and _has_writer(inode):
                 raise Skip("the file is open for writing: stop the program that uses it")
         if is_directory(planned) and pair.unit is not None:
             new_names = set(self._live.names(path)) - pair.live_names
