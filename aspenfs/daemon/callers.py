@@ -3,6 +3,7 @@
 It also has the warnings for a daemon that lacks the privileges to see those programs.
 """
 
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -10,7 +11,7 @@ from typing import Final
 import trio
 
 from aspenfs import errors
-from aspenfs.fuse.waiting import own_abandoned
+from aspenfs.fuse import request_counts, tap, waiting
 from aspenfs.host import callers, children, conditions, python_child
 from aspenfs.host.callers import Callers, Search
 
@@ -28,7 +29,7 @@ class DaemonCallers(Callers):
     A thread would not do: one that is blocked there would keep a killed daemon from ending.
 
     If a signal has interrupted the current request, its caller has gone on and no longer waits in a system
-    call. Both methods then ignore what they would otherwise learn from that wait.
+    call. `_system_call` and `writers` then ignore what they would learn from that wait.
     """
 
     def __init__(self) -> None:
@@ -39,13 +40,30 @@ class DaemonCallers(Callers):
         self._turn = trio.Lock()  # the child answers one search at a time
 
     def _system_call(self, thread: int) -> tuple[int, int] | None:
-        return None if own_abandoned() else super()._system_call(thread)
+        return None if waiting.own_abandoned() else super()._system_call(thread)
+
+    def held_up(self, threads: Iterable[int], inode: int) -> list[int]:
+        unanswered = request_counts.unanswered_threads()
+        suspended = waiting.by_thread()
+
+        def is_held_up(thread: int) -> bool:
+            if thread not in unanswered:
+                # On a busy mount, most of a wait is spent in the kernel's queue, which does not show whose
+                # requests it has. The thread is looked at first, since it may be about to send one.
+                return self.waits_for_file(thread) and tap.has_requests()
+            request = suspended.get(thread)
+            if request is None:  # its handler is about to begin
+                return True
+            # An open of `inode` waits for its draft, so that must not wait in turn.
+            return not request.waits_for_program and inode not in request.inodes
+
+        return [thread for thread in dict.fromkeys(threads) if thread and is_held_up(thread)]
 
     async def writers(self, search: Search) -> list[str] | None:
         """Returns the descriptors that `search` finds, or None if /proc does not show them in time."""
         try:
-            waiting = 0 if own_abandoned() else search.waiting
-            return search._replace(waiting=waiting).run(is_short=True)
+            process = 0 if waiting.own_abandoned() else search.waiting
+            return search._replace(waiting=process).run(is_short=True)
         except BlockingIOError:
             pass  # it would take long or might block, so the child runs it
         except OSError:

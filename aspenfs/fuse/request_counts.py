@@ -7,7 +7,7 @@ linux/fuse.h.
 import ctypes
 import struct
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from aspenfs.fuse import tap
@@ -47,6 +47,16 @@ class _Counts(ctypes.Structure):
 _counts: Final = tap.variable(_Counts, "tap_counts")
 
 
+def _pending() -> Iterator[tuple[int, ...]]:
+    entries = memoryview(_counts.pending).cast("B")
+    return _PENDING.iter_unpack(entries[: _counts.pending_count * _PENDING.size])
+
+
+def unanswered_threads() -> set[int]:
+    """Returns the callers of the requests that are read, and not answered yet."""
+    return {thread for _, _, thread, *_ in _pending()}
+
+
 class UnansweredRequest(NamedTuple):
     tree: str
     operation: str
@@ -83,12 +93,9 @@ class RequestCounts:
 
     def unanswered(self) -> list[UnansweredRequest]:
         now_ns = time.monotonic_ns()
-        entries = memoryview(_counts.pending).cast("B")
         return [
             UnansweredRequest(self._trees[tree], OPERATIONS[opcode], thread, uid, now_ns - began_ns)
-            for _, began_ns, thread, uid, tree, opcode in _PENDING.iter_unpack(
-                entries[: _counts.pending_count * _PENDING.size]
-            )
+            for _, began_ns, thread, uid, tree, opcode in _pending()
         ]
 
     def observe(

@@ -14,7 +14,7 @@ import pyfuse3
 import trio
 
 from aspenfs import errors
-from aspenfs.fuse import tap
+from aspenfs.fuse import tap, waiting
 from aspenfs.limits import REQUESTS_IN_FLIGHT_MAX
 from aspenfs.vfs.tree import OpenFile
 
@@ -86,6 +86,7 @@ class StreamingFiles:
         """Reads from a streaming file, waiting for data if `waits`. Returns None if it was interrupted.
         Raises WouldBlock if there is no data and it may not wait.
         """
+        waiting.stream_reads.add(request)
         try:
             with trio.CancelScope() as self._reads[request]:
                 if waits and self._nursery is not None and len(self._reads) <= WAITING_READS_MAX:
@@ -98,6 +99,7 @@ class StreamingFiles:
                 return await file.read(offset, size)
         finally:
             del self._reads[request]
+            waiting.stream_reads.discard(request)
             self._arm(file)  # edge-triggered epoll(7) does not poll again before it is notified
         if self._hands_over:
             await self._leave_read()

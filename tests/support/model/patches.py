@@ -201,7 +201,7 @@ def installed(seed: int) -> Iterator[None]:
         ClientCache: {"__hash__": number_of},
         ModelCallers: {"host": lambda _: CURRENT.get().host},
         CALLERS: {"__class__": ModelCallers},
-        value_host: {"DaemonCallers": lambda: CALLERS, "_has_requests": _of_tap("has_requests")},
+        value_host: {"DaemonCallers": lambda: CALLERS},
         pyfuse3: {
             **{name: _of_tap(name) for name in ("init", "main", "terminate")},
             "readdir_reply": readdir_reply,
@@ -209,7 +209,7 @@ def installed(seed: int) -> Iterator[None]:
             "notify_store": _store,
         },
         tap: {
-            **{name: _of_tap(name) for name in ("patch", "take", "repeat", "send")},
+            **{name: _of_tap(name) for name in ("patch", "take", "repeat", "send", "has_requests")},
             **dict.fromkeys(("reset", "check", "share"), _nothing),
             **dict.fromkeys(("Decide", "Audit", "Report", "IdleNs"), lambda function: function),
             "hooks": _Hooks(),
