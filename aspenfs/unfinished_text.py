@@ -6,6 +6,7 @@ This module knows the syntax; each feature checks its own fields.
 """
 
 import json
+import re
 import tomllib
 from contextlib import suppress
 from typing import Final
@@ -16,6 +17,7 @@ from aspenfs.text import decode_text
 # One of these completes any character that has begun.
 _RESTS: Final = b"", b"\x80", b"\x80\x80", b"\xa0\x80", b"\x80\x80\x80", b"\x90\x80\x80", b"\xdc\xdc"
 _OPEN_ENDS: Final = "0", '""', "''"  # they may be the start of 0.5, or of a string of several lines
+_CUT_TOKEN: Final = re.compile(r"[-+.\\\w]*")  # the rest of JSON that ends in a number, a word or an escape
 _PROBE: Final = "key-that-no-file-has"
 
 
@@ -55,11 +57,12 @@ def _toml_error(text: str) -> str:
 
 
 def is_settled_json(text: str) -> bool:
-    """Whether a text is a whole value, or has an error in a finished line."""
+    """Whether a text is a whole value, or has an error that nothing after it could mend."""
     try:
         json.loads(text)
     except json.JSONDecodeError as error:
-        return "\n" in text[error.pos :]  # no token spans lines
+        ends_in_string = error.msg.startswith("Unterminated string")
+        return not ends_in_string and not _CUT_TOKEN.fullmatch(text, error.pos)
     except (ValueError, RecursionError):  # too many digits or levels
         return True
     return True

@@ -14,6 +14,7 @@ from tests.support.mount.mounting import BIN, Mount
 
 SMALL_LOG = True
 BROKEN = '{"user": "app", "password": "hush",}'
+UNFINISHED = '{"user": "app", "password": "hush"'
 NUMBERS = itertools.count()
 
 
@@ -44,7 +45,7 @@ def password(file):
 
 
 def shell(file, script):
-    environment = os.environ | {"BROKEN": BROKEN}
+    environment = os.environ | {"BROKEN": BROKEN, "UNFINISHED": UNFINISHED}
     return subprocess.run(["sh", "-ec", script], cwd=file.parent, env=environment, capture_output=True)
 
 
@@ -81,6 +82,14 @@ def test_json_lines_that_are_saved_by_a_rename_can_grow_beyond_one_line(file):
     assert file.read_text() == lines
 
 
+@pytest.mark.parametrize("text", ['user: app\npassword: "{{ pw }}"\n', '{"user": 1}\n{"user": 2}\n'])
+def test_a_configuration_file_and_json_lines_replace_fields_in_place(file, text):
+    with file.open("wb", 0) as stream:
+        for byte in text.encode():
+            stream.write(bytes([byte]))
+    assert file.read_text() == text
+
+
 def test_a_user_who_may_not_change_the_target_does_not_learn_of_its_fields(node, aspen, file):
     folder = file.parent.relative_to(node.mountpoint / "secrets")
     aspen(f"secrets allow 4711 '{folder}/draft' --write")
@@ -95,12 +104,46 @@ def test_a_user_who_may_not_change_the_target_does_not_learn_of_its_fields(node,
     "script",
     [
         'echo "$BROKEN" > db',
+        'printf %s "$BROKEN" > db',
         "echo hush >> db",
-        ': > db; sync db; echo "$BROKEN" >> db',
-        'mv db db~; echo "$BROKEN" > db; rm db~',  # as Vim saves
+        "sed -i '1i # Ansible managed' db",
+        "sed -i 's/^{//' db",
+        """sed -i "s/\\"user\\"/'user'/" db""",
+        "vim -u NONE -i NONE -N -n -es -c 'set backupskip= backupdir=. backupcopy=no' -c 's/}/,}/' -c wq db",
+    ],
+)
+def test_a_slip_fails_its_command_and_the_way_that_the_log_names_stores_it(
+    node, aspen, file, script, tmp_path
+):
+    assert shell(file, script).returncode
+    assert password(file) == "old"
+    log = node.new_log()
+    assert "hush" not in log
+    (tmp_path / "text").write_text(f"{BROKEN}\n")
+    command = re.findall(r"WARNING.* refused a .* on purpose, run: aspen (.*)", log)[-1]
+    aspen(command.replace("FILE", str(tmp_path / "text")))
+    assert file.read_text() == f"{BROKEN}\n"
+
+
+def test_a_refusal_confirms_no_field_to_a_writer_who_may_not_read(aspen, file):
+    path = f"secret/{file.parent.name}/db"
+    policy = f'path "secret/data/{file.parent.name}/db" {{ capabilities = ["update"] }}'
+    aspen("secrets policy put blind -", stdin=policy)
+    aspen("secrets write auth/unix/users/blind uid=4712 policies=blind")
+    assert error(as_user, 4712, lambda: file.write_text(BROKEN)) == "EINVAL"
+    as_user(4712, lambda: file.write_text('# guess\n{"password": 1}\n'))
+    assert "guess" in aspen(f"secrets get '{path}' --field value")
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        'echo "$UNFINISHED" > db',
+        ': > db; sync db; echo "$UNFINISHED" >> db',
+        'mv db db~; echo "$UNFINISHED" > db; rm db~',  # as Vim saves
+        'exec 3> draft; mv draft db; echo "$UNFINISHED" >&3',
         'rm db; echo "$BROKEN" > db',  # as mv(1) does from another file system
         'echo "$BROKEN" > draft; rm db; mv draft db',
-        'exec 3> draft; mv draft db; echo "$BROKEN" >&3',
     ],
 )
 def test_broken_json_that_is_stored_is_logged_with_a_rollback_that_works(node, aspen, file, script):
@@ -117,8 +160,8 @@ def test_the_warning_names_no_rollback_where_no_version_is_kept(node, aspen):
     aspen("secrets write sys/mounts/flat type=kv-v1")
     file = node.mountpoint / "secrets/flat/db"
     file.write_text('{"password": "old"}')
-    file.write_text(BROKEN)
-    assert file.read_text() == BROKEN
+    file.write_text(UNFINISHED)
+    assert file.read_text() == UNFINISHED
     assert re.search("flat/db has lost its fields .* the former version is not kept", node.new_log())
 
 

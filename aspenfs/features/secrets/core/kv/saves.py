@@ -56,13 +56,17 @@ class Saves:
         """
         if metadata is None or (newest := metadata.versions.get(metadata.current)) is None:
             return None
-        deletion_ns = newest.deletion_ns
-        if deletion_ns and (row := await self._storage.get(SET_ASIDE + path)):
-            renamed_ns, expiry_ns = json.loads(row.value)
-            if renamed_ns == deletion_ns:
-                deletion_ns = expiry_ns
+        deletion_ns = await self.deletion_ns(path, newest)
         is_same = not deletion_ns and await self._has(path, metadata, value, may_read)
         return Predecessor(newest, deletion_ns, is_same)
+
+    async def deletion_ns(self, path: str, newest: VersionMetadata) -> int:
+        """Returns the time of the newest version's deletion, as it would be had no editor set it aside."""
+        if newest.deletion_ns and (row := await self._storage.get(SET_ASIDE + path)):
+            renamed_ns, expiry_ns = json.loads(row.value)
+            if renamed_ns == newest.deletion_ns:
+                return int(expiry_ns)
+        return newest.deletion_ns
 
     async def _has(
         self, path: str, metadata: SecretMetadata, value: SecretValue, may_read: Callable[[], bool]
