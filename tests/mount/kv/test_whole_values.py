@@ -40,6 +40,7 @@ OLD, A, AB = b"old\n", b"a\n", b"a\nb\n"
 BIG = "".join(f"{number}\n" for number in range(100_000, 120_000)).encode()
 REPLACE = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
 NOBODY = 65534
+MS_SYNC = 4
 CAP_DAC_OVERRIDE, CAP_FOWNER = 1, 3
 PYTHON = "/usr/bin/python3 -S -c"
 VIM = "vim -u NONE -i NONE -N -n -es -c 'set backupskip= backupdir=. backupcopy=yes' -c s/old/a/ -c wq $f"
@@ -273,6 +274,23 @@ def test_threads_that_poll_their_files_do_not_freeze_the_daemon(site):
     assert [path.read_bytes() for path in paths] == [b"149"] * 2
 
 
+@on("member secret", "client secret")
+def test_a_slip_in_json_fails_the_command_and_stores_nothing(site, tmp_path):
+    fields = b'{"user": "app", "password": "a rather long one"}\n'
+    path = site.fresh(fields)
+    (tmp_path / "slip").write_text('{"user": "app",}')
+    commands = [
+        "cat slip > $f",
+        "cp slip $f",
+        """{ echo '# managed'; echo '{'; echo '"user": 1'; } > $f""",
+        "echo oops >> $f",
+        f"{OVERWRITE} slip",
+    ]
+    for command in commands:
+        assert sh(f"{command}\necho $?", path, cwd=tmp_path) == b"1\n", command
+    assert site.history(path) == [fields]
+
+
 @on("member", "client", "member secret")
 def test_of_two_writers_one_wins_and_a_sync_stores_only_its_own_draft(site):
     path = site.fresh()
@@ -434,6 +452,57 @@ def test_a_key_that_stays_open_is_stored_and_then_grows_like_a_log(site):
         assert sh("test -s $f && cat $f", path) == A
         os.write(log, b"b\n")
         assert site.history(path) == [A, AB]
+
+
+@on("client")
+@pytest.mark.parametrize("read", ["read x < $s", "x=$(cat $s)"], ids=["itself", "child"])
+def test_a_writer_that_waits_for_another_file_stores_no_part(site, read):
+    path, source = site.fresh(), site.fresh(None)
+    site.keys.put(source.name, b"b\n")
+    script = f"s={source}; {{ echo a; kill -STOP {site.member.pid}; echo >&3; {read}; echo $x; }} 3>&1 > $f"
+    with running(script, path) as shell:
+        try:
+            shell.stdout.readline()
+            pause(2)
+        finally:
+            os.kill(site.member.pid, signal.SIGCONT)
+        assert shell.wait(DEADLINE_S) == 0
+    assert site.history(path) == [OLD, AB]
+
+
+@on("alone")
+def test_a_writer_whose_requests_wait_in_the_kernel_stores_no_part(site):
+    path, source = site.fresh(), site.fresh(A)
+    with running(f"cat {f'{source} ' * 2000} > $f", path) as cat:
+        for _ in range(25):  # as on a busy mount, the daemon seldom gets to this caller
+            os.kill(site.host.pid, signal.SIGSTOP)
+            pause(0.1)
+            os.kill(site.host.pid, signal.SIGCONT)
+            pause(0.005)
+        assert cat.wait(DEADLINE_S) == 0
+    assert site.history(path) == [OLD, A * 2000]
+
+
+@on("alone")
+def test_a_log_is_stored_while_its_writer_sleeps_locks_streams_or_keeps_the_mount_busy(site):
+    locked, other = site.fresh(), site.fresh()
+    activities = [
+        "while sleep .05; do echo a; done",
+        f"flock {locked} true",
+        f"cat {site.host.mountpoint}/cluster/stream > /dev/null",
+        "sync $f; read end",
+        f"for n in 1 2 3; do while :; do : < {other}; done & done; wait",
+        f"while :; do : < {other}; done",
+    ]
+    with opened(locked) as holder:
+        fcntl.flock(holder, fcntl.LOCK_EX)
+        for batch in (activities[:4], activities[4:]):
+            with ExitStack() as stack:
+                logs = {site.fresh(): activity for activity in batch}
+                for log, activity in logs.items():
+                    stack.enter_context(running(f"exec > $f; echo a; {activity}", log))
+                for log, activity in logs.items():
+                    assert wait_for(lambda log=log: site.keys.get(log.name).startswith(A)), activity
 
 
 @on("alone", "member", "client")
@@ -646,6 +715,13 @@ def read_mapped(mapping):
         return os.pread(copy.fileno(), os.write(copy.fileno(), mapping), 0)
 
 
+def write_mapped(mapping, data):
+    """Writes to the start of a mapping without the GIL; see `read_mapped`. `mapping.flush` keeps it too."""
+    with open(os.memfd_create("copy"), "r+b", 0) as copy:
+        copy.write(data)
+        assert os.preadv(copy.fileno(), [mapping], 0) == len(data)
+
+
 @on("member", "client")
 def test_a_reader_that_seeks_follows_the_edits_of_its_own_value_only(site):
     path = site.fresh(b"aaaa")
@@ -738,15 +814,15 @@ def test_edits_mappings_and_a_bind_mount_show_the_key(site, tmp_path):
     with opened(path, os.O_RDWR) as file, opened(path) as reader, mmap.mmap(file, 6) as mapped:
         os.pwrite(file, b"X", 2)
         assert (site.history(path)[-1], os.pread(reader, 9, 2)) == (b"abXdef", b"Xdef")
-        mapped[0] = ord("Y")
-        mapped.flush()
+        write_mapped(mapped, b"Y")
+        assert LIBC.msync(ctypes.byref(ctypes.c_char.from_buffer(mapped)), 6, MS_SYNC) == 0
         assert site.history(path)[-1] == b"YbXdef"
         path.write_bytes(b"second")
         assert wait_for(lambda: read_mapped(mapped) == b"second")
     with opened(path, os.O_RDWR | os.O_TRUNC) as file:
         os.ftruncate(file, 3)
         with mmap.mmap(file, 3) as mapped:
-            mapped[:] = b"map"
+            write_mapped(mapped, b"map")
     assert site.history(path)[-2:] == [b"second", b"map"]
     bound.touch()
     subprocess.run(["mount", "--bind", path, bound], check=True)
