@@ -295,7 +295,7 @@ def test_no_bad_change_reaches_the_program(member, start):
     running.wait("start one")
     put(member, "checked", A="wrong")
     running.wait("--check command failed")
-    (folder / "file").write_text('{"B": "two",}')
+    (folder / "file").write_text('{"B": "two",')
     running.wait("file has lost all its fields")
     (web / "conf").chmod(0o600)
     put(member, "checked", A="two")
