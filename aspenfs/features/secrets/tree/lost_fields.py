@@ -49,9 +49,8 @@ class LostFields:
 
         The errno is not EINVAL, for which mv(1) says that a directory cannot be moved into itself.
         """
-        if await self._threatens_fields(target, content, may_read) and not json_text.is_json_or_lines(
-            content
-        ):
+        is_suspect = await self._threatens_fields(target, content, may_read)
+        if is_suspect and not json_text.is_json_or_lines(content):
             self._log_refusal("a rename over", target, uid)
             raise errors.NotPermitted(f"{_REFUSAL}: correct the text, or remove the secret first")
 
@@ -59,9 +58,8 @@ class LostFields:
         self, secret: str, content: bytes, uid: int | None, may_read: Callable[[], bool]
     ) -> None:
         """Raises InvalidArgument if the text of an open file is such a slip, whatever may follow it."""
-        if await self._threatens_fields(secret, content, may_read) and not json_text.can_be_completed(
-            content
-        ):
+        is_suspect = await self._threatens_fields(secret, content, may_read)
+        if is_suspect and not json_text.can_be_completed(content):
             self._log_refusal("a write to", secret, uid)
             raise errors.InvalidArgument(f"{_REFUSAL}: correct the text, or remove the secret first")
 
