@@ -1,6 +1,6 @@
 """Reads and writes `waiting.json` in the state directory: the files whose writes wait in an outage.
 
-    {"total": 2, "paths": ["files/reports/today.csv", "kv/last-run"]}
+    {"paths": ["files/reports/today.csv", "kv/last-run"]}
 
 The daemon keeps the file for as long as they wait (`status/waiting_writes.py`). So `aspen restart` can refuse
 meanwhile, and a daemon that finds the file at its start knows what the last one may have lost.
@@ -26,15 +26,21 @@ def printable(path: bytes) -> str:
 
 
 class FileList(NamedTuple):
-    """Files for a message. Of very many, `paths` has only the first."""
+    """Files for a message, which shows only the first of many."""
 
-    total: int
     paths: Sequence[str]  # each is below the mountpoint, and `printable`
 
+    @property
+    def total(self) -> int:
+        return len(self.paths)
+
+    @property
+    def is_abridged(self) -> bool:
+        return self.total > _SHOWN_MAX
+
     def __str__(self) -> str:
-        shown = self.paths[:_SHOWN_MAX]
-        rest = f" and {self.total - len(shown)} more" if self.total > len(shown) else ""
-        return ", ".join(shown) + rest
+        rest = f" and {self.total - _SHOWN_MAX} more" if self.is_abridged else ""
+        return ", ".join(self.paths[:_SHOWN_MAX]) + rest
 
 
 def read(state_dir: Path) -> FileList | None:

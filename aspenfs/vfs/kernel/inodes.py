@@ -319,6 +319,10 @@ class KernelInodes:
             if began < record.limit:
                 record.settled = self._step + _BRIEF_STEPS
 
+    def has_getattr(self, inode: int) -> bool:
+        """Whether a GETATTR of an inode is under way."""
+        return inode in self._getattrs
+
     async def _count_steps(self) -> None:
         """Advances `_step` and ends the holds that are over, for as long as any record has a timed hold."""
         assert self._tasks is not None

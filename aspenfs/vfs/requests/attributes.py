@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from functools import partial
 
 from aspenfs import errors
+from aspenfs.host.callers import Search
+from aspenfs.patience import SAVING, Saving
 from aspenfs.vfs import acl
 from aspenfs.vfs.changes import MountChanges
 from aspenfs.vfs.inodes import MountInodes
@@ -52,12 +54,32 @@ class AttributeRequests:
             await self.paths.walks.before_getattr(inode, caller.pid)
         began = self._changed.begin_getattr(inode)
         try:
-            reply = await self._getattr(inode, caller, fh)
+            try:
+                reply = await self._getattr(inode, caller, fh)
+            except errors.NoQuorum:
+                if not await self._is_saving(inode, caller):
+                    raise
+                # Node examines its standard output at its first line. After an error it would discard all
+                # lines, and exit with 0.
+                with Saving():
+                    reply = await self._getattr(inode, caller, fh)
             if inode in self.generated.sizes:
                 self.generated.before_getattr_reply(inode, reply[1], is_for_seek=bool(fh))
             return reply
         finally:
             self._changed.end_getattr(inode, began)
+
+    async def _is_saving(self, inode: int, caller: Caller | None) -> bool:
+        """Whether writes outlast an outage on this mount, and the caller may have the file open for them."""
+        if caller is None or not SAVING.get().lasts():
+            return False
+        if not any(handle.inode == inode and handle.target.saves_data for handle in self.handles.values()):
+            return False
+        host = self.values.host
+        if (process := host.callers.process(caller.pid)) is None:
+            return True
+        descriptors = await host.callers.writers(Search(inode, host.device(), (process.pid,), process.pid))
+        return descriptors is None or bool(descriptors)
 
     async def _getattr(self, inode: int, caller: Caller | None, fh: int) -> tuple[CacheTimeouts, Attr]:
         """Reads the tree's attributes, and adapts those of a whole value to the caller.

@@ -5,6 +5,7 @@ from contextlib import closing
 
 import pytest
 
+from aspenfs.daemon import waiting_record
 from aspenfs.features.client_mounts.service import link
 from tests.support.mount.clients import ClientHost, add_client, make_export, open_secrets
 from tests.support.mount.clusters import Cluster
@@ -39,8 +40,8 @@ def host(member, request):
 
 
 def test_the_status_and_a_refused_restart_name_the_waiting_files_and_so_does_the_next_start(member, host):
-    paths = ["files/cut", "kv/cut", "secrets/secret/cut"]
-    jobs = Jobs(host, dict.fromkeys(paths, "python"))
+    paths = ["files/cut", "kv/cut", "secrets/secret/cut", "secrets/secret/examined"]
+    jobs = Jobs(host, dict.fromkeys(paths, "python") | {paths[-1]: "late_node"})
     member.pause()
     jobs.go_on()
     assert wait_for(lambda: cause_of(host, "writes_waiting").endswith(", ".join(paths)))
@@ -57,6 +58,21 @@ def test_the_status_and_a_refused_restart_name_the_waiting_files_and_so_does_the
     assert cause_of(host, "writes_lost").endswith(", ".join(paths))
 
 
+def test_the_next_start_logs_each_of_many_files_that_were_waiting(member, host):
+    many = Caller(host.mountpoint / "files", DEADLINE_S)
+    host.left.append(many.process)
+    many.prepare("import threading", "files = [open(f'lost{n}', O_WRONLY | O_CREAT) for n in range(120)]")
+    member.pause()
+    many.prepare("for f in files: threading.Thread(target=put, args=[f]).start()")
+    assert wait_for(lambda: (waiting := waiting_record.read(host.state)) and waiting.total == 120)
+    host.kill()
+    member.resume()
+    host.start()
+    assert cause_of(host, "writes_lost").endswith("and 100 more, which daemon.log names")
+    log = (host.state / "daemon.log").read_text()
+    assert [n for n in range(120) if f"'files/lost{n}'" not in log] == []
+
+
 @long_only
 def test_jobs_keep_their_output_through_an_outage_while_other_calls_time_out(member, host):
     programs = {f"files/{name}": name for name in PROGRAMS}
@@ -69,7 +85,7 @@ def test_jobs_keep_their_output_through_an_outage_while_other_calls_time_out(mem
     member.pause()
     jobs.go_on()
     many.prepare("for f in files: threading.Thread(target=lambda f=f: (put(f), close(f))).start()")
-    assert wait_for(lambda: "286 more" in cause_of(host, "writes_waiting"))
+    assert wait_for(lambda: "287 more" in cause_of(host, "writes_waiting"))
     host.sh("df .")
     assert reader("open('many0', O_RDONLY)") == "ETIMEDOUT"
     assert not jobs.ended()

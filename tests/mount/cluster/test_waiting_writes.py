@@ -35,7 +35,7 @@ def test_jobs_keep_their_output_through_a_cut_and_a_revocation_while_all_else_an
     many.prepare("for f in files: threading.Thread(target=lambda f=f: (put(f), close(f))).start()")
     other = cluster.wait_leader(but=node)
     other.sh(f"touch {' '.join(programs)}")  # it takes the delegations by force
-    assert wait_for(lambda: cause_of(node, "writes_waiting").endswith("and 286 more"))
+    assert wait_for(lambda: cause_of(node, "writes_waiting").endswith("and 287 more"))
     node.sh("df .; cat cluster/health || true")
     reads = "cat files/input", "ls files/many", "cat kv/key", "stat files/python && cat files/python"
     outcomes = node.sh("".join(f"({read}) 2>&1 & " for read in reads) + "wait")

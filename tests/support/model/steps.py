@@ -147,6 +147,8 @@ class _Program:
                 await process.fsync(number)
             case ["fsync"]:
                 await process.fsync(number)
+            case ["fstat"]:
+                await process.fstat(number)
             case ["fchmod", mode]:
                 await process.fchmod(number, int(mode, 8))
             case ["flock", operation]:

@@ -18,6 +18,9 @@ PROGRAMS: Final = {
     'print(*range(1, 100), sep="\\n")\'',
     "node": 'node -e \'console.log(0); require("fs").writeSync(3, "\\n"); process.stdin.once("data", () => '
     "{ for (let n = 1; n < 100; n++) console.log(n); process.stdin.destroy() })'",
+    # It prints no line before it goes on. Node examines its standard output only at the first one.
+    "late_node": 'node -e \'require("fs").writeSync(3, "\\n"); process.stdin.once("data", () => '
+    "{ for (let n = 0; n < 100; n++) console.log(n); process.stdin.destroy() })'",
     "shell": "{ echo 0; echo >&3; read; seq 99; }",
 }
 
