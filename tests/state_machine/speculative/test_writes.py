@@ -297,6 +297,29 @@ async def test_a_node_that_is_cut_off_keeps_work_whose_chunks_cannot_travel(
 
 
 @with_a_life
+async def test_a_wait_without_a_leader_ends_although_chunks_are_offered_again_and_again(
+    store: HostStore, other: HostStore
+) -> None:
+    naming = merge(COUNT, add(0, 1))
+
+    async def prepare(operations: Sequence[object]) -> None:
+        if naming in operations and store.cut:
+            await trio.sleep(15)
+            raise errors.NoQuorum
+
+    vars(store.link)["prepare"] = prepare
+    store.cut = True
+    write(store, b"a")
+    store.ahead.accept([], [naming])
+    await trio.sleep(60)
+    with trio.fail_after(limits.PROPOSAL_TIMEOUT_MS / 1000 + 2), pytest.raises(errors.NoQuorum):
+        await store.ahead.wait()
+    store.go_on()
+    await trio.sleep(60)
+    assert value(other) == b"a"
+
+
+@with_a_life
 async def test_a_life_whose_beginning_timed_out_is_replaced(store: HostStore, other: HostStore) -> None:
     other.catch_up()
     other.cut, other.belated = True, []
