@@ -211,10 +211,28 @@ def test_what_the_daemon_complains_about_is_told_with_the_next_step(directory: P
 
 
 def test_a_daemon_whose_mount_is_gone_is_not_healthy(directory: Path) -> None:
-    with Daemon(directory / "ctl.sock", lambda: {"mountpoint": "/nonexistent/mount", "pid": 4711}):
+    with (
+        StateLock.acquire(StateDirectory(directory)) as lock,
+        Daemon(directory / "ctl.sock", lambda: {"mountpoint": "/nonexistent/mount", "pid": 4711}),
+    ):
+        lock.serves(999_999)
         output = status(directory, code=NOT_HEALTHY).output
     assert "no longer mounted at /nonexistent/mount" in output
     assert "kill 4711" in output
+
+
+def test_nobody_is_advised_to_kill_or_unmount_a_daemon_that_has_yet_to_mount(directory, monkeypatch) -> None:
+    monkeypatch.setattr("aspenfs.cli.recover.ENDING_S", 0)
+    with (
+        StateLock.acquire(StateDirectory(directory)),
+        Daemon(directory / "ctl.sock", lambda: {"mountpoint": "/nonexistent/mount", "pid": 4711}),
+    ):
+        output = status(directory, code=NOT_HEALTHY).output
+        refusal = CliRunner().invoke(aspen, ["--state-dir", str(directory), "recover", "--force-new-cluster"])
+    assert "mounts by itself" in output
+    assert "systemctl stop /nonexistent/mount" in output
+    assert "kill" not in output
+    assert "systemctl stop" in refusal.output
 
 
 @pytest.fixture(autouse=True)
