@@ -1,13 +1,14 @@
 """A boot goes on while its mount waits for the cluster. `tools/stress boot` has the real systemd."""
 
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
 import trio.testing
 
-from aspenfs.daemon import boot
+from aspenfs import errors
+from aspenfs.daemon import boot, client
 from aspenfs.host import systemctl, systemd
 
 LOGINS, REMOTE_FS = "systemd-user-sessions.service", "remote-fs.target"
@@ -80,3 +81,28 @@ def test_a_line_in_fstab_waits_only_if_systemd_will_not_kill_it(manager, monkeyp
     monkeypatch.setattr(Path, "read_bytes", lambda _: f"0::/system.slice/{group}\n".encode())
     manager.value.return_value = timeout
     assert after(1, manager, unit=None)[0] == waits
+
+
+def connect_client(monkeypatch, *, is_booting, refusal=None):
+    """Returns the export that a client without `bg` gets from a cluster that is back after an hour."""
+    monkeypatch.setattr(client, "Export", Mock(from_fields=str))
+    daemon = Mock(_facts={}, _options=Mock(bg=False, unit=SERVICE))
+    daemon._disconnected.return_value = daemon._refused.return_value = ("cause", "advice")
+    daemon._link = link = Mock(refusal=refusal, credentials=Mock(addresses=(), login=None))
+    link.attached.export = "web"
+    progress = Mock(waits_at_boot=lambda: is_booting)
+
+    async def main():
+        back_s = trio.current_time() + 3600
+        link.connect = AsyncMock(side_effect=lambda: trio.current_time() > back_s)
+        return await client.Client._first_export(daemon, progress)
+
+    return trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_a_client_waits_for_its_cluster_only_at_a_boot_and_never_after_a_refusal(monkeypatch):
+    assert connect_client(monkeypatch, is_booting=True) == "web"
+    with pytest.raises(errors.PeerUnreachable):
+        connect_client(monkeypatch, is_booting=False)
+    with pytest.raises(errors.AccessDenied):
+        connect_client(monkeypatch, is_booting=True, refusal="revoked")

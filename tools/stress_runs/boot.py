@@ -33,6 +33,7 @@ CONFIGURATION = "/etc/aspenfs/mnt-aspen.conf"
 DROP_IN = f"/etc/systemd/system/{UNIT}.d/stress.conf"
 SECRET = "/mnt/aspen/secrets/secret/app/db.d/password"
 PATIENCE_S = 90.0
+CLIENT_WAITS_S = 20.0  # longer than a client looks for a member after the boot
 
 # It reads its secret once, as its own user, and writes to the mount while it is stopped.
 APP = f"""
@@ -400,6 +401,45 @@ def minority(box: Container) -> None:
     follow_advice(host, "app.service", "srv-app.mount", "srv-habit.mount")
 
 
+def client(box: Container) -> None:
+    """a client that boots before its cluster, by fstab and by the unit; its services start with the member"""
+    member = "/mnt/member"
+    printed = box.sh(f"""
+        aspen install-system
+        aspen init demo {member} --state-dir /srv/member --listen 127.0.0.1:7421 -o unseal=/root/unseal.key
+        export ASPEN_STATE_DIR=/srv/member
+        aspen secrets init --output /root/shares
+        aspen secrets opener add box /root/unseal.key
+        aspen secrets put secret/app/db user=app password=hunter2
+        install -d -o www-data {member}/files/app
+        aspen export create app files/app secrets/secret/app:ro --user www-data
+    """)
+    attach = re.findall(r"echo aspenclient1-\S+ \| aspen attach", printed)[0]
+    printed = box.sh(f"{attach} /mnt/aspen -o uid=www-data,gid=www-data")
+    line = printed.partition("for /etc/fstab: ")[2].splitlines()[0]
+    box.write("/etc/systemd/system/app.service", APP.format(dependency="RequiresMountsFor=/mnt/aspen"))
+    box.sh("systemctl enable app")
+
+    def check_waits() -> None:
+        box.power_off()
+        box.power_on()
+        box.wait_until("systemctl is-active systemd-user-sessions && [ ! -e /run/nologin ]")
+        time.sleep(CLIENT_WAITS_S)
+        assert "keeps trying" in box.sh("! aspen status", during_boot=True)
+        box.sh(f"mount -t aspen -o state_dir=/srv/member demo {member}", during_boot=True)
+        box.sh("mountpoint /srv/app; mountpoint /srv/habit")
+        assert box.sh("cat /run/app/password") == "hunter2"
+        box.sh("systemctl stop /mnt/aspen")  # nothing orders it before the member's mount
+
+    box.write("/etc/fstab", f"{line}\n{BINDS}")
+    check_waits()
+    options = line.split()[3].partition(",bg")[0]
+    box.write("/etc/fstab", BINDS)
+    box.write(CONFIGURATION, f"ASPEN_SPEC=demo\nASPEN_OPTIONS={options}\n")
+    box.sh(f"systemctl enable {UNIT}")
+    check_waits()
+
+
 def disasters(box: Container) -> None:
     """the procedures of docs/troubleshooting.md for a host, a majority, everything and the shares lost"""
     host = with_unit(box)
@@ -475,7 +515,7 @@ STEPS: dict[str, Callable[[Container], None]] = {
     step.__name__: step
     for step in (
         *(unit, binds, options, takeover, confined, watchdog, mistakes),
-        *(habits, late_unit, fstab, minority, disasters, full_disk),
+        *(habits, late_unit, fstab, minority, client, disasters, full_disk),
     )
 }
 
