@@ -144,7 +144,7 @@ def test_status_tells_a_stopped_daemon_from_a_silent_one(tmp_path: Path) -> None
 def test_status_reports_a_hung_mount_and_a_nearly_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mounts, "probe", lambda _: mounts.MountState.HUNG)
+    monkeypatch.setattr(mounts, "probe", lambda _, timeout_s: mounts.MountState.HUNG)
     replace_os(monkeypatch, disk, statvfs=lambda _: SimpleNamespace(f_bavail=1, f_blocks=999, f_frsize=512))
     hung, full = status._seen_from_outside(StateDirectory(tmp_path), {"mountpoint": "/m"})
     assert "umount -l /m" in hung.advice
