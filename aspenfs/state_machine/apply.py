@@ -48,7 +48,7 @@ def evaluate(state: State, index: int, command: Command) -> Outcome:
         if kind == commands.LEASE_REVOKE:
             lease = leases.require(state, *body)
             _, effects = leases.advanced(state, index, time_ns)
-            return _end(state, index, [lease], effects, by)
+            return _end(state, index, [lease], effects, by, time_ns)
         if kind == commands.LEASE_EXPIRE:
             return _expire(state, index, time_ns, body, by)
         if kind == commands.COMPACT:
@@ -124,13 +124,15 @@ def _expire(state: State, index: int, time_ns: int, candidates: tuple[int, ...],
     now, effects = leases.advanced(state, index, time_ns)
     current = [leases.find(state, lease) for lease in dict.fromkeys(candidates)]
     due = [lease for lease in current if lease is not None and lease.deadline_ns <= now]
-    return _end(state, index, due, effects, by)._replace(result=len(due))
+    return _end(state, index, due, effects, by, time_ns)._replace(result=len(due))
 
 
-def _end(state: State, index: int, ended: list[Lease], effects: list[Effect], by: bytes) -> Outcome:
+def _end(
+    state: State, index: int, ended: list[Lease], effects: list[Effect], by: bytes, time_ns: int
+) -> Outcome:
     """Returns the outcome of removing the leases and all keys attached to them."""
     to_delete = [key for lease in ended for key in leases.attached(state, lease.lease)]
-    removed = txn.removal(state, index, to_delete, None, by)
+    removed = txn.removal(state, index, to_delete, None, by, time_ns)
     # An effect is a key and its new record. With None it deletes the lease's row.
     gone: list[Effect] = [(leases.written(index, lease)[0], None) for lease in ended]
     return Outcome(None, [*removed.effects, *gone, *effects], removed.events)

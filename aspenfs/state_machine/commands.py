@@ -431,7 +431,12 @@ def _check_operation(operation: Operation) -> None:
         _, start, end, limit = operation
         _check_bounds(start, end)
         check_natural(limit)
-    elif type(code) is int and code > types.UPDATE:
+    elif code == types.TOUCH:
+        _, folder, mtime_ns = operation
+        _check_bounds(folder, b"")
+        if mtime_ns is not None:
+            _int64(mtime_ns)
+    elif type(code) is int and code > types.TOUCH:
         raise _Newer(f"operation {code}")
     else:
         raise errors.InvalidArgument(f"invalid operation {code!r}")

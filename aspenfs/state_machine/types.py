@@ -88,7 +88,7 @@ def compare_field(key: bytes, offset: int, operator: int, number: int) -> Compar
 
 
 # --- operations ---
-PUT, DELETE, DELETE_RANGE, MERGE, GET, RANGE, UPDATE = range(1, 8)
+PUT, DELETE, DELETE_RANGE, MERGE, GET, RANGE, UPDATE, TOUCH = range(1, 9)
 Operation = tuple[Any, ...]
 
 # edits of a MERGE, evaluated at apply in the order given
@@ -127,6 +127,14 @@ def get(key: bytes) -> Operation:
 def range_(start: bytes, end: bytes, limit: int = 0) -> Operation:
     """Reads the keys in [start, end), at most `limit` of them unless that is 0."""
     return (RANGE, start, end, limit)
+
+
+def touch(folder: bytes, mtime_ns: int | None = None) -> Operation:
+    """Advances the time of the folder with this prefix, or sets it to `mtime_ns`, if the folder exists.
+
+    It needs feature level 12 (`folder_times.py`).
+    """
+    return (TOUCH, folder, mtime_ns)
 
 
 def patch(offset: int, data: bytes) -> Edit:

@@ -41,6 +41,21 @@ class KeysReader:
                 return node
 
 
+class _PastSpace(KeySpace):
+    """The keys of a snapshot, which has no rows with the times of folders."""
+
+    def __init__(self, rows: AsOf, live: KeySpace, time_ns: int) -> None:
+        super().__init__(rows.as_store, live.clock, live.uid, live.gid)
+        self._time_ns = time_ns
+
+    def stores_times(self, inode: DirectoryInode) -> bool:
+        return False
+
+    def unstored_time_ns(self, inode: DirectoryInode, first_row: Record | None = None) -> int:
+        """Returns the mtime of a directory's first row, or else the time of the snapshot."""
+        return self._time_ns if first_row is None else attributes.times(first_row)[1]
+
+
 class OldKeys(KeysReader):
     """The `Part` for kv/. A node's key is that of its row; for a directory, that which its marker would have.
     `rows` must pause, and `time_ns` is the snapshot's time.
@@ -49,8 +64,7 @@ class OldKeys(KeysReader):
     def __init__(
         self, rows: AsOf, live: KeySpace, time_ns: int, pause: Callable[[], Awaitable[None]]
     ) -> None:
-        super().__init__(KeySpace(rows.as_store, live.clock, live.uid, live.gid), pause)
-        self.space.started_ns = time_ns
+        super().__init__(_PastSpace(rows, live, time_ns), pause)
 
     async def root(self) -> Node:
         return await self.node(MARKERS)

@@ -1,11 +1,13 @@
-"""Reads and changes the modes of directories of kv/ by their prefixes, for secrets/keys/."""
+"""Gives secrets/keys/ the modes and times of the directories of kv/, by their prefixes."""
 
 from aspenfs import errors
 from aspenfs.features.kv.tree.attributes import CTIME, MTIME
+from aspenfs.features.kv.tree.inodes import DirectoryInode
 from aspenfs.features.kv.tree.key_space import MARKERS
 from aspenfs.features.kv.tree.mode_age import new_mode
 from aspenfs.features.kv.tree.namespace import removing
 from aspenfs.features.kv.tree.rights import KeyRights
+from aspenfs.state_machine.folder_times import FolderTime
 from aspenfs.state_machine.types import EQUAL, Attributes, Record, compare_mod_revision, delete, update
 
 
@@ -16,6 +18,18 @@ class FolderModes:
         self.marker = rights.space.marker
         self.is_guarded = rights.is_guarded
         self.is_public = rights.is_public
+
+    def times(self, prefix: bytes) -> FolderTime | None:
+        """Returns the times of a directory, or None if kv/ lacks it or does not store its changes."""
+        directory = DirectoryInode(0, prefix, 0)
+        if not (self._space.stores_times(directory) and self._space.is_stored(prefix)):
+            return None
+        attr = self._space.directory_attr(directory)
+        return FolderTime(attr.mtime_ns, attr.ctime_ns)
+
+    def version(self, prefix: bytes) -> int:
+        """Returns a number that changes with the names of a directory that has no `times`."""
+        return self._space.changes if self._space.is_stored(prefix) else 0
 
     async def change(self, prefix: bytes, seen: Record | None, attributes: Attributes) -> None:
         """Merges attributes into a directory's marker. Raises Conflict unless that is still `seen`."""

@@ -53,7 +53,7 @@ class KvScope:
         """Returns the attributes of an exported prefix without keys."""
         space = self._space
         mode, uid, gid = directory_ownership({}, space.uid, space.gid)
-        time_ns = space.directory(ino).changed_ns or space.started_ns
+        time_ns = space.unstored_time_ns(space.directory(ino))
         return Attr(ino, mode, 1, uid, gid, 0, 0, 0, time_ns, time_ns, time_ns)
 
     async def make_if_empty(self, path: ExportedPath, ino: int) -> None:

@@ -12,6 +12,7 @@ from aspenfs.access.core.request import ExactPath, SecretsOperation
 from aspenfs.access.core.router import Authorizer
 from aspenfs.features.secrets.core import key_modes
 from aspenfs.features.secrets.tree.key_names import as_text
+from aspenfs.state_machine.folder_times import FolderTime
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.symlinks import MODE
 from aspenfs.state_machine.types import Attributes, Record
@@ -21,6 +22,10 @@ class FolderModes(Protocol):
     """The directories of kv/, by their prefixes. A marker is the row with a directory's mode and owner."""
 
     def marker(self, prefix: bytes) -> Record | None: ...
+
+    def times(self, prefix: bytes) -> FolderTime | None: ...
+
+    def version(self, prefix: bytes) -> int: ...
 
     def is_guarded(self, prefix: bytes) -> bool: ...
 

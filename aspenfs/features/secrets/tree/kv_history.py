@@ -20,10 +20,12 @@ from aspenfs.features.secrets.tree.engine_view import (
     NamePager,
     ViewContext,
     ViewStat,
+    dated,
     directory,
     value_file,
 )
 from aspenfs.features.secrets.tree.request_files import SubmissionFile
+from aspenfs.state_machine.folder_times import FolderTime
 from aspenfs.unfinished_text import decode_start, is_settled_json
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.tree import OpenFile
@@ -59,7 +61,8 @@ class _HistoryView(EngineView):
     def directory(self, who: Authorizer, path: str) -> ViewStat:
         if path and not who.may_reach(self.listed_at(path)):
             raise errors.NotFound(path)
-        return directory(listed=who.may(SecretsOperation.LIST, self.listed_at(path)))
+        found = directory(listed=who.may(SecretsOperation.LIST, self.listed_at(path)))
+        return dated(found, self.versions.directories.times(path))
 
     def names_in(self, path: str, after: str, limit: int) -> tuple[Sequence[str], str | None]:
         below = f"{path}/" if path else ""
@@ -88,7 +91,11 @@ class VersionsView(_HistoryView):
                     raise who.hide(data)
                 size = self.versions.size(secret, int(number))
                 return value_file(size, version.created_ns, reads=reads, writes=False)
-        if self.is_directory(path) or await self.versions.metadata(path) is not None:
+        if (metadata := await self.versions.metadata(path) if path else None) is not None:
+            found = self.directory(who, path)
+            changed_ns = max(found.time_ns, metadata.updated_ns)  # the versions are among its names
+            return dated(found, FolderTime(changed_ns, changed_ns))
+        if self.is_directory(path):
             return self.directory(who, path)
         raise errors.NotFound(path)
 

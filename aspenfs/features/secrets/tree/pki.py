@@ -236,7 +236,7 @@ class PkiView(EngineView):
         )
         return (owned_by(self._core, who.identity, issued) if self._core else issued).packed()
 
-    async def touch(self, who: Authorizer, path: str) -> None:
+    async def touch(self, who: Authorizer, path: str, mtime_ns: int) -> None:
         match path.split("/"):
             case ["roles", role, name] if name != REQUESTS:
                 await retry_on_conflict(

@@ -6,6 +6,7 @@ kv/. `core/key_modes.py` has the rules for that. A *path* is a file's name here,
 """
 
 import os
+import stat
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -27,8 +28,10 @@ from aspenfs.features.secrets.tree.engine_view import (
     NamePager,
     ViewContext,
     ViewStat,
+    dated,
     fixed_names,
     folder,
+    may_set_time,
     truncate_flags,
     value_file,
 )
@@ -43,9 +46,10 @@ from aspenfs.features.secrets.tree.key_names import (
 from aspenfs.features.secrets.tree.writers import SecretWriter, Writing, WrittenView, truncate
 from aspenfs.state_machine.attribution import BY, PERMISSIONS_BY
 from aspenfs.state_machine.endings import CONTINUES, DISPLACES, LEAVES
+from aspenfs.state_machine.keys import KEYS
 from aspenfs.state_machine.retry import Retry
 from aspenfs.state_machine.swap_files import SWAP, swap_mark
-from aspenfs.state_machine.types import Attributes, Compare, Record
+from aspenfs.state_machine.types import Attributes, Compare, Record, touch
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.rename_flags import RENAME_NOREPLACE
 from aspenfs.vfs.tree import OpenFile
@@ -127,7 +131,7 @@ class PlainKeysView(EngineView, WrittenView):
         if prefix is not None and (is_directory(self.keys, prefix) or self._is_emptied(path)):
             if path and not who.may_reach(self._listing_path(prefix)[:-1]):
                 raise errors.NotFound(path)
-            folder_stat = folder(who, self._listing_path(prefix), self._listing_path(prefix))
+            folder_stat = await self._folder_stat(who, path, prefix)
             return folder_stat._replace(mode=folder_stat.mode | key_folders.shown_bits(self._folders, prefix))
         if raw is None:
             raise errors.NotFound(path)
@@ -148,6 +152,35 @@ class PlainKeysView(EngineView, WrittenView):
         return file_stat._replace(
             mode=file_stat.mode | self._shown_bits(raw, record), version=record.mod_revision
         )
+
+    async def _folder_stat(self, who: Authorizer, path: str, prefix: bytes) -> ViewStat:
+        """Returns the attributes of a directory, with a time or a version that follows the names it shows."""
+        listing = self._listing_path(prefix)
+        found = folder(who, listing, listing)
+        if found.is_way:
+            shown = set[str]()
+            for name in who.subject.acl.named_in(listing):
+                with suppress(errors.NotFound, errors.NameTooLong):
+                    await self.find(who, f"{path}/{name}".lstrip("/"))
+                    shown.add(name)
+            return found._replace(version=hash(frozenset(shown)))
+        if not found.mode & stat.S_IRUSR:
+            return found
+        if (times := self._folders.times(prefix)) is None:
+            return found._replace(version=self._folders.version(prefix))
+        # The empty directories in it are not in kv/, and have their own rows.
+        own_times = self._stored.times(_row_path(path)) if not path or self._is_stored(path) else None
+        return dated(found, own_times if own_times and own_times.ctime_ns > times.ctime_ns else times)
+
+    async def touch(self, who: Authorizer, path: str, mtime_ns: int) -> None:
+        prefix = target_of(path).directory
+        if (
+            prefix is not None
+            and self._folders.times(prefix)
+            and may_set_time(who, self._listing_path(prefix))
+        ):
+            with who.record(SecretsOperation.UPDATE, self._listing_path(prefix)):
+                await self._stored.commit_touch(touch(KEYS + prefix, mtime_ns))
 
     def _shown_bits(self, key: bytes, record: Record) -> int:
         """Returns the bits of a key's mode in kv/ that policies do not replace.

@@ -4,6 +4,7 @@ For `.env/team/kv/app`, `Views.at` returns the view of environment files for the
 `Authorizer`, and the name `app`. In a client's tree, every caller has the client's token.
 """
 
+import stat
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, TypeVar
 
@@ -12,6 +13,7 @@ from aspenfs.access.core.policies.policy import Acl
 from aspenfs.access.core.request import JSON, SecretsOperation, SecretsResponse
 from aspenfs.access.core.revision_cache import RevisionCache
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials, anonymous_identity
+from aspenfs.access.core.storage import EngineStorage
 from aspenfs.access.core.tokens.token_rows import UNKNOWN_TOKEN
 from aspenfs.errors import Reason
 from aspenfs.features.secrets.core.kv.mount_options import kind_of
@@ -82,6 +84,7 @@ class Views:
         self._groups = {group for group, _ in makes if group}
         # The views, by group and by the storage, path and type of their mount, until the node is sealed.
         self._areas: dict[tuple[str, ...], EngineView] = {}
+        self._storages: dict[EngineView, EngineStorage] = {}  # of the same views
         self._routes: RevisionCache[str, tuple[EngineView, str]] = RevisionCache(core.rules)
 
     def limit_to_fields(self, paths: Iterable[str]) -> None:
@@ -146,6 +149,7 @@ class Views:
         if not self.core.seal.is_open:
             self._routes.clear()
             self._areas.clear()  # with engines that may have keys
+            self._storages.clear()
             raise errors.Sealed
         known = self._routes.get(path)
         revision = self.core.store.revision
@@ -184,6 +188,7 @@ class Views:
                 context = context._replace(fence=self._locks.fence, moving_number=self._locks.moving_number)
             area = self.makes[group, kind](context)
             self._areas[key] = area
+            self._storages[area] = context.storage
         return self._routes.keep(path, (area, below), revision)
 
     def _is_taken(self, group: str) -> bool:
@@ -213,14 +218,27 @@ class Views:
 
     async def find(self, place: UserPath, pid: int = 0) -> ViewStat:
         if not place.path:
-            return directory(listed=True)._replace(is_cacheable=True)
+            return self._above_mounts()._replace(is_cacheable=True)
         try:
             area, who, below = await self.at(place, pid)
         except errors.NotFound:
             if self.is_above_mounts(place.path) and not self.has_only_fields(place.path):
-                return directory(listed=True)
+                return self._above_mounts()
             raise
-        return await area.find(who, below)
+        return await self.find_in(area, who, below)
+
+    def _above_mounts(self) -> ViewStat:
+        """Returns the attributes of a directory whose names come from the table of mounts."""
+        version = self.core.opened().mounts.revision if self.core.seal.is_open else -1
+        return directory(listed=True)._replace(version=version)
+
+    async def find_in(self, area: EngineView, who: Authorizer, path: str) -> ViewStat:
+        """Calls `EngineView.find`. A listed directory without a stored time follows its engine's rows."""
+        found = await area.find(who, path)
+        is_listed = stat.S_ISDIR(found.mode) and found.mode & stat.S_IRUSR and not found.is_way
+        if is_listed and not found.time_ns and area in self._storages:
+            return found._replace(version=found.version + self._storages[area].revision)
+        return found
 
     async def value_at(self, path: str) -> tuple[EngineView, str, str]:
         """Returns the view of the value that a file shows, its name there, and its path below secrets/."""

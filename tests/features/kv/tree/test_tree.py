@@ -221,11 +221,11 @@ def test_overwrite_stamps_the_time_and_keeps_everything_else() -> None:
     run(test)
 
 
-def test_directory_without_marker_has_the_time_of_what_is_in_it_and_can_be_changed() -> None:
+def test_directory_without_marker_has_the_default_mode_and_can_be_changed() -> None:
     async def test(kv: KVSetup) -> None:
         await kv.store.txn([], [put(b"k/d/f", b"", 0, attributes.stamp(123) | {"ctime": 123})])
         attr = await kv.mounted.stat(b"d")
-        assert (attr.mode, attr.mtime_ns, attr.uid) == (stat.S_IFDIR | 0o755, 123, 1000)
+        assert (attr.mode, attr.uid) == (stat.S_IFDIR | 0o755, 1000)
         assert stat.S_IMODE((await kv.mounted.set(b"d", SetAttr(mode=0o700))).mode) == 0o700
         assert kv.store.get(b"d/d/") is not None
 

@@ -32,12 +32,12 @@ class Late(SealedStorage):
         self._first: Callable[[], Awaitable[object]] | None = first
 
     async def commit(
-        self, changes: Mapping[str, bytes | None], expected: Mapping[str, int] | None = None
+        self, changes: Mapping[str, bytes | None], expected: Mapping[str, int] | None = None, **more
     ) -> int:
         first, self._first = self._first, None
         if first is not None:
             await first()
-        return await super().commit(changes, expected)
+        return await super().commit(changes, expected, **more)
 
 
 def test_two_new_mounts_at_once_are_both_there() -> None:

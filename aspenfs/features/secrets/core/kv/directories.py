@@ -1,6 +1,7 @@
 """The directories that mkdir(2) has made in an engine, which all hosts see. Vault's API shows none of them.
 
     o/<path>/   who has made it, as one of `CallerIdentity.marks`, until rmdir(2)
+    t           an empty row, which is written with a directory's time: caches follow only the sealed rows
     r/<path>    an empty row after any rmdir(2), if deleted secrets below the path keep their history
 
 The second row hides the directory that this history would imply. Without it, a lock directory that has held
@@ -15,9 +16,12 @@ from aspenfs.access.core.request import CallerIdentity
 from aspenfs.access.core.storage import EngineStorage
 from aspenfs.features.secrets.core.kv.rows import METADATA
 from aspenfs.state_machine import slots
+from aspenfs.state_machine.folder_times import FolderTime
+from aspenfs.state_machine.types import Operation
 
 _MADE: Final = "o/"
 _REMOVED: Final = "r/"
+_TOUCHED: Final = "t"
 _UNNAMED: Final = ("name:", "name:token")  # the holder of every token that has no name
 
 
@@ -38,6 +42,21 @@ class StoredDirectories:
     def is_removed(self, path: str) -> bool:
         return self._storage.stat(_REMOVED + path) is not None
 
+    def times(self, path: str) -> FolderTime | None:
+        """Returns a directory's times, or None if it has no row, or the feature level records none."""
+        has_rows = not path or self.has(path) or self._storage.names(_folder(path), limit=1)
+        return self._storage.folder_time(_folder(path)) if has_rows else None
+
+    def touch(self, path: str, mtime_ns: int | None = None) -> Operation:
+        return self._storage.touch(_folder(path), mtime_ns)
+
+    def touch_parent(self, path: str) -> Operation:
+        return self.touch(path.rpartition("/")[0])
+
+    async def commit_touch(self, touch: Operation) -> None:
+        """Changes only the time of a directory."""
+        await self._storage.commit({_TOUCHED: b""}, touches=[touch])
+
     async def is_made_by(self, path: str, who: CallerIdentity) -> bool:
         entry = await self._storage.get(f"{_MADE}{path}/")
         return entry is not None and entry.value == _holder(who)
@@ -47,7 +66,9 @@ class StoredDirectories:
         row = f"{_MADE}{path}/"
         try:
             with slots.completing():
-                await self._storage.commit({row: _holder(who), _REMOVED + path: None}, {row: 0})
+                changes = {row: _holder(who), _REMOVED + path: None}
+                touches = self.touch(path), self.touch_parent(path)  # deleted secrets may be below it
+                await self._storage.commit(changes, {row: 0}, touches=touches)
         except errors.Conflict:
             raise errors.AlreadyExists(path) from None
 
@@ -66,7 +87,9 @@ class StoredDirectories:
             try:
                 with slots.completing():
                     changes = {row: None, _REMOVED + path: b"" if has_history else None}
-                    await self._storage.commit(changes, {row: entry.revision})
+                    await self._storage.commit(
+                        changes, {row: entry.revision}, touches=[self.touch_parent(path)]
+                    )
                 return
             except errors.Conflict:
                 continue
@@ -75,7 +98,7 @@ class StoredDirectories:
     async def hide(self, path: str) -> None:
         """Removes a directory that only deleted secrets imply."""
         with slots.completing():
-            await self._storage.commit({_REMOVED + path: b""})
+            await self._storage.commit({_REMOVED + path: b""}, touches=[self.touch_parent(path)])
 
     def without_history(self, secret: str) -> dict[str, None]:
         """Returns the changes that go with the permanent removal of a secret, so that no name is left."""
@@ -86,6 +109,11 @@ class StoredDirectories:
             if self.is_removed(path) and not any(islice(self._storage.walk(f"{METADATA}{path}/"), 1, 2)):
                 changes[_REMOVED + path] = None
         return changes
+
+
+def _folder(path: str) -> str:
+    """Returns the prefix of the rows of a directory's secrets."""
+    return f"{METADATA}{path}/" if path else METADATA
 
 
 def _holder(who: CallerIdentity) -> bytes:

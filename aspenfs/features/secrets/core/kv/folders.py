@@ -5,16 +5,12 @@ list a folder still sees their *way* through it: the names that their own rules 
 """
 
 from contextlib import suppress
-from typing import Final
 
 from aspenfs import errors
 from aspenfs.access.core.decision import Subject, decide
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.features.secrets.core.kv.rows import METADATA
 from aspenfs.features.secrets.core.kv.versions import VersionStore
-from aspenfs.lru import Lru
-
-_SEARCHES_MAX: Final = 1_000  # folders for which the result of the last search is kept
 
 
 class KvFolders:
@@ -23,15 +19,9 @@ class KvFolders:
     def __init__(self, versions: VersionStore, data: str) -> None:
         self._versions = versions
         self._data = data
-        # These map a folder to the result of its last search: a live secret below it, and a revision at which
-        # it had none. Without them, each lookup would decrypt the metadata of all its deleted secrets.
-        self._live_secrets = Lru[str, str](_SEARCHES_MAX)
-        self._all_deleted_at = Lru[str, int](_SEARCHES_MAX)
 
     async def is_live(self, secret: str) -> bool:
-        metadata = await self._versions.metadata(secret)
-        newest = metadata.versions.get(metadata.current) if metadata is not None else None
-        return newest is not None and newest.is_readable(self._versions.clock.time_ns())
+        return await self._versions.live.has(secret)
 
     def has_below(self, path: str) -> bool:
         """Whether a folder has secrets, deleted or not."""
@@ -39,23 +29,7 @@ class KvFolders:
 
     async def has_live_below(self, path: str) -> bool:
         """Whether a folder has a secret that is not deleted."""
-        last_found = self._live_secrets.get(path)
-        if last_found is not None and await self.is_live(last_found):
-            return True
-        storage = self._versions.storage
-        revision = storage.revision
-        all_deleted_at = self._all_deleted_at.get(path) or 0
-        if all_deleted_at == revision:
-            return False
-        for rows in storage.changed_since(f"{METADATA}{path}/", all_deleted_at):
-            secrets = [row.removeprefix(METADATA) for row in rows]
-            await self._versions.load("", secrets)
-            for secret in secrets:
-                if await self.is_live(secret):
-                    self._live_secrets.keep(path, secret)
-                    return True
-        self._all_deleted_at.keep(path, revision)
-        return False
+        return await self._versions.live.any_below(path)
 
     def _may_use(self, subject: Subject, mount: str, secret: str) -> bool:
         path = f"{mount}/{self._data}{secret}"
