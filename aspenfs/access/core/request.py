@@ -149,8 +149,8 @@ class SecretsRequest:
 
     `path` is relative to the engine's mount and has no '/' at its ends, except that a LIST may end with one.
     `data` is the JSON body, or the query if there is no body. A body that is not JSON, such as an OCSP
-    request, is `{"body": bytes}`. `may_read` returns whether the caller of a read may also read another path
-    of the same mount.
+    request, is `{"body": bytes}`. `may_read` returns whether the caller of a read may also read another
+    path, in a spelling of `from_root`.
     """
 
     operation: SecretsOperation
@@ -228,3 +228,8 @@ class KeepsUp(Protocol):
 
 class ExactPath(str):
     """A request's path whose slashes and dots are part of a name, as in a key of `kv/`. It is not cleaned."""
+
+
+def from_root(mount: str, path: str) -> str:
+    """Returns the whole API path for a path below `mount`, or for one that begins with a slash."""
+    return path[1:] if path.startswith("/") else f"{mount}/{path}"

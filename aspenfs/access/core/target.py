@@ -20,6 +20,7 @@ from aspenfs.access.core.request import (
     SecretsOperation,
     SecretsRequest,
     SecretsResponse,
+    from_root,
 )
 from aspenfs.access.core.schema import Handler, no_route
 from aspenfs.errors import Reason
@@ -136,7 +137,7 @@ class RequestTarget:
         """Passes a read to `handle`, and lets the engine check the caller's right to its other paths."""
 
         def may_read(path: str) -> bool:
-            return decide(subject, SecretsOperation.READ, f"{self.mount.path}/{path}").is_allowed
+            return decide(subject, SecretsOperation.READ, from_root(self.mount.path, path)).is_allowed
 
         return await self.handle(SecretsOperation.READ, data, subject.identity, may_read=may_read)
 

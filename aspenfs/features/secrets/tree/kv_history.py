@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Final
 
 from aspenfs import errors
-from aspenfs.access.core.request import SecretsOperation, SecretsRequest, SecretsResponse
+from aspenfs.access.core.request import SecretsOperation, SecretsRequest, SecretsResponse, from_root
 from aspenfs.access.core.router import Authorizer
 from aspenfs.features.secrets.core.kv.engine import METADATA_FIELDS, KvEngine, check_metadata
 from aspenfs.features.secrets.core.kv.rows import METADATA, SecretValue
@@ -100,8 +100,8 @@ class VersionsView(_HistoryView):
         raise errors.NotFound(path)
 
     async def _is_withheld(self, who: Authorizer, secret: str, number: int) -> bool:
-        def may_read(name: str) -> bool:
-            return who.may(SecretsOperation.READ, f"{self.mount}/data/{name}")
+        def may_read(path: str) -> bool:
+            return who.may(SecretsOperation.READ, from_root(self.mount, path))
 
         return await self.versions.is_withheld(secret, number, may_read)
 

@@ -9,7 +9,7 @@ import trio
 
 from aspenfs import errors
 from aspenfs.access.core.decision import decide
-from aspenfs.access.core.request import JSON, ExactPath, SecretsEngine, SecretsOperation
+from aspenfs.access.core.request import JSON, ExactPath, SecretsEngine, SecretsOperation, from_root
 from aspenfs.access.core.router import Authorizer
 from aspenfs.access.core.writers import token_writer
 from aspenfs.control.key_record import describe_key
@@ -66,8 +66,8 @@ class SecretPlace:
     async def may_read_version(self, number: int) -> bool:
         """Whether the visitor may read a version, or for 0 the newest one."""
 
-        def may_read(name: str) -> bool:
-            return self.who.may(SecretsOperation.READ, self.path(name))
+        def may_read(path: str) -> bool:
+            return self.who.may(SecretsOperation.READ, from_root(self.mount, path))
 
         if not self.may(SecretsOperation.READ, data={"version": number} if number else {}):
             return False

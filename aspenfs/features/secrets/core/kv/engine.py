@@ -168,7 +168,7 @@ class KvEngine(FolderEngine):
         may_read = request.may_read
         if not number or may_read is None:  # the newest version, or a read by the daemon itself
             return
-        if await self.versions.is_withheld(path, number, lambda name: may_read(f"data/{name}")):
+        if await self.versions.is_withheld(path, number, may_read):
             raise errors.AccessDenied(
                 f"permission denied: the secret was moved after version {number}, "
                 "which therefore also needs the right to read it under its new name"

@@ -6,6 +6,7 @@ are a and c. So a later move must find the secrets whose values have arrived und
     g/<path>   maps each present name of a moved value to the last version from before that move, as JSON
     h/<path>   the secrets whose row g/ names this one, as JSON
 
+A name in another engine is a slash and the whole API path, as in /prod/data/db. It follows no later move.
 Older releases ignore both rows.
 """
 
@@ -17,6 +18,7 @@ from aspenfs.access.core.storage import EngineStorage, GuardedChanges
 
 DESTINATIONS: Final = "g/"
 ORIGINS: Final = "h/"
+OTHER_ENGINE: Final = "/"
 _ORIGINS_MAX: Final = 16  # of one secret, since its next move rewrites a row for each; the oldest drop out
 
 
@@ -25,10 +27,11 @@ class Moves:
         self._storage = storage
 
     async def allows(self, path: str, number: int, may_read: Callable[[str], bool]) -> bool:
-        """Whether `may_read` holds for each name that the secret has moved to after version `number`."""
+        """Whether `may_read` holds for the API path of each place of the secret after version `number`."""
         entry = await self._storage.get(DESTINATIONS + path)
         destinations = json.loads(entry.value) if entry else {}
-        return all(may_read(name) for name, last in destinations.items() if number <= last)
+        names = (name for name, last in destinations.items() if number <= last)
+        return all(may_read(name if name.startswith(OTHER_ENGINE) else f"data/{name}") for name in names)
 
     async def record(self, source: str, target: str, remaining: range) -> GuardedChanges:
         """Returns the changes that go with a move. `remaining` spans the versions that stay at `source`."""
@@ -43,7 +46,8 @@ class Moves:
             destinations = await rows.get(DESTINATIONS + source, {})
             still_needed = {name: last for name, last in destinations.items() if last in remaining}
             rows.put(DESTINATIONS + source, still_needed | {target: remaining[-1]})
-        if arriving := [*origins, source] if remaining else origins:
+        arriving = [*origins, source] if remaining else origins
+        if arriving and not target.startswith(OTHER_ENGINE):
             all_origins = dict.fromkeys([*await rows.get(ORIGINS + target, []), *arriving])
             rows.put(ORIGINS + target, list(all_origins)[-_ORIGINS_MAX:])
         return rows.changes, rows.expected
