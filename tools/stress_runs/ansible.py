@@ -161,7 +161,7 @@ def rebuilt_host(site: Site) -> None:
     site.hosts["b"].sh("aspen member remove a")
     site.play(refusal="mountpoint")
     site.hosts["a"].sh(MOUNT_SHARE)
-    assert site.play() == 1
+    assert site.play() == 2  # its schedule of archives, and its login at the bucket
     site.check_cluster()
     assert site.hosts["a"].sh("cat /mnt/aspen/kv/before") == "kept"
 

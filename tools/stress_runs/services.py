@@ -286,7 +286,7 @@ class Mishaps:
             )
 
     def typo(self) -> None:
-        self.store("db", "three", ",}")
+        self.store("db", "three", ",")  # a text that could still be completed is stored
         self.box.sh(
             "cd /mnt/b/kv/web; install -m 600 nginx.conf notes; sed -i.bak s/^events/event/ nginx.conf"
         )
