@@ -2,6 +2,7 @@
 
 import pytest
 
+from aspenfs import errors
 from aspenfs.access.core.maintenance import SecretsMaintenance
 from aspenfs.state_machine import levels
 from aspenfs.vfs.tree import SetAttr
@@ -54,6 +55,18 @@ def test_a_removed_directory_comes_and_goes_with_its_only_live_secret():
         assert not await moved(root, ["secret"], root.write("secret/app/second"))
         assert not await moved(root, ["secret"], root.api("delete", "secret/data/app/db"))
         assert await moved(root, ["secret"], root.api("delete", "secret/data/app/second"))
+
+    as_root(main)
+
+
+def test_a_move_to_another_engine_moves_the_time_of_the_former_directory():
+    async def main(root):
+        await prepare(root, "secret")
+        await root.write("secret/app/db", b"second")  # its first version keeps the name's rows
+        with pytest.raises(errors.CrossTree):
+            await root.rename("secret/app/db", "old/db")
+        await root.write("old/db", b"second")
+        assert await moved(root, ["secret/app"], root.unlink("secret/app/db"))
 
     as_root(main)
 
