@@ -51,6 +51,9 @@ class _PastSpace(KeySpace):
     def stores_times(self, inode: DirectoryInode) -> bool:
         return False
 
+    def shows_marker_time(self, inode: DirectoryInode) -> bool:
+        return True
+
     def unstored_time_ns(self, inode: DirectoryInode, first_row: Record | None = None) -> int:
         """Returns the mtime of a directory's first row, or else the time of the snapshot."""
         return self._time_ns if first_row is None else attributes.times(first_row)[1]

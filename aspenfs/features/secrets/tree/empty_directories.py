@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from aspenfs import errors
-from aspenfs.state_machine.levels import SECRET_DIRECTORIES
+from aspenfs.state_machine.levels import FOLDER_TIMES, SECRET_DIRECTORIES
 from aspenfs.state_machine.store import Store
 
 EMPTY_MAX: Final = 10_000  # directories, until the next mount
@@ -21,6 +21,13 @@ async def stores_directories(store: Store) -> bool:
     if store.is_only_member:
         await store.require_level(SECRET_DIRECTORIES)
     return store.level >= SECRET_DIRECTORIES
+
+
+async def stores_times(store: Store) -> bool:
+    """Returns whether a directory's time can be set. A single node rises to the level for that."""
+    if store.is_only_member:
+        await store.require_level(FOLDER_TIMES)
+    return store.level >= FOLDER_TIMES
 
 
 class EmptyDirectories:

@@ -21,7 +21,7 @@ from aspenfs.features.secrets.core.kv.directories import StoredDirectories
 from aspenfs.features.secrets.core.kv.rows import RAW, SecretValue, Source
 from aspenfs.features.secrets.core.plain_keys import PlainKeys
 from aspenfs.features.secrets.tree import key_folders
-from aspenfs.features.secrets.tree.empty_directories import stores_directories
+from aspenfs.features.secrets.tree.empty_directories import stores_directories, stores_times
 from aspenfs.features.secrets.tree.engine_view import (
     VALUE_NAME,
     EngineView,
@@ -174,11 +174,9 @@ class PlainKeysView(EngineView, WrittenView):
 
     async def touch(self, who: Authorizer, path: str, mtime_ns: int) -> None:
         prefix = target_of(path).directory
-        if (
-            prefix is not None
-            and self._folders.times(prefix)
-            and may_set_time(who, self._listing_path(prefix))
-        ):
+        if prefix is None or self._core is None or not may_set_time(who, self._listing_path(prefix)):
+            return
+        if await stores_times(self._core.store) and self._folders.times(prefix):
             with who.record(SecretsOperation.UPDATE, self._listing_path(prefix)):
                 await self._stored.commit_touch(touch(KEYS + prefix, mtime_ns))
 

@@ -122,3 +122,16 @@ def test_below_level_12_a_time_follows_its_engine_and_no_token(mount):
         assert root.api.store.range(b"e/", b"e0") == []
 
     as_root(main)
+
+
+@each_engine
+def test_a_single_node_rises_to_keep_a_set_time_but_not_for_a_reader(mount):
+    async def main(root):
+        await prepare(root, mount, levels.FOLDER_TIMES - 1)
+        app = f"{mount}/app"
+        reader = await root.other({f"{mount}/*": "read list"})
+        await reader.change(app, SetAttr(mtime_ns=7))
+        assert root.api.store.level < levels.FOLDER_TIMES
+        assert (await root.change(app, SetAttr(mtime_ns=5))).mtime_ns == 5
+
+    as_root(main)
