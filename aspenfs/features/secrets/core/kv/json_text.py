@@ -18,7 +18,8 @@ _QUOTES: Final = "\"'\u2018\u2019“”"  # a word processor makes curly ones
 _NAME: Final = f"[{_QUOTES}]([^{_QUOTES}]*)[{_QUOTES}]"
 _QUOTED_NAME: Final = re.compile(rf"{_NAME}\s*:")
 _FIRST_NAME: Final = re.compile(rf"\s*\{{\s*(?:{_NAME}|([^\s:]+)\s*:)")  # it may have lost its quotes
-_PLACEHOLDER: Final = re.compile(r"\{\{[^{}]*\}\}|\$\{[^{}]*\}")  # {{ password }} and ${PASSWORD}
+_NO_FIELD: Final = r'(?!\s*"[^"{}]*"\s*:)[^{}]*'  # {{"user": "app"}} is an object with doubled braces
+_PLACEHOLDER: Final = re.compile(rf"\{{\{{{_NO_FIELD}\}}\}}|\$\{{{_NO_FIELD}\}}")  # {{ pw }} and ${PW}
 _LINE_END: Final = re.compile(r"[\r\n]")
 
 

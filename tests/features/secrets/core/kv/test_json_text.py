@@ -21,6 +21,8 @@ SLIPS = [
     "{'user': 'app'}",
     "{“user”: “app”}",
     '{user: "app"}',
+    '{{"user": "app"}}',
+    '${ "user": "app" }',
     '"user": "app", "password": "{{ pw }}"}',
     '{"user": "app"}\noops\n',
 ]
@@ -29,6 +31,7 @@ OTHER_TEXTS = [
     "{SHA}abc",
     "{user}abc",
     "{{ user }}",
+    '"user": {{ "app" | quote }}',
     '["a",]',
     'user: app\npassword: "{{ pw }}"\n',
     '"user": app\n"password": "{{ pw }}"\n"host": ${HOST}\n',
