@@ -209,7 +209,7 @@ def test_a_node_that_meets_what_a_newer_release_wrote_stops_and_says_so(tmp_path
             old = followers(cluster)[0]
             newer = next(store for store in cluster.stores.values() if store is not old)
             command, _ = newer.engine.txn_command([], [put(b"k/a", b"new")])
-            unknown = commands.encode(command._replace(body=((), [(types.UPDATE + 1, b"k/a", b"new")], ())))
+            unknown = commands.encode(command._replace(body=((), [(types.TOUCH + 1, b"k/a", b"new")], ())))
             await newer.consensus.propose(command, unknown, None)
             await trio.sleep_forever()  # the node's task ends it
 
