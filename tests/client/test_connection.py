@@ -50,7 +50,7 @@ def test_a_rollback_without_an_answer_does_not_advise_a_blind_repetition(path: P
 
 def test_a_method_that_the_daemon_lacks_suggests_a_restart(path: Path) -> None:
     with Daemon(path):
-        assert "restart the daemon" in Aspen(path.parent)("member list", REFUSED)
+        assert "restart its daemon" in Aspen(path.parent)("member list", REFUSED)
 
 
 def test_a_socket_that_cannot_be_opened_is_named(path: Path) -> None:

@@ -29,7 +29,7 @@ UNAUDITED = {
     "export": "line",
     "forge": "fsck import_entries import_item import_refs import_stored mountpoint",
     "hook": "dead dry_run get history",
-    "kv": "delete_range history range retention rewind rollback txn undo watch",
+    "kv": "check_name delete_range history range retention rewind rollback txn undo watch",
     "locks": "timeout",
     "snapshot": "diff",
     "topic": (

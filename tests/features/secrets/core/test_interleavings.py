@@ -36,9 +36,9 @@ class Races:
             await self._step()
             return found
 
-        async def write(*arguments: Any) -> Any:
+        async def write(*arguments: Any, **named: Any) -> Any:
             await self._step()
-            revision = await commit(*arguments)
+            revision = await commit(*arguments, **named)
             await self._step()
             return revision
 
