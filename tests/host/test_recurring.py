@@ -32,14 +32,14 @@ EXEMPT = {
         features/client_mounts/service/link:_expire_calls features/etcd/service/supervisor:follow_certificate
         cluster/peers/certificate_manager:_watch_row daemon/process:_ping_watchdog
         chunks/replication/replicator:_sync_streams backup/continuous/process:_listen
-        daemon/boot:_extend_timeout
+        daemon/boot:_extend_timeout features/client_mounts/service/link:_follow_saved_token
     """,
     "it fails without a link, a quorum or disk space, which are conditions": """
         cluster/consensus/clock_watch:run cluster/consensus/replication_lag:run cluster/members/reports:run
         cluster/members/peer_service:_follow_addresses cluster/members/upgrades:run cluster/members/roles:run
         cluster/peers/links:_keep_dialling daemon/outage_reads:run daemon/outage_reads:_watch
         features/etcd/service/client_urls:publish features/etcd/service/daemon_link:follow_view
-        features/client_mounts/service/link:run
+        features/client_mounts/service/link:run daemon/status/waiting_writes:run
     """,
     "state_diverged or state_damaged lasts until it has succeeded": """
         cluster/store/divergence:_quarantine_if_due cluster/store/divergence:_compare_when_damaged
