@@ -38,9 +38,11 @@ def test_the_state_directory_is_named_unless_it_is_the_usual_one() -> None:
     assert line == "mount -t aspen -o 'state_dir=/srv/my node' demo /mnt"
 
 
-def test_without_the_helper_a_command_is_named_that_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mount_advice, "HELPER", Path("/nonexistent"))
-    monkeypatch.setenv("PATH", "/nonexistent")
+def test_without_the_helper_a_command_is_named_that_is_there(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mount_advice, "HELPER", tmp_path / "missing")
+    monkeypatch.setenv("PATH", str(tmp_path))
     program = shlex.split(mount_advice.mount_line("demo", USUAL))[0]
     assert os.access(program, os.X_OK)
     assert " install-system, and in " in boot_advice(given(USUAL))
