@@ -91,7 +91,7 @@ def test_pages_and_headings_that_the_code_names_exist() -> None:
 # Folders of the mount, of git and of a state directory, and names that other projects define.
 FOREIGN = {
     *("blobs/", "forge/app/", "objects/pack/", "refs/patches/", "sys/"),
-    *("ConfState", "DeprecationWarning", "Exception", "ForgetLeader", "HttpOnly", "ListBucketResult"),
+    *("ConfState", "Exception", "ForgetLeader", "HttpOnly", "ListBucketResult"),
     *("Origin", "Protocol", "RssAnon", "Secure", "Task", "VmRSS"),
 }
 

@@ -38,18 +38,12 @@ def records() -> Sequence[Feature]:
     """Returns the records of all features. Raises ValueError if one comes before one that it requires."""
     features: dict[str, Feature] = {}
     for module in map(importlib.import_module, MODULES):
-        record = getattr(module, "FEATURE", None) or module.TREE  # its name in release 0.2.0
+        record = module.FEATURE
         if missing := [name for name in record.requires if name not in features]:
             raise ValueError(f"{record.name} requires {missing[0]}, which must come before it in MODULES")
+        if record.events and "events" in features:  # the stream is made with the decoders before it
+            raise ValueError(f"{record.name} has events, so it must come before events in MODULES")
         features[record.name] = record
-        if (
-            record.events
-            and "events" in features
-            and not any("events" in feature.requires for feature in features.values())
-        ):
-            features["events"] = features.pop(
-                "events"
-            )  # the stream is made with the decoders of all features
     return tuple(features.values())
 
 

@@ -18,8 +18,7 @@ to the node on the same host, and imports no other package than msgpack. The pag
 
 The names on this page, the errors that they raise, and the record of a feature (`aspenfs.features.record`)
 stay compatible from release to release. All other modules are internal, including those below
-`aspenfs.client`, and may change or go. An internal module, class or function that has only moved can still
-be imported by its released name, with a `DeprecationWarning`.
+`aspenfs.client`, and may move, change or go in any release.
 
 In the signatures, `Data` is `str | bytes`, and `Operator` is `"="`, `"!="`, `"<"` or `">"`. `Compare` and
 `Operation` are the opaque results of [`If`](#if) and [`Op`](#op).

@@ -75,8 +75,7 @@ class Directories:
         the kernel has opened the directory without OPENDIR.
         """
         tree, ino = self.inodes.locate(inode)
-        inherited = (self._records[fh],) if fh in self._records else ()  # trees for 0.2.0 take no description
-        directory = self._handles.get(fh) or tree.open_directory(ino, *inherited)
+        directory = self._handles.get(fh) or tree.open_directory(ino, self._records.get(fh))
         if fh:
             self._keep(fh, directory)
         return directory
