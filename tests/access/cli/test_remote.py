@@ -68,16 +68,48 @@ def test_a_member_that_lacks_a_command_is_suspected_of_an_older_release(member):
     assert "older release" in refused.value.advice
 
 
-def test_going_around_an_untrusted_certificate_is_not_silent(member, tmp_path, monkeypatch, capsys):
-    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+def stranger(tmp_path):
+    """Returns a server's context whose certificate is another one than pinned.crt."""
     for name in ("pinned", "stranger"):
         make(tmp_path / name, f"{name}.example")
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(tmp_path / "stranger.crt", tmp_path / "stranger.key")
-    urls = member("ours", tls)[0], member("ours")[0]
+    return tls
+
+
+def test_going_around_an_untrusted_certificate_is_not_silent(member, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    urls = member("ours", stranger(tmp_path))[0], member("ours")[0]
     login = saved_logins.SavedLogin(
         urls[0], f"{tmp_path}/pinned.crt", cluster_id="ours", members={one: [one] for one in urls}
     )
     remote.send(login, 60, "read", "secret/data/a")
     said = capsys.readouterr().err
     assert ("--system-ca" in said, "stranger" in said) == (True, False)
+
+
+def after_a_restore(address, lost, ca_cert=None):
+    """Returns a login that had switched to a member which is lost now."""
+    members = {"1": [address], "2": [lost]}
+    return saved_logins.SavedLogin(
+        address, ca_cert, token="t", cluster_id="ours", members=members, detour=lost
+    )
+
+
+def test_a_login_returns_to_its_own_address_when_another_cluster_is_there(member, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    address, seen = member("restored")
+    login = after_a_restore(address, member("")[0])
+    with saved_logins.editing() as saved:
+        saved.logins[address] = login
+    remote.send(login, 60, "read", "secret/data/a")
+    assert (seen, saved_logins.load().at(address).detour) == (["GET"], address)
+
+
+def test_the_own_address_gets_no_token_if_its_certificate_is_untrusted(member, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    address, seen = member("restored", stranger(tmp_path))
+    login = after_a_restore(address, member("")[0], f"{tmp_path}/pinned.crt")
+    with pytest.raises(Failure, match=f"{address}: the server's certificate is not trusted"):
+        remote.send(login, 60, "read", "secret/data/a")
+    assert not seen
