@@ -166,6 +166,17 @@ def test_a_store_that_cannot_continue_a_listing_is_refused_at_once(proxy: Proxy)
         trio.run(ownership.vet, bucket)
 
 
+@pytest.mark.parametrize("refusal", [page(405), error(405, "MethodNotAllowed"), page(501)])
+def test_a_store_that_lacks_versions_and_locks_is_not_taken_to_be_down(proxy: Proxy, refusal: Fault) -> None:
+    proxy.always = refusal
+    with opened(proxy) as bucket:
+        with pytest.raises(errors.NotSupported):
+            trio.run(bucket.versions, "")
+        with pytest.raises(errors.NotSupported):
+            trio.run(bucket.lock_rule)
+    assert len(proxy.requests) == 2
+
+
 def test_uploads_suit_buckets_with_object_lock_or_a_kms_key(proxy: Proxy) -> None:
     with opened(proxy) as bucket:
         proxy.once.append(error(400, "KMS.ThrottlingException"))
