@@ -1,36 +1,39 @@
 """Converts between bytes and text at the edges: files that people edit, JSON, and names in commands."""
 
 import binascii
-import codecs
+import json
 import shlex
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any
 
 from aspenfs import errors
 
-_BOMS: Final = (
-    (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # it begins with the mark of UTF-16
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
 
+def decode_text(data: bytes, first_line: int = 1) -> str:
+    """Decodes UTF-8, and drops its byte order mark. Raises InvalidArgument for any other bytes.
 
-def decode_text(data: bytes) -> str:
-    """Decodes a file as UTF-8, or as its byte order mark says. Raises InvalidArgument if that fails."""
-    encoding = "utf-8"
-    for bom, name in _BOMS:
-        if data.startswith(bom):
-            data = data[len(bom) :]
-            encoding = name
-            break
+    `first_line` is the number of the line with which `data` begins.
+    """
     try:
-        return data.decode(encoding)
+        text = data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
-        raise errors.InvalidArgument(
-            f"invalid text: byte {error.start} is not valid {encoding.upper()}"
-        ) from None
+        raise not_text(first_line + error.object.count(b"\n", 0, error.start)) from None
+    if "\0" in text:  # UTF-16 without a mark is often valid UTF-8, with a NUL beside each letter
+        raise not_text(first_line + text.count("\n", 0, text.index("\0")))
+    return text
+
+
+def not_text(line: int) -> errors.InvalidArgument:
+    """Returns the error for input that is not UTF-8 text. It quotes nothing, since that may be a secret."""
+    return errors.InvalidArgument(
+        f"not UTF-8 text: line {line} has a NUL or an invalid byte; convert it with "
+        "`iconv -f ENCODING -t UTF-8`, where ENCODING is for example UTF-16 or WINDOWS-1252"
+    )
+
+
+def toml_value(value: object) -> str:
+    """Formats a string, number, boolean or list as TOML. Their JSON is valid TOML, once DEL is escaped."""
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
 def json_bytes(name: str, data: bytes) -> dict[str, str]:

@@ -5,17 +5,14 @@ text so far, and fails if nothing that follows could mend it. A write may end an
 This module knows the syntax; each feature checks its own fields.
 """
 
+import codecs
 import json
 import re
 import tomllib
-from contextlib import suppress
 from typing import Final
 
-from aspenfs import errors
 from aspenfs.text import decode_text
 
-# One of these completes any character that has begun.
-_RESTS: Final = b"", b"\x80", b"\x80\x80", b"\xa0\x80", b"\x80\x80\x80", b"\x90\x80\x80", b"\xdc\xdc"
 _OPEN_ENDS: Final = "0", '""', "''"  # they may be the start of 0.5, or of a string of several lines
 _CUT_TOKEN: Final = re.compile(r"[-+.\\\w]*")  # the rest of JSON that ends in a number, a word or an escape
 _PROBE: Final = "key-that-no-file-has"
@@ -23,11 +20,10 @@ _PROBE: Final = "key-that-no-file-has"
 
 def decode_start(data: bytes) -> str:
     """Decodes the start of a text, whose last character may be incomplete. Raises InvalidArgument."""
-    for rest in _RESTS:
-        with suppress(errors.InvalidArgument):
-            if "\0" not in (text := decode_text(data + rest)):
-                return text[:-1] if rest else text
-    raise errors.InvalidArgument("the text is not valid UTF-8: convert it with iconv(1)")
+    decoder = codecs.getincrementaldecoder("utf-8")("replace")
+    decoder.decode(data)
+    incomplete_character, _ = decoder.getstate()
+    return decode_text(data.removesuffix(incomplete_character))
 
 
 def settled_toml(text: str) -> str | None:

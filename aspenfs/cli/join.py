@@ -47,7 +47,7 @@ from aspenfs.console.repeatable import if_missing, skip_if
 from aspenfs.daemon.last_mount import LastMount
 from aspenfs.errors import TicketMalformed
 from aspenfs.features.setup.service import choices
-from aspenfs.host import identity
+from aspenfs.host import identity, user_files
 from aspenfs.host.paths import StateDirectory
 from aspenfs.host.system import SystemClock, SystemEntropy
 from aspenfs.limits import LEARNER_LAG_MAX, PEER_BACKOFF_MS_MAX
@@ -238,7 +238,7 @@ def _from_stdin() -> JoinTicket:
     while True:
         line = sys.stdin.buffer.readline(tickets.TEXT_BYTES_MAX)
         source += line
-        text = source.replace(b"\0", b"").decode("ascii", "replace")  # a ticket is ASCII, also in UTF-16
+        text = user_files.decode(source, "standard input")
         try:
             return tickets.decode(text)
         except TicketMalformed:

@@ -1,6 +1,6 @@
 """Parses files of age identities and recipients: one key a line, with comments, as `age-keygen` writes them.
 
-CRLF, a byte order mark, UTF-16 (from PowerShell's `>`), and quotes or blanks around a key are tolerated.
+CRLF, a byte order mark, and quotes or blanks around a key are tolerated.
 Error messages never quote a line, because it may hold a secret key.
 """
 

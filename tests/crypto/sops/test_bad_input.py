@@ -30,7 +30,6 @@ def test_encrypted_files_open_however_they_were_saved(data: bytes) -> None:
     for saved in (
         text.replace("\n", "\r\n").encode(),
         codecs.BOM_UTF8 + data,
-        codecs.BOM_UTF16_LE + text.replace("\n", "\r\n").encode("utf-16-le"),
         text.rstrip("\n").encode(),
         f"\n\n{text}\n\n".encode(),
     ):
@@ -46,7 +45,6 @@ def test_plain_files_are_encrypted_however_they_were_saved(format: str) -> None:
         plain.replace("\n", "\r").encode(),
         codecs.BOM_UTF8 + plain.encode(),
         plain.rstrip("\n").encode(),
-        codecs.BOM_UTF16_LE + plain.encode("utf-16-le"),
     ):
         assert opened(sealed(saved, format), format).data == expected
 
@@ -80,7 +78,7 @@ def test_what_an_alias_stands_for_is_encrypted_in_its_place() -> None:
         ("yaml", "a: 1\nb: 2\na: hunter2\n", "line 3: the key 'a' appears twice"),
         ("yaml", "a: *b\n", "line 1: an alias must refer to an anchor"),
         ("yaml", "a: &a [*a]\n", "line 1: an alias must refer to an anchor"),
-        ("yaml", "a: \0\n", "invalid YAML"),
+        ("yaml", "a: \0\n", "not UTF-8 text"),
         ("yaml", "zip: 01234\n", "zip: a number begins with 0"),
         ("yaml", "id: 12345678901234567890\n", "id: a number has more digits"),
         ("yaml", "a: 1\nsops: {mac: x}\n", "the file is already encrypted"),

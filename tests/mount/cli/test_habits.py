@@ -36,13 +36,15 @@ def aspen(node, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
-def test_text_is_read_however_it_was_saved(aspen, encoding):
+def test_json_is_read_however_it_was_saved_and_a_policy_as_utf_8(aspen, encoding):
     Path("db.json").write_text('{"user": "é"}\r\n', encoding)
     aspen(r"secrets put secret/db @db.json 'chat=\@ops'", stdin="the next line\n")
     assert json.loads(aspen("secrets get secret/db --json"))["data"] == {"user": "é", "chat": "@ops"}
     assert aspen("secrets get secret/db --raw --field user") == "é"
     policy = 'path "é" { capabilities = ["read"] }'
-    aspen("secrets policy put p -", stdin=policy.encode(encoding))
+    if encoding != "utf-8-sig":
+        assert "iconv" in aspen("secrets policy put p -", REFUSED, stdin=policy.encode(encoding))
+    aspen("secrets policy put p -", stdin=policy.encode("utf-8-sig"))
     assert aspen("secrets read sys/policies/acl/p --field policy --raw") == policy
 
 

@@ -249,7 +249,7 @@ def test_fstab_mounts_clients_that_the_commands_find_without_a_state_directory(
 ) -> None:
     member.sh("mkdir files/service; (umask 077; echo hunter2 > files/service/key)")
     Path(host.credentials_file).write_text(
-        f"\ufeff{add_client(member, 'all', 'fstab')}\r\n", encoding="utf-16-le"
+        f"\ufeff{add_client(member, 'all', 'fstab')}\r\n", encoding="utf-8"
     )
     os.chmod(host.credentials_file, 0o400)
     for name in ("run", "sbin"):

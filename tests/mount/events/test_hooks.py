@@ -95,7 +95,7 @@ def host(shared: Host) -> Iterator[Host]:
 
 
 def test_files_declare_edit_and_remove_hooks(host: Host, tmp_path: Path) -> None:
-    (tmp_path / "h.toml").write_text(TEXT, encoding="utf-16", newline="\r\n")
+    (tmp_path / "h.toml").write_text(TEXT, encoding="utf-8-sig", newline="\r\n")
     assert host.sh(f"cp -p {tmp_path}/h.toml cluster/hooks/; cat cluster/hooks/*") == TEXT
     assert host.sh("cat cluster/* > /dev/null") == ""
     assert host.sh("cd cluster/hooks; sed -i s/true/false/ h.toml; echo '# note' >> h.toml; ls") == "h.toml\n"

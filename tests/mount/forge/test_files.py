@@ -74,7 +74,7 @@ def test_each_way_of_writing_makes_one_comment(issue: Path) -> None:
         r"printf 'a\nb\n' > comments/new",
         "{ echo a; /bin/echo b; } >> comments/new",
         "exec 3> comments/new; echo a >&3; echo b >&3",
-        r"printf '\377\376a\0\r\0\n\0b\0\r\0\n\0' | tee comments/utf16 > /dev/null",
+        r"printf '\357\273\277a\r\nb\r\n' | tee comments/windows > /dev/null",
         f"cp comments/0001-{READER}.md comments/copy.md",
         r"printf 'a\nb\n' > comments/.x; mv comments/.x comments/x",
         r"echo swap > comments/.x.swp; echo a > comments/x; printf 'a\nb\n' > comments/x; rm comments/.x.swp",

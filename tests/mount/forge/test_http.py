@@ -189,7 +189,9 @@ def test_a_first_push_says_what_became_of_the_default_branch(server: Server, ann
     assert "default branch trunk does not exist" in server.git(work, "push", chosen, "main")
 
 
-def test_pages_show_the_newest_tag_and_name_a_guessed_encoding(server: Server, ann: str, work: Path) -> None:
+def test_pages_show_the_newest_tag_and_name_text_that_is_not_utf_8(
+    server: Server, ann: str, work: Path
+) -> None:
     name = server.create()
     (work / "README").write_bytes("\u041f\u0440\u0438\u0432\u0435\u0442\n".encode("cp1251"))
     commit(work, "f", "caf\u00e9\n")

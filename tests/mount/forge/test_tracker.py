@@ -41,7 +41,7 @@ def test_an_assignee_that_the_host_does_not_know_is_accepted_with_a_warning(moun
 
 def test_an_issue_from_its_opening_to_its_end(mount: Mount) -> None:
     says(mount, "forge create tracked")
-    body = "Grüße\r\n\x1b[2J".encode("utf-16")
+    body = "Grüße\r\n\x1b[2J".encode("utf-8-sig")
     assert says(mount, f"issue create tracked Broken -F - --as {ANN}", stdin=body) == "1\n"
     assert says(mount, "issue create tracked Other --label idea") == "2\n"
     for line in (
@@ -52,7 +52,7 @@ def test_an_issue_from_its_opening_to_its_end(mount: Mount) -> None:
         "comment tracked 1 -m Seen --replace 1",
     ):
         says(mount, f"issue {line}")
-    assert "save it as UTF-8" in says(mount, "issue comment tracked 1 -F -", stdin=b"caf\xe9", code=1)
+    assert "iconv" in says(mount, "issue comment tracked 1 -F -", stdin=b"caf\xe9", code=1)
     assert "must be valid UTF-8" in says(mount, "issue comment tracked 1 -m caf\udce9", code=1)
     assert "has changed" in says(mount, "issue edit tracked 1 --title New --if-title Old", code=3)
     assert "neither its author" in says(mount, f"issue close tracked 1 --as {BOB}", code=1)

@@ -60,13 +60,13 @@ def writing(file, **changed):
 
 
 def test_put_takes_a_file_as_windows_saves_it_and_stores_nothing_of_a_bad_one(aspen, file, tmp_path):
-    (tmp_path / ".env.prod").write_text("PIN=007\r\nTLS=no\r\n", "utf-16")
+    (tmp_path / ".env.prod").write_text("PIN=007\r\nTLS=no\r\n", "utf-8-sig")
     (tmp_path / "env.yml").write_text("PIN: 007\r\nTLS: no\r\n", "utf-8-sig")
     for name in (".env.prod", "env.yml"):
         aspen(f"secrets put secret/db --from-file {tmp_path / name} of={name}")
         assert stored(file) == {"PIN": "007", "TLS": "no", "of": name}
     put = "secrets put secret/db --from-file -"
-    for text, cause in (("A=1\nB", "line 2"), ("", "no fields"), (b"A=\xe4", "save it as UTF-8")):
+    for text, cause in (("A=1\nB", "line 2"), ("", "no fields"), (b"A=\xe4", "iconv")):
         assert cause in aspen(f"{put} --format env", REFUSED, stdin=text)
     for words, cause in (("", "--format"), ("--format env A=2", "twice"), ("--format env B=-", "only once")):
         assert cause in aspen(f"{put} {words}", USAGE, stdin="A=1")

@@ -263,8 +263,7 @@ def test_every_entry_of_a_directory_opens_and_names_stay_text(site: Site) -> Non
     names = home.texts("a[@class='entry']")
     assert names[:4] == ["guides", "odd.git", "src", MARKUP]
     pages = {name: site.ann.get(home.link(name)) for name in names}
-    assert pages["caf\\xe9 #?%41 .txt"].text("#L1/td") == "café"
-    assert site.ann.get(pages["caf\\xe9 #?%41 .txt"].link("Windows-1251")).text("#L1/td") == "caf\u0439"
+    assert pages["caf\\xe9 #?%41 .txt"].text("#L1/td") == "caf\ufffd"
     assert pages[MARKUP].text("#L1/td") == MARKUP * 20
     assert "too large" in pages["large.bin"].text()
     assert "1" * 40 in pages["module"].text()

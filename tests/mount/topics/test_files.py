@@ -73,10 +73,14 @@ def test_a_line_counts_with_its_newline_or_the_close_and_never_in_part(topic: Pa
     with fails(errno.EINVAL):
         (topic / "publish-keyed").write_text("k\tv\nno key\n")
     (topic / "publish-keyed").write_text("k\tv\tw\n")
-    for encoding in ("utf-8-sig", "utf-16"):
-        (topic / "publish-keyed").write_text("k\tü\r\n\r\n", encoding)
-    assert stored(topic) == [b"a", b"\xff\0\r", b"", b"bc", b"last", b"v\tw", "ü\r".encode(), "ü".encode()]
-    assert [one["key"] for one in call(topic, "read", offsets=[5], limit=9)] == [b"k"] * 3
+    (topic / "publish-keyed").write_text("k\tü\r\n\r\n", "utf-8-sig")
+    for name in ("publish", "publish-keyed"):
+        with (topic / name).open("wb", 0) as wide:
+            for line in ("\ufeffk\tv\n", "k\tw\n"):
+                with fails(errno.EINVAL):
+                    wide.write(line.encode("utf-16-be"))
+    assert stored(topic) == [b"a", b"\xff\0\r", b"", b"bc", b"last", b"v\tw", "ü\r".encode()]
+    assert [one["key"] for one in call(topic, "read", offsets=[5], limit=9)] == [b"k"] * 2
 
 
 LAST_LINES = {
@@ -86,7 +90,7 @@ LAST_LINES = {
     "{ printf a; /bin/printf b; busybox printf c; /bin/false; printf d; } >> publish": "abcd",
     "exec 3>> publish; printf a >&3; printf b >&3": "ab",
     "exec 3>> publish; printf a >&3; { while kill -0 $$; do sleep 0.05; done; printf b >&3; } &": "ab",
-    "printf 'k\\tv' | iconv -t utf-16 > publish-keyed": "v",
+    "printf 'k\\tv' | cat > publish-keyed": "v",
     "exec >> publish; sh -c 'printf a; exit 1'; printf '\\nb'": "a b",
     "exec >> publish; printf 'a\\nb'; exit 1": "a dropped",
     "exec 3>> publish; printf a >&3; kill -9 $$": "dropped",

@@ -13,6 +13,7 @@ import msgpack
 
 from aspenfs import errors
 from aspenfs.host import pasted_text
+from aspenfs.text import decode_text
 
 PREFIX: Final = "aspenclient1-"
 ADDRESSES_MAX: Final = 16  # a client remembers this many addresses of members
@@ -93,9 +94,10 @@ def fingerprint(certificate: bytes) -> bytes:
 
 
 def decode(saved: bytes) -> ClientCredentials:
-    """Finds the credentials in a file or in pasted text, which may be UTF-16. Raises InvalidArgument."""
+    """Finds the credentials in a file or in pasted text. Raises InvalidArgument."""
+    text = decode_text(saved)
     try:
-        packed = pasted_text.find(PREFIX, saved.replace(b"\0", b"").decode("ascii", errors="replace"))
+        packed = pasted_text.find(PREFIX, text)
         if packed is None:
             raise errors.InvalidArgument(
                 f"invalid client credentials, which must begin with {PREFIX}: `aspen export create` and "

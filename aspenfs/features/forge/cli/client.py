@@ -22,7 +22,7 @@ from aspenfs.features.forge.cli.repository_name import RepositoryName
 from aspenfs.host import user_files
 from aspenfs.limits import MIB
 
-FILE_BYTES_MAX: Final = MIB  # more than any text that the daemon takes, also in UTF-16
+FILE_BYTES_MAX: Final = MIB  # more than any text that the daemon takes
 GIT_S: Final = 600.0  # the daemon may have to copy the repository to its disk first
 NUMBER: Final = click.IntRange(1, 2**32 - 1)
 PAGE_ITEMS: Final = 1_000  # the most that the daemon lists for every user

@@ -25,7 +25,7 @@ from aspenfs.console.table import aligned, print_table
 from aspenfs.errors import Reason
 from aspenfs.features.warnings import first_few
 from aspenfs.host import user_files
-from aspenfs.text import json_bytes
+from aspenfs.text import json_bytes, toml_value
 
 _POSITIVE: Final = click.IntRange(1, 2**63 - 1)
 _WEBHOOK_FIELDS: Final = ("url_secret", "certificate_secret", "proxy", "proxy_secret", "dead_on", "pause_on")
@@ -65,7 +65,7 @@ def _pairs(option: str, given: Sequence[str], example: str) -> list[tuple[str, s
     """Splits each NAME=VALUE argument into a pair, with the name quoted for TOML."""
     if not all("=" in pair for pair in given):
         raise click.BadParameter(f"must have the form {example}", param_hint=option)
-    return [(_toml(pair.partition("=")[0]), pair.partition("=")[2]) for pair in given]
+    return [(toml_value(pair.partition("=")[0]), pair.partition("=")[2]) for pair in given]
 
 
 @click.group(epilog=EXIT_CODES_HELP)
@@ -220,7 +220,9 @@ def _declaration(options: Mapping[str, Any]) -> str:
     }
     parts = []
     for table, fields in tables.items():
-        if lines := [f"{name} = {_toml(value)}\n" for name, value in fields.items() if value is not None]:
+        if lines := [
+            f"{name} = {toml_value(value)}\n" for name, value in fields.items() if value is not None
+        ]:
             heading = f"[{table}]\n" if table else ""
             parts.append(heading + "".join(lines))
     return "\n".join(parts)
@@ -231,14 +233,6 @@ def _headers(option: str, given: Sequence[str], example: str) -> dict[str, str]:
     if len(headers) < len(given):
         raise click.BadParameter("a header cannot be given more than once", param_hint=option)
     return headers
-
-
-def _toml(value: object) -> str:
-    """Formats a string, number or list as TOML.
-
-    JSON is valid TOML for these, once the character DEL is escaped.
-    """
-    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
 @hook.command()

@@ -30,7 +30,7 @@ from aspenfs.vfs.tree import Attr, Caller, OpenFile, SetAttr
 from aspenfs.vfs.values.files import DraftFile
 
 DRAFTS_MAX: Final = 2 * rows.HOOKS_MAX  # then the oldest one is dropped
-_BYTES_MAX: Final = 4 * FILE_BYTES_MAX  # UTF-16, and swap files
+_BYTES_MAX: Final = 4 * FILE_BYTES_MAX  # editors' swap files are larger than a hook
 _REPLACEMENT_NS: Final = 60 * 10**9  # a hook's file that returns within this time has only been replaced
 _SUFFIX: Final = b".toml"
 _NO_REPLACE: Final = 1  # RENAME_NOREPLACE of renameat2(2)

@@ -4,15 +4,15 @@ Anything that cannot be parsed is refused, with its line or clause. Skipping a f
 run a different transaction from the one that was written.
 """
 
-import json
 import re
 import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
+from aspenfs import errors
 from aspenfs.host import strict_json
 from aspenfs.state_machine.types import prefix_end
-from aspenfs.text import from_json_bytes
+from aspenfs.text import decode_text, from_json_bytes
 
 Body = dict[str, Any]
 Transaction = tuple[list[Body], list[Body], list[Body]]  # compares, then, else
@@ -45,10 +45,11 @@ _OPERATIONS: Mapping[str, Sequence[str]] = {
 
 def parse(source: bytes) -> Transaction:
     """Parses a transaction in either form. Raises ValueError, which names the faulty line or clause."""
-    text = _decode(source)
+    try:
+        text = decode_text(source).removesuffix(_END_OF_FILE)
+    except errors.InvalidArgument as error:
+        raise ValueError(f"{error}; binary keys and values need JSON with base64") from None
     if text.lstrip().startswith("{"):
-        if any("\udc80" <= character <= "\udcff" for character in text):
-            raise ValueError("the JSON is not valid UTF-8: save it as UTF-8, or write such values as base64")
         return _parse_json(text)
     compares = list[Body]()
     then = list[Body]()
@@ -70,17 +71,6 @@ def parse(source: bytes) -> Transaction:
         except ValueError as error:
             raise ValueError(f"line {number}: {error}") from None
     return compares, then, else_
-
-
-def _decode(source: bytes) -> str:
-    """Decodes UTF-8, UTF-16 or UTF-32, detected by the byte order mark or by the zeros in the first
-    characters.
-
-    In UTF-8, invalid bytes are preserved, because keys and values may contain any.
-    """
-    encoding = json.detect_encoding(source)
-    text = source.decode(encoding, "surrogateescape" if encoding.startswith("utf-8") else "strict")
-    return text.lstrip(_BYTE_ORDER_MARK).removesuffix(_END_OF_FILE)
 
 
 # --- lines ---
@@ -122,13 +112,13 @@ class _Words(shlex.shlex):
 def _compare(words: Sequence[str]) -> Body:
     match words:
         case ["exists" | "absent" as target, key]:
-            return {"target": target, "key": _bytes(key)}
+            return {"target": target, "key": key.encode()}
         case ["empty", prefix]:
-            return {"target": "empty", **_prefix(_bytes(prefix))}
+            return {"target": "empty", **_prefix(prefix.encode())}
         case ["value", key, operator, value]:
-            return {"target": "value", "key": _bytes(key), "operator": operator, "operand": _bytes(value)}
+            return {"target": "value", "key": key.encode(), "operator": operator, "operand": value.encode()}
         case ["mod" | "create" | "version" as target, key, operator, number]:
-            return {"target": target, "key": _bytes(key), "operator": operator, "operand": _number(number)}
+            return {"target": target, "key": key.encode(), "operator": operator, "operand": _number(number)}
     raise ValueError(
         'expected after "if": exists KEY, absent KEY, empty PREFIX, value KEY = VALUE, or mod, create or '
         "version KEY = NUMBER"
@@ -138,19 +128,19 @@ def _compare(words: Sequence[str]) -> Body:
 def _operation(words: Sequence[str]) -> Body:
     match words:
         case ["put", key, value]:
-            return {"op": "put", "key": _bytes(key), "value": _bytes(value)}
+            return {"op": "put", "key": key.encode(), "value": value.encode()}
         case ["put", key, value, lease]:
-            return {"op": "put", "key": _bytes(key), "value": _bytes(value), "lease": _number(lease)}
+            return {"op": "put", "key": key.encode(), "value": value.encode(), "lease": _number(lease)}
         case ["append", key, value]:
-            return {"op": "append", "key": _bytes(key), "value": _bytes(value)}
+            return {"op": "append", "key": key.encode(), "value": value.encode()}
         case ["delete" | "get" as op, key]:
-            return {"op": op, "key": _bytes(key)}
+            return {"op": op, "key": key.encode()}
         case ["delete-prefix", prefix]:
-            return {"op": "delete_range", **_prefix(_bytes(prefix))}
+            return {"op": "delete_range", **_prefix(prefix.encode())}
         case ["ls", prefix]:
-            return {"op": "range", **_prefix(_bytes(prefix))}
+            return {"op": "range", **_prefix(prefix.encode())}
         case ["ls", prefix, limit]:
-            return {"op": "range", **_prefix(_bytes(prefix)), "limit": _number(limit)}
+            return {"op": "range", **_prefix(prefix.encode()), "limit": _number(limit)}
     raise ValueError(
         "expected after 'then' or 'else': put KEY VALUE [LEASE], append KEY VALUE, delete KEY, "
         "delete-prefix PREFIX, get KEY, or ls PREFIX [LIMIT]"
@@ -162,10 +152,6 @@ def _number(word: str) -> int:
         return int(word)
     except ValueError:
         raise ValueError(f"{word!r:.60} is not a number (a value with spaces must be quoted)") from None
-
-
-def _bytes(word: str) -> bytes:
-    return word.encode("utf-8", "surrogateescape")
 
 
 def _prefix(prefix: bytes) -> Body:

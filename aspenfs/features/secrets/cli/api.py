@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from aspenfs import errors
 from aspenfs.access.cli.requests import ask
 from aspenfs.console.options import GlobalOptions, json_option
 from aspenfs.console.output import Failure, failures, print_bytes, print_json
@@ -20,6 +21,7 @@ from aspenfs.features.secrets.cli.completion import ApiPath
 from aspenfs.features.secrets.cli.output_file import OutputFile, output_option
 from aspenfs.host import exact_json, strict_json, user_files
 from aspenfs.limits import CONTROL_FRAME_BYTES_MAX
+from aspenfs.text import not_text
 
 _OTHER_FILES = "`aspen secrets put` and `patch` take a .env or YAML file with --from-file"
 
@@ -65,7 +67,10 @@ def _fields_of(word: str) -> dict[str, Any]:
 
 def _object(file: str) -> dict[str, Any]:
     try:
-        value = strict_json.loads(user_files.read_text(file, CONTROL_FRAME_BYTES_MAX))
+        value = strict_json.loads(user_files.read_bytes(file, CONTROL_FRAME_BYTES_MAX))  # also UTF-16
+    except UnicodeDecodeError as error:
+        line = 1 + error.object.count(b"\n", 0, error.start)
+        raise errors.InvalidArgument(f"{user_files.name_of(file)}: {not_text(line)}") from None
     except ValueError as error:
         raise Failure(f"{user_files.name_of(file)} is not valid JSON: {error}", advice=_OTHER_FILES) from None
     if not isinstance(value, dict):
@@ -80,7 +85,7 @@ def _text(name: str, value: bytes) -> str:
     except UnicodeDecodeError:
         raise Failure(
             f"{name}: the value is not valid UTF-8 text",
-            advice="save it as UTF-8, send it as base64, or write the bytes into the file below secrets/",
+            advice="use iconv, send it as base64, or write the bytes into the file below secrets/",
         ) from None
     if text.startswith("\ufeff") or "\0" in text[:2]:
         click.echo(f"aspen: {name} has a byte order mark or looks like UTF-16; it is sent as it is", err=True)

@@ -23,10 +23,10 @@ _JSON_LIST: Final = re.compile(r'"keys_base64"\s*:\s*\[([^]]*)\]')
 
 def shares_in(text: str) -> list[str]:
     """Returns the shares of a whole text."""
-    return list(shares_in_stream([text.encode(errors="ignore")]))
+    return list(shares_in_stream([text]))
 
 
-def shares_in_stream(pieces: Iterable[bytes]) -> Iterator[str]:
+def shares_in_stream(pieces: Iterable[str]) -> Iterator[str]:
     """Yields the shares in pieces of whole lines. It reads a piece only when it needs it."""
     lines = (line.strip() for piece in pieces for line in _ascii(piece).splitlines())
     for line in lines:
@@ -36,9 +36,9 @@ def shares_in_stream(pieces: Iterable[bytes]) -> Iterator[str]:
             yield share
 
 
-def _ascii(piece: bytes) -> str:
-    """Drops what no share contains, such as a byte order mark, curly quotes or a no-break space."""
-    return piece.decode("ascii", "ignore").replace("\0", "")
+def _ascii(piece: str) -> str:
+    """Drops what no share contains, such as curly quotes or a no-break space."""
+    return piece.encode("ascii", "ignore").decode()
 
 
 def _shares_in_json(first_line: str, further_lines: Iterator[str]) -> list[str]:

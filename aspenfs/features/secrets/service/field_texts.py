@@ -15,6 +15,7 @@ from ruamel.yaml import events as yaml
 from aspenfs import errors
 from aspenfs.crypto.sops import yaml_events
 from aspenfs.host import exact_json, strict_json
+from aspenfs.text import not_text
 
 _PLAIN: Final = re.compile(r"[\w/][\w./+=@%:,-]*(?<!:)")  # needs no quotes in YAML
 _COMMENT: Final = re.compile(r"[ \t]+#")
@@ -54,9 +55,7 @@ def to_yaml(fields: Mapping[str, Any]) -> str:
 def _normalized(text: str) -> str:
     text = re.sub(r"\r\n?", "\n", text).removesuffix("\n") + "\n"
     if "\0" in text:
-        raise yaml_events.line_error(
-            text, text.index("\0"), "the text has a NUL byte; save the file as UTF-8"
-        )
+        raise not_text(1 + text.count("\n", 0, text.index("\0")))
     return text
 
 

@@ -26,6 +26,7 @@ from aspenfs.features.secrets.tree.engine_view import (
 )
 from aspenfs.features.secrets.tree.request_files import SubmissionFile
 from aspenfs.state_machine.folder_times import FolderTime
+from aspenfs.text import decode_text
 from aspenfs.unfinished_text import decode_start, is_settled_json
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.tree import OpenFile
@@ -198,7 +199,7 @@ def _check_start(text: bytes) -> None:
 
 def _object(text: bytes) -> Mapping[str, Any]:
     try:
-        data = json.loads(text.decode("utf-8-sig"))
+        data = json.loads(decode_text(text))
     except (ValueError, RecursionError) as error:
         raise errors.InvalidArgument(f"the settings are not valid JSON: {error}") from None
     if not isinstance(data, dict):

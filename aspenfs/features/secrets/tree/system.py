@@ -12,8 +12,9 @@ from typing import Final
 from aspenfs import errors
 from aspenfs.access.core.request import SecretsOperation
 from aspenfs.access.core.router import AccessCore, Authorizer, CallerCredentials
-from aspenfs.features.secrets.core.key_shares import SHARES_BYTES_MAX, shares_in_stream
+from aspenfs.features.secrets.core.key_shares import SHARES_BYTES_MAX, shares_in
 from aspenfs.features.secrets.tree.engine_view import EngineView, NamePager, ViewStat, directory, fixed_names
+from aspenfs.text import decode_text
 from aspenfs.vfs.bytes_file import FrozenFile
 from aspenfs.vfs.tree import OpenFile
 
@@ -70,7 +71,7 @@ class UnsealFile(OpenFile):
             raise errors.InvalidArgument(
                 f"the data is too long for key shares: {len(data)} bytes, the limit is {SHARES_BYTES_MAX}"
             )
-        for share in shares_in_stream([data]):
+        for share in shares_in(decode_text(data)):
             await self._core.request(self._caller, SecretsOperation.UPDATE, "sys/unseal", {"key": share})
             self._has_shares = True
         if data.strip() and not self._has_shares:

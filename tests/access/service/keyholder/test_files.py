@@ -62,7 +62,7 @@ def test_a_missing_or_wrong_file_is_named(file: Path) -> None:
         found(str(identity))
 
 
-@pytest.mark.parametrize("content", [b"", b"share 1: abc\n", "AGE-SECRET-KEY-1".encode("utf-16")])
+@pytest.mark.parametrize("content", [b"", b"share 1: abc\n"])
 def test_a_file_of_another_kind_is_named_and_no_identity_is_looked_for(file: Path, content: bytes) -> None:
     file.write_bytes(content)
     file.with_name("aspen-age").unlink()
@@ -70,11 +70,12 @@ def test_a_file_of_another_kind_is_named_and_no_identity_is_looked_for(file: Pat
         FileKeyHolder(ENTROPY).found_by_file(str(file))
 
 
-def test_a_sops_file_that_was_saved_as_utf_16_founds_the_secrets(file: Path) -> None:
-    file.write_bytes(sealed(json.dumps(GOOD), "json").decode().encode("utf-16"))
-    holder = FileKeyHolder(ENTROPY)
-    holder.found_by_file(str(file))
-    assert holder.term
+@pytest.mark.parametrize("name", ["a.json", "aspen-age"])
+def test_a_file_in_utf_16_is_named_with_the_cause(file: Path, name: str) -> None:
+    saved = file.with_name(name)
+    saved.write_text(saved.read_text(), "utf-16")
+    with pytest.raises(errors.InvalidArgument, match=f"{name}: not UTF-8 text.*iconv"):
+        FileKeyHolder(ENTROPY).found_by_file(str(file))
 
 
 def test_an_identity_unseals_although_another_opener_comes_first(file: Path) -> None:

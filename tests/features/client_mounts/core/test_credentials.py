@@ -15,8 +15,6 @@ WRAPPED = textwrap.wrap(WORD, 9, break_on_hyphens=False)
 COPIES = {
     "plain": WORD.encode(),
     "BOM and CRLF": f"{WORD}\r\n".encode("utf-8-sig"),
-    "UTF-16": f"{WORD}\r\n".encode("utf-16"),
-    "UTF-16, big-endian": f"\ufeff{WORD}".encode("utf-16-be"),
     "the whole line": f"run this line:\n  echo {WORD} | aspen attach /mnt/builds\nits token ends".encode(),
     "typographic quotes": f"\u201c{WORD}\u201d".encode(),
     "wrapped": "\r\n".join(WRAPPED).encode(),
@@ -38,6 +36,11 @@ def test_credentials_are_found_in_a_copy(way: str) -> None:
     assert decode(COPIES[way]) == MADE
 
 
+def test_credentials_in_utf_16_are_refused_with_the_cause() -> None:
+    with pytest.raises(errors.InvalidArgument, match="iconv"):
+        decode(WORD.encode("utf-16"))
+
+
 def test_each_cut_and_each_wrong_character_is_noticed() -> None:
     for at in range(len(PREFIX), len(WORD) - 1):
         for damaged in (WORD[:at], WORD[:at] + ("B" if WORD[at] == "A" else "A") + WORD[at + 1 :]):
@@ -45,7 +48,7 @@ def test_each_cut_and_each_wrong_character_is_noticed() -> None:
                 decode(damaged.encode())
 
 
-@pytest.mark.parametrize("text", [b"", b"\xff\xfe", b"hvs.token"])
+@pytest.mark.parametrize("text", [b"", b"hvs.token"])
 def test_other_text_is_answered_with_the_commands_that_print_credentials(text: bytes) -> None:
     with pytest.raises(errors.InvalidArgument, match="aspen client add"):
         decode(text)

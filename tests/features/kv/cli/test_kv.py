@@ -405,32 +405,12 @@ def test_a_comment_begins_at_a_word_only(shell: Shell, line: str, value: bytes |
     "source",
     ["# caf\xe9\nthen put k caf\xe9", '{"then": [{"op": "put", "key": "k", "value": "caf\xe9"}]}'],
 )
-@pytest.mark.parametrize(
-    ("encoding", "mark"),
-    [
-        ("utf-8", ""),
-        ("utf-8", "\ufeff"),
-        ("utf-16-le", "\ufeff"),
-        ("utf-16-be", "\ufeff"),
-        ("utf-16-le", ""),
-        ("utf-32-le", "\ufeff"),
-    ],
-)
-def test_a_transaction_is_read_in_the_encoding_that_it_was_saved_in(
-    shell: Shell, source: str, encoding: str, mark: str
-) -> None:
-    shell("kv", "txn", stdin=(mark + source.replace("\n", "\r\n")).encode(encoding))
+def test_a_transaction_must_be_utf_8(shell: Shell, source: str) -> None:
+    for encoding in ("utf-16", "utf-16-le", "cp1252"):
+        assert "iconv" in shell("kv", "txn", stdin=source.encode(encoding), code=USAGE).stderr
+    assert shell.out("kv", "ls") == b""
+    shell("kv", "txn", stdin=source.replace("\n", "\r\n").encode("utf-8-sig"))
     assert shell.out("kv", "get", "k") == "caf\xe9".encode()
-
-
-def test_bytes_that_are_no_text_stay_what_they_are(shell: Shell) -> None:
-    shell("kv", "txn", stdin=b"then put k caf\xe9")
-    assert shell.out("kv", "get", "k") == b"caf\xe9"
-
-
-def test_json_in_a_code_page_is_refused_with_the_cause(shell: Shell) -> None:
-    source = '{"then": [{"op": "put", "key": "k", "value": "caf\xe9"}]}'.encode("cp1252")
-    assert "save it as UTF-8" in shell("kv", "txn", stdin=source, code=USAGE).stderr
 
 
 def test_lines_that_end_in_a_carriage_return_alone_are_lines(shell: Shell) -> None:

@@ -51,7 +51,7 @@ LINES = ["# it's a move", "if mod a = 12", "then put b 'x\ry'", 'then put c "it\
         "".join(f"\ufeff{line}\r\n" for line in LINES),
     ],
 )
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_lines_mean_the_same_however_they_were_saved(saved: str, encoding: str) -> None:
     assert parse(saved.encode(encoding)) == (
         [{"target": "mod", "key": b"a", "operator": "=", "operand": 12}],

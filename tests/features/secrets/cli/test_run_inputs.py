@@ -122,7 +122,7 @@ def test_only_an_input_of_doubtful_use_gets_advice(tmp_path, capsys, text, how, 
 def test_a_broken_env_file_is_held_back_until_it_is_mended(tmp_path, capsys, broken):
     file = tmp_path / ".env"
     file.write_text("A=1")
-    steps = iter([broken, None, None, "A=2\r\nB=${A}$x".encode("utf-16"), None])
+    steps = iter([broken, None, None, "A=2\r\nB=${A}$x".encode("utf-8-sig"), None])
 
     def sleep(_):
         if (content := next(steps)) is not None:

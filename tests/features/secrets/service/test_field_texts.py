@@ -30,7 +30,7 @@ def test_values_stay_as_typed_with_any_line_end(tmp_path, newline):
 
 @pytest.mark.parametrize("line", ["hush", "B: hush", 'B="hush', "B='hush'x", "=hush", "\ufeffB=hush", "B=\0"])
 def test_a_bad_line_of_an_env_file_is_named_but_not_shown(line):
-    with pytest.raises(errors.InvalidArgument, match=r"^line 3: (?!.*hush)"):
+    with pytest.raises(errors.InvalidArgument, match=r"^(?!.*hush).*line 3\b"):
         parse_env(f"A=1\n\n{line}\n")
 
 

@@ -82,6 +82,9 @@ def test_what_belongs_to_a_line_is_shown_once_below_it_or_apart(view: str) -> No
     assert sorted(map("".join, links)) == ["new10", "new7", "new8", "new9", "old8", "old9"]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "latin-1"])
-def test_text_of_other_programs_is_shown(encoding: str) -> None:
-    assert decoded("café".encode(encoding)) == "café"
+@pytest.mark.parametrize(
+    ("encoding", "shown"),
+    [("utf-8", "café"), ("utf-8-sig", "café"), ("latin-1", "caf\ufffd"), ("utf-16", None)],
+)
+def test_a_file_is_shown_as_utf_8_or_is_binary(encoding: str, shown: str | None) -> None:
+    assert decoded("café".encode(encoding)) == shown

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from aspenfs import errors
 from aspenfs.console.output import Failure
 from aspenfs.features.topics.cli import input
-from aspenfs.features.topics.core import text_encoding
 from aspenfs.features.topics.core.model import PAYLOAD_BYTES_MAX
 
 TEXT = "anna\tĊ one\r\n\r\nzoë\t😀\r\n\r\n"  # in UTF-16, Ċ contains the byte of a newline
@@ -27,19 +27,25 @@ def read(data: bytes, separator: bytes = b"", *, is_text: bool = False) -> list[
 
 
 @pytest.mark.parametrize("codec", ["utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
-def test_wide_text_with_a_mark_becomes_utf_8(codec: str) -> None:
-    data = f"\ufeff{TEXT}".encode(codec)
-    assert read(data, b"\t") == WANTED
-    assert [payload for _, payload in read(data)] == [b"\t".join(pair) for pair in WANTED]
-    recoder = text_encoding.Recoder(text_encoding.marked_encoding(data))
-    assert b"".join(recoder.recode(bytes([byte]))[0] for byte in data) == TEXT.replace("\r", "").encode()
+def test_lines_behind_a_wide_mark_are_refused(codec: str) -> None:
+    for separator, is_text in ((b"", False), (b"\t", False), (b"", True)):
+        with pytest.raises(errors.InvalidArgument, match=r"not UTF-8 text: line 1 .*iconv"):
+            read(f"\ufeff{TEXT}".encode(codec), separator, is_text=is_text)
 
 
-@pytest.mark.parametrize("codec", ["utf-16-le", "utf-16-be"])
-def test_utf_16_without_a_mark_is_decoded_only_for_text_or_keys(codec: str) -> None:
-    data = "k\tv\r\n".encode(codec)
-    assert (read(data, b"\t"), read(data, is_text=True)) == ([(b"k", b"v")], [(b"", b"k\tv")])
-    assert b"\0" in read(data)[0][1]
+def test_records_that_end_in_nul_stay_exact_behind_a_wide_mark(tmp_path: Path) -> None:
+    (tmp_path / "input").write_bytes(b"\xff\xfea\0b\n")
+    with open(tmp_path / "input", "rb") as file:
+        found = [record.content for records in input.null_ended(file.fileno()) for record in records]
+    assert found == [b"\xff\xfea", b"b\n"]
+
+
+@pytest.mark.parametrize("line", [b"caf\xe9", "k".encode("utf-16-le")])
+def test_other_bytes_are_refused_as_text_and_kept_otherwise(line: bytes, capsys: Any) -> None:
+    with pytest.raises(errors.InvalidArgument, match=r"not UTF-8 text: line 3 .*iconv"):
+        read(b"a\r\n\r\n" + line, is_text=True)
+    assert read(line) == [(b"", line)]
+    assert ("iconv" in capsys.readouterr().err) == (b"\0" in line)
 
 
 @pytest.mark.parametrize("saved", [TEXT, "\ufeff" + TEXT, TEXT.replace("\n", ""), TEXT.strip()])
@@ -61,11 +67,8 @@ def test_payloads_keep_their_bytes_with_a_note_and_keys_lose_a_mark(capsys: Any)
     [
         (b"k=1\n\nno key\n", "line 3: missing the key separator '='"),
         (b"k=1\n" + b"k" * 1025 + b"=1", "line 2: the key is too long: 1025 bytes"),
-        ("k=1\nk=2".encode("utf-16")[:-1], "line 2: .* truncated"),
-        ("k=1\nk=2\nk=\ud800 \n".encode("utf-16", "surrogatepass"), "line 3: .* damaged"),
-        ("k=1\nk=\0\n".encode("utf-16"), "line 2: text cannot contain a NUL"),
     ],
-    ids=range(5),
+    ids=range(2),
 )
 def test_an_error_names_its_line(data: bytes, words: str) -> None:
     with pytest.raises(Failure, match=words):
