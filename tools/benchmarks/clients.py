@@ -436,10 +436,8 @@ def warm_release(source: Path, names: list[str], arguments: argparse.Namespace) 
 
 
 def warm(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, object]]]:
-    columns = {}
-    for name, unpack in releases.RECENT.items():
-        with closing(unpack()) as release:
-            columns |= warm_release(release.path, [name], arguments)
+    with closing(releases.PREVIOUS()) as release:
+        columns = warm_release(release.path, [release.name], arguments)
     columns |= warm_release(ROOT, ["now", "cached reads"], arguments)
     if not arguments.without_sshfs:
         with ExitStack() as stack:
@@ -452,7 +450,7 @@ def warm(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, object]
     for column, figures in columns.items():
         for name, figure in figures.items():
             rows[name][column] = figure
-    cpu, last = rows["members' CPU for a session, ms/s"], [*releases.RECENT][-1]
+    cpu, last = rows["members' CPU for a session, ms/s"], release.name
     rows[f"that CPU, to {last}"] = {column: figure / cpu[last] for column, figure in cpu.items()}
     return {"warm": rows}
 
@@ -487,7 +485,6 @@ def job_on_client(command: list[str], host: ClientHost, members: list[Node], nam
 
 def jobs(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, object]]]:
     rows = new_samples()
-    last, unpack = [*releases.RECENT.items()][-1]
     with ExitStack() as stack:
         disk = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         shutil.copytree(
@@ -499,7 +496,9 @@ def jobs(arguments: argparse.Namespace) -> dict[str, dict[str, dict[str, object]
             "venv": ["/usr/bin/python3", "-m", "venv"],
             "clone": ["git", "clone", "-q", f"file://{disk}/origin"],
         }
-        sources = {last: stack.enter_context(closing(unpack())).path, "now": ROOT}
+        release = stack.enter_context(closing(releases.PREVIOUS()))
+        last = release.name
+        sources = {last: release.path, "now": ROOT}
         places = {name: job_place(stack, source, arguments.nodes) for name, source in sources.items()}
         for number, place in interleaved(["disk", *places], arguments.rounds):
             for job, command in commands.items():

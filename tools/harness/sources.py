@@ -15,6 +15,13 @@ def release_name(text: str) -> str:
     return text
 
 
+def add_release_option(parser: argparse.ArgumentParser) -> None:
+    """Adds `--release` to a stress run, whose own calls only the previous release's daemon understands."""
+    parser.add_argument(
+        "--release", type=release_name, choices=[history.PREVIOUS], help="run this release, not the checkout"
+    )
+
+
 def release_or_checkout(text: str) -> Path:
     """Returns the directory with the code of a release, such as 0.6.0, or of another checkout."""
     if Path(text).is_dir():

@@ -25,7 +25,7 @@ from tests.support.mount.releases import Release
 from tests.support.waiting import wait_for
 from tools.harness.dispatch import CLEANUP
 from tools.harness.figures import print_values
-from tools.harness.sources import release_name
+from tools.harness.sources import add_release_option
 
 QUICK = "--faults 2"
 USER = "nobody"  # PostgreSQL refuses to run as root
@@ -244,7 +244,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--faults", type=int, default=50, help="kills and freezes, in turn")
     parser.add_argument("--seed", type=int, default=random.SystemRandom().getrandbits(32))
     parser.add_argument("--programs", nargs="+", choices=PROGRAMS, default=PROGRAMS, help="only these")
-    parser.add_argument("--release", type=release_name, help="run this release, not the checkout")
+    add_release_option(parser)
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -2,7 +2,6 @@
 
     tools/stress entrances                             100,000 calls without a fault
     tools/stress entrances --faults all                the same, while members are killed and cut off
-    tools/stress entrances --release 0.8.0 --busy 2    fails, since its client can read a replaced file
     tools/stress entrances --quick --doctor            fails, since reads are falsified
 
 Ten programs on three members and a client read, write, replace, create, remove and compare-and-swap keys,
@@ -26,7 +25,7 @@ from tests.support.entrances.verdicts import Outcome
 from tests.support.mount.releases import Release
 from tools.harness.dispatch import CLEANUP
 from tools.harness.figures import print_values, save
-from tools.harness.sources import release_name
+from tools.harness.sources import add_release_option
 
 QUICK = "--calls 1000"
 
@@ -52,7 +51,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--subjects", type=some_of(SUBJECTS), default=SUBJECTS, help="some of keys,secrets,files,locked-files"
     )
     parser.add_argument("--busy", type=int, default=0, metavar="N", help="programs that keep the CPUs busy")
-    parser.add_argument("--release", type=release_name, help="run this release, not the checkout")
+    add_release_option(parser)
     parser.add_argument("--doctor", action="store_true", help="make a read stale in each history")
     parser.add_argument("--json", type=Path)
 

@@ -18,18 +18,16 @@ from functools import partial
 from pathlib import Path
 
 from aspenfs.cluster.tunnel import sockets
-from tests.support import history
 from tests.support.mount.clusters import MODES
 from tests.support.mount.networks import namespaces_work, without_mounts
 from tests.support.mount.releases import Release
 from tests.support.object_store.isolation import isolate_from_aws
 from tools.harness.figures import print_table, print_values, save
-from tools.harness.sources import release_name
+from tools.harness.sources import add_release_option
 from tools.stress_runs.life_episodes.run import (
     EPISODES,
     NEED_KEEPER,
     NEED_OUTSIDE,
-    SNAPSHOT,
     Life,
     Report,
     possible,
@@ -66,7 +64,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--episodes", type=names, metavar="NAME,...", help="only these")
     parser.add_argument("--without", type=names, default=set(), metavar="NAME,...", help="not these")
-    parser.add_argument("--release", type=release_name, help="run this release in place of the checkout")
+    add_release_option(parser)
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the report there too")
 
 
@@ -82,16 +80,8 @@ def run(arguments: argparse.Namespace) -> int:
         parser.error("no episode is left for these hosts; choose others, or --nodes 3, --clients 1 or --iroh")
     if arguments.release and (arguments.clients or arguments.iroh):
         parser.error("--clients and --iroh run only the checkout, and not --release")
-    if arguments.release and not (history.built(arguments.release) / "aspenfs/daemon/keeper.py").exists():
-        chosen = [name for name in chosen if name not in NEED_KEEPER]
-        if not chosen:
-            parser.error("that release has no keeper; choose other episodes")
-    if arguments.release and not (history.built(arguments.release) / "aspenfs/features/snapshots/").exists():
-        chosen = [name for name in chosen if name != SNAPSHOT]
-        if not chosen:
-            parser.error("that release has no snapshots; choose other episodes")
     if arguments.crashes is not None and "crash" not in chosen:
-        parser.error("--crashes needs the episode `crash`, and a release that has a keeper")
+        parser.error("--crashes needs the episode `crash`")
     if os.geteuid():
         parser.error("it mounts disks and makes network namespaces; run it as root")
     if arguments.iroh and not (sockets.is_installed() and namespaces_work()):

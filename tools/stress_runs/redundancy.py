@@ -1,7 +1,6 @@
 """Changes and damages members whenever the status allows it, beside writers of files and git.
 
     tools/stress redundancy --seed 3
-    tools/stress redundancy --seed 3 --release 0.7.0     fails: its status ignores the contents of files
 
 A round takes these steps in a random order: join, promote, demote, remove, shrink to one member, reboot, lose
 a disk, flip a bit and run `aspen check`, and slow a link during a bulk write. Damage comes only while the
@@ -34,6 +33,7 @@ from tests.support.mount.mounting import BIN
 from tests.support.mount.networks import HostNetwork
 from tests.support.waiting import wait_for
 from tools.harness.fixtures import CLEANUP, new_cluster, scratch
+from tools.harness.sources import add_release_option
 
 QUICK = "--rounds 1"
 HOSTS = 4
@@ -133,11 +133,9 @@ class Writer(threading.Thread):
 class Operator:
     """Takes the steps. Each one first takes any others that it needs, and ends when the status allows."""
 
-    def __init__(self, cluster: Cluster, seed: int, can_wait: bool) -> None:
-        """`can_wait` says whether the release has `aspen status --wait`."""
+    def __init__(self, cluster: Cluster, seed: int) -> None:
         self._cluster = cluster
         self._rng = random.Random(seed)
-        self._can_wait = can_wait
         self._began_s = time.monotonic()
         self.members = [cluster[1]]  # those that run
         self._voters = [cluster[1]]
@@ -301,8 +299,7 @@ class Operator:
                 self.report(f"the status of {node} allows the next step, but the disk of {lack}")
 
     def _is_allowed(self, node: Node) -> bool:
-        wait = ["--wait", "20s"] if self._can_wait else []
-        done = node.run(str(BIN / "aspen"), "status", "--json", *wait, check=False)
+        done = node.run(str(BIN / "aspen"), "status", "--json", "--wait", "20s", check=False)
         if done.returncode:
             return False
         rows = json.loads(done.stdout)["daemon"]["members"]
@@ -313,7 +310,7 @@ class Operator:
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
     parser.add_argument("--rounds", type=int, default=2)
-    parser.add_argument("--release", choices=list(releases.RECENT), help="run that in place of this checkout")
+    add_release_option(parser)
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -326,7 +323,7 @@ def run(arguments: argparse.Namespace) -> int:
     first = cluster[1]
     first.init()
     first.aspen("forge", "create", "app")
-    operator = Operator(cluster, arguments.seed, can_wait=b"--wait" in first.aspen("status", "--help"))
+    operator = Operator(cluster, arguments.seed)
     operator.files.write(first)  # so that even the first step has a bit to flip
     for writer in operator.writers:
         writer.start()

@@ -117,6 +117,10 @@ def test_a_wrapped_read_whose_version_an_older_release_has_not_recorded_is_liste
         team = Team(cluster)
         team.put("wrapped", password="x")
         team.read("secret/data/wrapped", team.add("wes"), wrap_ttl_s=60)
+        team.node.stop()
+        releases.upgrade(team.node)
+        team.node.start()
+        open_secrets(cluster)
         assert team.exposed("wes", "current", "unknown") == [{}, {"secret/wrapped": "password"}]
         team.put("wrapped", password="new")
         assert team.exposed("wes", "current", "unknown") == [{}, {}]

@@ -8,7 +8,6 @@ from contextlib import closing
 
 import pytest
 
-from tests.support.mount import releases
 from tests.support.mount.clients import ClientHost, make_export
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.mounting import ROOT, read_pid
@@ -92,33 +91,6 @@ def test_a_replaced_key_outlasts_setup_a_ticket_a_seal_and_a_restore(hosts):
     set_up(a, "setup", "demo")
     schedule_anew(a)
     assert opens(new, a)
-
-
-@long_only
-def test_an_upgrade_changes_no_schedules_key_and_new_schedules_get_the_named_one(hosts):
-    a, b = hosts
-    named = b.base / "named.key"
-    with closing(releases.SEVENTH()) as release:
-        for node in hosts:
-            release.used_by(node)
-        set_up(a, "setup", "demo")
-        set_up(b, "join", hosts.ticket("--setup"))
-        hosts.extend()
-        schedule_anew(a)
-        schedule_anew(b, "--encrypt-to", b.aspen("secrets", "keygen", str(named)).decode().strip())
-        for node, words in (a, "n2 may have another key"), (b, "n1 still has another key"):
-            hosts.extend()
-            node.stop()
-            releases.upgrade(node)
-            node.start()
-            hosts.wait_healthy()
-            assert words in schedule(node, "--run")
-            assert b"clean" in b.aspen("check")
-        assert opens(named, b)
-        schedule(a, "--run")
-        assert opens(a.base / "demo-keys.txt", a)
-        schedule_anew(a)
-        assert opens(named, a)
 
 
 @long_only

@@ -4,7 +4,6 @@ import json
 import os
 import subprocess
 import time
-from contextlib import closing
 from datetime import datetime
 
 import pytest
@@ -13,8 +12,6 @@ from aspenfs import errors
 from aspenfs.client.connection import ControlClient
 from aspenfs.host.paths import choose_socket
 from aspenfs.limits import MIB
-from aspenfs.state_machine import levels
-from tests.support.mount import releases
 from tests.support.mount.clusters import Cluster
 from tests.support.mount.sessions import sessions, type_in
 from tests.support.mount.users import acting_as
@@ -96,35 +93,24 @@ def test_only_root_shortens_the_history_and_nobody_prolongs_it(alone):
     assert alone.run("aspen", "kv", "retention", "7d").stderr == b""
 
 
-def test_the_history_grows_only_after_the_last_upgrade_and_as_far_as_each_disk_has_room(tmp_path):
-    with closing(releases.EIGHTH()) as release, Cluster(2, network=Loopback(2)) as cluster:
-        new, old = cluster
-        old.state.mkdir(mode=0o700, exist_ok=True)
-        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=2g,mode=700", "tmpfs", old.state], check=True)
-        old.releases.append(lambda: subprocess.run(["umount", "-l", old.state], check=True))
-        release.used_by(old)
-        release.found(new)
+def test_the_history_grows_as_far_as_each_disk_has_room():
+    with Cluster(2, network=Loopback(2)) as cluster:
+        large, small = cluster
+        small.state.mkdir(mode=0o700, exist_ok=True)
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=2g,mode=700", "tmpfs", small.state], check=True)
+        small.releases.append(lambda: subprocess.run(["umount", "-l", small.state], check=True))
         cluster.start()
-        assert not retention(new, "6d")["in_force"]
-        first_revision = put(new, "conf", "first")
-        write_bulk(new)
-        cluster.wait_for(lambda: not reaches(old, first_revision))
-        assert b"the same state" in new.aspen("check", "--cluster")
-
-        old.stop()
-        releases.upgrade(old)
-        old.start()
-        cluster.wait_for(lambda: (old.status() or {}).get("feature_level") == levels.KNOWN)
-        assert retention(old)["retention_s"] == 6 * 86_400
-        new.insist("leader", "transfer", "n1")
-        second_revision = put(new, "conf", "second")
-        put(new, "conf", "third")
-        write_bulk(new)
+        retention(large, "6d")
+        assert retention(small)["retention_s"] == 6 * 86_400
+        large.insist("leader", "transfer", "n1")
+        revision = put(large, "conf", "second")
+        put(large, "conf", "third")
+        write_bulk(large)
         pause(1)  # for four turns of the leader
-        assert reaches(old, second_revision)
+        assert reaches(small, revision)
 
-        used_mib = (os.statvfs(old.state).f_blocks - os.statvfs(old.state).f_bfree) * 4096 // MIB
-        subprocess.run(["mount", "-o", f"remount,size={used_mib + 400}m", old.state], check=True)
-        cluster.wait_for(lambda: not reaches(old, second_revision))
-        assert old.aspen("kv", "get", "conf", "--revision", str(second_revision)) == b"second"
-        assert b"the same state" in new.aspen("check", "--cluster")
+        used_mib = (os.statvfs(small.state).f_blocks - os.statvfs(small.state).f_bfree) * 4096 // MIB
+        subprocess.run(["mount", "-o", f"remount,size={used_mib + 400}m", small.state], check=True)
+        cluster.wait_for(lambda: not reaches(small, revision))
+        assert small.aspen("kv", "get", "conf", "--revision", str(revision)) == b"second"
+        assert b"the same state" in large.aspen("check", "--cluster")

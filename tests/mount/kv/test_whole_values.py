@@ -29,7 +29,6 @@ from tests.support.mount.clients import ClientHost, add_client, open_secrets
 from tests.support.mount.fleets import Fleet, exporting_cluster
 from tests.support.mount.forking.confinement import CALLERS, IS_HIDDEN
 from tests.support.mount.mounting import Mount
-from tests.support.mount.releases import THIRD, upgrade
 from tests.support.mount.savers import sequences
 from tests.support.mount.savers.model import Call
 from tests.support.mount.watching import LIBC
@@ -975,12 +974,9 @@ def test_an_unknown_callers_value_is_stored_whole_and_its_empty_secret_is_droppe
 
 
 @long_only
-def test_with_the_option_sync_each_write_is_stored_and_release_0_3_0_refuses_a_draft():
-    with closing(Mount("sync")) as mount, closing(THIRD()) as release:
-        release.used_by(mount)  # its state has a feature level that allows going back
+def test_with_the_option_sync_each_write_is_stored():
+    with closing(Mount("sync")) as mount:
         mount.start()
-        upgrade(mount)
-        mount.restart()
         with Client(mount.state) as keys:
             site = Site(mount, mount, "kv", keys)
             with opened(path := site.fresh(), REPLACE) as file:
@@ -989,9 +985,7 @@ def test_with_the_option_sync_each_write_is_stored_and_release_0_3_0_refuses_a_d
         file = os.open(path, REPLACE)
         mount.restart(), mount.crash()
         assert os.fstat(file).st_size == 0
-        release.used_by(mount)
-        mount.restart()
-        assert (error(os.write, file, b"x"), error(os.close, file), path.read_bytes()) == ("EIO", "EIO", A)
+        os.close(file)
 
 
 @long_only

@@ -12,8 +12,8 @@ from aspenfs.limits import MIB
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.file_history import ShiftedClock, take_moment
 from tests.support.mount.mounting import Mount
-from tests.support.mount.releases import NINTH, TENTH, upgrade
-from tests.support.mount.storing import aspen, content, refused
+from tests.support.mount.releases import NINTH, TENTH, upgrade, upgrade_at_once
+from tests.support.mount.storing import aspen, content
 from tests.support.object_store.servers import BUCKET, SeaweedFS
 from tests.support.waiting import DEADLINE_S, wait_for
 from tools.harness.fixtures import Loopback
@@ -71,26 +71,18 @@ def test_all_members_agree_after_forgetting_a_cut_a_new_leader_and_the_expiry(tm
         assert aspen(leader, "check").endswith(b"clean\n")
 
 
-def test_an_upgraded_cluster_gets_the_history_by_one_command_once_all_members_can() -> None:
+def test_an_upgraded_cluster_gets_the_history_by_one_command() -> None:
     with closing(NINTH()) as release, Cluster(2, network=Loopback(2)) as cluster:
         for node in cluster:
             release.used_by(node)
-        new, old = cluster.start()
-        new.stop()
-        upgrade(new)
-        new.start()
+        first, second = cluster.start()
+        upgrade_at_once(cluster)
         cluster.wait_healthy()
-        assert b"is off" in aspen(new, "files", "keep")
-        assert "n2" in refused(new, "files", "keep", "7d")
-        old.stop()
-        upgrade(old)
-        old.start()
-        cluster.wait_healthy()
-        save(old, "notes", "old", 100)
-        assert b"is off" in aspen(new, "files", "keep")
-        new.insist("files", "keep", "7d")
-        save(old, "notes", "new", 100)
-        assert read(old, "~oldest", "notes") == content("old", 100)
+        save(second, "notes", "old", 100)
+        assert b"is off" in aspen(first, "files", "keep")
+        first.insist("files", "keep", "7d")
+        save(second, "notes", "new", 100)
+        assert read(second, "~oldest", "notes") == content("old", 100)
 
 
 @pytest.mark.parametrize("source", ["archive", "point"])

@@ -1,10 +1,7 @@
 """A short run of `tools/stress life`, and the proof that it reports a fault and goes on."""
 
-from contextlib import closing
-
 import pytest
 
-from tests.support.mount import forking, releases
 from tests.support.sizes import long_only, sized
 from tools.stress_runs.life_episodes.run import EPISODES, NEED_CLIENTS, NEED_IROH, NEED_OUTSIDE, Life
 
@@ -36,13 +33,3 @@ def test_clients_go_through_their_faults_without_a_finding() -> None:
     report = Life(SEED, clients=2, mode="mixed", say=print).run(chosen, rounds=1)
     assert report.episodes.keys() == chosen
     assert report.findings == []
-
-
-@long_only
-def test_it_finds_that_release_0_2_0_drops_accepted_writes_under_a_quota_and_goes_on() -> None:
-    with closing(releases.SECOND()) as release, forking.serving(release.path):
-        report = Life(SEED, nodes=2, mode="wsync", release=release).run({"quota", "check"}, rounds=1)
-    assert {finding.episode for finding in report.findings} == {"quota"}
-    assert all("write(2) accepted" in finding.text for finding in report.findings)
-    assert list(report.episodes) == ["quota", "check"]
-    assert report.clusters == 1

@@ -43,7 +43,6 @@ def rounds(pause_s=0.1):
 """
 ON_THE_MOUNT = """
 database = sqlite3.connect(f"files/{name}.db", isolation_level=None)
-database.execute(f"pragma locking_mode = {sys.argv[2]}")
 database.execute("create table rounds (number)")
 for number in rounds():
     database.execute("insert into rounds values (?)", [number])
@@ -74,9 +73,9 @@ with Client(timeout_s=120) as aspen, aspen.lock(name, ttl_s=600) as lock:
 """
 
 
-@pytest.fixture(scope="module", params=releases.recent_cases())
-def release(request):
-    with closing(releases.RECENT[request.param]()) as release, forking.serving(release.path):
+@pytest.fixture(scope="module")
+def release():
+    with closing(releases.PREVIOUS()) as release, forking.serving(release.path):
         yield release
 
 
@@ -179,16 +178,14 @@ def hold_snapshot(node, opened):
     assert os.read(reader, 99) == b"before\n"
 
 
-def holding(release, member, other, *clients, crashes=False):
+def holding(member, other, *clients, crashes=False):
     """Holds every tree of `member` and of `clients`; `other` must see their changes."""
-    is_third = release.name == "0.3.0"  # it keeps no drafts, and leaves less to its successor
-    is_handed_over, top = not (is_third or crashes), member.mountpoint
+    is_handed_over, top = not crashes, member.mountpoint
 
     def of_member(stack, opened):
         yield from (hold_forge(member, stack), hold_topic(member, opened), hold_snapshot(member, opened))
         yield holders.hold_status(top / "cluster", stack, opened, is_handed_over=is_handed_over)
-        if not is_third:  # those of a client were in the memory of its old member
-            yield holders.hold_directories_of_secrets(top / "secrets/secret/directories", opened)
+        yield holders.hold_directories_of_secrets(top / "secrets/secret/directories", opened)
         if is_handed_over:
             yield hold_forge_text(member, opened)
             yield holders.hold_topic_files(top / "topics/files", opened)
@@ -203,26 +200,13 @@ def holding(release, member, other, *clients, crashes=False):
             yield hold_files(*places(host, f"{tree}/held"), stack, opened)
 
     def of_values_and_names(host, stack, opened):
-        # A client of 0.3.0 that restarts after its member loses its open secrets.
-        if not is_third or host not in clients[1:]:
-            secret = places(host, "secrets/secret/read")[0]
-            yield hold_former_content(secret, lambda path: path.write_text("after"), opened)
-        if not is_third or host is member:
-            keys = places(host, "kv/keys")[0]
-            yield holders.hold_keys(member, keys, stack, opened, keeps_unlinked=not is_third)
-        if is_third:
-            return
+        secret = places(host, "secrets/secret/read")[0]
+        yield hold_former_content(secret, lambda path: path.write_text("after"), opened)
+        yield holders.hold_keys(member, places(host, "kv/keys")[0], stack, opened)
         yield holders.hold_key_drafts(*places(host, "kv/drafts"), opened)
         yield holders.hold_key_readers(*places(host, "kv/readers"), opened, is_handed_over=is_handed_over)
-        # After its member's restart, a client of 0.4.0 stores the draft of a renamed secret under the former
-        # name.
-        secrets, is_later = places(host, "secrets/secret/held"), release.name != "0.4.0"
         yield holders.hold_secrets(
-            *secrets,
-            opened,
-            is_handed_over=is_handed_over,
-            renames=host is member or is_later,
-            rename_stores=is_later,
+            *places(host, "secrets/secret/held"), opened, is_handed_over=is_handed_over
         )
         for tree in ("files", "kv"):
             yield holders.hold_names(*places(host, f"{tree}/names"), stack)
@@ -253,13 +237,9 @@ def running(host, program, *arguments):
 
 
 @contextmanager
-def working_on_the_mount(release, host, other):
-    # A member of 0.3.0 that restarts never finishes a lock that a client is just taking. It gives up after
-    # 11 seconds without syncing that client's files, whose changes then count as lost. So there the clients'
-    # databases keep their locks.
-    keeps_lock = release.name == "0.3.0" and isinstance(host, ClientHost)
-    name, locking = f"by-{host.number}", "exclusive" if keeps_lock else "normal"
-    with running(host, ON_THE_MOUNT, name, locking) as rounds, running(host, WITH_A_DRAFT, name):
+def working_on_the_mount(host, other):
+    name = f"by-{host.number}"
+    with running(host, ON_THE_MOUNT, name) as rounds, running(host, WITH_A_DRAFT, name):
         yield
     assert other.sh(f"sqlite3 files/{name}.db 'select * from rounds'").split() == rounds
     for tree in ("files", "kv"):
@@ -297,19 +277,18 @@ def test_programs_go_on_while_each_member_and_client_is_restarted(release):
         hosts = early, member, other, late
         for host in hosts:
             release.used_by(host)
-        if release.name != "0.3.0":
-            member.options = late.options = "inotify"
+        member.options = late.options = "inotify"
         open_secrets(cluster.start())
         make_export(member)
         for client in (early, late):
             client.attach(add_client(member, "all", f"c{client.number}", member))
         with (
-            holding(release, member, other, early, late),
+            holding(member, other, early, late),
             working_on_the_socket(member),
             ExitStack() as programs,
         ):
             for host in hosts:
-                programs.enter_context(working_on_the_mount(release, host, other))
+                programs.enter_context(working_on_the_mount(host, other))
             for host in hosts:
                 with changing_release(release, host):
                     releases.upgrade(host)
@@ -340,9 +319,9 @@ def test_a_daemon_that_crashes_after_the_installation_has_a_successor_of_the_new
             (host.base / "installation").symlink_to(release.path)
             host.environment["PYTHONPATH"] = str(host.base / "installation")
         open_secrets(cluster.start())
-        clients = [] if release.name == "0.3.0" else [client.attach(make_export(member))]
-        with holding(release, member, member, *clients, crashes=True), working_on_the_socket(member):
-            for host in (*clients, member):
+        client.attach(make_export(member))
+        with holding(member, member, client, crashes=True), working_on_the_socket(member):
+            for host in (client, member):
                 with changing_release(release, host):
                     host.pause()
                     (host.base / "installation").unlink()
@@ -354,9 +333,6 @@ def test_a_daemon_that_crashes_after_the_installation_has_a_successor_of_the_new
 
 
 @long_only
-@pytest.mark.parametrize(
-    "release", ["0.10.0", "0.9.0", "0.8.0", "0.7.0", "0.6.0", "0.5.0", "0.4.0"], indirect=True
-)
 def test_the_old_release_takes_the_mount_back_from_a_successor_that_fails(release):
     """So a successor must leave the ledger in a form that the old release can read."""
     with member_and_client(Loopback) as (cluster, client), socket.create_server(("127.0.0.1", 0)) as taken:
@@ -365,7 +341,7 @@ def test_the_old_release_takes_the_mount_back_from_a_successor_that_fails(releas
             release.used_by(host)
         open_secrets(cluster.start())
         client.attach(make_export(member))
-        with holding(release, member, member, client):
+        with holding(member, member, client):
             releases.upgrade(member)
             assert "in use" in member.refused("restart", "-o", f"http=127.0.0.1:{taken.getsockname()[1]}")
             member.await_successor()
@@ -399,9 +375,7 @@ def test_a_client_mount_and_the_python_client_work_with_a_member_of_the_other_re
 
         member.aspen("topic", "create", "jobs")
         python = "env", f"PYTHONPATH={client.environment['PYTHONPATH']}", sys.executable, "-"
-        written_for = "0.3.0" if release.name == "0.3.0" else "0.4.0"  # later ones have the same examples
-        examples = releases.COMPAT / f"client-{written_for}.py.txt"
+        examples = releases.COMPAT / "client-0.4.0.py.txt"  # later releases have the same examples
         printed = member.run(*python, stdin=examples.read_bytes()).stdout
         assert printed.endswith(b"b'resize 1.png' {'from': b'web'} 1\nb'stop' {'from': b'web'} 1\n")
-        if release.name != "0.3.0":
-            check_service_follows(member, [*python[:-1], releases.COMPAT / f"service-{written_for}.py.txt"])
+        check_service_follows(member, [*python[:-1], releases.COMPAT / "service-0.4.0.py.txt"])

@@ -1,4 +1,4 @@
-"""Deploys with `git --work-tree` under releases 0.6.0 and 0.7.0, through a rolling upgrade."""
+"""Deploys with `git --work-tree` go on from the heads that releases 0.6.0 and 0.7.0 have stored."""
 
 import random
 from contextlib import closing
@@ -22,12 +22,6 @@ def deploy(node, command):
     return (node.mountpoint / "files/page").read_text()
 
 
-def upgrade(node):
-    node.stop()
-    releases.upgrade(node)
-    node.start()
-
-
 def wait_for_own_checkouts(cluster, node):
     cluster.wait_for(lambda: int((node.status() or {}).get("feature_level", 0)) >= levels.OWN_CHECKOUTS)
 
@@ -47,17 +41,9 @@ def test_a_detached_head_of_release_0_6_0_holds_until_it_is_replaced(work):
             release.used_by(node)
         first, second = cluster.start()
         git(work, "clone", "--bare", ".", first.mountpoint / "forge/site.git")
-        assert deploy(first, "checkout -f v1") == "v1"
+        assert deploy(second, "checkout -f v1") == "v1"
 
-        upgrade(first)
-        cluster.wait_leader()
-        assert deploy(first, "checkout -f") == "v1"
-        for detaching, attaching in ((first, second), (second, first)):
-            assert deploy(detaching, "checkout -f v2") == deploy(detaching, "checkout -f") == "v2"
-            assert deploy(attaching, "checkout -f main") == deploy(detaching, "checkout -f") == "v3"
-        deploy(second, "checkout -f v1")
-
-        upgrade(second)
+        releases.upgrade_at_once(cluster)
         wait_for_own_checkouts(cluster, second)
         assert deploy(second, "checkout -f") == "v1"
         assert deploy(first, "checkout -f v2") == deploy(second, "checkout -f") == "v2"
@@ -95,14 +81,10 @@ def test_sites_on_each_hosts_disk_go_on_from_the_heads_of_both_releases(work, tm
         staging.compare("checkout -f -b feature v2")
         staging.delete("feature")
 
-        upgrade(first)
-        cluster.wait_leader()
+        releases.upgrade_at_once(cluster)
         for site in (one, idle, staging):
             site.compare("reset --hard")
         other.compare("checkout v3")
         one.compare("checkout v1")
-
-        upgrade(second)
-        cluster.wait_leader()
         other.compare("checkout -f")
         compare_in_turns([one, other])

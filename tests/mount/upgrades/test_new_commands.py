@@ -1,4 +1,4 @@
-"""The commands of this release work on a daemon of an earlier one, and grant no more than they name."""
+"""The commands of this release work on a daemon of the previous one, and grant no more than they name."""
 
 import json
 import os
@@ -12,9 +12,9 @@ from tests.support.mount import releases
 from tests.support.mount.mounting import Mount
 
 
-@pytest.fixture(scope="module", params=releases.recent_cases())
-def release(request):
-    with closing(releases.RECENT[request.param]()) as release:
+@pytest.fixture(scope="module")
+def release():
+    with closing(releases.PREVIOUS()) as release:
         yield release
 
 
@@ -46,7 +46,7 @@ def test_a_grant_stays_on_its_hosts(old, aspen):
         aspen(f"secrets put secret/{name} value=1")
     aspen("secrets allow 4711 secret/a --host other")
     aspen("secrets allow 4711 secret/b --host '*'")
-    rights = sorted(aspen("secrets allow 4711 secret/c").splitlines())  # the releases' orders differ
+    rights = sorted(aspen("secrets allow 4711 secret/c").splitlines())
     assert rights == ["4711 may read secret/a, secret/c on other", "4711 may read secret/b"]
     assert readable() == ["b"]
     aspen("secrets disallow 4711 secret/b")
@@ -56,7 +56,7 @@ def test_a_grant_stays_on_its_hosts(old, aspen):
     assert readable() == ["b", "c"]
 
 
-def test_guard_closes_the_named_directory_and_follows_no_link(release, old, aspen, tmp_path):
+def test_guard_closes_the_named_directory_and_follows_no_link(old, aspen, tmp_path):
     aspen("kv put /service/password hidden")
     os.chown(directory := old.mountpoint / "kv/%empty/service", 4711, 4711)
     assert "no longer belongs to uid 4711" in aspen("secrets guard /service/")
@@ -66,11 +66,11 @@ def test_guard_closes_the_named_directory_and_follows_no_link(release, old, aspe
     assert "kv/new/below/ is closed" in aspen("secrets guard new/below")
     assert "is a key" in aspen("secrets guard /service/password", REFUSED)
     (old.mountpoint / "kv/link").symlink_to(tmp_path)
-    aspen("secrets guard link/outside", REFUSED if release.name == "0.3.0" else 0)  # later ones take a prefix
+    aspen("secrets guard link/outside")  # it is taken as a prefix of keys
     assert not (tmp_path / "outside").exists()
 
 
-def test_logins_are_linked_and_groups_edited(release, aspen):
+def test_logins_are_linked_and_groups_edited(aspen):
     aspen("secrets write sys/auth/userpass type=userpass")
     for path in ("users", "login"):
         aspen(f"secrets write auth/userpass/{path}/ann password=sesame")
@@ -78,8 +78,6 @@ def test_logins_are_linked_and_groups_edited(release, aspen):
     assert "belongs to ann" in aspen("identity link bob unix:4721", REFUSED)
     assert [one["name"] for one in json.loads(aspen("identity list --json"))] == ["ann"]
     aspen("identity link bob unix:4722")
-    if release.name == "0.3.0":
-        assert "aspen restart" in aspen("identity inherit bob", REFUSED)
     assert "no group" in aspen("identity group team --remove ann", REFUSED)
     aspen("identity group team --add ann --policies default")
     assert "ann, bob" in aspen("identity group team --add bob")
@@ -92,15 +90,3 @@ def test_a_token_for_the_forge_is_made(aspen):
     made = json.loads(aspen("forge token cay --read app --json"))
     assert "forge/app" in aspen(f"secrets policy show {made['policy']}")
     assert made["policy"] in aspen(f"secrets write auth/token/lookup token={made['token']}")
-
-
-def test_an_error_gets_the_reason_that_the_daemon_does_not_send(aspen):
-    for line, reason in [
-        ("forge create twice", "repository_exists"),
-        ("topic create twice", "topic_exists"),
-        ("topic group create twice g", "group_exists"),
-        ("snapshot create twice", "snapshot_exists"),
-    ]:
-        aspen(line)
-        assert json.loads(aspen(f"{line} --json", REFUSED))["reason"] == reason
-        assert aspen(f"{line} --if-missing").startswith("unchanged: ")

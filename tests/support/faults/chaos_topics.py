@@ -31,7 +31,7 @@ from tests.support.faults.chaos import Broken
 from tests.support.faults.chaos_faults import Nemesis
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.mounting import ROOT
-from tests.support.mount.releases import RECENT, Release
+from tests.support.mount.releases import PREVIOUS, Release
 from tests.support.waiting import pause, wait_for
 
 TOPIC: Final = "chaos"
@@ -453,7 +453,7 @@ def run(seed: int, seconds: float, say: Callable[[str], object]) -> dict[str, in
     """The figures of a run in which all was as promised; else Broken."""
     rng, faults = random.Random(seed), Counter[str]()
     with contextlib.ExitStack() as stack:
-        release = stack.enter_context(contextlib.closing(Release(list(RECENT)[-1])))
+        release = stack.enter_context(contextlib.closing(PREVIOUS()))
         cluster = stack.enter_context(Cluster(3, deadline_s=3 * _CALM_S))
         nemesis = Nemesis(cluster, rng)
 

@@ -3,13 +3,11 @@
 import errno
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import closing
 
 import pytest
 
 from aspenfs.fuse import handshake
 from aspenfs.limits import PROPOSAL_TIMEOUT_MS
-from tests.support.mount import releases
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.scripts import KEPT_S, ORPHANS_S, SOON_S, at_once, holding, orphans, python
 from tests.support.sizes import cases, long_only, sized
@@ -361,21 +359,11 @@ def steps():
 # --- a node that was alone ---
 
 
-@pytest.mark.parametrize("has_network", cases(True, long=[False]))
-def test_a_mount_that_was_alone_relies_on_nothing_when_others_come(
-    own_cluster: Cluster, has_network: bool
-) -> None:
+def test_a_mount_that_was_alone_relies_on_nothing_when_others_come(own_cluster: Cluster) -> None:
     first, second, third = own_cluster
-    if has_network:
-        first.init()
-    else:
-        with closing(releases.FOURTH()) as release:
-            release.used_by(first)
-            releases.upgrade(first.start("create"))
-            first.restart()
+    first.init()
     first.sh("mkdir -p files/d/e && echo 1 > files/d/f && echo 1 > files/gone && cat files/d/f > /dev/null")
-    # Whatever the kernel can keep for an hour: names, absent names, attributes, pages, a listing. Without a
-    # network it has also been told that it need not ask at close(2) nor before it reads a directory.
+    # Whatever the kernel can keep for an hour: names, absent names, attributes, pages, a listing.
     look = """
 def steps():
     fd = os.open('gone', os.O_RDWR)
@@ -393,7 +381,7 @@ def steps():
         before = (["e", "f"], ["f", "e"], 2, "1\n", b"1\n")
         assert eval(step()) == before
         assert eval(step()) == before
-        second.join(own_cluster.ticket(*(() if has_network else first.addresses[:4])))
+        second.join(own_cluster.ticket())
         second.sh(
             "cd files/d && mv f g && echo more >> g && touch new && mv e x && mkdir x/y && rm -f ../gone"
         )
@@ -403,11 +391,9 @@ def steps():
             second.sh(f"touch files/d/{n}")
             assert str(n) in eval(step())[0]  # a listing, also where the kernel does not ask for it
         third.join(own_cluster.ticket())
-        if has_network:  # else the first node says that its locks are its own
-            own_cluster.wait_healthy()
+        own_cluster.wait_healthy()
         pause(5)
         assert eval(step())[-1] == b"1\n"
-    # Where the kernel sends no FLUSH, a write itself waits for its commit.
     with holding(
         first,
         """
@@ -424,10 +410,8 @@ def steps():
 """,
     ) as step:
         assert step() == "open"
-        if has_network:  # the write may return under a delegation, and then close(2) waits
-            assert after_a_cut(own_cluster, first, lambda: f"{step()}, {step()}") == "written, closed"
-        else:
-            assert after_a_cut(own_cluster, first, step) == "written"
+        # The write may return under a delegation, and then close(2) waits.
+        assert after_a_cut(own_cluster, first, lambda: f"{step()}, {step()}") == "written, closed"
 
 
 def test_what_is_written_after_a_replacement_elsewhere_is_in_the_new_file(cluster: Cluster) -> None:

@@ -7,19 +7,18 @@ import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
-from tests.support.mount import releases
 from tests.support.mount.clusters import Cluster, Node
 from tests.support.mount.fleets import FleetClient
 from tests.support.mount.forking.confinement import IS_HIDDEN
 from tests.support.mount.locking import KINDS
 from tests.support.mount.mounting import ROOT
 from tests.support.mount.scripts import ORPHANS_S, holding, orphans
-from tests.support.sizes import long_only, sized
+from tests.support.sizes import sized
 from tests.support.waiting import pause, wait_for
 
 PROGRAM = [sys.executable, str(Path(__file__).with_name("locking.py"))]
@@ -254,24 +253,3 @@ def test_a_node_without_a_network_shares_the_locks_that_it_holds_when_another_jo
         assert not is_free(second)
     second.sh("flock files/f true")
     assert "No locks available" in first.sh(in_other_tree)
-
-
-@long_only
-def test_a_kernel_that_keeps_its_locks_since_release_0_4_0_does_so_until_the_next_mount(
-    own_cluster: Cluster,
-) -> None:
-    first, second, _ = own_cluster
-    with closing(releases.FOURTH()) as release:
-        release.used_by(first)
-        first.start("create").sh("touch files/f")
-        releases.upgrade(first)
-        first.restart()
-    listen = ["--listen", first.network.listen(1), "--advertise", first.network.advertise(1)]
-    second.join(first.aspen("ticket", "create", "--quiet", *listen).decode().strip())
-    assert first.sh("flock -n files/f echo mine") == "mine\n"
-    assert "No locks available" in second.sh("flock files/f true 2>&1 || true")
-    said = "grep 'mounted it without a network' cluster/status || true"
-    own_cluster.wait_for(lambda: bool(first.sh(said) and second.sh(said)))
-    first.stop()
-    first.start()
-    own_cluster.wait_for(lambda: second.sh("flock files/f echo mine || true", check=False) == "mine\n")

@@ -93,7 +93,7 @@ def is_locked(path, lock):
     return in_child(attempt) in ("EAGAIN", "EWOULDBLOCK", "EACCES")
 
 
-def hold_keys(node, here, stack, opened, *, keeps_unlinked=True):
+def hold_keys(node, here, stack, opened):
     """Takes hold of keys and directories. Yields, and then checks them."""
     (here / "old/empty").mkdir(parents=True)
     for name in ("old/key", "log", "mapped", "flock", "fcntl", "unlinked", "next"):
@@ -130,10 +130,7 @@ def hold_keys(node, here, stack, opened, *, keeps_unlinked=True):
     ]
     assert (here / "new/empty/made").is_dir()
     assert node.aspen("kv", "get", f"{here.name}/mapped").strip() == b"MApped"
-    if keeps_unlinked:
-        assert (os.write(unlinked, b"x"), os.pread(unlinked, 1, 0)) == (1, b"x")
-    else:
-        assert [error(os.pread, unlinked, 9, 0), error(os.write, unlinked, b"x")] == ["EIO", "EIO"]
+    assert (os.write(unlinked, b"x"), os.pread(unlinked, 1, 0)) == (1, b"x")
     for name, lock in locks.items():
         assert is_locked(here / name, lock)
         lock(holders[name], fcntl.LOCK_UN)
@@ -188,21 +185,15 @@ def hold_key_readers(here, there, opened, *, is_handed_over):
     assert os.pread(edited, 99, 3) == b"ORE and more"
 
 
-def hold_secrets(here, there, opened, *, is_handed_over, renames, rename_stores):
-    """Likewise for drafts and readers of secrets. With `renames`, one is renamed while it has a draft.
-
-    With `rename_stores`, as from release 0.5.0 on, the rename stores that draft, which is still empty.
-    """
+def hold_secrets(here, there, opened, *, is_handed_over):
+    """Likewise for drafts and readers of secrets. A rename stores a draft, also one that is still empty."""
     here.mkdir()
     for name in ("replaced", "appended", "moved", "removed"):
         (here / name).write_text("before")
     flags = {"replaced": REPLACE, "new": REPLACE, "appended": os.O_WRONLY | os.O_APPEND, "moved": REPLACE}
     writers = {name: opened(here / name, flags[name]) for name in flags}
-    moved = "renamed" if renames else "moved"
-    if renames:
-        (here / "moved").rename(here / moved)
-    if rename_stores:
-        assert (there / moved).read_text() == ""
+    (here / "moved").rename(here / "renamed")
+    assert (there / "renamed").read_text() == ""
     for writer in writers.values():
         os.write(writer, b"first")
     removed = opened(here / "removed", os.O_RDONLY)
@@ -213,9 +204,9 @@ def hold_secrets(here, there, opened, *, is_handed_over, renames, rename_stores)
     lost = "" if is_handed_over else "EIO"
     for name, writer in writers.items():
         assert [error(os.write, writer, b" second"), error(os.fsync, writer)] == [lost, lost], name
-    wanted = {"replaced": "before", "appended": "before", moved: "" if rename_stores else "before"}
+    wanted = {"replaced": "before", "appended": "before", "renamed": ""}
     if is_handed_over:
-        wanted = dict.fromkeys(("replaced", "new", moved), "first second")
+        wanted = dict.fromkeys(("replaced", "new", "renamed"), "first second")
         wanted["appended"] = "beforefirst second"
         assert (os.fstat(removed).st_size, os.read(removed, 99)) == (6, b"fore")
     assert {name: (there / name).read_text() for name in os.listdir(there)} == wanted

@@ -5,12 +5,12 @@ import re
 import shutil
 import subprocess
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
 from tests.support import history, machine
 from tests.support.mount.mounting import ROOT, Mount
-from tests.support.sizes import cases
 
 COMPAT: Final = ROOT / "tests" / "compat"
 
@@ -55,28 +55,24 @@ SEVENTH: Final = functools.partial(Release, "0.7.0")
 EIGHTH: Final = functools.partial(Release, "0.8.0")
 NINTH: Final = functools.partial(Release, "0.9.0")
 TENTH: Final = functools.partial(Release, "0.10.0")
-# The releases that have a keeper and clients, by name, with the newest last.
-RECENT: Final = {
-    "0.3.0": THIRD,
-    "0.4.0": FOURTH,
-    "0.5.0": FIFTH,
-    "0.6.0": SIXTH,
-    "0.7.0": SEVENTH,
-    "0.8.0": EIGHTH,
-    "0.9.0": NINTH,
-    "0.10.0": TENTH,
-}
-
-
-def recent_cases() -> list[str]:
-    """Returns the names in `RECENT` that this run tests: the newest, and with `--long` all."""
-    *older, last = RECENT
-    return cases(last, long=older)
+# Only this release runs beside the code under test. Earlier ones write data that it must open.
+PREVIOUS: Final = functools.partial(Release, history.PREVIOUS)
 
 
 def upgrade(node: Mount) -> None:
     """To the code under test, from its next start on."""
     node.environment["PYTHONPATH"] = str(ROOT)
+
+
+def upgrade_at_once(cluster) -> None:
+    """Stops all members, and starts them with the code under test. That works from every release."""
+    for node in cluster:
+        node.stop()
+        upgrade(node)
+    with ThreadPoolExecutor() as pool:  # a start waits for the other members
+        for started in [pool.submit(node.start) for node in cluster]:
+            started.result()
+    cluster.wait_leader()
 
 
 def unpack_state(directory: Path, commit: str = "61cef80") -> None:

@@ -145,9 +145,7 @@ def sqlite(world: World, rng: random.Random) -> None:
 def push(world: World, rng: random.Random) -> None:
     """Hosts commit in turn in one working tree of `files/` and push to the forge, then race for a ref."""
     if not world.commits:
-        rng.choice(world.nodes).aspen(
-            "forge", "create", "app", *([] if world.release else ["--writer", "ada"])
-        )
+        rng.choice(world.nodes).aspen("forge", "create", "app", "--writer", "ada")
         world.settle()
     with world.scratch(rng) as directory:
         node = rng.choice(world.nodes)

@@ -30,7 +30,7 @@ CRASHES: Final = "crashes"
 # After a longer pause a node of a cluster may have lost its session, and with it locks and unlinked files.
 SESSION_S: Final = (SESSION_TTL_MS - SESSION_KEEPALIVE_MS) / 1000
 DYING_S: Final = 0.1  # in which a killed daemon may still read a request
-NOT_STORED: Final = r"may not (have been|be) stored"  # releases up to 0.9.0 log the latter
+NOT_STORED: Final = "may not have been stored"
 _NEED_SESSION: Final = ("holder", "contender", "unlinked")
 
 

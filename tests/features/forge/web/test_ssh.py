@@ -35,7 +35,6 @@ from tests.support.forge.gits import commit, git, make, new_key, run
 from tests.support.forge.packs import pack_of
 from tests.support.forge.pijul import ADD, EDIT, ROOT
 from tests.support.forge.teams import ADMIN, BOB, MAIN, in_team
-from tests.support.mount.releases import RECENT
 from tests.support.secrets.cores import Secrets
 from tests.support.waiting import DEADLINE_S, NEVER_S
 
@@ -197,12 +196,14 @@ async def test_sessions_are_observed_under_known_names_only(team, tmp_path):
 
 @pytest.mark.needs("history")
 @in_team
-async def test_the_relay_of_each_release_takes_the_arguments_in_a_hosts_sshd_config(team, tmp_path):
-    released = [["-c", (history.built(name) / "aspenfs/cli/git_shell.py").read_text()] for name in RECENT]
+async def test_the_relay_of_this_and_the_previous_release_takes_the_arguments_in_a_hosts_sshd_config(
+    team, tmp_path
+):
+    released = ["-c", (history.built(history.PREVIOUS) / "aspenfs/cli/git_shell.py").read_text()]
     async with serving(team, tmp_path) as host:
         variables = {"SSH_USER_AUTH": f"{tmp_path}/key", "SSH_ORIGINAL_COMMAND": "git-upload-pack 'r.git'"}
         start = partial(trio.run_process, capture_stdout=True, stdin=pkt_line.FLUSH)
-        for program in (["-m", "aspenfs.cli.git_shell"], *released):
+        for program in (["-m", "aspenfs.cli.git_shell"], released):
             relay = [sys.executable, "-I", *program, str(host.socket.path), str(os.geteuid())]
             assert (await start([*relay, host.key.split()[1]])).stdout.decode() == f"restrict {host.key}\n"
             assert f"{team.first} refs/heads/main" in (await start(relay, env=variables)).stdout.decode()
