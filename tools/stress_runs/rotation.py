@@ -3,8 +3,9 @@
 On three members, nginx and PostgreSQL run under `aspen run`, and require client certificates and CRLs. curl,
 psql and openssl connect without pause, and check CRLs and OCSP. All commands and configurations come from
 docs/certificates.md, docs/replacing-a-ca.md and docs/rotating-passwords.md. Only paths, addresses and
-lifetimes differ. Each rotation is killed at another step, then started on two hosts at once, and repeated.
-At the end a CA leaks, and its certificates must be refused and replaced.
+lifetimes differ, and the servers have the accounts that Debian gives them. Each rotation is killed at another
+step, then started on two hosts at once, and repeated. At the end a password and a CA leak, and must be
+refused and replaced.
 
 It needs root, FUSE, `nginx-light`, `postgresql`, `curl` and `jq`. All servers listen on loopback.
 """
@@ -42,7 +43,9 @@ CA_PAGE = "docs/replacing-a-ca.md"
 PASSWORD_PAGE = "docs/rotating-passwords.md"
 SECRET = "secret/app/postgres"
 
+NGINX_PROGRAM = "/usr/sbin/nginx"
 NGINX = """
+user www-data;
 pid nginx.pid;
 events {{}}
 http {{
@@ -57,7 +60,6 @@ http {{
     }}
 }}
 """
-HBA = "local all postgres peer\nhostssl all app all cert\nhostssl all all all scram-sha-256\n"
 # It stands in for `aspen` and `psql` in the script, and numbers their calls. After the call KILL_AFTER it
 # kills the whole run, and before the call HANG_BEFORE it waits until the file `resume` exists.
 INTERRUPTER = """#!/bin/bash
@@ -79,6 +81,17 @@ def blocks(page: str, heading: str) -> list[str]:
     """Returns the code blocks below a heading of the manual."""
     section = (ROOT / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
     return re.findall(r"(?s)```\w+\n(.*?)```", section)
+
+
+def hba_lines() -> list[str]:
+    """Returns the lines of pg_hba.conf: Debian's for its administrator, and those of the two pages."""
+    pages = "".join((ROOT / page).read_text() for page in (CA_PAGE, PASSWORD_PAGE))
+    return ["local all postgres peer", *re.findall("`(hostssl .*?)`", pages)]
+
+
+def postgres_programs() -> Path | None:
+    servers = Path("/usr/lib/postgresql").glob("*/bin/postgres")
+    return max((server.parent for server in servers), default=None)
 
 
 def age_s(stored: dict) -> int:
@@ -131,7 +144,7 @@ class Site:
         return text
 
     def start(self, node: Node, script: str, user: str | None = None, **streams) -> subprocess.Popen:
-        database = {"PGHOST": "127.0.0.1", "PGPORT": str(self.ports["db"]), "PGDATABASE": "postgres"}
+        database = {"PGPORT": str(self.ports["db"])}
         environment = {"HOME": str(self.home), "LC_ALL": "C.UTF-8", **node.environment, **database}
         ids = {"user": user, "group": user, "extra_groups": []} if user else {}
         words = ["bash", "-euo", "pipefail", "-c", self.local(node, script)]
@@ -178,21 +191,26 @@ class Site:
         for engine in ("pki", "issuing"):  # so that the servers must reload for new CRLs too
             self.sh(self.web, f"aspen secrets write {engine}/config/crl expiry={self.lifetime_s}s")
         self.sh(self.client, certificates)
-        self.sh(self.web, "install -d -o www-data nginx; install -d -m 700 -o postgres db socket")
+        self.sh(self.web, "mkdir nginx; install -d -m 700 -o postgres db socket")
         revocations, _ = blocks(CA_PAGE, "Serve CRLs and OCSP by plain HTTP")
         text = NGINX.format(revocations=revocations, tls=nginx, port=self.ports["https"])
         (self.home / "nginx/nginx.conf").write_text(self.local(self.web, text))
-        server = f"/usr/sbin/nginx -e stderr -p {self.home}/nginx -c nginx.conf -g 'daemon off;'"
-        self.serve("nginx", self.web, self._filled(runner, "www.example.com", server), "www-data")
+        for_nginx, for_postgres = re.findall(
+            r"\| `(\w+)` \| `(\S+)` \| `(.*)` \|", (ROOT / CA_PAGE).read_text()
+        )
+        user, name, server = for_nginx
+        server += f" -e stderr -p {self.home}/nginx -c nginx.conf"
+        self.serve("nginx", self.web, self._filled(runner, name, server), user)
         self.sh(self.db, f"{self.postgres}/initdb --no-sync db", "postgres")
-        (self.home / "db/pg_hba.conf").write_text(HBA)
+        (self.home / "db/pg_hba.conf").write_text("\n".join(hba_lines()))
         with (self.home / "db/postgresql.conf").open("a") as settings:
             settings.write(self.local(self.db, postgres))
+        user, name, _ = for_postgres
         server = f"{self.postgres}/postgres -D db -h 127.0.0.1 -k {self.home}/socket -F"
-        self.serve("postgres", self.db, self._filled(runner, "db.example.com,127.0.0.1", server), "postgres")
+        self.serve("postgres", self.db, self._filled(runner, name, server), user)
         self.wait("PostgreSQL starts", lambda: "ready to accept" in self.log("postgres"))
         users, _ = blocks(PASSWORD_PAGE, "Create the users")
-        self.sql(f"{users}ALTER ROLE app LOGIN;")
+        self.sql(users)
 
     def _filled(self, runner: str, name: str, server: str) -> str:
         return runner.replace("NAME", name).replace("SERVER", server)
@@ -263,7 +281,7 @@ class Authorities:
 
     def __init__(self, site: Site, clients: Clients) -> None:
         self.site, self.clients = site, clients
-        self.create, self.switch, self.unmoved, self.revoke = blocks(CA_PAGE, "Replace an intermediate")
+        self.create, self.switch, self.check, self.revoke = blocks(CA_PAGE, "Replace an intermediate")
 
     def sh(self, script: str) -> str:
         return self.site.sh(self.site.web, script)
@@ -292,7 +310,7 @@ class Authorities:
         site.wait("the servers accept the new intermediate", lambda: all(clients.accepted("successor")))
         self.sh(self.switch)
         if not has_leaked:
-            site.wait("the certificates move", lambda: not self.sh(self.unmoved))
+            site.wait("the certificates move", lambda: site.attempt(site.web, self.check)[0] == 0)
             site.wait("the servers reload", self.have_servers_moved)
         assert all(clients.accepted("former")), "the old intermediate is refused too early"
         self.sh(self.revoke)
@@ -306,10 +324,10 @@ class Authorities:
         )
 
     def replace_root(self) -> None:
-        create, switch, revoke = blocks(CA_PAGE, "Replace a root")
+        create, switch, check, revoke = blocks(CA_PAGE, "Replace a root")
         self.sh(create + switch)
         self.replace_intermediate()
-        self.sh(revoke)
+        self.sh(check + revoke)
         for engine in ("pki", "issuing"):
             self.sh(f"cmp /mnt/aspen/secrets/{engine}/roots.pem /mnt/aspen/secrets/pki/ca.pem")
         print("new root: it is the only one in roots.pem")
@@ -356,8 +374,11 @@ class Passwords:
         site.sh(site.web, blocks(PASSWORD_PAGE, "Create the users")[1] + first_run + first_run)
         assert self.stored()["metadata"]["version"] == 2, "the first run, repeated, has rotated again"
         (site.home / "service.sh").write_text(SERVICE)
+        site.sh(site.web, "aspen secrets allow www-data secret/app/")
         for node in self.hosts:
-            site.serve(f"service-{node.number}", node, service.replace("SERVICE", "sh service.sh"))
+            site.serve(
+                f"service-{node.number}", node, service.replace("SERVICE", "sh service.sh"), "www-data"
+            )
         self._wait_for_services()
 
     def stored(self) -> dict:
@@ -365,7 +386,8 @@ class Passwords:
 
     def works(self, stored: dict) -> bool:
         login = " ".join(f"{name}={value}" for name, value in stored["data"].items())
-        return self.site.attempt(self.site.client, f"{login} psql -X -c ''")[0] == 0
+        script = f"aspen run --env secret/app/database -- env {login} psql -X -c ''"
+        return self.site.attempt(self.site.client, script)[0] == 0
 
     def run(self, node: Node, due: dict, variables: str = "") -> tuple[int, str]:
         """Runs the unit's command, with the age of the version `due` in place of a week."""
@@ -401,6 +423,16 @@ class Passwords:
                 (self.site.home / "resume").touch()
         print(f"{count} rotations: killed at one step after another, on two hosts at once, repeated")
 
+    def leak(self) -> None:
+        """Replaces the password in use, however new it is."""
+        leaked = self.stored()
+        (command,) = blocks(PASSWORD_PAGE, "Replace a leaked password")
+        for _ in range(2):
+            self.site.sh(self.site.web, command)
+            self._wait_for_services()
+        assert not self.works(leaked), "the leaked password still works"
+        assert self.works(self.stored()), "the new password fails"
+
     def _rotate_once(self, pool: ThreadPoolExecutor, history: list[dict], number: int) -> dict:
         due = history[-1]
         call = number % (CALLS + 1) + 1
@@ -426,8 +458,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    postgres = max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
-    if postgres is None or not all(map(shutil.which, ("/usr/sbin/nginx", "curl", "jq"))):
+    postgres = postgres_programs()
+    if postgres is None or not all(map(shutil.which, (NGINX_PROGRAM, "curl", "jq"))):
         arguments.parser.error("a program is missing: apt-get install nginx-light postgresql curl jq")
     if arguments.rotations < 3:
         arguments.parser.error("--rotations must be at least 3")
@@ -451,6 +483,7 @@ def run(arguments: argparse.Namespace) -> int:
         print(f"{count:5} times: {name}")
     print(f"{len(clients.failures):5} failed", *clients.failures[:20], sep="\n")
     print("a leak, during which connections may fail:")
+    passwords.leak()
     authorities.leak()
     authorities.check_proxy()
     return int(bool(clients.failures))
