@@ -105,8 +105,10 @@ class Run:
         for jobs in self.jobs.values():
             for job in jobs.values():
                 if 0 < job.deadline_ms <= self.topics.now_ms():
-                    backoff_ms = min(1000 * 2 ** (job.attempts - 1), HOUR_MS) if self.is_queue else 0
-                    job.due_ms, job.deadline_ms = job.deadline_ms + backoff_ms, 0
+                    token = int(job.id.rpartition("-")[2])
+                    backoff_ms = model.timeout_backoff_ms(job.attempts, TIMEOUT_MS, token)
+                    job.due_ms = job.deadline_ms + (backoff_ms if self.is_queue else 0)
+                    job.deadline_ms = 0
         await self.node.maintenance.turn()  # one step, so that later acts meet unfinished upkeep
 
     async def upkeep(self, group):
@@ -135,9 +137,15 @@ class Run:
         partition = self.topics.topic("t").partitions[lane]
         to = self.rng.randint(partition.first, partition.end)
         replay = self.is_queue and self.rng.random() < 0.5
-        (move,) = await self.topics.seek("t", group, to, lane, replay)
+        try:
+            await self.topics.seek("t", group, to, lane, replay)
+        except errors.InvalidArgument:
+            assert self.is_queue
+            assert not replay
+            assert all(place >= (lane, to) for place in self.jobs[group] if place[0] == lane)
+            return
         jobs = self.jobs[group]
-        repeats = not self.is_queue or replay or to <= move["from"]
+        repeats = not self.is_queue or replay
         skips = not self.is_queue or not repeats
         for place, (_, key, due_ms) in self.log.items():
             if place[0] == lane and place[1] < to and skips:
@@ -149,7 +157,7 @@ class Run:
         self.node.is_disk_full = self.node.is_short_of_space = self.rng.random() < 0.3
 
     async def upgrade(self, group):
-        await self.node.store.require_level(levels.QUEUES)
+        await self.node.store.require_level(levels.JOB_TIMES)
 
     def listed(self, group):
         jobs, start = [], (0, 0)
@@ -179,7 +187,7 @@ class Run:
         await self.node.after(0)
         await self.node.after(25 * HOUR_MS)
         assert not self.is_queue or not self.topics.describe("t")["messages"]
-        for kind in (rows.JOB, rows.DUE, rows.CHAIN, rows.FAILED, rows.COPY):
+        for kind in (rows.JOB, rows.DUE, rows.CHAIN, rows.FAILED, rows.HELD, rows.COPY):
             assert not list(rows.under(self.node.store, kind))
 
 

@@ -447,6 +447,7 @@ def test_topics_follow_their_lists_and_administration_is_closed(mount):
                     "topic.delete",
                     "topic.seek",
                     "topic.retry",
+                    "topic.retry_all",
                     "topic.drop",
                     "kv.compact",
                     "status",

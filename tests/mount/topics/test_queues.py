@@ -67,10 +67,32 @@ def test_an_operator_sees_retries_and_drops_a_job(node):
     )["headers"]
     assert topic(node, "consume prices --group db --count 2").split() == ["11", "12"]
 
+    assert "add --replay" in refused(node, "group seek prices db --offset 2")
     topic(node, "group seek prices db --offset 2 --replay")
     assert topic(node, "consume prices --group db --count 1").split() == ["12"]
     topic(node, "group delete prices db")
     node.aspen("check")
+
+
+def test_an_operator_reads_failing_jobs_and_retries_or_drops_those_that_are_left(node):
+    topic(node, "create scans --queue")
+    large = "x" * (300 << 10)
+    with Client(str(node.state)) as aspen:
+        aspen.topic("scans").publish("a\n\x1b.png", large, b"\xff", "d", "e")
+    topic(node, "consume scans --group ocr --count 5 --retry-delay 1h --exec false")
+    payloads = [row[-1] for row in table(node, "jobs scans ocr --payload --limit 3")]
+    assert payloads == ["PAYLOAD", r"a\n\x1b.png", "x" * 200 + "… (307200 bytes)", r"\xff"]
+    records = list(map(json.loads, topic(node, "jobs scans ocr --payload --json").splitlines()))
+    assert [one["payload"] for one in records[:3]] == ["a\n\x1b.png", large, "/w=="]
+    assert "payload" not in topic(node, "jobs scans ocr --json")
+
+    topic(node, "drop scans ocr 0/0")
+    assert "no unfinished job 0/0" in refused(node, "drop scans ocr 0/0 0/1")
+    assert refused(node, "retry scans ocr 0/0 0/1 0/2").count("no unfinished job") == 2
+    assert [row[2].split()[0] for row in table(node, "jobs scans ocr")[1:]] == ["ready", "due", "due"]
+    assert "either the names of jobs or --all" in refused(node, "retry scans ocr")
+    assert topic(node, "retry scans ocr --all") == "retried: 2\n"
+    assert [row[2] for row in table(node, "jobs scans ocr")[1:]] == ["ready"] * 3
 
 
 def test_a_script_that_asks_for_a_queue_does_not_get_another_topic(node):
@@ -105,15 +127,21 @@ def test_the_status_warns_of_stuck_jobs_until_their_remedy(unforked):
         mount.environment["PYTHONPATH"] = str(Path(__file__).with_name("impatient"))
         mount.start()
         topic(mount, "create t --queue")
-        for group in ("busy", "idle"):
-            topic(mount, f"group create t {group}")
+        for group in ("busy", "idle", "hung"):
+            topic(mount, f"group create t {group} --timeout 1h")
         topic(mount, "publish t job")
         files = mount.mountpoint / "topics/t/groups/busy"
         (files / "nack").write_text((files / "next").read_text().split()[0] + " 3600 a private reason\n")
-        assert wait_for(lambda: advice("queue_job_failing") and advice("queue_unread"), DEADLINE_S)
+        (files.with_name("hung") / "next").read_text()
+        names = "queue_job_failing", "queue_unread", "queue_job_hung"
+        assert wait_for(lambda: all(map(advice, names)), DEADLINE_S)
         assert b"private" not in mount.aspen("status", "--json")
-        show, drop = advice("queue_job_failing")
+        show, retry, drop = advice("queue_job_failing")
         assert b"a private reason" in mount.aspen(*show)
+        assert mount.aspen(*retry) == b"retried: 1\n"
         mount.aspen(*drop[:-1], "0/0")
+        show, drop = advice("queue_job_hung")
+        assert re.search(rb"running for \d+ s .* job\n", mount.aspen(*show))
+        mount.aspen(*drop)
         mount.aspen(*advice("queue_unread")[-1])
-        assert wait_for(lambda: not advice("queue_job_failing") + advice("queue_unread"), DEADLINE_S)
+        assert wait_for(lambda: not any(map(advice, names)), DEADLINE_S)

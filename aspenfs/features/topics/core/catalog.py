@@ -110,12 +110,6 @@ class TopicCatalog:
         times += [failed_ms for failed_ms, _ in islice(jobs.by_time(rows.FAILED), 1)]
         return min(times, default=None)
 
-    def oldest_due_ms(self, topic: str, group: str) -> int | None:
-        """Returns the log time at which the first of a group's parked jobs is or was due, or None."""
-        state, spans = self.group(topic, group)
-        jobs = JobRows(StoredValues(self.store), spans[0].topic_id, state)
-        return next((due_ms for due_ms, _ in jobs.by_time(rows.DUE)), None)
-
     def describe(self, topic: str) -> dict[str, Any]:
         """Returns a topic's settings and size as plain data. A queue's size includes its groups' copies."""
         state = self.topic(topic)
@@ -141,7 +135,8 @@ class TopicCatalog:
         """Returns a group's settings and progress as plain data.
 
         `lag` counts the messages that are neither acknowledged nor dead letters, including redriven ones.
-        Of those, `waiting` have been read and are not running, and `failing` have failed at least once.
+        Of those, `waiting` are not running, and have been read or were published with a delay. `failing` have
+        failed at least once.
         """
         state, spans = self.group(topic, group)
         pending = Counter(lane for lane, _ in state.pending)
@@ -154,6 +149,11 @@ class TopicCatalog:
             lag = unread + pending[index] + lane.parked
             lanes.append({"committed": committed, "end": span.end, "lag": lag, "owner": owner})
         leased = sum(bool(message.token) for message in state.pending.values())
+        topic_state = self.topic(topic)
+        unread_delayed = sum(
+            rows.delayed_count(self.store, topic_state, index, lane.next)
+            for index, lane in enumerate(state.lanes[:-1])
+        )
         failing = state.parked_failing + sum(message.has_failed for message in state.pending.values())
         failing += sum(bool(lane.failures) for lane in state.lanes)  # in a partitioned group
 
@@ -186,7 +186,7 @@ class TopicCatalog:
             "members": [member.name for member in state.members.values()],
             "partitions": lanes[:-1],
             "queue": state.is_queue,
-            "waiting": state.parked + len(state.pending) - leased,
+            "waiting": state.parked + len(state.pending) - leased + unread_delayed,
             "failing": failing,
         }
 

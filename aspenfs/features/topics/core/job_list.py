@@ -1,7 +1,7 @@
 """Lists the unfinished jobs of a competing group for an operator, a page at a time."""
 
 from collections.abc import Iterator, Sequence
-from itertools import chain, islice
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from aspenfs.features.topics.core import model, rows
@@ -19,17 +19,29 @@ class JobPage(NamedTuple):
 
 
 def job_page(
-    catalog: TopicCatalog, topic: str, group: str, start: Place, now_ms: int, *, only_failing: bool = False
+    catalog: TopicCatalog,
+    topic: str,
+    group: str,
+    start: Place,
+    now_ms: int,
+    *,
+    only_failing: bool = False,
+    with_payloads: bool = False,
 ) -> JobPage:
     """Returns the jobs from `start` on, by partition and offset; the redriven ones come last."""
     state, spans = catalog.group(topic, group)
     if state.is_partitioned:
         raise rows.has_no_jobs(topic, group)
     listing = _Listing(catalog, group, state, spans, now_ms)
-    places = list(islice(listing.places(start, with_unread=not only_failing), _PAGE_JOBS_MAX + 1))
-    following = places.pop() if len(places) > _PAGE_JOBS_MAX else None
-    described = (listing.describe(place, only_failing=only_failing) for place in places)
-    return JobPage([job for job in described if job is not None], following)
+    jobs: list[dict[str, Any]] = []
+    payload_bytes = 0
+    for seen_count, place in enumerate(listing.places(start, with_unread=not only_failing)):
+        if seen_count == _PAGE_JOBS_MAX or payload_bytes > model.BATCH_BYTES_MAX:
+            return JobPage(jobs, place)
+        if job := listing.describe(place, only_failing=only_failing, with_payload=with_payloads):
+            jobs.append(job)
+            payload_bytes += len(job.get("payload", b""))
+    return JobPage(jobs, None)
 
 
 class _Listing:
@@ -65,7 +77,7 @@ class _Listing:
             for offset in chain(read, unread if with_unread else ()):
                 yield lane, offset
 
-    def describe(self, place: Place, *, only_failing: bool) -> dict[str, Any] | None:
+    def describe(self, place: Place, *, only_failing: bool, with_payload: bool) -> dict[str, Any] | None:
         """Returns the fields of a job, or None if it is left out or retention has removed it."""
         lane, offset = place
         is_unread = offset >= self._group.lanes[lane].next
@@ -88,21 +100,23 @@ class _Listing:
             state = "delayed"
         else:
             state = "unread" if is_unread else "ready"
+        has_start = job.token and job.started_ms
+        content = {"payload": message.inline, "upload": message.upload} if with_payload else {}
         return {
-            "job": self._name(place),
+            "job": self._group.job_name(place),
             "key": message.key,
             "state": state,
             "attempts": job.deliveries,
             "due_in_ms": due_in_ms,
-            "behind": self._name(ahead) if ahead is not None and not job.token else "",
+            "behind": self._group.job_name(ahead) if ahead is not None and not job.token else "",
             "reason": job.reason,
             "time_ns": message.time_ns,
+            "running_ms": max(0, self._now_ms - job.started_ms) if has_start else None,
+            **content,
         }
 
     def _unread_job(self, lane: int, message: StoredMessage) -> PendingMessage:
-        has_delays = self._group.is_queue and self._partition(lane) is not None
-        delay_ms = model.delay_ms(message.headers) if has_delays else 0
-        return PendingMessage(key_hash(message.key), due_ms=message.log_ms + delay_ms if delay_ms else 0)
+        return PendingMessage(key_hash(message.key), due_ms=self._group.delay_end_ms(lane, message))
 
     def _job_ahead(self, place: Place, key: int) -> Place | None:
         """Returns the job whose turn it is among those of a key, unless that is the job at `place`."""
@@ -115,7 +129,3 @@ class _Listing:
 
     def _partition(self, lane: int) -> int | None:
         return lane if lane < len(self._spans) - 1 else None
-
-    def _name(self, place: Place) -> str:
-        lane, offset = place
-        return model.job_name(self._partition(lane), offset)

@@ -1,7 +1,8 @@
 """The keys and values of a group's jobs outside its own row, and the reading of them.
 
 A job that waits for a delay or for its key is *parked*. It then has a JOB row, and entries in up to three
-indexes: DUE, CHAIN and FAILED. `parking.py` changes these rows, and `queue_retention.py` makes the COPY rows.
+indexes: DUE, CHAIN and FAILED. A key with a delayed job also has a HELD row. `parking.py` changes these rows,
+and `queue_retention.py` makes the COPY rows.
 
 The rows of a place in `ConsumerGroup.unsettled` are out of date, so the readers here pass over them.
 """
@@ -9,7 +10,7 @@ The rows of a place in `ConsumerGroup.unsettled` are out of date, so the readers
 import heapq
 from collections.abc import Iterator, Sequence
 from struct import Struct
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.group import NEVER, ConsumerGroup, PendingMessage, Place
@@ -20,6 +21,13 @@ from aspenfs.state_machine.types import RowReader, prefix_end
 # A place in a key. The lane of redriven jobs is written as 0 and a partition as its number plus 1, so that a
 # redriven job, which is older than the others of its key, is the first of its chain.
 _PLACE: Final = Struct(">HQ")
+
+
+class KeyDelay(NamedTuple):
+    """The value of a HELD row."""
+
+    end_ms: int
+    place: Place  # of the delayed job
 
 
 class RowValues(Protocol):
@@ -77,6 +85,9 @@ class JobRows:
     def index_key(self, kind: bytes, number: int, place: Place) -> bytes:
         """Returns the key of a DUE, CHAIN or FAILED row. `number` is the time or the hash of the key."""
         return self.prefix(kind) + pack_u64(number) + self._pack_place(place)
+
+    def held_key(self, key_hash: int) -> bytes:
+        return self.prefix(rows.HELD) + pack_u64(key_hash)
 
     def _pack_place(self, place: Place) -> bytes:
         lane, offset = place
@@ -144,6 +155,16 @@ class JobRows:
             place = self.place_of(key)
             if place not in self._group.unsettled:
                 yield int.from_bytes(key[len(prefix) : -_PLACE.size], "big"), place
+
+    def last_delay(self, key_hash: int) -> KeyDelay | None:
+        """Returns the publisher's delay that ends last among the parked jobs of a key, if there is one."""
+        value = self._values.get(self.held_key(key_hash))
+        return None if value is None else KeyDelay(*rows.unpack(value))
+
+    def held_ms(self, key_hash: int, place: Place) -> int:
+        """Returns until when the publisher's delay of a parked job holds up the job at `place`, or 0."""
+        delay = self.last_delay(key_hash)
+        return delay.end_ms if delay and delay.place < place else 0
 
     def first_of_key(self, key_hash: int) -> Place | None:
         """Returns the first place in the chain of a key, even if that place is unsettled."""

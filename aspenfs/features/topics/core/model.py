@@ -28,6 +28,7 @@ PENDING_MAX: Final = 1_000  # unacknowledged messages that the row of a group tr
 REASON_BYTES_MAX: Final = 256  # of the reason of a failure; a group's row may hold one for each message
 BACKOFF_MS_MIN: Final = 1_000  # in a queue, after a job's first failure; it doubles with each further one
 BACKOFF_MS_MAX: Final = 3_600_000  # so the jobs of a long outage run within an hour of its end
+_GOLDEN_PER_MILLION: Final = 618_033  # the multiples of the golden ratio keep neighbouring tokens far apart
 USERS_MAX: Final = 64  # entries in a list of publishers or consumers
 KEY_BYTES_MAX: Final = 1 * KIB
 HEADERS_MAX: Final = 32
@@ -162,6 +163,7 @@ class Partition:
     first: int = 0
     end: int = 0
     size: int = 0
+    delayed: int = 0  # in a queue, how many jobs were ever published with a delay, from feature level 12 on
 
 
 @dataclass(slots=True)
@@ -201,6 +203,21 @@ def backoff_ms(failures: int) -> int:
     """Returns how long a job of a queue waits after so many failures."""
     doublings = min(failures - 1, BACKOFF_MS_MAX.bit_length())
     return min(BACKOFF_MS_MIN << doublings, BACKOFF_MS_MAX)
+
+
+def timeout_backoff_ms(failures: int, timeout_ms: int, token: int) -> int:
+    """Returns how long a job of a queue waits after its delivery with `token` has timed out.
+
+    One of a dead worker's jobs may have killed it, so their retries are scattered. Most deaths have another
+    cause, so the first retry still comes within two seconds. The span then doubles with each failure, in
+    units of the group's timeout, until it is longer than the jobs themselves.
+    """
+    doublings = min(failures - 1, BACKOFF_MS_MAX.bit_length())
+    usual_ms = backoff_ms(failures)
+    latest_ms = min(2 * usual_ms + (timeout_ms << doublings) - timeout_ms, BACKOFF_MS_MAX)
+    earliest_ms = min(usual_ms, latest_ms // 2)  # so that a span remains at the limit
+    share = token * _GOLDEN_PER_MILLION % 1_000_000
+    return earliest_ms + (latest_ms - earliest_ms) * share // 1_000_000
 
 
 def bounded_reason(reason: object) -> str:

@@ -43,6 +43,8 @@ class Parking:
         if place in group.unsettled:
             self._settle_place(place)  # otherwise it would delete the new rows later
         job = group.pending.pop(place)
+        if job.key and not job.deliveries and group.is_queue and self._draft.knows_job_times:
+            job = self._pass_on_delay(place, job)
         # A job without a delay is due from now on, and so after those that have waited longer.
         job = job._replace(due_ms=job.due_ms or self._draft.now_ms)
         number, offset = place
@@ -51,7 +53,7 @@ class Parking:
         lane.parked += 1
         group.parked += 1
         group.parked_failing += job.has_failed
-        self._draft.set(self.rows.key(rows.JOB, place), rows.pack(*job))
+        self._draft.set(self.rows.key(rows.JOB, place), rows.pack(*rows.job_fields(job)))
         if group.is_queue and job.has_failed:
             self._draft.set(self.rows.index_key(rows.FAILED, job.failed_ms, place), b"")
         if job.key:
@@ -59,6 +61,26 @@ class Parking:
             self._give_turn(job.key)
         else:
             self._make_due(place, job)
+
+    def _pass_on_delay(self, place: Place, job: PendingMessage) -> PendingMessage:
+        """Notes a new job's delay for the later jobs of its key. Returns it with that of the earlier ones.
+
+        A job keeps this time, because the delayed job has finished when the job's age begins to matter.
+        """
+        last = self.rows.last_delay(job.key)
+        if job.due_ms > max(self._draft.now_ms, last.end_ms if last else 0):
+            self._draft.set(self.rows.held_key(job.key), rows.pack(job.due_ms, place))
+            return job
+        return job._replace(held_ms=job.held_ms or self.rows.held_ms(job.key, place)) if last else job
+
+    def end_delay(self, place: Place) -> None:
+        """Makes a waiting job due, whether it is pending or parked. It stays behind its key."""
+        is_parked = place not in self._group.pending
+        if is_parked:
+            self.fetch(place)
+        self._group.pending[place] = self._group.pending[place]._replace(due_ms=0)
+        if is_parked:
+            self.park(place)
 
     def _give_turn(self, key: int) -> None:
         """Lets the first parked job of a key become due, unless a pending job has that key."""
@@ -173,6 +195,8 @@ class Parking:
             draft.set(self.rows.index_key(rows.DUE, job.due_ms, place), None)
             if key:
                 draft.set(self.rows.index_key(rows.CHAIN, key, place), None)
+                if self.rows.last_delay(key) == (job.due_ms, place):
+                    draft.set(self.rows.held_key(key), None)
             if group.is_queue and job.has_failed:
                 draft.set(self.rows.index_key(rows.FAILED, job.failed_ms, place), None)
         if place not in group.pending and (copy := self.rows.copy(place)):

@@ -43,16 +43,19 @@ class PendingTxn:
         notes_overdue: bool = False,
         knows_queues: bool = False,
         may_park: bool = False,
+        knows_job_times: bool = False,
     ) -> None:
         """Begins an empty transaction on `state`.
 
         `now_ms` is log time and `time_ns` the wall clock. `no_space` is the store's error message if the disk
         is full. `notes_overdue` means that all members know withdrawn dead letters, and `knows_queues` that
         they know the rows of jobs. `may_park` means that the disk has room for those, too.
+        `knows_job_times` means that all members can read the starts and delays that a queue stores.
         """
         self.knows_queues = knows_queues
         self.may_park = may_park and not no_space
         self.notes_overdue = notes_overdue
+        self.knows_job_times = knows_job_times
         self.state = state
         self._time_ns = time_ns
         self._no_space = no_space
@@ -69,8 +72,9 @@ class PendingTxn:
         self._changed_keys: set[bytes] = set()  # that `set` was called with
         self._skipped_before: dict[bytes, int] = {}  # the stored counter of each group that was read, by key
         self._ranges: list[Operation] = []  # deletions of ranges
-        # By topic id and partition: the offset, the weight and the stored fields of each new message.
-        self._appended: dict[tuple[int, int], list[tuple[int, int, tuple[Any, ...]]]] = {}
+        # By topic id and partition, for each new message: its offset, its weight, its stored fields, and
+        # `Partition.delayed` after it.
+        self._appended: dict[tuple[int, int], list[tuple[int, int, tuple[Any, ...], int]]] = {}
 
     def new_token(self) -> int:
         """Returns a number greater than every topic id and every group's token so far."""
@@ -161,14 +165,16 @@ class PendingTxn:
             offset += 1
             yield message.key, weight(message), _delayed_until(message.log_ms, message.headers)
         if offset >= stored_end:  # otherwise a row is missing
-            for _, size, (_, key, headers, *_) in appended[offset - stored_end : span.end - stored_end]:
+            for _, size, (_, key, headers, *_), _ in appended[offset - stored_end : span.end - stored_end]:
                 yield key, size, _delayed_until(self.now_ms, headers)
 
     def append(self, topic: TopicState, index: int, message: TopicMessage) -> int:
         """Appends a message to the partition `index`. Returns its offset."""
         size = self.reference_upload(message.upload, 1) if message.upload else len(message.payload)
         partition = topic.partitions[index]
-        entry = partition.end, weight(message), (*message, size)
+        if message.headers and topic.is_queue and self.knows_job_times and delay_ms(message.headers):
+            partition.delayed += 1
+        entry = partition.end, weight(message), (*message, size), partition.delayed
         self._appended.setdefault((topic.id, index), []).append(entry)
         partition.end += 1
         partition.size += size
@@ -223,11 +229,12 @@ class PendingTxn:
             entries = []
             size = 0
             last_offset = appended[-1][0]
-            for offset, message_weight, entry in appended:
+            for offset, message_weight, entry, delayed_count in appended:
                 entries.append(entry)
                 size += message_weight
                 if size >= SEGMENT_BYTES or offset == last_offset:
-                    segment = rows.pack(self._time_ns, self.now_ms, entries)
+                    further = (delayed_count,) if delayed_count else ()  # 0.10.0 accepts no further field
+                    segment = rows.pack(self._time_ns, self.now_ms, entries, *further)
                     operations.append(put(rows.segment_key(topic_id, partition, offset), segment))
                     entries = []
                     size = 0

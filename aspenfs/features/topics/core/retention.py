@@ -77,7 +77,7 @@ def _surviving(state: RowReader, span: rows.MessageSpan) -> Iterator[StoredMessa
     for key, row in state.scan(rows.segment_key(*span[:3]), rows.segment_key(*span[:2], span.end)):
         end = int.from_bytes(key[-8:], "big") + 1  # a segment's key ends in the offset of its last message
         with suppress(errors.Corrupt):
-            entries = rows.unpack(row.value)[-1]
+            _, _, entries, *_ = rows.unpack(row.value)
             yield from rows.messages(state, span._replace(end=end), end - len(entries))
 
 

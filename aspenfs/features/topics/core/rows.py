@@ -19,6 +19,7 @@ from aspenfs.features.topics.core.model import (
     StoredMessage,
     TopicSettings,
     TopicState,
+    delay_ms,
 )
 from aspenfs.state_machine.keys import TOPICS_CLOCK, pack_u64
 from aspenfs.state_machine.types import Record, RowReader, prefix_end
@@ -35,6 +36,7 @@ JOB: Final = b"q/j"  # lane, offset: a parked job
 DUE: Final = b"q/d"  # log time, lane, offset: a parked job that is not behind its key
 CHAIN: Final = b"q/k"  # hash of the key, lane, offset: a parked job with a key
 FAILED: Final = b"q/f"  # log time of the first failure, lane, offset: a parked job of a queue that has failed
+HELD: Final = b"q/l"  # hash of the key: the end of the last publisher's delay among its parked jobs
 COPY: Final = b"q/o"  # lane, offset: the message of an unfinished job that has left its partition
 FINISHED: Final = b"q/h"  # hour of log time: the offsets between which jobs of a queue were finished
 DISCARDED: Final = b"q/y"  # those ids, or the topic's alone: deleted, and such rows are still to be removed
@@ -42,13 +44,14 @@ PRODUCER: Final = b"q/p"  # day of log time, topic id, name; `producers.py` has 
 NODE: Final = b"q/n"  # node id: the results of its last batch of requests
 UPLOAD: Final = b"q/b"  # upload id: UPLOAD_HEAD, then the digests of the chunks
 UNUSED: Final = b"q/u"  # upload id: no message names it; the log time at which it is removed
-SMALL_JOB_ROWS: Final = JOB, DUE, CHAIN, FAILED, FINISHED  # those that hold no message
+SMALL_JOB_ROWS: Final = JOB, DUE, CHAIN, FAILED, HELD, FINISHED  # those that hold no message
 
 FORMAT: Final = 1
 UPLOAD_HEAD: Final = Struct("<qq")  # messages that name it, bytes
 DAY_MS: Final = 86_400_000
 _DIGEST_BYTES: Final = 32
 _OLD_PENDING_FIELDS: Final = 5  # of a `PendingMessage`, below feature level 11
+_UNTIMED_JOB_FIELDS: Final = 7  # of a `PendingMessage` without the times of feature level 12
 _SEGMENT_HEAD_BYTES: Final = 11  # the array's header, FORMAT and time_ns
 
 _Value = TypeVar("_Value")
@@ -130,9 +133,18 @@ def unpack(value: bytes) -> tuple[Any, ...]:
 _unpack_segment = lru_cache(2)(unpack)
 
 
+def _partition_fields(partition: Partition) -> tuple[int, ...]:
+    extent = partition.first, partition.end, partition.size
+    return (*extent, partition.delayed) if partition.delayed else extent  # 0.10.0 accepts no further field
+
+
+def job_fields(job: PendingMessage) -> tuple[Any, ...]:
+    """Returns the stored fields of a pending or parked job. Release 0.10.0 would not accept the last two."""
+    return job if job.started_ms or job.held_ms else job[:_UNTIMED_JOB_FIELDS]
+
+
 def pack_topic(topic: TopicState) -> bytes:
-    partitions = [(partition.first, partition.end, partition.size) for partition in topic.partitions]
-    fields = topic.id, topic.settings, partitions, topic.turn
+    fields = topic.id, topic.settings, list(map(_partition_fields, topic.partitions)), topic.turn
     return pack(*fields, True) if topic.is_queue else pack(*fields)  # 0.9.0 accepts no further field
 
 
@@ -169,7 +181,8 @@ def pack_group(group: ConsumerGroup) -> bytes:
         group.copies,
         group.copied_bytes,
     )
-    return pack(*fields, list(group.pending.items()), jobs, parked_lanes, list(group.unsettled.items()))
+    pending = [(place, job_fields(job)) for place, job in group.pending.items()]
+    return pack(*fields, pending, jobs, parked_lanes, list(group.unsettled.items()))
 
 
 def unpack_group(value: bytes) -> ConsumerGroup:
@@ -261,7 +274,7 @@ def messages(state: RowReader, span: MessageSpan, offset: int = 0) -> Iterator[S
     # A segment's key ends in the offset of its last message, so the scan begins at the one with `offset`.
     segments = state.scan(segment_key(topic_id, partition, offset), segment_key(topic_id, partition + 1, 0))
     for key, record in segments:
-        time_ns, log_ms, entries = _unpack_segment(record.value)
+        time_ns, log_ms, entries, *_ = _unpack_segment(record.value)
         begin = int.from_bytes(key[-8:], "big") + 1 - len(entries)
         if begin > offset:
             raise damaged(f"offsets {offset} to {begin - 1} of partition {partition} are missing")
@@ -270,6 +283,23 @@ def messages(state: RowReader, span: MessageSpan, offset: int = 0) -> Iterator[S
             offset += 1
             if offset == end:
                 return
+
+
+def delayed_count(state: RowReader, topic: TopicState, index: int, offset: int) -> int:
+    """Counts the jobs of a queue's partition from `offset` on that were published with a delay.
+
+    A segment has `Partition.delayed` as it was after its last message, so only one is read.
+    """
+    partition = topic.partitions[index]
+    if not partition.delayed:
+        return 0
+    for key, record in state.scan(segment_key(topic.id, index, offset), segment_key(topic.id, index + 1, 0)):
+        _, _, entries, *further = _unpack_segment(record.value)
+        in_later_segments = partition.delayed - int(further[0] if further else 0)
+        count_from_offset = int.from_bytes(key[-8:], "big") + 1 - offset
+        in_this_segment = sum(1 for _, _, headers, *_ in entries[-count_from_offset:] if delay_ms(headers))
+        return in_this_segment + in_later_segments
+    return 0
 
 
 def published_ns(state: RowReader, span: MessageSpan, offset: int) -> int | None:

@@ -280,6 +280,7 @@ class Sequencer:
             notes_overdue=notes_overdue,
             knows_queues=self._store.level >= levels.QUEUES,
             may_park=self.may_park(),
+            knows_job_times=self._store.level >= levels.JOB_TIMES,
         )
         replies = []
         for envelope in envelopes:

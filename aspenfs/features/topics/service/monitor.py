@@ -1,14 +1,13 @@
 """Warns of dead letters, lost messages and stuck jobs, and reports metrics by topic and group."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any, Final
 
 from aspenfs import errors
 from aspenfs.features.topics.core import rows
 from aspenfs.features.topics.core.api import Topics
-from aspenfs.features.topics.core.group import ConsumerGroup, Place
-from aspenfs.features.topics.core.job_rows import JobRows, StoredValues
+from aspenfs.features.topics.core.job_ages import JobAges
 from aspenfs.features.topics.core.model import PENDING_MAX, dead_topic
 from aspenfs.features.warnings import RecentLosses, first_few, format_counts, ranked_names
 from aspenfs.host import conditions
@@ -17,6 +16,7 @@ from aspenfs.state_machine import levels
 
 _UNREADABLE: Final = errors.Corrupt, errors.Diverged  # a damaged topic must not hide the others
 _FAILING_MS_MAX: Final = 3_600_000  # a shorter outage of a worker's database needs nobody
+_RUNNING_MS_MAX: Final = 6 * 3_600_000  # so a nightly job that hangs is reported in the morning
 _UNREAD_S_MAX: Final = 86_400  # so workers that run once a night raise no warning
 
 
@@ -56,7 +56,8 @@ class TopicsMonitor:
                     subject=conditions.HOST,
                 )
             )
-        return findings + self._failing(groups) + self._unread(groups) + self._blocked(groups)
+        findings += self._failing(groups) + self._hung(groups) + self._unread(groups)
+        return findings + self._blocked(groups)
 
     def _failing(self, groups: dict[str, dict[str, Any]]) -> list[conditions.Finding]:
         failing = {}
@@ -71,16 +72,42 @@ class TopicsMonitor:
         words = ranked_names(failing)[0].replace("/", " ")
         text = f"jobs have been failing for more than an hour in: {format_counts(failing)}"
         advice = (
-            f"`aspen topic jobs {words} --failing` shows why; they are retried until they succeed, or until "
-            f"`aspen topic drop {words} JOB` makes a dead letter of one"
+            f"`aspen topic jobs {words} --failing --payload` shows why; they are retried until they succeed, "
+            f"and `aspen topic retry {words} --all` ends their delays; `aspen topic drop {words} JOB` makes "
+            "a dead letter of one"
         )
         return [conditions.QUEUE_JOB_FAILING(text, advice, subject=conditions.HOST)]
+
+    def _hung(self, groups: dict[str, dict[str, Any]]) -> list[conditions.Finding]:
+        hung_jobs = {}  # the names of the jobs, by that of their group
+        for name, group in groups.items():
+            if group["queue"] and group["leased"]:
+                with suppress(*_UNREADABLE):
+                    state, _ = self._catalog.group(group["topic"], group["group"])
+                    latest_start_ms = self._catalog.now_ms() - _RUNNING_MS_MAX
+                    hung_jobs[name] = [
+                        state.job_name(place)
+                        for place, job in state.pending.items()
+                        if job.token and 0 < job.started_ms <= latest_start_ms
+                    ]
+        counts = {name: len(jobs) for name, jobs in hung_jobs.items()}
+        names = ranked_names(counts)
+        if not names:
+            return []
+        words = names[0].replace("/", " ")
+        text = f"jobs have been running for more than six hours in: {format_counts(counts)}"
+        advice = (
+            f"`aspen topic jobs {words} --payload` shows them; kill a job's process on its worker's host to "
+            f"have it retried, or give it up with `aspen topic drop {words} {hung_jobs[names[0]][0]}`; "
+            "`timeout` around the worker's command prevents this"
+        )
+        return [conditions.QUEUE_JOB_HUNG(text, advice, subject=conditions.HOST)]
 
     def _unread(self, groups: dict[str, dict[str, Any]]) -> list[conditions.Finding]:
         names = []
         for name, group in groups.items():
             with suppress(*_UNREADABLE):
-                if group["queue"] and self._untaken_s(group["topic"], group["group"]) >= _UNREAD_S_MAX:
+                if group["queue"] and self._ages(group).untaken_s() >= _UNREAD_S_MAX:
                     names.append(name)
         topics_with_groups = {group["topic"] for group in groups.values()}
         for name in self._names():
@@ -98,15 +125,9 @@ class TopicsMonitor:
         text = f"no worker has taken jobs that are more than a day old in: {first_few(names)}"
         return [conditions.QUEUE_UNREAD(text, advice, subject=conditions.HOST)]
 
-    def _untaken_s(self, topic: str, group: str) -> float:
-        """Returns for how long a job has been unread or due, without a worker that takes it."""
-        state, spans = self._catalog.group(topic, group)
-        unread = [(number, lane.next) for number, lane in enumerate(state.lanes[:-1])]
-        never_run = {place for place, job in state.pending.items() if not job.deliveries}
-        ready = never_run.difference(state.waiting())
-        due_ms = self._catalog.oldest_due_ms(topic, group)
-        due_s = 0 if due_ms is None else (self._catalog.now_ms() - due_ms) / 1000
-        return max(due_s, self._job_age_s(state, spans, [*unread, *ready]))
+    def _ages(self, group: dict[str, Any]) -> JobAges:
+        now_ms = self._catalog.now_ms()
+        return JobAges(self._catalog, group["topic"], group["group"], now_ms, self._clock.time_ns())
 
     def _blocked(self, groups: dict[str, dict[str, Any]]) -> list[conditions.Finding]:
         names = []
@@ -162,17 +183,12 @@ class TopicsMonitor:
         yield "failing", group["failing"]
         yield "dead_letters", group["dead"]
         yield "skipped_total", group["skipped"]
-        state, spans = self._catalog.group(group["topic"], group["group"])
-        yield "oldest_message_age_seconds", self._job_age_s(state, spans, list(enumerate(state.committed())))
-
-    def _job_age_s(
-        self, group: ConsumerGroup, spans: Sequence[rows.MessageSpan], places: Sequence[Place]
-    ) -> float:
-        """Returns the age of a group's oldest message at one of these places, which may be a copy."""
-        jobs = JobRows(StoredValues(self._catalog.store), spans[0].topic_id, group)
-        now_ns = self._clock.time_ns()
-        ages_s = [round((now_ns - copy.time_ns) / 1e9, 3) for copy in map(jobs.copy, places) if copy]
-        return max([self._age_s((spans[lane], offset) for lane, offset in places), *ages_s])
+        if group["queue"]:
+            age_s = self._ages(group).oldest_s()
+        else:
+            state, spans = self._catalog.group(group["topic"], group["group"])
+            age_s = self._age_s(zip(spans, state.committed(), strict=True))
+        yield "oldest_message_age_seconds", age_s
 
     def _age_s(self, places: Iterable[tuple[rows.MessageSpan, int]]) -> float:
         """Returns the age of the oldest message at or after one of these offsets, or 0 if there is none."""

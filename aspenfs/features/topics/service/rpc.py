@@ -37,10 +37,14 @@ refused batch gets `Stale` if it is sent again after a later one.
         params  group, to (an offset, `start` or `end`), partition (optional), replay
         answer  [{partition, from, to, repeated (only if a forward move repeats finished messages)}]
     topic.jobs
-        params  group, limit (0: all), failing
-        answer  items: {job, key, state, attempts, due_in_ms, behind, reason, time_ns}; then {more}
+        params  group, limit (0: all), failing, payload
+        answer  items: {job, key, state, attempts, due_in_ms, behind, reason, time_ns, running_ms}, with
+                payload and upload if `payload` is set; then {more}
     topic.retry, topic.drop
         params  group, job
+    topic.retry_all
+        params  group
+        answer  the number of failing jobs whose delay it has ended
     topic.report_gap
         params  group
         answer  the number of messages that retention took from the group since the last report
@@ -129,14 +133,24 @@ class _Methods:
         for description in [self._topics.describe_group(topic, name) for name in names]:
             await call.item(description)
 
-    async def jobs(self, call: Call, topic: str, group: str, limit: int = 0, failing: bool = False) -> Any:
+    async def jobs(
+        self, call: Call, topic: str, group: str, limit: int = 0, failing: bool = False, payload: bool = False
+    ) -> Any:
         check_number("limit", limit)
         await self._store.barrier()
         count = 0
         start: Place | None = 0, 0
         while start is not None:
             now_ms = self._topics.now_ms()
-            jobs, start = job_page(self._topics, topic, group, start, now_ms, only_failing=bool(failing))
+            jobs, start = job_page(
+                self._topics,
+                topic,
+                group,
+                start,
+                now_ms,
+                only_failing=bool(failing),
+                with_payloads=bool(payload),
+            )
             for job in jobs:
                 if limit and count == limit:
                     return {"more": True}
@@ -268,6 +282,7 @@ def topic_commands(topics: Topics) -> Mapping[str, Command]:
         "topic.redrive": _command(topics.redrive, slow=True, audited=True),
         "topic.seek": _command(topics.seek, slow=True, audited=True),
         "topic.retry": _command(topics.retry, slow=True, audited=True),
+        "topic.retry_all": _command(topics.retry_all, slow=True, audited=True),
         "topic.drop": _command(topics.drop, slow=True, audited=True),
         "topic.jobs": _command(methods.jobs, slow=True),
         "topic.list": _command(methods.all, slow=True),

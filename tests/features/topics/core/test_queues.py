@@ -1,5 +1,6 @@
 """The rules of queues and of parked jobs. `tests/properties/test_topic_jobs.py` adds random acts."""
 
+from itertools import pairwise
 from unittest.mock import patch
 
 import pytest
@@ -49,6 +50,16 @@ def kept(topics):
 
 def warnings(node):
     return [finding.kind.name for finding in TopicsMonitor(node.topics, node.clock).warnings()]
+
+
+def age_s(node):
+    series = TopicsMonitor(node.topics, node.clock).series()
+    return series['group_oldest_message_age_seconds{topic="t",group="g"}']
+
+
+async def publish_delayed(topics, delay_ms, *payloads, key=b""):
+    messages = [TopicMessage(payload, key) for payload in payloads]
+    await topics.publish_batch("t", messages, b"", 0, delay_ms=delay_ms)
 
 
 @alone
@@ -287,6 +298,175 @@ async def test_a_job_that_was_read_behind_its_key_is_reported_if_no_worker_retur
     assert warnings(node) == []
     await node.after(1)
     assert warnings(node) == ["queue_unread"]
+
+
+@alone
+async def test_a_run_of_six_hours_is_reported_although_its_worker_extends_it(node, topics):
+    await node.store.require_level(levels.JOB_TIMES)
+    await queue(topics, b"fails", b"hangs")
+    await topics.configure_group("t", "g", timeout_ms=4 * HOUR_MS)
+    await work(topics, fails=[b"hangs"], delay_ms=1)
+    await node.after(HOUR_MS // 2)
+    (run,) = await topics.receive("t", "g")
+    await node.after(3 * HOUR_MS)
+    await topics.extend("t", "g", [run.id])
+    await node.after(3 * HOUR_MS - 1)
+    assert "queue_job_hung" not in warnings(node), "the earlier run does not count"
+    await node.after(1)
+    assert "queue_job_hung" in warnings(node)
+    assert listed(topics, "state", "running_ms") == [("running", 6 * HOUR_MS)]
+    await topics.nack("t", "g", [run.id])
+    assert "queue_job_hung" not in warnings(node)
+
+
+@alone
+async def test_the_times_of_jobs_are_stored_only_from_their_level_on(node, topics):
+    await queue(topics, b"hangs")
+    await topics.configure_group("t", "g", timeout_ms=DAY_MS)
+    await publish_delayed(topics, DAY_MS, b"later", key=b"k")
+    await publish(topics, b"behind", key=b"k")
+    (run,) = await topics.receive("t", "g", 9)
+    await topics.extend("t", "g", [run.id])
+
+    def stored(kind):
+        return [rows.unpack(row.value) for _, row in rows.under(node.store, kind)]
+
+    # Release 0.10.0 accepts only these numbers of fields.
+    assert [len(job) for _, job in stored(rows.GROUP)[0][4]] == [7]
+    assert [len(job) for job in stored(rows.JOB)] == [7, 7]
+    assert [len(partition) for partition in stored(rows.TOPIC)[0][2]] == [3]
+    assert ({len(segment) for segment in stored(rows.SEGMENT)}, stored(rows.HELD)) == ({3}, [])
+    assert listed(topics, "running_ms")[0] == (None,)
+    await node.store.require_level(levels.JOB_TIMES)
+    await topics.extend("t", "g", [run.id])
+    await node.after(6 * HOUR_MS)
+    assert warnings(node) == ["queue_job_hung"]
+
+
+@pytest.mark.parametrize("has_worker", [True, False])
+def test_a_publishers_delay_adds_nothing_to_the_age_of_its_job_or_those_behind_it(has_worker):
+    @alone
+    async def play(node, topics):
+        await node.store.require_level(levels.JOB_TIMES)
+        await queue(topics)
+        await publish_delayed(topics, 3 * DAY_MS, b"reminder", key=b"ann")
+        await publish(topics, b"behind", key=b"ann")
+        await publish_delayed(topics, 4 * DAY_MS, *[b"later"] * 300)
+        if has_worker:
+            assert await work(topics) == []
+        await node.after(2 * DAY_MS)
+        assert (age_s(node), warnings(node)) == (0, [])
+        await node.after(DAY_MS + 5000)
+        assert age_s(node) == 5
+
+    play()
+
+
+@alone
+async def test_a_job_keeps_its_age_when_the_delayed_jobs_before_it_have_finished(node, topics):
+    await node.store.require_level(levels.JOB_TIMES)
+    await queue(topics)
+    for days in (1, 3, 2):
+        await publish_delayed(topics, days * DAY_MS, b"reminder", key=b"ann")
+    await publish(topics, b"behind", key=b"ann")
+    assert await work(topics) == []
+    await node.after(3 * DAY_MS + 5000)
+    for payload in (b"reminder", b"reminder", b"reminder"):
+        assert await work(topics) == [payload]
+        assert age_s(node) == 5
+    assert await work(topics, fails=[b"behind"], delay_ms=HOUR_MS) == [b"behind"]
+    await node.after(60_000)
+    assert (age_s(node), list(rows.under(node.store, rows.HELD))) == (65, [])
+
+
+@pytest.mark.parametrize("state", ["unread", "running", "failing"])
+@pytest.mark.parametrize("delayed_count", [1, 300])
+def test_delayed_jobs_do_not_hide_the_age_of_a_later_one(state, delayed_count):
+    @alone
+    async def play(node, topics):
+        await node.store.require_level(levels.JOB_TIMES)
+        await queue(topics)
+        await topics.configure_group("t", "g", timeout_ms=DAY_MS)
+        await publish_delayed(topics, DAY_MS, *[b"later"] * delayed_count)
+        await publish(topics, *[b"now"] * 20)
+        if state == "running":
+            assert await topics.receive("t", "g", 20)
+        elif state == "failing":
+            assert await work(topics, fails=[b"now"], delay_ms=2 * DAY_MS)
+        await node.after(2 * HOUR_MS)
+        assert age_s(node) == 7200
+
+    play()
+
+
+@alone
+async def test_a_delayed_job_counts_as_waiting_before_a_worker_has_read_it(node, topics):
+    def waiting():
+        return topics.describe_group("t", "g")["waiting"]
+
+    await node.store.require_level(levels.JOB_TIMES)
+    await queue(topics, b"first")
+    delayed = TopicMessage(b"later", headers={model.DELAY_HEADER: b"60000"})
+    await topics.publish("t", [delayed, TopicMessage(b"second"), delayed])
+    await publish(topics, b"third")
+    await publish_delayed(topics, HOUR_MS, *[b"later"] * 50)
+    assert waiting() == 52
+    for payload in (b"first", b"second", b"third"):
+        assert (await work(topics, limit=1), waiting()) == ([payload], 52)
+    assert (await work(topics), waiting()) == ([], 52)
+    await publish_delayed(topics, HOUR_MS, b"later")
+    await topics.seek("t", "g", model.END)
+    await node.after(0)
+    assert waiting() == 0
+
+
+@alone
+async def test_jobs_that_keep_timing_out_together_drift_apart_within_an_hour(node, topics):
+    await queue(topics, *[b"job"] * 4)
+    rounds = []
+    for _ in range(16):
+        assert len(await topics.receive("t", "g", 4)) == 4
+        await node.after(30_000)
+        rounds.append(sorted(due_in_ms for (due_in_ms,) in listed(topics, "due_in_ms")))
+        await node.after(HOUR_MS)
+    assert 1000 <= rounds[0][0] < rounds[0][-1] <= 2000, "after an ordinary crash they come back at once"
+    assert max(map(max, rounds)) <= HOUR_MS
+    gaps_ms = [min(later - earlier for earlier, later in pairwise(delays)) for delays in rounds]
+    assert min(gaps_ms[1:]) > 4000
+    assert min(gaps_ms[6:]) > 240_000
+
+
+@alone
+async def test_all_failing_jobs_are_retried_in_steps_and_no_others(node, topics):
+    await topics.create("t", 2, queue=True)
+    await topics.create_group("t", "g")
+    await publish(topics, *[b"fails"] * 200)
+    await publish(topics, b"fails", b"behind", key=b"k")
+    await publish_delayed(topics, DAY_MS, *[b"later"] * 1000)
+    await publish_delayed(topics, DAY_MS, *[b"later"] * 1000)
+    await work(topics, fails=[b"fails"], delay_ms=HOUR_MS)
+    await publish(topics, b"fails", b"fails")
+    await work(topics, fails=[b"fails"], delay_ms=HOUR_MS)
+    await topics.retry("t", "g", "0/0")
+    (running,) = await topics.receive("t", "g")
+    assert await topics.retry_all("t", "g") == 202
+    await node.after(0)
+    assert await work(topics) == [b"fails"] * 202
+    assert not await topics.ack("t", "g", [running.id])
+    assert await work(topics) == [b"behind"]
+
+
+@alone
+async def test_a_repeated_seek_runs_no_finished_job_again(node, topics):
+    await queue(topics, b"stuck", b"done", b"done")
+    await work(topics, fails=[b"stuck"])
+    await topics.seek("t", "g", 1)
+    with pytest.raises(errors.InvalidArgument, match=r"add --replay .* `aspen topic drop t g JOB`"):
+        await topics.seek("t", "g", 1)
+    await topics.seek("t", "g", 3)  # it is there already, so nothing would run again
+    assert await work(topics) == []
+    await topics.seek("t", "g", 1, replay=True)
+    assert await work(topics) == [b"done"] * 2
 
 
 @alone
