@@ -55,21 +55,44 @@ def node_processes() -> Iterator[NodeProcess]:
             yield NodeProcess(uid, int(place.name), parent, gid, groups, python, module, arguments)
 
 
+def _keepers(processes: Sequence[NodeProcess]) -> Iterator[tuple[NodeProcess, str]]:
+    """Yields each keeper, with the Python from which its mount runs."""
+    daemons = [process for process in processes if process.module == _DAEMON]
+    for keeper in sorted(processes):
+        if keeper.module == _KEEPER and keeper.arguments:
+            # The daemon counts, if one runs: `aspen restart` may have moved it to another installation.
+            pythons = (daemon.python for daemon in daemons if daemon.parent == keeper.pid)
+            yield keeper, next(pythons, keeper.python)
+
+
+def _describe_mount(keeper: NodeProcess) -> str:
+    return f"the mount of {_user(keeper.uid)} with its state in {keeper.arguments[0]}"
+
+
+def check_mounts(processes: Sequence[NodeProcess], check: Sequence[str]) -> bool:
+    """Runs the command `check` with the state directory of each of the package's mounts.
+
+    Returns whether all of them may be upgraded.
+    """
+    succeeded = True
+    for keeper, python in _keepers(processes):
+        if python.startswith(installed.PACKAGE_BUILDS) and not _run_as(keeper, [*check, keeper.arguments[0]]):
+            _say(f"REFUSED for {_describe_mount(keeper)}; the installed package stays as it is")
+            succeeded = False
+    return succeeded
+
+
 def restart_mounts(processes: Sequence[NodeProcess], aspen: Sequence[str]) -> bool:
     """Restarts the package's mounts one after the other with the command `aspen`, and names all other mounts.
 
     Returns whether every restart has succeeded.
     """
-    keepers = {
-        process.pid: process for process in processes if process.module == _KEEPER and process.arguments
-    }
-    daemons = [process for process in processes if process.module == _DAEMON]
+    keeper_pids = set()
     succeeded = True
-    for keeper in sorted(keepers.values()):
-        # The daemon counts, if one runs: `aspen restart` may have moved it to another installation.
-        python = next((daemon.python for daemon in daemons if daemon.parent == keeper.pid), keeper.python)
+    for keeper, python in _keepers(processes):
+        keeper_pids.add(keeper.pid)
         command = [*aspen, "--state-dir", keeper.arguments[0], "restart"]
-        mount = f"the mount of {_user(keeper.uid)} with its state in {keeper.arguments[0]}"
+        mount = _describe_mount(keeper)
         if not python.startswith(installed.PACKAGE_BUILDS):
             _say(f"{mount} runs from {python}; to move it to this package: {shlex.join(command)}")
             continue
@@ -77,8 +100,8 @@ def restart_mounts(processes: Sequence[NodeProcess], aspen: Sequence[str]) -> bo
         if not _run_as(keeper, command):
             _say(f"FAILED to restart {mount}; fix the cause, then run: {shlex.join(command)}")
             succeeded = False
-    for daemon in daemons:
-        if daemon.parent not in keepers:
+    for daemon in processes:
+        if daemon.module == _DAEMON and daemon.parent not in keeper_pids:
             _say(
                 f"the daemon of {_user(daemon.uid)} with pid {daemon.pid} has no keeper, and keeps running "
                 f"from {daemon.python}; to run this package, unmount it and mount it again "

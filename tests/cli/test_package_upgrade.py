@@ -1,4 +1,4 @@
-"""What the Debian package's postinst does with the mounts that run."""
+"""What the Debian package's preinst and postinst do with the mounts that run."""
 
 import os
 import subprocess
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from aspenfs.cli.package_upgrade import NodeProcess, node_processes, restart_mounts
+from aspenfs.cli.package_upgrade import NodeProcess, check_mounts, node_processes, restart_mounts
 
 KEEPER, DAEMON = "aspenfs.cli.keeper", "aspenfs.cli.daemon"
 PACKAGED, OTHER = "/usr/lib/aspenfs/builds/1/bin/python", "/opt/aspenfs/bin/python"
@@ -62,3 +62,18 @@ def test_each_mount_is_restarted_as_its_user_and_the_others_are_named(capsys: py
     assert f"/moved-away runs from {OTHER}" in said
     assert "pid 7 has no keeper" in said
     assert restart_mounts(processes[1:], aspen)
+
+
+@pytest.mark.needs("root")
+def test_the_package_is_refused_for_its_own_mounts_only(capsys: pytest.CaptureFixture) -> None:
+    def keeper(pid: int, python: str, state: str) -> NodeProcess:
+        return NodeProcess(4000 + pid, pid, 1, 5000, [], python, KEEPER, [state])
+
+    check = ["sh", "-c", '[ "$1" = /fine ] || { echo "too old for $(id -u)"; false; }', "check"]
+    assert check_mounts([keeper(2, PACKAGED, "/fine"), keeper(3, OTHER, "/old")], check)
+    assert not check_mounts([keeper(2, PACKAGED, "/old"), keeper(3, PACKAGED, "/fine")], check)
+    assert capsys.readouterr().out.splitlines() == [
+        "aspenfs:   too old for 4002",
+        "aspenfs: REFUSED for the mount of user 4002 with its state in /old; "
+        "the installed package stays as it is",
+    ]

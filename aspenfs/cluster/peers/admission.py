@@ -103,7 +103,7 @@ class JoinCandidate(NamedTuple):
     name: str
     addresses: tuple[str, ...]
     promote: bool
-    level: int = levels.FIRST  # as in `NewMember`; release 0.1.0 neither forwards nor accepts this field
+    level: int  # as in `NewMember`
 
 
 class JoinRateLimiter:
@@ -211,9 +211,7 @@ class JoinServer:
         )
 
     async def _forward(self, leader: int, candidate: JoinCandidate) -> JoinResponse:
-        is_first_release = self._network.known_level(leader) == levels.FIRST
-        body = candidate[:-1] if is_first_release else candidate  # that release accepts no `level`
-        answer = await self._network.request(leader, JOIN, body, timeout_s=PROPOSAL_TIMEOUT_MS / 1000)
+        answer = await self._network.request(leader, JOIN, candidate, timeout_s=PROPOSAL_TIMEOUT_MS / 1000)
         return frames.read_admitted(answer)
 
     # --- the leader ---
@@ -221,10 +219,7 @@ class JoinServer:
     async def _passed_on(self, peer: int, body: Any) -> JoinResponse:
         """Answers `member.join`: admits a candidate that another node has forwarded."""
         match body:
-            case (
-                (bytes(), bytes(), bytes(), str(), tuple() as places, bool(), int())
-                | (bytes(), bytes(), bytes(), str(), tuple() as places, bool())  # from 0.1.0, without `level`
-            ):
+            case (bytes(), bytes(), bytes(), str(), tuple() as places, bool(), int()):
                 if all(type(place) is str for place in places):
                     return await self._admit_here(_validate_candidate(JoinCandidate(*body)))
         raise InvalidArgument("malformed join request")

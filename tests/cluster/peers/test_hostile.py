@@ -31,6 +31,7 @@ from aspenfs.limits import (
     PEER_HANDSHAKE_S,
     PEER_UNAUTHENTICATED_MAX,
 )
+from aspenfs.state_machine import levels
 from tests.support.cluster.nodes import (
     CLOCK,
     CLUSTER_ID,
@@ -49,6 +50,10 @@ EXAMPLES = settings(
     max_examples=sized(15, long=60),
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
+
+
+def hello_of(node: int) -> bytes:
+    return frames.encode_hello(PeerHello(LinkKind.MESSAGES, CLUSTER_ID, node, 1, 1, level=levels.KNOWN))
 
 
 class Target:
@@ -112,7 +117,7 @@ class Target:
     def greeted(self) -> ssl.SSLSocket:
         """A connection of member 3 that was let in."""
         tls = self.as_member()
-        tls.sendall(frames.encode_hello(PeerHello(LinkKind.MESSAGES, CLUSTER_ID, 3, 1, 1)))
+        tls.sendall(hello_of(3))
         assert receive(tls)[0] == PeerFrameType.WELCOME
         return tls
 
@@ -300,7 +305,7 @@ def _expired(target: Target) -> ssl.SSLContext:
 
 def test_a_certificate_that_is_over_is_refused_and_the_clock_is_named(target: Target) -> None:
     with target.tls(_expired(target)) as tls:
-        send(tls, frames.encode_hello(PeerHello(LinkKind.MESSAGES, CLUSTER_ID, 3, 1, 1)))
+        send(tls, hello_of(3))
         assert "has expired by the clock of node" in refusal(tls)
     target.check_unharmed()
 
@@ -310,7 +315,7 @@ def test_a_certificate_of_another_ca_is_refused_by_tls(
 ) -> None:
     caplog.clear()
     with target.tls(_foreign(target)) as tls:
-        send(tls, frames.encode_hello(PeerHello(LinkKind.MESSAGES, CLUSTER_ID, 3, 1, 1)))
+        send(tls, hello_of(3))
         assert receive(tls) == (0, b"")
     target.check_unharmed()
     assert any("its certificate is refused" in record.message for record in caplog.records)
@@ -323,27 +328,27 @@ def test_the_cas_own_certificate_is_no_nodes(target: Target, tmp_path: Path) -> 
     context = _no_certificate(target)
     context.load_cert_chain(tmp_path / "ca.pem")
     with target.tls(context) as tls:
-        send(tls, frames.encode_hello(PeerHello(LinkKind.MESSAGES, CLUSTER_ID, 3, 1, 1)))
+        send(tls, hello_of(3))
         until_closed(tls)
 
 
 def test_a_removed_member_is_refused(target: Target) -> None:
     with target.as_member(target.removed) as tls:
-        send(tls, frames.encode_hello(PeerHello(LinkKind.MESSAGES, CLUSTER_ID, 4, 1, 1)))
+        send(tls, hello_of(4))
         assert "was removed from the cluster" in refusal(tls)
 
 
 def test_a_certificate_for_another_log_of_a_member_is_refused(target: Target, tmp_path: Path) -> None:
     shown = make_credentials(tmp_path / "again", target.authority, 3)
     with target.as_member(shown) as tls:
-        send(tls, frames.encode_hello(PeerHello(LinkKind.MESSAGES, CLUSTER_ID, 3, 1, 1)))
+        send(tls, hello_of(3))
         assert "its disk was replaced" in refusal(tls)
 
 
 def test_a_certificate_of_another_cluster_is_refused(target: Target, tmp_path: Path) -> None:
     shown = make_credentials(tmp_path / "other", target.authority, 3, cluster_id=b"o" * 16)
     with target.as_member(shown) as tls:
-        send(tls, frames.encode_hello(PeerHello(LinkKind.MESSAGES, CLUSTER_ID, 3, 1, 1)))
+        send(tls, hello_of(3))
         assert "belongs to the cluster" in refusal(tls)
 
 
@@ -352,7 +357,7 @@ def test_a_certificate_of_another_cluster_is_refused(target: Target, tmp_path: P
 
 def test_without_a_certificate_a_greeting_is_refused(target: Target) -> None:
     with target.tls(_no_certificate(target)) as tls:
-        send(tls, frames.encode_hello(PeerHello(LinkKind.MESSAGES, CLUSTER_ID, 3, 1, 1)))
+        send(tls, hello_of(3))
         assert "certificate" in refusal(tls)
 
 
@@ -422,7 +427,7 @@ def test_a_greeting_of_a_length_that_is_not_allowed_is_refused_at_once(target: T
 
 def test_more_than_a_greeting_is_refused(target: Target) -> None:
     with target.as_member() as tls:
-        send(tls, 2 * frames.encode_hello(PeerHello(LinkKind.MESSAGES, CLUSTER_ID, 3, 1, 1)))
+        send(tls, 2 * hello_of(3))
         assert "before its greeting was answered" in refusal(tls)
 
 
@@ -527,7 +532,7 @@ def test_a_member_that_does_not_read_its_answers_is_cut_off(target: Target) -> N
 
 def test_who_a_member_is_is_decided_by_its_certificate(target: Target) -> None:
     with target.as_member() as tls:
-        send(tls, frames.encode_hello(PeerHello(LinkKind.MESSAGES, CLUSTER_ID, 2, 1, 1)))
+        send(tls, hello_of(2))
         assert "name different nodes" in refusal(tls)
     name = NodeName(CLUSTER_ID, 2, target.member.name.log_id)
     forged = ca.sign(make_authority(), target.authority.key.public_key(), name, CLOCK.time_ns())

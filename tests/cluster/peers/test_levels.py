@@ -1,15 +1,14 @@
 """Releases that do not know the feature level in force are kept out, and hear why."""
 
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 
 from aspenfs import errors
 from aspenfs.cluster.peers import ca, frames
-from aspenfs.cluster.peers.admission import JOIN
 from aspenfs.cluster.peers.frames import LinkKind, PeerFrameType, PeerHello, PeerWelcome
 from aspenfs.host.refusals import OUTDATED
+from aspenfs.host.releases import PREVIOUS_LEVEL
 from aspenfs.state_machine import levels
 from tests.cluster.peers.clusters import running_cluster
 from tests.support.cluster.nodes import (
@@ -45,9 +44,9 @@ def test_levels_go_with_greetings() -> None:
 async def test_a_level_that_rises_ends_the_connections_of_who_does_not_know_it(tmp_path: Path) -> None:
     authority = make_authority()
     shown = [make_credentials(tmp_path / f"n{number}", authority, number) for number in (1, 2, 3)]
-    new, old, other = Node(shown[0]), Node(shown[1], knows_level=OLD), Node(shown[2])
+    new, old, other = Node(shown[0]), Node(shown[1], knows_level=PREVIOUS_LEVEL), Node(shown[2])
     async with running(new, old, other):
-        assert (new.network.known_level(2), new.network.known_level(3)) == (OLD, NEW)
+        assert (new.network.known_level(2), new.network.known_level(3)) == (PREVIOUS_LEVEL, NEW)
         for node in (new, other):
             node.network.set_level(NEW)
         await until(lambda: new.network.connected() == {3} and not old.network.connected())
@@ -80,25 +79,3 @@ async def test_who_joins_with_an_older_release_is_refused_and_keeps_its_ticket(t
         assert caught.value.code == OUTDATED
         assert running.cluster.admissions == 0
         await running.join(ticket, "second")
-
-
-@pytest.mark.parametrize(("level", "size"), [(OLD, 6), (NEW, 7)])  # release 0.1.0 takes six values
-@in_trio_without_leaks
-async def test_a_candidate_is_passed_on_as_the_leader_takes_it(tmp_path: Path, level: int, size: int) -> None:
-    async with running_cluster(tmp_path) as running:
-        first = await running.found()
-        second = await running.add("second")
-        await until(lambda: second.network.connected() == {first.id})
-        passed: list[tuple[object, ...]] = []
-        admit = first.network.handlers[JOIN]
-
-        async def noting(peer: int, body: tuple[object, ...]) -> object:
-            passed.append(body)
-            return await admit(peer, body)
-
-        first.network.handlers[JOIN] = noting
-        second.network.check_level(first.id, level)
-        # The greeting of a further link would bring back the leader's true level.
-        with patch.object(second.network, "check_level"):
-            await running.join(await running.make_ticket(f"127.0.0.1:{second.network.ports[0]}"), "third")
-        assert [len(body) for body in passed] == [size]

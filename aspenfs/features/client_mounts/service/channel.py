@@ -22,7 +22,7 @@ from aspenfs.cluster.peers.tls_stream import TlsStream
 from aspenfs.features.client_mounts.core import protocol
 from aspenfs.features.client_mounts.core.export import FILES, SECRETS
 from aspenfs.features.client_mounts.core.protocol import Attach, Goodbye, Notice, WireCall
-from aspenfs.features.client_mounts.service import admission, observing
+from aspenfs.features.client_mounts.service import admission, observing, older_clients
 from aspenfs.features.client_mounts.service.backlog import WriteBacklog
 from aspenfs.features.client_mounts.service.calls import ChangedSteps, ClientCall, Cursors
 from aspenfs.features.client_mounts.service.client_cache import ClientCache
@@ -111,6 +111,7 @@ class ClientChannel(PeerChannel):
         self._is_confirmed = False  # a confirmation was sent in this ping interval
         self._has_given_up = False  # the calls were cancelled, and get no answers
         self._is_keeping = False  # `keep_unnamed` is running, or must not run
+        self._too_old = older_clients.refusal(attach)  # if set, the client may only finish its open files
         self._write_refusal = ""  # this cause was last sent to the client
         session.slots = None  # the recovery of this connection takes the table over
 
@@ -136,6 +137,7 @@ class ClientChannel(PeerChannel):
 
     def report_write_refusal(self, cause: str) -> None:
         """Tells the client why this member refuses writes, or with "" that it takes them."""
+        cause = self._too_old or cause  # an older client's status has no other place for the remedy
         if cause != self._write_refusal and "write refusals" in self.attach.abilities:
             self._write_refusal = cause
             self.notify((Notice.UNWRITABLE, cause))
@@ -366,6 +368,8 @@ class ClientChannel(PeerChannel):
         token = CURRENT.set(slot)
         try:
             with scope, WritingAs(self.session.writer_of(wire)):
+                if self._too_old and wire.name in older_clients.OPENING_CALLS:
+                    raise errors.UpgradeNeeded(self._too_old)
                 _, tree, _ = request.key
                 await admission.admit(self.session, wire, tree)
                 running = dispatch.run(call)
