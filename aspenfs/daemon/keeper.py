@@ -387,6 +387,9 @@ class Keeper:
                 self._left |= descriptors
             case "reporting":
                 self._on_report(daemon, message["report"])
+            case "waiting":
+                descriptor = None if self._has_reported else self._ready_fd  # the report has closed it
+                readiness.report_waiting(descriptor, message["text"], self._manager)
             case "notifying":
                 self._notify(message["state"])
             case "stopping":

@@ -1,8 +1,9 @@
 """The report by which a starting daemon announces that it is ready, or why it failed.
 
 A daemon started by `mount.aspen`, or its keeper for it, writes one line of JSON to an inherited pipe:
-`report` is that end and `await_report` is the other. In the foreground the report goes to stderr. If
-NOTIFY_SOCKET is set, systemd is notified too; this module implements sd_notify(3) itself.
+`report` is that end and `await_report` is the other. Lines of `report_waiting` may come before it. In the
+foreground the report goes to stderr. If NOTIFY_SOCKET is set, systemd is notified too; this module implements
+sd_notify(3) itself.
 """
 
 import json
@@ -12,7 +13,8 @@ import signal
 import socket
 import sys
 from collections.abc import Callable, Mapping
-from typing import NamedTuple, TypedDict
+from contextlib import suppress
+from typing import NamedTuple, TypedDict, cast
 
 OPTIONS_VARIABLE = "ASPEN_MOUNT_OPTIONS"  # MountOptions as JSON
 READY_FD_VARIABLE = "ASPEN_READY_FD"  # the pipe's write end; unset in the foreground
@@ -38,6 +40,7 @@ class ReadinessReport(TypedDict, total=False):
 class MountCallbacks(NamedTuple):
     """The callbacks by which a node reports the stages of its mount, in the order of the calls."""
 
+    waiting: Callable[[str], None]  # the start waits for an operator, with this cause and advice
     waits_at_boot: Callable[[], bool]  # whether to mount only once the cluster answers (`boot.py`)
     mounted: Callable[[], None]  # the mount answers
     ready: Callable[[ReadinessReport], None]  # not called if the node is unmounted before it is ready
@@ -76,6 +79,14 @@ def report(descriptor: int | None, message: ReadinessReport, environ: Mapping[st
         pass
 
 
+def report_waiting(descriptor: int | None, text: str, environ: Mapping[str, str] = os.environ) -> None:
+    """Sends `mount.aspen` and systemd the reason why the start waits. In the foreground, the log shows it."""
+    sd_notify(f"STATUS={text}", environ)
+    if descriptor is not None:
+        with suppress(BrokenPipeError):  # with the option `bg`, mount.aspen has ended
+            os.write(descriptor, json.dumps({"waiting": text}).encode() + b"\n")
+
+
 def print_warnings(lines: str) -> None:
     for line in lines.splitlines():
         print(f"mount.aspen: warning: {line}", file=sys.stderr, flush=True)
@@ -84,16 +95,19 @@ def print_warnings(lines: str) -> None:
 def await_report(descriptor: int, meanwhile: Callable[[], object] | None = None) -> ReadinessReport | None:
     """Waits for the daemon's report and returns it, or None if the daemon exited without one.
 
-    Calls `meanwhile` several times a second while waiting.
+    Calls `meanwhile` several times a second while waiting, and prints what the daemon waits for.
     """
-    with os.fdopen(descriptor, "rb") as pipe:
-        while meanwhile is not None and not select.select([pipe], [], [], MEANWHILE_S)[0]:
-            meanwhile()
-        line = pipe.readline(REPORT_BYTES_MAX)
-    if not line.endswith(b"\n"):
-        return None
-    message: ReadinessReport = json.loads(line)
-    return message
+    with os.fdopen(descriptor, "rb", buffering=0) as pipe:  # select(2) would not see a line in a buffer
+        while True:
+            while meanwhile is not None and not select.select([pipe], [], [], MEANWHILE_S)[0]:
+                meanwhile()
+            line = pipe.readline(REPORT_BYTES_MAX)
+            if not line.endswith(b"\n"):
+                return None
+            message = json.loads(line)
+            if "waiting" not in message:
+                return cast(ReadinessReport, message)
+            print(f"mount.aspen: not mounted yet: {message['waiting']}", file=sys.stderr, flush=True)
 
 
 def watchdog_s(environ: Mapping[str, str], pid: int) -> float | None:

@@ -224,6 +224,10 @@ class Takeover:
         if report.get("ready"):
             self.ports.keep(self.leave)
 
+    def report_waiting(self, text: str) -> None:
+        """Tells the keeper why the start waits. The keeper of an earlier release ignores that."""
+        send(self._channel, {"is": "waiting", "text": text})
+
     def notify(self, state: str) -> None:
         """Sends a message of sd_notify(3) through the keeper, which is the main process of a unit."""
         send(self._channel, {"is": "notifying", "state": state})

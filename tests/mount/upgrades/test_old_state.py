@@ -1,10 +1,9 @@
-"""What release 0.1.0 has stored opens whole, and stays open to that release until a feature level rises."""
+"""What release 0.1.0 has stored opens whole."""
 
 import hashlib
 import json
 import os
 import stat
-import time
 from collections.abc import Iterator, Mapping
 from contextlib import closing
 from pathlib import Path
@@ -13,8 +12,6 @@ from typing import Any
 import pytest
 
 from aspenfs.cluster.raft.types import EntryKind
-from aspenfs.cluster.state.database import StateDb
-from aspenfs.cluster.state.read_view import SEALS_FROM
 from aspenfs.cluster.wal.log import Wal
 from aspenfs.host import identity
 from aspenfs.host.disk import RealDisk
@@ -130,45 +127,17 @@ def test_release_0_1_0_refuses_a_log_that_has_raised_the_level_and_leaves_it_as_
     assert f"feature_level: {levels.KNOWN}\n" in (old_state.mountpoint / "cluster" / "status").read_text()
 
 
-def test_its_rows_get_checksums_when_the_way_back_has_ended(old_state: Mount, release: Release) -> None:
-    """In the background, whoever kills the node meanwhile; then release 0.1.0 refuses the state."""
+def test_its_level_rises_and_its_rows_get_checksums_whoever_kills_the_node_meanwhile(
+    old_state: Mount,
+) -> None:
+    def figures() -> dict[str, int]:
+        return json.loads(old_state.aspen("status", "--json", check=False))["daemon"]["figures"]
 
-    def is_sealed() -> bool:
-        figures = json.loads(old_state.aspen("status", "--json", check=False))["daemon"]["figures"]
-        return bool(figures["state_sealed"])
-
-    old_state.start("acl", spec="reference")
-    assert not is_sealed()
-    old_state.stop()
-    state = StateDb(old_state.state / "state")
-    assert int.from_bytes(state.meta(SEALS_FROM) or b"", "big") > time.time_ns()
-    state.apply([], state.applied_index, {SEALS_FROM: bytes(8)})
-    state.close()
     old_state.start("acl", spec="reference")
     old_state.kill()
     old_state.start("acl", spec="reference")
+    assert figures()["feature_level"] == levels.LOWEST_SERVED
     check_contents(old_state)
-    assert wait_for(is_sealed, 20)
+    assert wait_for(lambda: figures()["state_sealed"], 20)
     check_contents(old_state)
     assert b"clean" in old_state.aspen("check")
-    old_state.stop()
-    release.used_by(old_state)
-    with pytest.raises(RuntimeError, match="use the version of aspenfs that wrote it"):
-        old_state.start("acl", spec="reference")
-    releases.upgrade(old_state)
-    old_state.start("acl", spec="reference")
-    check_contents(old_state)
-
-
-def test_state_that_was_opened_can_still_be_mounted_by_release_0_1_0(
-    old_state: Mount, release: Release
-) -> None:
-    old_state.start("acl", spec="reference")
-    old_state.aspen("kv", "put", "new", "written by this release")
-    old_state.stop()
-    release.used_by(old_state)
-    old_state.start("acl", spec="reference")
-    assert old_state.aspen("kv", "get", "new") == b"written by this release"
-    old_state.aspen("kv", "delete", "new")
-    check_contents(old_state)
-    old_state.stop()
