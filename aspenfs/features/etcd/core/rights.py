@@ -4,7 +4,7 @@ A key is the path `keys/KEY`, as for the secrets engine of that name. A range co
 that all its possible keys have, so the answer does not depend on which keys exist.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from aspenfs.limits import KEY_BYTES_MAX
@@ -19,33 +19,49 @@ CHECKED_METHODS: Final = {"etcd.range": "etcd.checked_range", "etcd.txn": "etcd.
 WRITING_METHODS: Final = ("etcd.txn", "etcd.revoke")  # they carry the token that was checked for their call
 
 
-class Need(NamedTuple):
-    """Capabilities that a request needs: on a path, on all paths with a prefix, or on the keys of a lease."""
+class PathNeed(NamedTuple):
+    """Capabilities that a request needs on a path, or on all paths with a prefix."""
 
     capabilities: str  # separated by spaces
-    kind: str
-    subject: Any  # bytes, or the id of the lease
+    kind: str  # PATH or PREFIX
+    path: bytes
 
 
-_LEASES: Final = Need("update", PATH, b"etcd/leases")
+class LeaseNeed(NamedTuple):
+    """Capabilities that a request needs on each key of a lease."""
+
+    capabilities: str
+    kind: str  # LEASED, by which the daemon tells it from the other need
+    lease: int
+
+
+Need = PathNeed | LeaseNeed
+
+
+def received(fields: Sequence[Any]) -> Need:
+    """Returns the need that the server's process has sent to the daemon."""
+    return LeaseNeed(*fields) if fields[1] == LEASED else PathNeed(*fields)
+
+
+_LEASES: Final = PathNeed("update", PATH, b"etcd/leases")
 _PUT: Final = "create update"  # both, since the key may come or go before the put is applied
 
 
-def on_keys(capabilities: str, key: bytes, range_end: bytes = b"") -> Need:
+def on_keys(capabilities: str, key: bytes, range_end: bytes = b"") -> PathNeed:
     """Returns the need for one key, or for the prefix that all keys of a range share.
 
     The range from app/a to app/c needs the prefix app/. Reading a range needs `list` too.
     """
     key = key[: KEY_BYTES_MAX + 1]
     if not range_end:
-        return Need(capabilities, PATH, b"keys/" + key)
+        return PathNeed(capabilities, PATH, b"keys/" + key)
     prefix_size = 0
     if range_end != b"\0":  # that means up to the last key
         differences = (at for at, (low, high) in enumerate(zip(key, range_end, strict=False)) if low != high)
         prefix_size = next(differences, len(key))
         if range_end == prefix_end(key[: prefix_size + 1]):  # as from app/ to app0, which share one more byte
             prefix_size += 1
-    return Need(capabilities.replace("read", "read list"), PREFIX, b"keys/" + key[:prefix_size])
+    return PathNeed(capabilities.replace("read", "read list"), PREFIX, b"keys/" + key[:prefix_size])
 
 
 def _on_contenders(capabilities: str, name: bytes) -> Need:
@@ -81,16 +97,16 @@ def needs(method: str, request: Any) -> Iterator[Need]:
         case "Txn":
             yield from _needs_of_txn(request)
         case "Compact":
-            yield Need("update", PATH, b"etcd/compaction")
+            yield PathNeed("update", PATH, b"etcd/compaction")
         case "LeaseGrant" | "LeaseKeepAlive":
             yield _LEASES
         case "LeaseRevoke":
             yield _LEASES
-            yield Need("delete", LEASED, request.ID)
+            yield LeaseNeed("delete", LEASED, request.ID)
         case "LeaseTimeToLive":
             yield _LEASES
             if request.keys:
-                yield Need("read", LEASED, request.ID)
+                yield LeaseNeed("read", LEASED, request.ID)
         case "LeaseLeases":
             yield _LEASES._replace(capabilities="read")
         case "Lock" | "Campaign":

@@ -62,7 +62,7 @@ class PijulRoot(BrowseRoot):
 
 
 class _Directory(BrowseNode):
-    kept = UNCACHED
+    cache_timeouts = UNCACHED
     is_live = True
 
     def __init__(self, view: BrowseContext, path: bytes) -> None:

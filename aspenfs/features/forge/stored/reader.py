@@ -116,7 +116,7 @@ class RepositoryNode(Node):
         self.place = part.forge.store.revision, KIND, path
         self.attr = self._attr(None)
         self._names: Sequence[bytes] = ()
-        if identity and (stat.S_ISDIR(self.attr.mode) or not inner.kept.attr_timeout_s):
+        if identity and (stat.S_ISDIR(self.attr.mode) or not inner.cache_timeouts.attr_timeout_s):
             self.attr_timeout_s = 0.0  # a computed file has its size only once it was opened
 
     def _attr(self, caller: Caller | None) -> Attr:

@@ -12,6 +12,22 @@ class NodeRecord(NamedTuple):
     kind: str
 
 
+class StoredFileRecord(NamedTuple):
+    """Follows the `NodeRecord` of a pack, its index or a loose object."""
+
+    path: bytes
+    name: bytes
+    checksum: int
+    cache_timeouts: tuple[float, float]
+
+
+class FixedFileRecord(NamedTuple):
+    """Follows the `NodeRecord` of a small file whose content never changes."""
+
+    content: bytes
+    cache_timeouts: tuple[float, float]
+
+
 class ContentRecord(NamedTuple):
     """A reader of a file whose content may differ at each open. A reader of a fixed one has no fields."""
 

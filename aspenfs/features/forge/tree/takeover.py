@@ -33,7 +33,7 @@ from aspenfs.features.forge.tree.browse.issues import ItemListDirectory
 from aspenfs.features.forge.tree.folders import RepositoryFolder
 from aspenfs.features.forge.tree.mounted_repository import MountedRepository
 from aspenfs.features.forge.tree.nodes import ForgeCacheTimeouts, ForgeNode
-from aspenfs.features.forge.tree.records import ContentRecord, NodeRecord
+from aspenfs.features.forge.tree.records import ContentRecord, FixedFileRecord, NodeRecord, StoredFileRecord
 from aspenfs.limits import KIB
 from aspenfs.vfs.records import decode
 from aspenfs.vfs.tree import Attr, Caller, OpenFile
@@ -61,11 +61,11 @@ def describe(node: ForgeNode) -> tuple[Any, ...]:
 def _describe_bare(node: BareNode) -> tuple[Any, ...]:
     match node:
         case StoredObjectFile():
-            return "stored", node.path, node.name, node.checksum, node.kept
+            return "stored", *StoredFileRecord(node.path, node.name, node.checksum, node.cache_timeouts)
         case OwnConfigFile():
             return ("config", node.uid, node.content) if node.is_stored else ()
         case FixedContentFile() if len(node.content) <= CONTENT_BYTES_MAX:
-            return "fixed", node.content, node.kept
+            return "fixed", *FixedFileRecord(node.content, node.cache_timeouts)
         case FixedContentFile():
             return "name", b"packed-refs"
         case GitDirectory():
@@ -128,21 +128,23 @@ def _from_description(area: MountedRepository, kind: str, details: tuple[Any, ..
         case "directory":
             return BareDirectory(area, *details)
         case "fixed":
-            text, timeouts = details
-            if tuple(timeouts) == CommonConfigFile.kept:
-                return CommonConfigFile(area, text)
-            return FixedContentFile(area, None, text, ForgeCacheTimeouts(*timeouts))
+            fixed = FixedFileRecord(*details)
+            timeouts = ForgeCacheTimeouts(*fixed.cache_timeouts)
+            if timeouts == CommonConfigFile.cache_timeouts:
+                return CommonConfigFile(area, fixed.content)
+            return FixedContentFile(area, None, fixed.content, timeouts)
         case "config":
             return OwnConfigFile(area, *details)
         case "hook":
             return UpdateHookFile(area)
         case "stored":
-            path, name, checksum, timeouts = details
+            stored = StoredFileRecord(*details)
+            timeouts = ForgeCacheTimeouts(*stored.cache_timeouts)
             for row in (rows.PACK, rows.LOOSE):  # a retired loose object has the row of a pack
                 with suppress(errors.NotFound):
-                    content = area.repository.content(row, name)
-                    file = StoredObjectFile(area, path, name, content, ForgeCacheTimeouts(*timeouts))
-                    if file.checksum == checksum:
+                    content = area.repository.content(row, stored.name)
+                    file = StoredObjectFile(area, stored.path, stored.name, content, timeouts)
+                    if file.checksum == stored.checksum:
                         return file
     return None
 

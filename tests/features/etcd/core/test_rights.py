@@ -15,9 +15,9 @@ WORDS = ["".join(letters) for size in range(5) for letters in product("ab/", rep
 def test_every_key_of_a_range_has_the_prefix_that_is_checked():
     keys = [bytes(key) for size in (1, 2, 3) for key in product(b"\0ab\xff", repeat=size)]
     for start, end in product(keys[:20], keys):
-        prefix = on_keys("read", start, end).subject.removeprefix(b"keys/")
+        prefix = on_keys("read", start, end).path.removeprefix(b"keys/")
         assert all(key.startswith(prefix) for key in keys if start <= key and (key < end or end == b"\0"))
-    assert on_keys("read", b"app/", b"app0").subject == b"keys/app/"
+    assert on_keys("read", b"app/", b"app0").path == b"keys/app/"
 
 
 def test_a_prefix_is_allowed_only_if_every_path_with_it_is():

@@ -118,8 +118,8 @@ class BrowseNode(ForgeNode):
 
     def timeouts(self) -> ForgeCacheTimeouts:
         if stat.S_ISDIR(self.mode) and not self.view.is_public:
-            return ForgeCacheTimeouts(self.kept.entry_timeout_s, 0.0)
-        return self.kept
+            return ForgeCacheTimeouts(self.cache_timeouts.entry_timeout_s, 0.0)
+        return self.cache_timeouts
 
     async def refresh(self, caller: Caller | None) -> None:
         """Checks read access before GETATTR is answered."""
@@ -165,11 +165,11 @@ class StaticTextFile(BrowseNode):
         key: Hashable,
         content: bytes,
         time_ns: int,
-        kept: ForgeCacheTimeouts = ForgeNode.kept,
+        cache_timeouts: ForgeCacheTimeouts = ForgeNode.cache_timeouts,
     ) -> None:
         super().__init__(view, key, time_ns)
         self.content = content
-        self.kept = kept
+        self.cache_timeouts = cache_timeouts
 
     @property
     def size(self) -> int:
@@ -190,9 +190,9 @@ class BrowseSymlink(StaticTextFile):
         key: Hashable,
         target: bytes,
         time_ns: int,
-        kept: ForgeCacheTimeouts = ForgeNode.kept,
+        cache_timeouts: ForgeCacheTimeouts = ForgeNode.cache_timeouts,
     ) -> None:
-        super().__init__(view, (key, target), target, time_ns, kept)
+        super().__init__(view, (key, target), target, time_ns, cache_timeouts)
 
     async def readlink(self) -> bytes:
         return self.content
@@ -219,7 +219,7 @@ class ComputedFile(BrowseNode):
     """A file whose content is computed at open(2). Its size is 0 before, and true after, for sendfile(2)."""
 
     mode = stat.S_IFREG | 0o444
-    kept = UNCACHED
+    cache_timeouts = UNCACHED
 
     def __init__(
         self, view: BrowseContext, key: Hashable, make: Callable[[], Awaitable[bytes]], time_ns: int

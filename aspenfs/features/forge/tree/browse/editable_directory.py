@@ -133,7 +133,7 @@ class EditableDirectory(BrowseNode):
 
 class EditorDraftFile(BrowseNode):
     mode = stat.S_IFREG | 0o600
-    kept = UNCACHED
+    cache_timeouts = UNCACHED
 
     def __init__(self, view: BrowseContext, draft: EditorDraft) -> None:
         super().__init__(view, draft, draft.time_ns)

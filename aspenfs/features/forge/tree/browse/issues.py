@@ -256,7 +256,7 @@ class LabelFile(BrowseNode):
     """The empty file for one label or assignee. Touching it again succeeds and changes nothing."""
 
     mode = stat.S_IFREG | 0o666
-    kept = UNCACHED
+    cache_timeouts = UNCACHED
 
     async def open(self, flags: int, caller: Caller) -> OpenFile:
         return OpenLabelFile(b"")

@@ -75,7 +75,7 @@ SECTIONS: Final[Mapping[bytes, Callable[[BrowseContext], ForgeNode]]] = {
 
 
 class BrowseRoot(EditableDirectory):
-    kept = UNCACHED  # each path through it checks the reader
+    cache_timeouts = UNCACHED  # each path through it checks the reader
     route = b""
 
     def __init__(self, area: MountedRepository) -> None:
